@@ -18,7 +18,7 @@ use super::{
     *,
 };
 
-#[path = "../../tests/common/prometheus.rs"]
+#[path = "../../tests/support/prometheus.rs"]
 mod prometheus;
 
 struct FixedSource(fn() -> Option<MetricsSnapshot>);

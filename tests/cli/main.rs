@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod check;
 mod clustered;
 mod consumers;
 mod dead_letters;

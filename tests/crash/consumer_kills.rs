@@ -9,13 +9,10 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
-    dice::Rng,
-    expire_leases,
+    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, expire_leases,
     load::Load,
-    number_from_env, open, positions_key,
-    proof::Logs,
-    serial_guard,
+    open, positions_key, serial_guard,
+    support::{history::Logs, number_from_env, rng::Rng},
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

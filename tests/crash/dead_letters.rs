@@ -8,13 +8,10 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, SLACK, TOPIC,
-    dice::Rng,
-    expire_leases,
+    CONSUMER, PARTITIONS, SLACK, TOPIC, expire_leases,
     load::Load,
-    number_from_env, open, positions_key,
-    proof::Logs,
-    serial_guard,
+    open, positions_key, serial_guard,
+    support::{history::Logs, number_from_env, rng::Rng},
     worker::{CommitPolicy, Worker, WorkerConfig, fails},
 };
 

@@ -15,8 +15,8 @@ use streamlane::{
 };
 
 use crate::{
-    PARTITIONS, TOPIC, WAIT_TIMEOUT, dice::Rng, number_from_env, open, process::Process,
-    serial_guard,
+    PARTITIONS, TOPIC, WAIT_TIMEOUT, open, serial_guard,
+    support::{number_from_env, process::Process, rng::Rng},
 };
 
 /// Environment variables with the server URL and the log path.

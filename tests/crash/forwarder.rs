@@ -14,8 +14,11 @@ use streamlane::{
 };
 
 use crate::{
-    PARTITIONS, TOPIC, WAIT_TIMEOUT, dice::Rng, expire_leases, load::Load, number_from_env,
-    process::Process, proof::Logs, serial_guard, settings, untrimmed,
+    PARTITIONS, TOPIC, WAIT_TIMEOUT, expire_leases,
+    load::Load,
+    serial_guard, settings,
+    support::{history::Logs, number_from_env, process::Process, rng::Rng},
+    untrimmed,
 };
 
 /// The target topic and the key of its high-water marks.

@@ -19,12 +19,14 @@ use streamlane::{
 };
 
 use crate::{
-    WAIT_TIMEOUT,
-    dice::Rng,
-    number_from_env,
-    process::Process,
-    proof::{Logs, numbered, numbered_entries},
-    serial_guard, untrimmed,
+    WAIT_TIMEOUT, serial_guard,
+    support::{
+        history::{Logs, numbered, numbered_entries},
+        number_from_env,
+        process::Process,
+        rng::Rng,
+    },
+    untrimmed,
 };
 
 /// Environment variables with the server URL and the log directory.

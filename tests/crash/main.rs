@@ -32,10 +32,12 @@ mod server_kills;
 mod shutdown;
 mod soak;
 
-#[path = "../common/mod.rs"]
-mod common;
+#[path = "../support/mod.rs"]
+mod support;
+#[path = "../support/workload/mod.rs"]
+mod workload;
 
-use common::*;
+use workload::*;
 
 const PARTITIONS: u32 = 4;
 const MAX_PARALLEL_TESTS: usize = 4;

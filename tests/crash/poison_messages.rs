@@ -11,8 +11,8 @@ use streamlane::{
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT, expire_leases, load, open, positions_key,
-    proof::Logs,
     serial_guard,
+    support::history::Logs,
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

@@ -26,12 +26,15 @@ use streamlane::{
 
 use crate::{
     PARTITIONS, WAIT_TIMEOUT,
-    dice::Rng,
-    number_from_env,
-    process::Process,
-    proof::{Logs, by_id, numbered, numbered_entries},
     publish_apis::{PublishApi, PublishFn, Stored},
-    serial_guard, untrimmed,
+    serial_guard,
+    support::{
+        history::{Logs, by_id, numbered, numbered_entries},
+        number_from_env,
+        process::Process,
+        rng::Rng,
+    },
+    untrimmed,
 };
 
 /// Environment variables with the server URL and the log directory.

@@ -21,12 +21,9 @@ use streamlane::{
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT,
-    dice::Rng,
-    leftovers,
     load::Load,
-    number_from_env, open,
-    proof::Logs,
-    serial_guard,
+    open, serial_guard,
+    support::{history::Logs, key_audit, number_from_env, rng::Rng},
     worker::{CommitPolicy, HandlerOutcome, QueueMode, RETRIES, Worker, WorkerConfig},
 };
 
@@ -208,7 +205,7 @@ fn leased_queue_keeps_key_order_under_kills() {
         worker.send_command("stop");
         worker.await_exit();
     }
-    leftovers::assert_only_documented_keys(&server, TOPIC, &[CONSUMER]);
+    key_audit::assert_only_documented_keys(&server, TOPIC, &[CONSUMER]);
     logs.check(Rules {
         duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
@@ -389,7 +386,7 @@ return {n, missing}";
             ..Rules::default()
         });
         drop(self.control.stop());
-        leftovers::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
+        key_audit::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
         report
     }
 

@@ -16,12 +16,9 @@ use streamlane::{
 
 use crate::{
     CONSUMER, PARTITIONS, TOPIC, WAIT_TIMEOUT,
-    dice::Rng,
     load::{Load, publish},
-    number_from_env, positions_key,
-    process::run_isolated,
-    proof::Logs,
-    serial_guard, settings,
+    positions_key, serial_guard, settings,
+    support::{history::Logs, number_from_env, process::run_isolated, rng::Rng},
 };
 
 /// Documented time limit for lanes to resume once the server is reachable.

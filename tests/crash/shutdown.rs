@@ -8,9 +8,8 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key,
-    proof::Logs,
-    serial_guard,
+    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key, serial_guard,
+    support::history::Logs,
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

@@ -9,10 +9,9 @@ use streamlane::testing::{PrivateServer, Reply};
 
 use crate::{
     CONSUMER, PARTITIONS, WAIT_TIMEOUT,
-    dice::Rng,
-    number_from_env,
     queues::{CONTROL_GROUP, Fixture, Groups, stream},
     serial_guard,
+    support::{number_from_env, rng::Rng},
     worker::{Worker, WorkerConfig},
 };
 

@@ -19,12 +19,10 @@ mod net;
 mod outbox;
 mod producer;
 mod retention;
-mod support;
 mod topic;
 mod topology;
 mod trace;
 mod wire;
 
-#[allow(dead_code)]
-#[path = "../common/process.rs"]
-mod process;
+#[path = "../support/mod.rs"]
+mod support;

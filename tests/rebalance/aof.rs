@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs};
 
 use streamlane::{StreamId, testing::PrivateServer};
 
-use crate::common::{ownership_key, positions_key};
+use crate::workload::{ownership_key, positions_key};
 
 /// A committed position.
 #[derive(Clone, Debug)]

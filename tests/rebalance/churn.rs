@@ -10,10 +10,10 @@ use streamlane::testing::eventually;
 
 use crate::{
     allowed_duplicates::AllowedDuplicates,
-    aof,
-    common::{dice::Rng, number_from_env, serial_guard, worker::CommitPolicy},
-    exclusive_ownership,
+    aof, exclusive_ownership,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
+    support::{number_from_env, rng::Rng},
+    workload::{serial_guard, worker::CommitPolicy},
 };
 
 const MAX_PROCESSES: usize = 8;

@@ -13,14 +13,14 @@ use streamlane::{
 
 use crate::{
     PARTITIONS,
-    common::{
+    leases::LeaseTable,
+    support::history::Logs,
+    workload::{
         SLACK, TOPIC, WAIT_TIMEOUT,
         load::{Load, publish},
         open, positions_key,
-        proof::Logs,
         worker::{CommitPolicy, Worker, WorkerConfig},
     },
-    leases::LeaseTable,
 };
 
 pub const TTL: Duration = Duration::from_millis(2500);

@@ -6,9 +6,9 @@ use streamlane::testing::{Kind, Rules, now_ns};
 
 use crate::{
     aof,
-    common::{SLACK, serial_guard, worker::CommitPolicy},
     fleet::{Fleet, RENEW},
     leases::LeaseTable,
+    workload::{SLACK, serial_guard, worker::CommitPolicy},
 };
 
 /// Documented time limit for a takeover after a graceful stop.

@@ -11,11 +11,11 @@ use streamlane::testing::{Event, Recorder};
 use crate::{
     PARTITIONS,
     allowed_duplicates::AllowedDuplicates,
-    aof,
-    common::{CONSUMER, SLACK, TOPIC, process::Process, serial_guard, worker::CommitPolicy},
-    exclusive_ownership,
+    aof, exclusive_ownership,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
     leases::LeaseTable,
+    support::process::Process,
+    workload::{CONSUMER, SLACK, TOPIC, serial_guard, worker::CommitPolicy},
 };
 
 /// RedisEvents lease TTLs are whole seconds.

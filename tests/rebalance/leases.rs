@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamlane::testing::{PrivateServer, Reply};
 
-use crate::{PARTITIONS, common::ownership_key};
+use crate::{PARTITIONS, workload::ownership_key};
 
 /// Members and partition owners. The values include the epoch, so restarts of a pod are distinct.
 #[derive(Debug, Default)]

@@ -23,8 +23,10 @@ mod leases;
 mod races;
 mod static_assignment;
 
-#[path = "../common/mod.rs"]
-mod common;
+#[path = "../support/mod.rs"]
+mod support;
+#[path = "../support/workload/mod.rs"]
+mod workload;
 
 const PARTITIONS: u32 = 8;
 const MAX_PARALLEL_TESTS: usize = 2;

@@ -10,10 +10,9 @@ use streamlane::testing::{Kind, Rules, eventually, now_ns};
 use crate::{
     PARTITIONS,
     allowed_duplicates::AllowedDuplicates,
-    aof,
-    common::{WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
-    exclusive_ownership,
+    aof, exclusive_ownership,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
+    workload::{WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
 };
 
 #[test]

@@ -13,9 +13,9 @@ use crate::{
     PARTITIONS,
     allowed_duplicates::AllowedDuplicates,
     aof,
-    common::{SLACK, WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
     fleet::{Fleet, INTERVAL, RENEW, TTL, WINDOW},
     leases::LeaseTable,
+    workload::{SLACK, WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
 };
 
 const HALF: u32 = PARTITIONS / 2;

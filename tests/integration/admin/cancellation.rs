@@ -10,7 +10,6 @@ use streamlane::{
     *,
 };
 
-use super::inspection::{add_many, admin_with_topic};
 use crate::support::*;
 
 /// Records progress callbacks.

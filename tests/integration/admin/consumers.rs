@@ -1,5 +1,4 @@
 //! Listing and deleting consumers.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
@@ -10,15 +9,7 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    retention::background_trim::{
-        HOUR, add_old_topic, int, len, open_trimmer, retention_settings, set_position, stream,
-        wait_for_trim,
-    },
-    support::*,
-};
-
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use crate::support::{retention::*, *};
 
 fn find(all: Vec<ConsumerInfo>, name: &str) -> ConsumerInfo {
     all.into_iter().find(|c| c.name == name).unwrap()
@@ -131,7 +122,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
             .consumer("gone")
             .name(name)
             .delivery(Delivery::WorkQueue);
-        let c = c.on_error(on).lease_ttl(MS(900)).lease_renew(MS(300));
+        let c = c.on_error(on).lease_ttl(ms(900)).lease_renew(ms(300));
         c.messages(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match m.body() {
@@ -177,15 +168,18 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     assert_eq!(left[0], "re:d:{gone}:leaves", "{left:?}");
     assert!(left.iter().all(|k| k.starts_with("re:d:")), "{left:?}");
     let groups = server
-        .command(&["XINFO", "GROUPS", &stream("gone")])
+        .command(&["XINFO", "GROUPS", &stream_key("gone", 0)])
         .unwrap();
     assert_eq!(groups.items().len(), 0);
-    assert_eq!(int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]), 0);
+    assert_eq!(
+        command_int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]),
+        0
+    );
     let letters = forget().with_dead_letters().force().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
     assert!(forget().preview().unwrap().is_empty());
     assert_eq!(
-        int(&server, &["XLEN", &stream("gone")]),
+        command_int(&server, &["XLEN", &stream_key("gone", 0)]),
         3,
         "the topic's messages are not deleted"
     );
@@ -216,7 +210,7 @@ fn consumer_progress_ignores_empty_partitions() {
 fn recently_active_external_group_counts_as_live() {
     let server = server();
     add_old_topic(&server, "tongue", 5);
-    let key = stream("tongue");
+    let key = stream_key("tongue", 0);
     server
         .command(&["XGROUP", "CREATE", &key, "theirs", "0"])
         .unwrap();
@@ -249,7 +243,7 @@ fn deleting_consumer_unblocks_retention() {
     set_position(&server, "freed", "fast", 99);
     let (streams, _publisher) = open_trimmer(&server.url(), "freed", retention_settings(HOUR), "p");
     wait_for_trim("the entries read by both consumers to be trimmed", || {
-        len(&server, "freed") == 91
+        stream_len(&server, "freed", 0) == 91
     });
     let done = streams
         .admin()
@@ -258,7 +252,7 @@ fn deleting_consumer_unblocks_retention() {
         .unwrap();
     assert_eq!(done.keys, ["re:p:{freed}:dead"]);
     wait_for_trim("the remaining entries to be trimmed", || {
-        len(&server, "freed") == 0
+        stream_len(&server, "freed", 0) == 0
     });
     assert!(streams.trim_stats().iter().all(|t| t.unread == 0));
 }

@@ -7,18 +7,14 @@ use std::{
 };
 
 use streamlane::{
-    admin::{DeadLetter, DeadLetterReason, DeadLetters, ReplayResult, ReplayTo},
+    admin::{DeadLetter, DeadLetterReason, DeadLetters, ReplayResult},
     config::TopicSettings,
     consumer::{ConsumerBuilder, HasHandler},
     testing::PrivateServer,
     *,
 };
 
-use crate::{
-    consumer::ordered::dead_letters::read_dead_letters, handler::error_policies::text, support::*,
-};
-
-const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
+use crate::support::*;
 
 /// Publishes `n` messages to two partitions and dead-letters the odd ones.
 fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
@@ -40,7 +36,7 @@ fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
 /// Drains the topic, dead-lettering odd numbers.
 fn consume(streams: &Streams, topic: &str) {
     let consumer = streams.consumer(topic).name("c").shared(|m| {
-        let n: u32 = text(m).parse()?;
+        let n: u32 = body_text(m).parse()?;
         if n % 4 == 1 {
             return Err("one").or_dead_letter();
         }

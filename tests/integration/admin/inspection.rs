@@ -1,9 +1,7 @@
 //! Paginated inspection of entries, pending entries and consumer groups.
-#![allow(clippy::unwrap_used)]
 
 use std::{
     collections::BTreeSet,
-    fmt::Write as _,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -13,50 +11,13 @@ use std::{
 };
 
 use streamlane::{
-    admin::{Admin, PendingOrder},
-    config::{Delivery, TopicSettings},
-    health::PartitionStatus,
-    testing::PrivateServer,
-    *,
+    admin::PendingOrder, config::Delivery, health::PartitionStatus, testing::PrivateServer, *,
 };
 
-use crate::{consumer::group::basics::as_pod, support::*};
-
-const MS: u64 = 1_700_000_000_000;
-
-/// Adds entries with the IDs `<MS + n>-0`, using pipelining.
-pub(crate) fn add_many(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) {
-    let mut client = server.client().unwrap();
-    let mut at = range.start;
-    while at < range.end {
-        let end = (at + 10_000).min(range.end);
-        let mut bytes = String::new();
-        for n in at..end {
-            let id = format!("{}-0", MS + n);
-            let _ = write!(
-                bytes,
-                "*9\r\n$4\r\nXADD\r\n${}\r\n{key}\r\n${}\r\n{id}\r\n$1\r\nb\r\n$1\r\nx\r\n$1\r\nt\r\n$1\r\nT\r\n$1\r\nk\r\n$1\r\ny\r\n",
-                key.len(),
-                id.len()
-            );
-        }
-        client.send_bytes(bytes.as_bytes()).unwrap();
-        for _ in at..end {
-            client.receive().unwrap();
-        }
-        at = end;
-    }
-}
+use crate::support::*;
 
 fn id(n: u64) -> StreamId {
-    StreamId::new(MS + n, 0)
-}
-
-pub(crate) fn admin_with_topic(server: &PrivateServer, topic: &str, partitions: u32) -> Admin {
-    let admin = Streams::connect(server.url()).unwrap().admin();
-    let settings = TopicSettings::default().partitions(partitions);
-    admin.create(topic, settings).unwrap();
-    admin
+    StreamId::new(PAST_MS + n, 0)
 }
 
 /// Makes `n` entries pending for `member` with a plain `XREADGROUP`.
@@ -224,7 +185,7 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     deliver_to(&server, &key(0), "g", "b", 500);
     deliver_to(&server, &key(1), "g", "b", 100);
     // Give one entry a high idle time and delivery count.
-    let old = (MS + 3).to_string() + "-0";
+    let old = (PAST_MS + 3).to_string() + "-0";
     server
         .command(&[
             "XCLAIM",
@@ -301,7 +262,7 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
 #[test]
 fn group_inspection_includes_retries() {
     let server = server();
-    let streams = as_pod(&server, "retrying", 1, "svc-0");
+    let streams = open_as_pod(&server, "retrying", 1, "svc-0");
     let (entered, seen) = (Seen::default(), Seen::default());
     let (enter, leave) = (entered.clone(), seen.clone());
     let gate = Arc::new(AtomicBool::new(false));

@@ -5,21 +5,23 @@ use std::{collections::BTreeSet, env, fs, time::Duration};
 use streamlane::{
     admin::{Admin, ConsumerInfo, ReplayResult, ReplayTo, ResetTo, TrimTo},
     config::{StartFrom, TopicSettings},
-    testing,
     testing::{PrivateServer, Reply},
     *,
 };
 
-use crate::{process::Process, support::*};
+use crate::support::{process::Process, *};
 
 const MILLION: u64 = 1_000_000;
 const DEAD_LETTERS: u64 = 100_000;
 const PENDING: u64 = 100_000;
 const STREAM: &str = "re:s:{million}:0";
+
 /// Environment variable with the server URL.
 const SERVER: &str = "STREAMLANE_MILLION_SERVER";
+
 /// `SLOWLOG` threshold in microseconds.
 const SLOWLOG_MICROS: &str = "50000";
+
 /// Memory limit in KiB. Loading any one data set completely would exceed it several times.
 const MAX_MEMORY_KIB: u64 = 16 * 1024;
 

@@ -7,6 +7,7 @@ mod inspection;
 mod large_topic;
 mod payload_inspection;
 mod reset;
+mod server_load;
 mod tail;
 mod topics;
 mod trim;

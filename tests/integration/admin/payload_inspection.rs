@@ -9,18 +9,15 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    producer::claim_check::{MB, calls, claim_check_settings, doc, open_with},
-    support::*,
-};
-
-/// Bodies above this size are stored externally.
-const INLINE: usize = 64 * 1024;
+use crate::support::*;
 
 /// Publishes a document of each of these sizes to the first partition.
 fn publish_docs(streams: &Streams, topic: &str, sizes: &[usize]) -> Vec<StreamId> {
     let publisher = streams.publisher(topic).unwrap();
-    let docs = sizes.iter().enumerate().map(|(n, bytes)| doc(n, *bytes));
+    let docs = sizes
+        .iter()
+        .enumerate()
+        .map(|(n, bytes)| json_document(n, *bytes));
     docs.map(|doc| publisher.message("T", &doc).partition(0).publish().unwrap())
         .collect()
 }
@@ -58,7 +55,7 @@ fn external_payload_is_fetched_or_reported_missing() {
     for colocated in [true, false] {
         let topic = if colocated { "apart" } else { "apart-spread" };
         let settings = claim_check_settings().co_locate_partitions(colocated);
-        let streams = open_with(&server.url(), topic, settings);
+        let streams = open_with_topic(&server.url(), topic, settings);
         let sizes = [
             10,
             INLINE + 1,
@@ -74,7 +71,7 @@ fn external_payload_is_fetched_or_reported_missing() {
         for entries in read_with_each_api(&admin, topic) {
             assert_eq!(entries.iter().map(|e| e.id).collect::<Vec<_>>(), ids);
             for (n, (entry, bytes)) in entries.iter().zip(sizes).enumerate() {
-                let body = doc(n, bytes);
+                let body = json_document(n, bytes);
                 let state = match (bytes > INLINE, bytes > MB) {
                     (false, _) => None,
                     (_, false) => Some(PayloadState::Fetched),
@@ -95,7 +92,11 @@ fn external_payload_is_fetched_or_reported_missing() {
         // A single-entry lookup has no size limit.
         let one = |n: usize| admin.entry(topic, 0, ids[n]).unwrap().unwrap();
         for (n, bytes) in sizes.into_iter().enumerate() {
-            assert_eq!(one(n).body(), Some(doc(n, bytes).as_bytes()), "{n}");
+            assert_eq!(
+                one(n).body(),
+                Some(json_document(n, bytes).as_bytes()),
+                "{n}"
+            );
         }
         assert!(one(4).to_string().contains("body      3145735 bytes\n"));
 
@@ -132,7 +133,7 @@ fn payload_fetches_are_paged_and_optional() {
     const N: usize = 40;
     const PAGE: usize = 17 * MB;
     let server = server();
-    let streams = open_with(&server.url(), "apart-many", claim_check_settings());
+    let streams = open_with_topic(&server.url(), "apart-many", claim_check_settings());
     let ids = publish_docs(&streams, "apart-many", &[MB; N]);
     let admin = streams.admin();
     let mut seen = Vec::new();
@@ -161,7 +162,7 @@ fn payload_fetches_are_paged_and_optional() {
     assert!((16..=17).contains(&newest.len()), "{}", newest.len());
 
     // Fetch only selected payloads.
-    let before = calls(&server, "getrange");
+    let before = call_count(&server, "getrange");
     let heads = admin.without_payloads();
     let mut all = heads.recent("apart-many", 1000).unwrap();
     assert_eq!(all.len(), N);
@@ -169,10 +170,10 @@ fn payload_fetches_are_paged_and_optional() {
         all.iter()
             .all(|e| e.payload() == Some(PayloadState::NotFetched(MB)))
     );
-    assert_eq!(calls(&server, "getrange"), before);
+    assert_eq!(call_count(&server, "getrange"), before);
     assert_eq!(heads.fetch_payloads(&mut all[..3]).unwrap(), 3);
-    assert_eq!(calls(&server, "getrange"), before + 3);
-    assert_eq!(all[2].body(), Some(doc(N - 3, MB).as_bytes()));
+    assert_eq!(call_count(&server, "getrange"), before + 3);
+    assert_eq!(all[2].body(), Some(json_document(N - 3, MB).as_bytes()));
     assert_eq!(all[3].body(), None);
     let page = heads.fetch_payloads(&mut all).unwrap();
     assert!((16..=17).contains(&page), "{page}");
@@ -185,7 +186,7 @@ fn payload_fetches_are_paged_and_optional() {
 #[test]
 fn entries_are_listed_without_getrange_permission() {
     let server = server();
-    let streams = open_with(&server.url(), "apart-rights", claim_check_settings());
+    let streams = open_with_topic(&server.url(), "apart-rights", claim_check_settings());
     publish_docs(&streams, "apart-rights", &[MB]);
     let rules = "ACL SETUSER heads on >p ~* &* +@all -getrange";
     let rules: Vec<_> = rules.split(' ').collect();

@@ -1,5 +1,4 @@
 //! Position resets and raw sessions through the admin API.
-#![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,17 +12,15 @@ use streamlane::{
 
 use crate::support::*;
 
-/// Timestamp of the first entry. Entries are one minute apart.
-const MS: u64 = 1_700_000_000_000;
 const MINUTE: u64 = 60_000;
 const ADMIN: &str = "6f72616e-6765-4164-6d69-6e5265736574";
 
 fn id(n: u64) -> StreamId {
-    StreamId::new(MS + n * MINUTE, 0)
+    StreamId::new(PAST_MS + n * MINUTE, 0)
 }
 
 fn timestamp(n: u64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(MS + n * MINUTE)
+    UNIX_EPOCH + Duration::from_millis(PAST_MS + n * MINUTE)
 }
 
 fn add(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) {
@@ -47,10 +44,6 @@ fn filled(server: &PrivateServer, topic: &str, n: u64) -> Streams {
     server.command(&["DEL", &key]).unwrap();
     add(server, &key, 0..n);
     streams
-}
-
-fn positions_key(topic: &str) -> String {
-    format!("re:p:{{{topic}}}:c")
 }
 
 fn set_position(server: &PrivateServer, topic: &str, position: StreamId) {
@@ -86,10 +79,6 @@ fn run(streams: &Streams, topic: &str) -> Vec<String> {
         .drain(WAIT_TIMEOUT)
         .unwrap();
     seen.all()
-}
-
-fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
-    range.map(|n| n.to_string()).collect()
 }
 
 #[test]

@@ -1,5 +1,4 @@
 //! Tailing a topic through the admin API.
-#![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, SystemTime};
 

@@ -1,28 +1,14 @@
 //! Listing, describing, creating, growing and deleting topics.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
 use streamlane::{
-    admin::Admin,
     config::{Delivery, TopicSettings, Trim},
-    testing,
     testing::PrivateServer,
     *,
 };
 
-use crate::{
-    consumer::group::basics::{as_pod, worker},
-    support::*,
-};
-
-fn text(server: &PrivateServer, command: &[&str]) -> String {
-    server.command(command).unwrap().text()
-}
-
-fn int(server: &PrivateServer, command: &[&str]) -> i64 {
-    server.command(command).unwrap().int().unwrap()
-}
+use crate::support::*;
 
 fn registered_topics(server: &PrivateServer) -> Vec<String> {
     let all = server.command(&["ZRANGE", "re:topics", "0", "-1"]).unwrap();
@@ -37,18 +23,6 @@ fn keys(server: &PrivateServer) -> Vec<String> {
     all
 }
 
-/// Returns a command's call count from `INFO commandstats`.
-fn calls(server: &PrivateServer, command: &str) -> u64 {
-    let stats = text(server, &["INFO", "commandstats"]);
-    let of = format!("cmdstat_{command}:calls=");
-    let line = stats.lines().find_map(|line| line.strip_prefix(&of));
-    line.map_or(0, |l| l.split(',').next().unwrap().parse().unwrap())
-}
-
-fn admin(server: &PrivateServer) -> Admin {
-    Streams::connect(server.url()).unwrap().admin()
-}
-
 fn create_topic(streams: &Streams, topic: &str, partitions: u32) {
     let settings = TopicSettings::default().partitions(partitions);
     assert!(streams.admin().create(topic, settings).unwrap());
@@ -61,7 +35,7 @@ fn topics_are_registered_once_and_listed_in_order() {
     for n in (0..25).rev() {
         publish(&streams, &format!("listed-{n:02}"), 0..3);
     }
-    let once = calls(&server, "zadd");
+    let once = call_count(&server, "zadd");
     assert_eq!(once, 25, "one ZADD per process and topic");
     let seen = Seen::default();
     let read = recording(streams.consumer("listed-read").name("c"), &seen);
@@ -87,7 +61,7 @@ fn topics_are_registered_once_and_listed_in_order() {
     let exact = admin.topics(Some("listed-15"), 10).unwrap();
     assert_eq!((exact.topics.len(), exact.next), (10, None));
     assert_eq!(admin.topics(Some("m"), 10).unwrap().topics.len(), 0);
-    assert_eq!(calls(&server, "scan"), 0, "listing must not use SCAN");
+    assert_eq!(call_count(&server, "scan"), 0, "listing must not use SCAN");
     drop(consumer);
 }
 
@@ -123,11 +97,11 @@ fn denied_registry_write_warns_once_and_topic_works() {
     assert!(about[0].contains("ACL SETUSER <user> ~re:topics +zadd"));
     assert!(registered_topics(&server).is_empty());
     drop(consumer);
-    let adopted = admin(&server).adopt().unwrap();
+    let adopted = connect_admin(&server).adopt().unwrap();
     assert_eq!(adopted, ["unlisted-a", "unlisted-b"]);
     assert_eq!(registered_topics(&server), adopted);
     assert!(
-        admin(&server).adopt().unwrap().is_empty(),
+        connect_admin(&server).adopt().unwrap().is_empty(),
         "all topics are already registered"
     );
 }
@@ -176,7 +150,7 @@ fn describe_matches_server_state() {
     for p in 0..3 {
         let key = format!("re:s:{{described}}:{p}");
         let make = ["XGROUP", "CREATE", &key, "foreign", "0"];
-        assert_eq!(text(&server, &make), "OK");
+        assert_eq!(command_text(&server, &make), "OK");
     }
 
     let d = admin.describe("described").unwrap().unwrap();
@@ -184,7 +158,7 @@ fn describe_matches_server_state() {
     assert!(d.has_metadata && d.listed && d.co_located);
     assert_eq!((d.delayed, d.max_len), (2, Some(1_000_000)));
     assert_eq!(d.partitioner.as_deref(), Some("xxh3"));
-    let made = text(&server, &["HGET", "re:m:{described}", "createdUtc"]);
+    let made = command_text(&server, &["HGET", "re:m:{described}", "createdUtc"]);
     let made = made.split('.').next().unwrap().to_owned();
     let created = d.created.unwrap().elapsed().unwrap();
     assert!(
@@ -196,7 +170,7 @@ fn describe_matches_server_state() {
     assert_eq!((p.length, p.added, p.exists), (2, 3, true));
     assert_eq!((p.first, p.last), (Some(first[0]), Some(first[1])));
     assert_eq!((p.last_generated, p.groups), (first[2], 2));
-    let memory = int(&server, &["MEMORY", "USAGE", "re:s:{described}:0"]);
+    let memory = command_int(&server, &["MEMORY", "USAGE", "re:s:{described}:0"]);
     assert_eq!(p.memory, Some(memory.cast_unsigned()));
     assert_eq!(d.memory(), d.partitions.iter().map(|p| p.memory).sum());
     assert_eq!((d.partitions[1].length, d.partitions[1].first), (0, None));
@@ -225,17 +199,17 @@ fn describe_matches_server_state() {
 #[test]
 fn create_applies_settings_and_keeps_existing_topic() {
     let server = server();
-    let admin = admin(&server);
+    let admin = connect_admin(&server);
     let spread = TopicSettings::default()
         .partitions(5)
         .max_len(77)
         .co_locate_partitions(false);
     assert!(admin.create("made-apart", spread.clone()).unwrap());
     assert_eq!(
-        text(&server, &["HGET", "re:m:{made-apart}", "maxLen"]),
+        command_text(&server, &["HGET", "re:m:{made-apart}", "maxLen"]),
         "77"
     );
-    assert_eq!(int(&server, &["EXISTS", "re:s:made-apart:4"]), 1);
+    assert_eq!(command_int(&server, &["EXISTS", "re:s:made-apart:4"]), 1);
     let before = keys(&server);
     let more = TopicSettings::default().partitions(9);
     assert!(!admin.create("made-apart", more).unwrap());
@@ -303,7 +277,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
     assert!(e.contains("are in partition 2)"), "{e}");
     assert_eq!(
-        text(&server, &["HGET", "re:m:{grown-up}", "partitions"]),
+        command_text(&server, &["HGET", "re:m:{grown-up}", "partitions"]),
         "4"
     );
 }
@@ -329,9 +303,9 @@ fn adopt_registers_only_valid_topics() {
         server.command(command).unwrap();
     }
     let expected = ["*?[a]", "apart:with:colons", "old", "peer"];
-    assert_eq!(admin(&server).adopt().unwrap(), expected);
+    assert_eq!(connect_admin(&server).adopt().unwrap(), expected);
     assert_eq!(registered_topics(&server), expected);
-    assert!(admin(&server).describe("apart:with:colons").is_ok());
+    assert!(connect_admin(&server).describe("apart:with:colons").is_ok());
 }
 
 /// Creates a topic with every kind of key that deletion handles.
@@ -445,9 +419,9 @@ fn delete_removes_only_keys_of_topic() {
 #[test]
 fn deleting_topic_with_live_consumers_requires_force() {
     let server = server();
-    let streams = as_pod(&server, "in-use", 2, "svc-7");
+    let streams = open_as_pod(&server, "in-use", 2, "svc-7");
     publish_to(&streams, "in-use", 0, &["a", "b"]);
-    let operator = admin(&server);
+    let operator = connect_admin(&server);
     for (name, delivery) in [("o", Delivery::Ordered), ("q", Delivery::WorkQueue)] {
         let seen = Seen::default();
         let consumer = streams.consumer("in-use").name(name).delivery(delivery);

@@ -1,29 +1,18 @@
 //! Manual trimming through the admin API.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
 use streamlane::{
-    admin::{Admin, PartitionTrim, TrimTo},
+    admin::{PartitionTrim, TrimTo},
     metrics::TrimReason,
     testing::PrivateServer,
     *,
 };
 
-use crate::{
-    retention::background_trim::{
-        HOUR, add, add_old_topic, id, int, len, open_trimmer, retention_settings, set_position,
-        stream,
-    },
-    support::*,
-};
-
-fn admin(server: &PrivateServer) -> Admin {
-    Streams::connect(server.url()).unwrap().admin()
-}
+use crate::support::{retention::*, *};
 
 fn first(server: &PrivateServer, topic: &str) -> String {
-    let found = server.command(&["XRANGE", &stream(topic), "-", "+", "COUNT", "1"]);
+    let found = server.command(&["XRANGE", &stream_key(topic, 0), "-", "+", "COUNT", "1"]);
     found.unwrap().items()[0].items()[0].text()
 }
 
@@ -36,16 +25,20 @@ fn only(mut all: Vec<PartitionTrim>) -> PartitionTrim {
 fn trim_to_length_keeps_unread_unless_forced() {
     let server = server();
     add_old_topic(&server, "cutlen", 350);
-    let admin = admin(&server);
+    let admin = connect_admin(&server);
     let to = |n| admin.trim("cutlen", TrimTo::Length(n));
     let planned = only(to(345).preview().unwrap());
     assert_eq!(
         (planned.length, planned.trimmed, planned.exact),
         (350, 5, true)
     );
-    assert_eq!(len(&server, "cutlen"), 350, "a preview must not write");
+    assert_eq!(
+        stream_len(&server, "cutlen", 0),
+        350,
+        "a preview must not write"
+    );
     assert_eq!(only(to(345).apply().unwrap()), planned);
-    assert_eq!(first(&server, "cutlen"), id(5));
+    assert_eq!(first(&server, "cutlen"), old_id(5));
     // The position of an unregistered consumer.
     set_position(&server, "cutlen", "slow", 210);
     let planned = only(to(100).preview().unwrap());
@@ -53,7 +46,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
         (planned.trimmed, &planned.held_by[..]),
         (205, &["slow".into()][..])
     );
-    assert_eq!(planned.committed.unwrap().to_string(), id(210));
+    assert_eq!(planned.committed.unwrap().to_string(), old_id(210));
     assert!(
         planned
             .to_string()
@@ -61,8 +54,8 @@ fn trim_to_length_keeps_unread_unless_forced() {
     );
     assert_eq!(only(to(100).apply().unwrap()), planned);
     assert_eq!(
-        (len(&server, "cutlen"), &*first(&server, "cutlen")),
-        (140, &*id(210))
+        (stream_len(&server, "cutlen", 0), &*first(&server, "cutlen")),
+        (140, &*old_id(210))
     );
     // A consumer past the trim point does not block it.
     set_position(&server, "cutlen", "slow", 300);
@@ -71,8 +64,8 @@ fn trim_to_length_keeps_unread_unless_forced() {
     assert_eq!(only(to(3).force().preview().unwrap()).trimmed, 97);
     assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 97);
     assert_eq!(
-        (len(&server, "cutlen"), &*first(&server, "cutlen")),
-        (3, &*id(347))
+        (stream_len(&server, "cutlen", 0), &*first(&server, "cutlen")),
+        (3, &*old_id(347))
     );
     assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 0);
     assert_eq!(
@@ -97,7 +90,7 @@ fn trim_to_age_keeps_unread_unless_forced() {
     assert_eq!(only(to.clone().force().preview().unwrap()).trimmed, 20);
     assert_eq!(only(to.apply().unwrap()), planned);
     assert_eq!(only(to.force().apply().unwrap()).trimmed, 13);
-    assert_eq!(len(&server, "cutage"), 5);
+    assert_eq!(stream_len(&server, "cutage", 0), 5);
     let trimmed = &streams.trim_stats()[0];
     assert_eq!(trimmed.messages(TrimReason::Age), 20);
 }
@@ -105,7 +98,7 @@ fn trim_to_age_keeps_unread_unless_forced() {
 #[test]
 fn invalid_trim_requests_are_rejected() {
     let server = server();
-    let admin = admin(&server);
+    let admin = connect_admin(&server);
     let e = admin
         .trim("nothing", TrimTo::Length(1))
         .apply()
@@ -133,13 +126,13 @@ fn trim_now_applies_retention_settings() {
         panic!("one partition");
     };
     assert_eq!((done.trimmed, done.unread, done.length), (9, 0, 22));
-    assert_eq!(done.low_watermark.unwrap().to_string(), id(9));
+    assert_eq!(done.low_watermark.unwrap().to_string(), old_id(9));
     assert!(done.held_by == ["slow"] && !done.released);
     server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
     let done = streams.admin().trim_now("byhand").unwrap();
     assert_eq!((done[0].trimmed, done[0].length), (21, 1));
     assert_eq!(
-        int(&server, &["EXISTS", "re:tr:{byhand}"]),
+        command_int(&server, &["EXISTS", "re:tr:{byhand}"]),
         0,
         "a manual trim takes no lease"
     );
@@ -156,10 +149,10 @@ fn million_entries_are_trimmed_in_small_steps() {
     for n in 0..10u64 {
         let from = (1_700_000_000_000 + n * 100_000).to_string();
         client
-            .command(&["EVAL", make, "1", &stream("million"), &from])
+            .command(&["EVAL", make, "1", &stream_key("million", 0), &from])
             .unwrap();
     }
-    let key = stream("million");
+    let key = stream_key("million", 0);
     client
         .command(&["XGROUP", "CREATE", &key, "old", "0"])
         .unwrap();
@@ -175,9 +168,9 @@ fn million_entries_are_trimmed_in_small_steps() {
         ">",
     ];
     client.command(&read).unwrap();
-    assert_eq!(len(&server, "million"), 1_000_000);
+    assert_eq!(stream_len(&server, "million", 0), 1_000_000);
     client.command(&["CONFIG", "RESETSTAT"]).unwrap();
-    let admin = admin(&server);
+    let admin = connect_admin(&server);
     let listed = admin.consumers("million").unwrap();
     assert_eq!((listed.len(), listed[0].pending), (1, 200_000));
     let to = admin.trim("million", TrimTo::Length(500_000));
@@ -214,5 +207,5 @@ fn million_entries_are_trimmed_in_small_steps() {
     let acks = calls("cmdstat_xack:calls=");
     assert!(acks >= 400, "200 000 pending entries in {acks} steps");
     // The stream is still usable.
-    add(&server, "million", 2_000_000..2_000_001);
+    add_old_entries(&server, "million", 2_000_000..2_000_001);
 }

@@ -15,59 +15,7 @@ use streamlane::{
     *,
 };
 
-use super::leases::*;
-use crate::support::*;
-
-/// Documented time limit for recovery after an outage.
-pub(crate) const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
-/// Allowance for OS scheduling delays.
-pub(crate) const SCHEDULING_SLACK: Duration = ms(300);
-
-/// A member with a slow handler that records the start time of each call.
-pub(crate) struct SlowMember {
-    pub(crate) streams: Streams,
-    pub(crate) consumer: Consumer,
-    pub(crate) calls: Seen<Instant>,
-}
-
-pub(crate) fn slow_member(url: &str, topic: &str, work: Duration) -> SlowMember {
-    let (streams, builder) = member_builder(url, "slow", topic);
-    let calls = Seen::default();
-    let all = calls.clone();
-    let consumer = builder.shared(move |_: &Message<'_>| {
-        all.push(Instant::now());
-        thread::sleep(work);
-        Ok(())
-    });
-    SlowMember {
-        consumer: consumer.start().unwrap(),
-        streams,
-        calls,
-    }
-}
-
-impl SlowMember {
-    /// Counts the handler calls that started in `from..to`.
-    pub(crate) fn calls_between(&self, from: Instant, to: Instant) -> usize {
-        let all = self.calls.all();
-        all.iter().filter(|at| (from..to).contains(at)).count()
-    }
-
-    /// Waits for the next handler call and returns the elapsed time.
-    #[track_caller]
-    pub(crate) fn wait_for_call(&self) -> Duration {
-        let (begun, before) = (Instant::now(), self.calls.len());
-        wait_until("a call", || self.calls.len() > before);
-        begun.elapsed()
-    }
-}
-
-/// Publishes `each` messages to each of the eight partitions.
-pub(crate) fn fill_up(server: &PrivateServer, topic: &str, each: usize) {
-    let bodies: Vec<_> = (0..each).map(|n| n.to_string()).collect();
-    let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
-    fill(server, topic, &bodies);
-}
+use crate::support::{leases::*, *};
 
 /// Covers `NOREPLICAS`, `BUSY` and `CLIENT PAUSE WRITE`.
 #[test]
@@ -76,7 +24,7 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     server
         .command(&["CONFIG", "SET", "busy-reply-threshold", "100"])
         .unwrap();
-    fill_up(&server, "refused", 100);
+    fill_backlog(&server, "refused", 100);
     let a = slow_member(&server.url(), "refused", ms(100));
     wait_until_running(&a.consumer);
     let publisher = a.streams.publisher("refused").unwrap();
@@ -483,16 +431,6 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
         });
         assert_eq!(logged(&[&topic, "event=partition_lost"]), [""; 0]);
     }
-}
-
-/// Returns a command's call count from `INFO commandstats`.
-fn call_count(server: &PrivateServer, command: &str) -> u32 {
-    let all = server.command(&["INFO", "commandstats"]).unwrap().text();
-    let calls = all.split(&format!("cmdstat_{command}:calls=")).nth(1);
-    calls.map_or(0, |rest| {
-        let n = rest.split(',').next().unwrap();
-        n.parse().unwrap()
-    })
 }
 
 /// The expired lane has a position that it cannot commit. That must not delay other lanes.

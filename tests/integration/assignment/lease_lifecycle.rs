@@ -1,5 +1,4 @@
 //! Leased assignment combined with topic growth, resets, slow networks and standby members.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     thread,
@@ -14,11 +13,7 @@ use streamlane::{
     *,
 };
 
-use super::{
-    lease_faults::{SCHEDULING_SLACK, fill_up, slow_member},
-    leases::{Member, RENEW, TTL, fill, join, join_as, lease_fields, ms, wait_until_balanced},
-};
-use crate::support::*;
+use crate::support::{leases::*, *};
 
 #[test]
 fn new_partitions_are_balanced_and_read_from_start() {
@@ -135,7 +130,7 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     const HASH: &str = "re:o:{slowly}:c";
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    fill_up(&server, "slowly", 400);
+    fill_backlog(&server, "slowly", 400);
     let a = slow_member(&relay.url(), "slowly", ms(40));
     wait_until_running(&a.consumer);
     relay.fault(Direction::Replies, Fault::Delay(ms(700)));

@@ -1,9 +1,4 @@
 //! Leased partition assignment. The instances run in one process and differ by `PodName`.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
     collections::BTreeSet,
@@ -20,117 +15,11 @@ use streamlane::{
     config::Persist,
     consumer::{ConsumerBuilder, LeaseState},
     health::{Rule, Status},
-    testing::{Direction, Fault, PrivateServer, Relay},
+    testing::{Direction, Fault, Relay},
     *,
 };
 
-use crate::support::*;
-
-pub(crate) const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
-
-/// Long enough for renewals on a busy machine, short enough to wait for expiry.
-pub(crate) const TTL: Duration = ms(2500);
-pub(crate) const RENEW: Duration = ms(400);
-
-/// A consumer instance that records the partition and body of each message.
-pub(crate) struct Member {
-    pub(crate) streams: Streams,
-    pub(crate) consumer: Consumer,
-    pub(crate) seen: Seen<(u32, String)>,
-}
-
-pub(crate) fn member_builder(url: &str, pod: &str, topic: &str) -> (Streams, ConsumerBuilder) {
-    let streams = Streams::open(settings(url, topic, 8).pod_name(pod)).unwrap();
-    let builder = streams.consumer(topic).name("c");
-    let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
-    (streams, builder.persist_interval(ms(100)).block(ms(2000)))
-}
-
-pub(crate) fn join_as(
-    url: &str,
-    pod: &str,
-    topic: &str,
-    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
-) -> Member {
-    let (streams, builder) = member_builder(url, pod, topic);
-    let seen = Seen::default();
-    let all = seen.clone();
-    let consumer = configure(builder).shared(move |m: &Message<'_>| {
-        all.push((
-            m.partition(),
-            String::from_utf8_lossy(m.body()).into_owned(),
-        ));
-        Ok(())
-    });
-    Member {
-        consumer: consumer.start().unwrap(),
-        streams,
-        seen,
-    }
-}
-
-pub(crate) fn join(url: &str, pod: &str, topic: &str) -> Member {
-    join_as(url, pod, topic, |b| b)
-}
-
-impl Member {
-    pub(crate) fn owned_count(&self) -> usize {
-        self.consumer.owned().len()
-    }
-
-    /// Returns the partitions for which this instance runs a lane.
-    pub(crate) fn lanes(&self) -> Vec<u32> {
-        let lanes = self.consumer.partitions();
-        lanes.iter().map(|p| p.partition).collect()
-    }
-
-    pub(crate) fn connects(&self, partition: u32) -> Option<u64> {
-        let all = self.consumer.partitions();
-        all.iter()
-            .find(|p| p.partition == partition)
-            .map(|p| p.connects)
-    }
-}
-
-/// Waits until all eight partitions have one owner and the members' counts differ by at most one.
-#[track_caller]
-pub(crate) fn wait_until_balanced(members: &[&Member]) {
-    let is_balanced = || {
-        let all: Vec<u32> = members.iter().flat_map(|m| m.consumer.owned()).collect();
-        let lanes: Vec<u32> = members.iter().flat_map(|m| m.lanes()).collect();
-        let sizes = || members.iter().map(|m| m.owned_count());
-        let covers_all = |v: &[u32]| v.len() == 8 && v.iter().collect::<BTreeSet<_>>().len() == 8;
-        covers_all(&all)
-            && covers_all(&lanes)
-            && sizes().max().unwrap() - sizes().min().unwrap() <= 1
-    };
-    let initial: Vec<_> = members.iter().map(|m| m.consumer.owned()).collect();
-    let in_time = testing::eventually(WAIT_TIMEOUT, is_balanced);
-    assert!(
-        in_time,
-        "from {initial:?} to {:?}",
-        members
-            .iter()
-            .map(|m| (m.consumer.owned(), m.lanes()))
-            .collect::<Vec<_>>()
-    );
-}
-
-pub(crate) fn fill(server: &PrivateServer, topic: &str, bodies: &[&str]) {
-    let streams = open(&server.url(), topic, 8);
-    for p in 0..8 {
-        publish_to(&streams, topic, p, bodies);
-    }
-}
-
-pub(crate) fn lease_fields(server: &PrivateServer, topic: &str) -> Vec<String> {
-    let all = server
-        .command(&["HKEYS", &format!("re:o:{{{topic}}}:c")])
-        .unwrap();
-    all.items().iter().map(testing::Reply::text).collect()
-}
+use crate::support::{leases::*, *};
 
 #[test]
 fn rebalance_is_even_and_restarts_only_moved_lanes() {

@@ -1,10 +1,5 @@
 //! Static assignment, including missing and duplicate indexes. The instances run in one process and
 //! differ by `PodName`.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
     collections::BTreeSet,
@@ -22,10 +17,6 @@ use streamlane::{
 };
 
 use crate::support::*;
-
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
 
 const TTL: Duration = ms(2500);
 const RENEW: Duration = ms(300);

@@ -1,5 +1,4 @@
 //! How settings, topic metadata and server configuration affect startup.
-#![allow(clippy::unwrap_used)]
 
 use streamlane::{
     config::{ConsumerSettings, Delivery, Persist, StartFrom, TopicSettings},

@@ -1,3 +1,5 @@
+//! Publishing and consuming with default settings.
+
 use std::time::{Duration, Instant};
 
 use streamlane::*;

@@ -1,6 +1,6 @@
 //! Faults that every delivery mode must survive and report.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{collections::BTreeSet, thread};
 
 use streamlane::{
     admin::ProgressState,
@@ -11,7 +11,6 @@ use streamlane::{
     *,
 };
 
-use super::group::basics::{SHORT, as_pod, stream};
 use crate::support::*;
 
 const ALL: &[Delivery] = &[
@@ -21,7 +20,6 @@ const ALL: &[Delivery] = &[
 ];
 const LEASED: &[Delivery] = &[Delivery::Ordered, Delivery::LeasedQueue];
 const QUEUES: &[Delivery] = &[Delivery::WorkQueue, Delivery::LeasedQueue];
-const HOUR: Duration = Duration::from_hours(1);
 
 /// A private server with one topic, consumed in one delivery mode.
 struct Case {
@@ -40,7 +38,7 @@ fn for_modes(name: &str, modes: &[Delivery], partitions: u32, test: impl Fn(&Cas
             let thread = thread::Builder::new().name(topic.clone());
             let run = move || {
                 let server = server();
-                let streams = as_pod(&server, &topic, partitions, "a");
+                let streams = open_as_pod(&server, &topic, partitions, "a");
 
                 test(&Case {
                     streams,
@@ -79,14 +77,14 @@ impl Case {
     }
 
     fn key(&self) -> String {
-        stream(&self.topic, 0)
+        stream_key(&self.topic, 0)
     }
 
     /// Appends entries with the IDs `1-1` to `count-1`, even at `maxmemory`.
     fn fill(&self, partition: u32, count: u32) {
         let script = "#!lua flags=allow-oom
             for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], n .. '-1', 'b', n, 't', 'T') end";
-        let key = stream(&self.topic, partition);
+        let key = stream_key(&self.topic, partition);
         self.server
             .command(&["EVAL", script, "1", &key, &count.to_string()])
             .unwrap();
@@ -346,7 +344,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported() {
 fn a_standby_beside_a_live_owner_is_ready_and_drains() {
     for_modes("standby", LEASED, 1, |case| {
         let _owner = case.start();
-        let streams = as_pod(&case.server, &case.topic, 1, "b");
+        let streams = open_as_pod(&case.server, &case.topic, 1, "b");
         let standby = recording(case.builder(&streams), &case.seen)
             .start()
             .unwrap();

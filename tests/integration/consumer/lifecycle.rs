@@ -1,9 +1,4 @@
 //! Stopping, pausing and draining consumers, including from inside handlers.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
     fs,
@@ -20,57 +15,21 @@ use streamlane::{
     config::{Persist, StartFrom},
     consumer::LaneState,
     health::Status,
-    testing::PrivateServer,
     *,
 };
 
-use crate::{process::run_isolated, support::*};
-
-/// Long enough that waiting for a blocking read would fail a test.
-pub(crate) const BLOCK: Duration = Duration::from_secs(30);
-/// Far below `BLOCK`, but generous enough for a busy machine.
-const PROMPT_LIMIT: Duration = Duration::from_secs(5);
-
-#[track_caller]
-pub(crate) fn assert_prompt<T>(description: &str, f: impl FnOnce() -> T) -> T {
-    let start = Instant::now();
-    let result = f();
-    assert!(
-        start.elapsed() < PROMPT_LIMIT,
-        "{description} took {:?}",
-        start.elapsed()
-    );
-    result
-}
-
-pub(crate) fn idle(server: &PrivateServer, topic: &str) -> (Streams, Consumer, Seen<String>) {
-    let streams = open(&server.url(), topic, 2);
-    let seen = Seen::default();
-    let consumer = recording(streams.consumer(topic).name("c").block(BLOCK), &seen);
-    let consumer = consumer.start().unwrap();
-    (streams, consumer, seen)
-}
-
-#[track_caller]
-pub(crate) fn wait_until_stopped(consumer: &Consumer) {
-    wait_until("every lane to end", || {
-        consumer
-            .partitions()
-            .iter()
-            .all(|p| p.state == LaneState::Stopped)
-    });
-}
+use crate::support::{process::run_isolated, *};
 
 #[test]
 fn every_stop_path_returns_promptly() {
     let server = server();
-    let (_streams, consumer, _) = idle(&server, "twice");
+    let (_streams, consumer, _) = idle_consumer(&server, "twice");
     let first = assert_prompt("the first stop", || consumer.stop());
     let second = assert_prompt("the second stop", || consumer.stop());
     assert_eq!(first, second);
     assert!(first.still_running.is_empty() && first.uncommitted.is_empty());
 
-    let (_streams, consumer, _) = idle(&server, "threads");
+    let (_streams, consumer, _) = idle_consumer(&server, "threads");
     assert_prompt("stopping from two threads", || {
         thread::scope(|s| {
             let other = s.spawn(|| consumer.stop());
@@ -78,17 +37,17 @@ fn every_stop_path_returns_promptly() {
         });
     });
 
-    let (_streams, consumer, _) = idle(&server, "dropped");
+    let (_streams, consumer, _) = idle_consumer(&server, "dropped");
     assert_prompt("dropping", || drop(consumer));
 
-    let (streams, consumer, _) = idle(&server, "all");
+    let (streams, consumer, _) = idle_consumer(&server, "all");
     let waiting = streams.clone();
     let waits = thread::spawn(move || waiting.wait());
     assert_prompt("stopping all", || streams.stop());
     assert_prompt("waiting for the stop", || waits.join().unwrap().unwrap());
     wait_until_stopped(&consumer);
 
-    let (_streams, consumer, seen) = idle(&server, "paused");
+    let (_streams, consumer, seen) = idle_consumer(&server, "paused");
     consumer.pause();
     let streams = open(&server.url(), "paused", 2);
     publish(&streams, "paused", 0..10);
@@ -165,7 +124,7 @@ fn a_handler_may_stop_its_own_consumer() {
                 assert!(m.is_cancelled());
             }
         };
-        let builder = streams.consumer(topic).name("c").block(BLOCK);
+        let builder = streams.consumer(topic).name("c").block(LONG_BLOCK);
         let consumer = if batches {
             builder.shared_batches(move |batch| {
                 batch.each(|m| {
@@ -201,7 +160,7 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
     let consumer = streams
         .consumer("last")
         .name("c")
-        .block(BLOCK)
+        .block(LONG_BLOCK)
         .shared(move |_| {
             wait_until("the consumer handle", || me.get().is_some());
             record.push(());
@@ -227,7 +186,7 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
     let seen = Seen::default();
     let (all, record, stopped) = (streams.clone(), seen.clone(), Arc::clone(&other));
     let publisher = streams.publisher("chatty").unwrap();
-    let consumer = streams.consumer("chatty").name("c").block(BLOCK);
+    let consumer = streams.consumer("chatty").name("c").block(LONG_BLOCK);
     let consumer = consumer.shared(move |m| {
         let n: u32 = std::str::from_utf8(m.body())?.parse()?;
         if n < 5 {
@@ -267,7 +226,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
             .consumer(topic)
             .name("c")
             .persist(persist)
-            .block(BLOCK);
+            .block(LONG_BLOCK);
         if persist == Persist::AsyncBatch {
             consumer = consumer.persist_interval(Duration::from_hours(1));
         }
@@ -400,7 +359,7 @@ fn stop_detaches_and_reports_stuck_handler() {
 #[test]
 fn pause_applies_to_consumer_or_single_partition() {
     let server = server();
-    let (streams, consumer, seen) = idle(&server, "pauses");
+    let (streams, consumer, seen) = idle_consumer(&server, "pauses");
     wait_until_running(&consumer);
     assert!(consumer.pause_partition(0) && !consumer.pause_partition(2));
     publish_to(&streams, "pauses", 0, &["a"]);
@@ -434,15 +393,6 @@ fn pause_applies_to_consumer_or_single_partition() {
     seen.wait_for(4);
 }
 
-/// The names of this process's threads.
-pub(crate) fn threads() -> Vec<String> {
-    let tasks = fs::read_dir("/proc/self/task").unwrap();
-    tasks
-        .filter_map(|t| fs::read_to_string(t.ok()?.path().join("comm")).ok())
-        .map(|name| name.trim().to_owned())
-        .collect()
-}
-
 /// Runs in a child process to exclude the threads and descriptors of other tests.
 #[test]
 fn stopped_consumer_leaks_no_threads_or_descriptors() {
@@ -460,12 +410,15 @@ fn start_and_stop_consumers() {
         publish(&streams, "leftovers", 0..3);
         seen.wait_for(3);
         wait_until_running(&consumer);
-        assert_eq!(threads().iter().filter(|t| *t == "positions").count(), 1);
+        assert_eq!(
+            thread_names().iter().filter(|t| *t == "positions").count(),
+            1
+        );
         consumer.stop();
     };
     let descriptors = || fs::read_dir("/proc/self/fd").unwrap().count();
     let sorted = || {
-        let mut all = threads();
+        let mut all = thread_names();
         all.sort();
         all
     };
@@ -478,7 +431,7 @@ fn start_and_stop_consumers() {
     // The kernel lists a thread for a moment after it was joined.
     let ours = |t: &String| t.starts_with("lane") || t == "positions";
     wait_until("the consumer's threads to be gone", || {
-        !threads().iter().any(ours)
+        !thread_names().iter().any(ours)
     });
     let before = (sorted(), descriptors());
     for _ in 0..5 {

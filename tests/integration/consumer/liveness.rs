@@ -1,9 +1,4 @@
 //! Consumers make progress and stop in time despite misbehaving servers and handlers.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
     sync::{Arc, Mutex, mpsc},
@@ -18,8 +13,7 @@ use streamlane::{
     *,
 };
 
-use super::lifecycle::{assert_prompt, wait_until_stopped};
-use crate::{producer::publishing::one_partition, support::*};
+use crate::support::*;
 
 /// Starts a stub server with one partition and two messages. `other` can override any reply.
 fn two_messages(
@@ -37,7 +31,7 @@ fn two_messages(
             Reply::Array(vec![Reply::bulk(id), Reply::Array(fields)])
         };
         StubResponse::Reply(match &args[0][..] {
-            b"HMGET" if args[1] == meta.as_bytes() => one_partition(args),
+            b"HMGET" if args[1] == meta.as_bytes() => one_partition_metadata(args),
             b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
             // Only partition 0 has a stream.
             b"EXISTS" if args.len() > 2 => Reply::Int(0),

@@ -1,5 +1,4 @@
 //! Consumer memory is bounded by `BatchBytes`, regardless of `BatchSize`.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     env, fs,
@@ -17,6 +16,7 @@ use crate::support::*;
 const PARTITIONS: u32 = 16;
 const MESSAGES_PER_PARTITION: usize = 4;
 const BODY: usize = 5_000_000;
+
 /// Default of `BatchBytes`.
 const BUDGET: usize = 256 * 1024;
 

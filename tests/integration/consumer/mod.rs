@@ -2,9 +2,9 @@
 
 mod basics;
 mod faults;
-pub(crate) mod group;
+mod group;
 mod lifecycle;
 mod liveness;
 mod memory;
-pub(crate) mod ordered;
+mod ordered;
 mod reading;

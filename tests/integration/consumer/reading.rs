@@ -1,9 +1,4 @@
 //! Read modes, type filters, draining and lane threads.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
     sync::{Mutex, mpsc},
@@ -13,14 +8,13 @@ use std::{
 
 use streamlane::{config::ReadMode, testing::PrivateServer, *};
 
-use super::lifecycle::{BLOCK, assert_prompt, idle, threads, wait_until_stopped};
 use crate::support::*;
 
 #[test]
 fn drain_finishes_with_empty_or_deleted_tail() {
     let server = server();
     // An empty topic.
-    let (_streams, consumer, _) = idle(&server, "empty");
+    let (_streams, consumer, _) = idle_consumer(&server, "empty");
     assert_prompt("draining an empty topic", || consumer.drain(WAIT_TIMEOUT)).unwrap();
 
     // The last entries are deleted before and during the drain.
@@ -68,7 +62,7 @@ fn drain_error_names_partition_and_state() {
     ] {
         let streams = open(&server.url(), topic, 2);
         publish_to(&streams, topic, 1, &["x"]);
-        let consumer = streams.consumer(topic).name("c").block(BLOCK);
+        let consumer = streams.consumer(topic).name("c").block(LONG_BLOCK);
         let consumer = consumer.shared(move |_| match kind {
             ErrorKind::Stopped => Err("no more").or_stop(),
             _ => Err("not yet").or_block(),
@@ -196,7 +190,7 @@ fn poll_mode_backs_off_when_idle() {
         .unwrap();
     assert!(
         !lane.contains("flags=b"),
-        "poll mode must not use BLOCK: {lane}"
+        "poll mode must not use LONG_BLOCK: {lane}"
     );
     consumer.drain(WAIT_TIMEOUT).unwrap();
 }
@@ -206,7 +200,7 @@ fn spinning_lane_delivers_and_drains() {
     let server = server();
     let streams = open(&server.url(), "spins", 1);
     let seen = Seen::default();
-    let consumer = streams.consumer("spins").name("c").block(BLOCK);
+    let consumer = streams.consumer("spins").name("c").block(LONG_BLOCK);
     let consumer = recording(consumer.spin(Duration::from_millis(2)), &seen);
     let consumer = consumer.start().unwrap();
     for n in 0..20 {
@@ -252,11 +246,16 @@ fn lane_thread_is_named_and_runs_start_hook() {
         seen.all()
     );
     // Linux truncates thread names to 15 bytes.
-    let lanes = || threads().iter().filter(|t| t.contains("-orders-o")).count();
+    let lanes = || {
+        thread_names()
+            .iter()
+            .filter(|t| t.contains("-orders-o"))
+            .count()
+    };
     assert!(
-        threads().contains(&"lane2-orders-of".to_owned()),
+        thread_names().contains(&"lane2-orders-of".to_owned()),
         "{:?}",
-        threads()
+        thread_names()
     );
     assert_eq!(lanes(), 3);
     consumer.stop();

@@ -1,5 +1,4 @@
 //! Delayed messages are published exactly once, in order and never early, by any running process.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     collections::BTreeSet,
@@ -16,25 +15,9 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    producer::publishing::{entries, length},
-    support::*,
-};
+use crate::support::*;
 
-const HOUR: Duration = Duration::from_hours(1);
-const SOON: Duration = Duration::from_millis(50);
-
-fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
-
-fn text(server: &PrivateServer, command: &[&str]) -> String {
-    server.command(command).unwrap().text()
-}
-
-fn int(server: &PrivateServer, command: &[&str]) -> i64 {
-    server.command(command).unwrap().int().unwrap()
-}
+const SHORT_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns the server time in milliseconds.
 fn server_ms(server: &PrivateServer) -> u64 {
@@ -51,13 +34,8 @@ fn due_ms(delayed: &ScheduledMessage) -> u64 {
         .as_millis() as u64
 }
 
-fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
-    let all = entries(server, topic, partition).into_iter();
-    all.map(|(_, fields)| fields[1].clone()).collect()
-}
-
 fn total(server: &PrivateServer, topic: &str, partitions: u32) -> i64 {
-    (0..partitions).map(|p| length(server, topic, p)).sum()
+    (0..partitions).map(|p| stream_len(server, topic, p)).sum()
 }
 
 /// Returns all delay queue keys.
@@ -101,12 +79,14 @@ fn delayed_messages_are_published_in_due_order() {
         same.iter()
             .all(|d| d.due() == due_at && !d.repeated() && d.partition() == 0)
     );
-    wait_until("all to be published", || length(&server, "later", 0) == 53);
+    wait_until("all to be published", || {
+        stream_len(&server, "later", 0) == 53
+    });
     let all = entries(&server, "later", 0);
     let mut order = vec!["now".to_owned(), "first".to_owned()];
     order.extend((0..50).map(|n| format!("same-{n}")));
     order.push("last".to_owned());
-    assert_eq!(bodies(&server, "later", 0), order);
+    assert_eq!(stored_bodies(&server, "later", 0), order);
     let id = |n: usize| all[n].0.parse::<StreamId>().unwrap();
     assert!(id(0) == now && id(1).ms() >= due_ms(&first) && id(2).ms() >= due_ms(&same[0]));
     assert!(id(52).ms() >= due_ms(&last), "must not be published early");
@@ -153,12 +133,12 @@ fn delayed_entry_matches_directly_published_entry() {
     let mut expected = 0;
     let mut published = |description| {
         expected += 1;
-        wait_until(description, || length(&server, "bytes", 0) == expected);
+        wait_until(description, || stream_len(&server, "bytes", 0) == expected);
     };
     for n in 0..6 {
         nth!(publisher, n, all, large).publish().unwrap();
         published("the direct message");
-        let later = nth!(publisher, n, all, large).deliver_after(SOON);
+        let later = nth!(publisher, n, all, large).deliver_after(SHORT_DELAY);
         later.publish().unwrap();
         published("the delayed message");
         let past = nth!(dedicated, n, all, large).deliver_at(UNIX_EPOCH);
@@ -185,11 +165,14 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     }
     draft().deliver_after(Duration::ZERO).publish().unwrap();
     wait_until("all messages to be published", || {
-        length(&server, "times", 0) == 4
+        stream_len(&server, "times", 0) == 4
     });
     let years = 366 * 24 * HOUR;
     for (refused, named) in [
-        (draft().deliver_at(UNIX_EPOCH - SOON).publish(), "1970"),
+        (
+            draft().deliver_at(UNIX_EPOCH - SHORT_DELAY).publish(),
+            "1970",
+        ),
         (
             draft().deliver_at(SystemTime::now() + 11 * years).publish(),
             "10 years",
@@ -216,7 +199,7 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     let small = Streams::open(small).unwrap().publisher("times").unwrap();
     let e = small
         .message("T", &large)
-        .deliver_after(SOON)
+        .deliver_after(SHORT_DELAY)
         .publish()
         .unwrap_err();
     assert_eq!(
@@ -253,7 +236,7 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
         total(&server, "withdrawn", 2) == 2
     });
     let left: BTreeSet<_> = (0..2)
-        .flat_map(|p| bodies(&server, "withdrawn", p))
+        .flat_map(|p| stored_bodies(&server, "withdrawn", p))
         .collect();
     assert_eq!(left, ["c", "d"].map(String::from).into());
     assert!(!publisher.cancel(&third).unwrap() && !other.cancel(&fourth).unwrap());
@@ -319,10 +302,10 @@ fn partition_is_fixed_at_scheduling_time() {
         total(&server, "grown", 6) == 45
     });
     for (delayed, k) in delayed.iter().zip(&names) {
-        let there = bodies(&server, "grown", delayed.partition());
+        let there = stored_bodies(&server, "grown", delayed.partition());
         assert!(there.contains(k), "{delayed}");
     }
-    assert_eq!(bodies(&server, "grown", 5), ["new"]);
+    assert_eq!(stored_bodies(&server, "grown", 5), ["new"]);
 }
 
 #[test]
@@ -340,10 +323,16 @@ fn non_colocated_partitions_have_separate_delay_queues() {
         let delayed = m.deliver_after(ms(300)).publish().unwrap();
         let stream = format!("re:s:apart:{}", delayed.partition());
         if n == 0 {
-            assert_eq!(int(&server, &["EXISTS", &format!("re:dl:{{{stream}}}")]), 1);
-            assert_eq!(int(&server, &["EXISTS", &format!("re:di:{{{stream}}}")]), 1);
             assert_eq!(
-                int(&server, &["EXISTS", &format!("re:once:{{{stream}}}:id-0")]),
+                command_int(&server, &["EXISTS", &format!("re:dl:{{{stream}}}")]),
+                1
+            );
+            assert_eq!(
+                command_int(&server, &["EXISTS", &format!("re:di:{{{stream}}}")]),
+                1
+            );
+            assert_eq!(
+                command_int(&server, &["EXISTS", &format!("re:once:{{{stream}}}:id-0")]),
                 1
             );
         }
@@ -351,11 +340,11 @@ fn non_colocated_partitions_have_separate_delay_queues() {
     let streams_of = |p: u32| format!("re:s:apart:{p}");
     wait_until("all messages to be published", || {
         (0..4)
-            .map(|p| int(&server, &["XLEN", &streams_of(p)]))
+            .map(|p| command_int(&server, &["XLEN", &streams_of(p)]))
             .sum::<i64>()
             == 40
     });
-    assert!((0..4).all(|p| int(&server, &["XLEN", &streams_of(p)]) > 0));
+    assert!((0..4).all(|p| command_int(&server, &["XLEN", &streams_of(p)]) > 0));
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
@@ -380,12 +369,12 @@ fn dedupe_id_schedules_message_once() {
         (ErrorKind::Argument, Outcome::NotApplied),
         "{e}"
     );
-    assert!(int(&server, &["PTTL", "re:once:{once-later}:id"]) > 3_000_000);
+    assert!(command_int(&server, &["PTTL", "re:once:{once-later}:id"]) > 3_000_000);
     wait_until("the first message", || {
-        length(&server, "once-later", 0) == 1
+        stream_len(&server, "once-later", 0) == 1
     });
-    assert_eq!(bodies(&server, "once-later", 0), ["first"]);
-    let late = draft("late").deliver_after(SOON).publish().unwrap();
+    assert_eq!(stored_bodies(&server, "once-later", 0), ["first"]);
+    let late = draft("late").deliver_after(SHORT_DELAY).publish().unwrap();
     assert!(late.repeated() && !publisher.cancel(&late).unwrap());
     // The dedupe ID was first used by a direct publish.
     let id = publisher
@@ -394,15 +383,15 @@ fn dedupe_id_schedules_message_once() {
         .publish()
         .unwrap();
     let m = publisher.message("T", "B").dedupe("other", HOUR);
-    let repeated = m.deliver_after(SOON).publish().unwrap();
+    let repeated = m.deliver_after(SHORT_DELAY).publish().unwrap();
     assert!(repeated.repeated() && due_ms(&repeated) == id.id.ms());
     assert!(!publisher.cancel(&repeated).unwrap());
     let status = status(&streams, "once-later");
     assert_eq!((status.scheduled, status.repeated), (1, 3));
     // A malformed dedupe marker.
-    text(&server, &["SET", "re:once:{once-later}:odd", "~1 x"]);
+    command_text(&server, &["SET", "re:once:{once-later}:odd", "~1 x"]);
     let odd = || publisher.message("T", "B").dedupe("odd", HOUR);
-    let e = odd().deliver_after(SOON).publish().unwrap_err();
+    let e = odd().deliver_after(SHORT_DELAY).publish().unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Config, Outcome::NotApplied),
@@ -448,9 +437,9 @@ fn consumer_only_process_publishes_due_messages() {
     let publisher = gone.publisher("left").unwrap();
     drop(gone);
     let m = publisher.message("T", "while it was there");
-    m.deliver_after(SOON).publish().unwrap();
+    m.deliver_after(SHORT_DELAY).publish().unwrap();
     wait_until("the publisher-only process to publish the message", || {
-        length(&server, "left", 0) == 1
+        stream_len(&server, "left", 0) == 1
     });
     let m = publisher.message("T", "after it");
     m.deliver_after(ms(300)).publish().unwrap();
@@ -473,18 +462,18 @@ fn scheduler_lease_always_expires_or_is_released() {
     let publisher = streams.publisher("leased").unwrap();
     let lease = "re:dl:{leased}:mover";
     // Simulate the lease of a killed process.
-    text(&server, &["SET", lease, "another", "PX", "3000"]);
+    command_text(&server, &["SET", lease, "another", "PX", "3000"]);
     let head = server_ms(&server).to_string();
-    text(&server, &["ZADD", "re:dl:{leased}", &head, "no-item"]);
+    command_text(&server, &["ZADD", "re:dl:{leased}", &head, "no-item"]);
     let m = publisher.message("T", "B");
     let due = m.deliver_after(ms(100)).publish().unwrap();
     assert_eq!(
-        text(&server, &["GET", lease]),
+        command_text(&server, &["GET", lease]),
         "another",
         "the lease is unchanged because this message is not due first"
     );
     wait_until("the message to be published", || {
-        length(&server, "leased", 0) == 1
+        stream_len(&server, "leased", 0) == 1
     });
     let late = entries(&server, "leased", 0)[0]
         .0
@@ -499,31 +488,31 @@ fn scheduler_lease_always_expires_or_is_released() {
     // The lease always has a TTL.
     let m = publisher.message("T", "B");
     m.deliver_after(ms(1500)).publish().unwrap();
-    while length(&server, "leased", 0) < 2 {
-        match int(&server, &["PTTL", lease]) {
+    while stream_len(&server, "leased", 0) < 2 {
+        match command_int(&server, &["PTTL", lease]) {
             -2 => {}
             ttl => assert!((0..=3000).contains(&ttl), "{ttl}"),
         }
         std::thread::sleep(ms(5));
     }
     wait_until("the lease to be released once the queue is empty", || {
-        int(&server, &["EXISTS", lease]) == 0
+        command_int(&server, &["EXISTS", lease]) == 0
     });
     // No lease is held for a message that is due much later.
     let m = publisher.message("T", "B");
     let far = m.deliver_after(HOUR).publish().unwrap();
     std::thread::sleep(ms(1200));
-    assert_eq!(int(&server, &["EXISTS", lease]), 0);
+    assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
     assert!(publisher.cancel(&far).unwrap());
     // Shutdown releases the lease.
     let m = publisher.message("T", "B");
     m.deliver_after(ms(1900)).publish().unwrap();
     wait_until("the scheduler to acquire the lease", || {
-        int(&server, &["PTTL", lease]) > 0
+        command_int(&server, &["PTTL", lease]) > 0
     });
     std::thread::sleep(ms(300)); // Let the scheduler poll once.
     drop((publisher, streams));
-    assert_eq!(int(&server, &["EXISTS", lease]), 0);
+    assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
 }
 
 #[test]
@@ -533,28 +522,31 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     let publisher = streams.publisher("bad-delays").unwrap();
     let draft = |body: &'static str, p: u32| publisher.message("T", body).partition(p);
     publisher.publish("", "T", "").unwrap();
-    text(&server, &["SET", "re:s:{bad-delays}:1", "no stream"]);
-    text(
+    command_text(&server, &["SET", "re:s:{bad-delays}:1", "no stream"]);
+    command_text(
         &server,
         &["ZADD", "re:dl:{bad-delays}", "1", "broken", "2", "gone"],
     );
-    text(
+    command_text(
         &server,
         &["HSET", "re:di:{bad-delays}", "broken", "\u{fffd}"],
     );
-    draft("stuck", 1).deliver_after(SOON).publish().unwrap();
+    draft("stuck", 1)
+        .deliver_after(SHORT_DELAY)
+        .publish()
+        .unwrap();
     for body in ["one", "two"] {
         draft(body, 0).deliver_after(ms(100)).publish().unwrap();
     }
     wait_until("the valid messages", || {
-        bodies(&server, "bad-delays", 0).ends_with(&["two".into()])
+        stored_bodies(&server, "bad-delays", 0).ends_with(&["two".into()])
     });
-    assert!(bodies(&server, "bad-delays", 0).contains(&"one".to_owned()));
+    assert!(stored_bodies(&server, "bad-delays", 0).contains(&"one".to_owned()));
     wait_until("the failures to be counted", || {
         status(&streams, "bad-delays").postponed == 3
     });
     assert_eq!(
-        int(&server, &["ZCARD", "re:dl:{bad-delays}"]),
+        command_int(&server, &["ZCARD", "re:dl:{bad-delays}"]),
         2,
         "the item without a payload is removed"
     );
@@ -562,15 +554,15 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     assert_eq!(log_lines.len(), 1, "errors are throttled: {log_lines:?}");
     assert!(log_lines[0].contains("id=broken"), "{log_lines:?}");
     // Fix the stream and skip the one-minute retry delay.
-    text(&server, &["DEL", "re:s:{bad-delays}:1"]);
+    command_text(&server, &["DEL", "re:s:{bad-delays}:1"]);
     let left = server
         .command(&["ZRANGE", "re:dl:{bad-delays}", "0", "-1"])
         .unwrap();
     for id in left.items() {
-        text(&server, &["ZADD", "re:dl:{bad-delays}", "5", &id.text()]);
+        command_text(&server, &["ZADD", "re:dl:{bad-delays}", "5", &id.text()]);
     }
     wait_until("the postponed message", || {
-        bodies(&server, "bad-delays", 1) == ["stuck"]
+        stored_bodies(&server, "bad-delays", 1) == ["stuck"]
     });
 }
 
@@ -592,20 +584,22 @@ fn delayed_messages_survive_restart_and_oom() {
             .unwrap()
     };
     delay("first", 100);
-    wait_until("the first message", || length(&server, "restarted", 0) == 1);
+    wait_until("the first message", || {
+        stream_len(&server, "restarted", 0) == 1
+    });
     for _ in 0..2 {
         delay("while it was down", 50);
     }
     server.kill();
     server.restart().unwrap();
     wait_until("the messages that fell due during the outage", || {
-        length(&server, "restarted", 0) == 3
+        stream_len(&server, "restarted", 0) == 3
     });
     delay("when it was full", 700);
-    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     let e = publisher
         .message("T", "no")
-        .deliver_after(SOON)
+        .deliver_after(SHORT_DELAY)
         .publish()
         .unwrap_err();
     assert_eq!(
@@ -617,10 +611,10 @@ fn delayed_messages_survive_restart_and_oom() {
         !logged(&["event=delayed_publish_failed", "topic=restarted", "OOM"]).is_empty()
             || !logged(&["event=delayed_", "OOM"]).is_empty()
     });
-    assert_eq!(length(&server, "restarted", 0), 3);
-    text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    assert_eq!(stream_len(&server, "restarted", 0), 3);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     wait_until("the message to be published after the OOM", || {
-        length(&server, "restarted", 0) == 4
+        stream_len(&server, "restarted", 0) == 4
     });
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
@@ -652,18 +646,18 @@ fn lost_scheduler_reply_causes_no_duplicates() {
         // The publish script still runs, but its reply is lost.
         relay.fault_existing(Direction::Replies, Fault::Swallow);
         wait_until("the messages to be published", || {
-            length(&server, "never-heard", 0) == 10 * n
+            stream_len(&server, "never-heard", 0) == 10 * n
         });
         relay.close();
     }
     delay(10);
     wait_until("the next message", || {
-        length(&server, "never-heard", 0) == 31
+        stream_len(&server, "never-heard", 0) == 31
     });
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
-    assert_eq!(length(&server, "never-heard", 0), 31);
+    assert_eq!(stream_len(&server, "never-heard", 0), 31);
 }
 
 #[test]
@@ -682,12 +676,12 @@ fn delayed_publish_applies_max_len() {
         let body = n.to_string();
         publisher
             .message("T", &body)
-            .deliver_after(SOON)
+            .deliver_after(SHORT_DELAY)
             .publish()
             .unwrap();
     }
     wait_until("the last three messages", || {
-        bodies(&server, "trimmed-later", 0) == ["7", "8", "9"]
+        stored_bodies(&server, "trimmed-later", 0) == ["7", "8", "9"]
     });
 }
 
@@ -696,36 +690,26 @@ fn scheduler_releases_topic_when_last_handle_is_dropped() {
     let server = server();
     let streams = open(&server.url(), "let-go", 1);
     let publisher = streams.publisher("let-go").unwrap();
-    let lease = || int(&server, &["EXISTS", "re:dl:{let-go}:mover"]) == 1;
+    let lease = || command_int(&server, &["EXISTS", "re:dl:{let-go}:mover"]) == 1;
     let m = publisher.message("T", "B");
     let delayed = m.deliver_after(HOUR).publish().unwrap();
     let id = delayed.to_string();
     let id = id.rsplit(' ').next().unwrap();
     wait_until("the lease to be held", || {
         let later = (server_ms(&server) + 1800).to_string();
-        text(&server, &["ZADD", "re:dl:{let-go}", &later, id]);
+        command_text(&server, &["ZADD", "re:dl:{let-go}", &later, id]);
         lease()
     });
-    let deleted = calls(&server, "del");
+    let deleted = call_count(&server, "del");
     drop(publisher);
     wait_until("the lease to be released", || {
-        calls(&server, "del") > deleted
+        call_count(&server, "del") > deleted
     });
     assert!(!lease());
     wait_until("the connection to be closed", || {
         connections(&server, "streams-delays").is_empty()
     });
     drop(streams);
-}
-
-/// Returns a command's call count from `INFO commandstats`.
-fn calls(server: &PrivateServer, name: &str) -> u64 {
-    let stats = text(server, &["INFO", "commandstats"]);
-    let line = stats
-        .lines()
-        .find(|l| l.starts_with(&format!("cmdstat_{name}:")));
-    let calls = line.and_then(|l| l.split("calls=").nth(1)?.split(',').next()?.parse().ok());
-    calls.unwrap_or(0)
 }
 
 #[test]
@@ -737,10 +721,10 @@ fn idle_scheduler_only_polls_with_exists() {
     wait_until("the scheduler to connect", || {
         !connections(&server, "streams-delays").is_empty()
     });
-    let polls = calls(&server, "exists");
-    wait_until("two polls", || calls(&server, "exists") >= polls + 2);
+    let polls = call_count(&server, "exists");
+    wait_until("two polls", || call_count(&server, "exists") >= polls + 2);
     assert_eq!(
-        calls(&server, "zrange") + calls(&server, "evalsha") + calls(&server, "get"),
+        call_count(&server, "zrange") + call_count(&server, "evalsha") + call_count(&server, "get"),
         0
     );
     assert!(keys(&server).is_empty());
@@ -761,13 +745,13 @@ fn idle_scheduler_only_polls_with_exists() {
 fn corrupt_delay_queue_does_not_affect_other_topics() {
     let server = server();
     let streams = open(&server.url(), "sane", 1);
-    text(&server, &["SET", "re:dl:{insane}", "no set"]);
-    text(
+    command_text(&server, &["SET", "re:dl:{insane}", "no set"]);
+    command_text(
         &server,
         &["SET", "re:dl:{another}:mover", "x", "PX", "3000"],
     );
-    text(&server, &["ZADD", "re:dl:{another}", "1", "x"]);
-    text(&server, &["SET", "re:di:{another}", "no hash"]);
+    command_text(&server, &["ZADD", "re:dl:{another}", "1", "x"]);
+    command_text(&server, &["SET", "re:di:{another}", "no hash"]);
     let all = ["insane", "another", "sane"].map(|topic| streams.publisher(topic).unwrap());
     for publisher in &all {
         publisher.publish("k", "T", "B").unwrap();
@@ -776,7 +760,7 @@ fn corrupt_delay_queue_does_not_affect_other_topics() {
         let m = all[2].message("T", "B");
         m.deliver_after(ms(1000)).publish().unwrap();
         wait_until("the message to be published", || {
-            length(&server, "sane", 0) == 1 + n
+            stream_len(&server, "sane", 0) == 1 + n
         });
     }
     wait_until("both errors to be logged", || {
@@ -796,7 +780,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
     let acl = "on >x ~re:topics ~re:s:* ~re:m:* ~re:p:* ~re:o:* ~re:e:* +@all";
     let mut setuser = vec!["ACL", "SETUSER", "poor"];
     setuser.extend(acl.split(' '));
-    assert_eq!(text(&server, &setuser), "OK");
+    assert_eq!(command_text(&server, &setuser), "OK");
     let settings = settings(&server.url(), "denied-delays", 1)
         .username("poor")
         .password("x");
@@ -806,10 +790,10 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
     wait_until("a poll to be denied", || {
         !logged(&["failed to poll delayed messages", "denied-delays"]).is_empty()
     });
-    let polls = calls(&server, "exists");
+    let polls = call_count(&server, "exists");
     std::thread::sleep(ms(2500));
     assert!(
-        calls(&server, "exists") <= polls + 1,
+        call_count(&server, "exists") <= polls + 1,
         "the scheduler backs off"
     );
     assert!(
@@ -819,7 +803,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
     );
     let e = publisher
         .message("T", "B")
-        .deliver_after(SOON)
+        .deliver_after(SHORT_DELAY)
         .publish()
         .unwrap_err();
     assert_eq!(
@@ -843,7 +827,7 @@ fn scheduler_logs_required_acl_permissions() {
     ] {
         let server = server();
         let deny = format!("-{denied}");
-        text(
+        command_text(
             &server,
             &["ACL", "SETUSER", "part", "on", ">x", "~*", "+@all"],
         );
@@ -855,7 +839,7 @@ fn scheduler_logs_required_acl_permissions() {
         publisher.publish("k", "T", "B").unwrap();
         let m = publisher.message("T", "B");
         m.deliver_after(HOUR).publish().unwrap();
-        text(&server, &["ACL", "SETUSER", "part", &deny]);
+        command_text(&server, &["ACL", "SETUSER", "part", &deny]);
         wait_until("a warning", || {
             let log_lines = warned("event=delayed_");
             let grant = "+exists +get +set +pexpire +del ~re:dl:* ~re:di:*";
@@ -864,10 +848,10 @@ fn scheduler_logs_required_acl_permissions() {
                 .any(|l| l.contains(&format!("'{denied}'")) && l.contains(grant))
         });
         if denied == "zrange" {
-            let polls = calls(&server, "exists");
+            let polls = call_count(&server, "exists");
             std::thread::sleep(ms(2500));
             assert!(
-                calls(&server, "exists") <= polls + 1,
+                call_count(&server, "exists") <= polls + 1,
                 "the scheduler backs off"
             );
         }

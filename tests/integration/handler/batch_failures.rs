@@ -1,5 +1,4 @@
 //! Partial progress and redelivery when a batch handler fails.
-#![allow(clippy::unwrap_used)]
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::SeqCst},
@@ -8,13 +7,12 @@ use std::{
 
 use streamlane::{config::OnError, consumer::LaneState, testing::PrivateServer, *};
 
-use super::error_policies::{LedgerDown, text, topic_with_messages, wait_for_state};
 use crate::support::*;
 
 fn texts(batch: &Batch<'_>) -> String {
     batch
         .messages()
-        .map(|m| text(&m))
+        .map(|m| body_text(&m))
         .collect::<Vec<_>>()
         .join(" ")
 }
@@ -89,7 +87,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
                 match progress {
                     Progress::Each => {
                         return batch.each(|m| {
-                            if text(m) == "2" && !failed.swap(true, SeqCst) {
+                            if body_text(m) == "2" && !failed.swap(true, SeqCst) {
                                 return Err(LedgerDown.into());
                             }
                             Ok(())
@@ -155,7 +153,7 @@ fn panic_in_batch_preserves_progress() {
         .shared_batches(move |batch| {
             record.push(texts(batch));
             batch.each(|m| {
-                assert!(text(m) != "2");
+                assert!(body_text(m) != "2");
                 Ok(())
             })
         })
@@ -179,8 +177,8 @@ fn cancelled_batch_commits_only_processed_messages() {
             .shared_batches(move |batch| {
                 // Message 1 blocks until the consumer is stopped.
                 let handle = |m: &Message<'_>| {
-                    record.push(text(m));
-                    if text(m) == "1" {
+                    record.push(body_text(m));
+                    if body_text(m) == "1" {
                         at.push(());
                         wait_until("cancellation", || m.is_cancelled());
                     }
@@ -266,7 +264,7 @@ fn malformed_entries_fail_for_message_handlers_but_reach_batch_handlers() {
         .name("batches")
         .shared_batches(move |batch| {
             for m in batch.messages() {
-                record.push((text(&m), m.malformed().is_some()));
+                record.push((body_text(&m), m.malformed().is_some()));
             }
             Ok(())
         })

@@ -1,12 +1,6 @@
 //! Error policies and per-error actions of handlers.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::SeqCst},
@@ -18,50 +12,11 @@ use streamlane::{
     config::OnError,
     consumer::LaneState,
     handler::{Action, MessageHandler},
-    health::{PartitionStatus, Rule, Status},
-    testing::PrivateServer,
+    health::{Rule, Status},
     *,
 };
 
 use crate::support::*;
-
-/// A user-defined error type.
-#[derive(Debug)]
-pub(crate) struct LedgerDown;
-
-impl fmt::Display for LedgerDown {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the ledger is down")
-    }
-}
-
-impl std::error::Error for LedgerDown {}
-
-pub(crate) fn text(m: &Message<'_>) -> String {
-    String::from_utf8_lossy(m.body()).into_owned()
-}
-
-/// Starts a server with a single-partition topic that holds the bodies `0..n`.
-pub(crate) fn topic_with_messages(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<StreamId>) {
-    let server = server();
-    let streams = open(&server.url(), topic, 1);
-    let bodies: Vec<String> = (0..n).map(|n| n.to_string()).collect();
-    let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
-    let ids = publish_to(&streams, topic, 0, &bodies);
-    (server, streams, ids)
-}
-
-#[track_caller]
-pub(crate) fn wait_for_state(
-    consumer: &Consumer,
-    partition: usize,
-    state: LaneState,
-) -> PartitionStatus {
-    wait_until(&format!("partition {partition} to be {state:?}"), || {
-        consumer.partitions()[partition].state == state
-    });
-    consumer.partitions().swap_remove(partition)
-}
 
 #[test]
 fn best_effort_skips_only_the_failed_message() {
@@ -72,8 +27,8 @@ fn best_effort_skips_only_the_failed_message() {
         .consumer("skips")
         .name("c")
         .shared(move |m| {
-            calls.push(format!("{} {}", text(m), m.attempt()));
-            match &*text(m) {
+            calls.push(format!("{} {}", body_text(m), m.attempt()));
+            match &*body_text(m) {
                 "3" => Err(LedgerDown)?,
                 "7" => Err("an explicit skip".into()),
                 _ => Ok(()),
@@ -113,8 +68,8 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
             let record = record.clone();
             let builder = streams.consumer(topic).name("c").on_error(policy);
             builder.shared(move |m| {
-                record.push(text(m));
-                if text(m) == "poison" {
+                record.push(body_text(m));
+                if body_text(m) == "poison" {
                     Err(fails())
                 } else {
                     Ok(())
@@ -179,8 +134,8 @@ fn fail_policy_stops_all_consumers_and_wait_returns_error() {
         .name("c")
         .on_error(OnError::Fail)
         .shared(move |m| {
-            record.push(text(m));
-            if text(m) == "1" {
+            record.push(body_text(m));
+            if body_text(m) == "1" {
                 Err(LedgerDown)?;
             }
             Ok(())
@@ -259,11 +214,11 @@ fn block_retries_message_while_other_partitions_continue() {
         let consumer = builder
             .shared(move |m| {
                 if m.partition() == 1 {
-                    flow.push(text(m));
+                    flow.push(body_text(m));
                     return Ok(());
                 }
-                record.push(format!("{} {}", text(m), m.attempt()));
-                if text(m) == "stubborn" {
+                record.push(format!("{} {}", body_text(m), m.attempt()));
+                if body_text(m) == "stubborn" {
                     attempts.push(Instant::now());
                     if m.attempt() < 3 {
                         return if classified {
@@ -342,9 +297,10 @@ fn retry_after_retries_once_then_applies_policy() {
             .name("c")
             .on_error(policy)
             .shared(move |m| {
-                record.push(format!("{} {}", text(m), m.attempt()));
+                record.push(format!("{} {}", body_text(m), m.attempt()));
                 clock.push(Instant::now());
-                let fails = text(m) == "hopeless" || text(m) == "passing" && m.attempt() == 1;
+                let fails =
+                    body_text(m) == "hopeless" || body_text(m) == "passing" && m.attempt() == 1;
                 if fails {
                     Err(LedgerDown).or_retry_after(pause)
                 } else {
@@ -372,8 +328,8 @@ fn handler_is_recreated_after_panic() {
     impl MessageHandler for Fragile {
         fn handle(&mut self, m: &Message<'_>) -> HandlerResult {
             self.calls += 1;
-            self.seen.push(format!("{} {}", text(m), self.calls));
-            assert!(text(m) != "1", "handler of {}", text(m));
+            self.seen.push(format!("{} {}", body_text(m), self.calls));
+            assert!(body_text(m) != "1", "handler of {}", body_text(m));
             Ok(())
         }
     }

@@ -2,6 +2,6 @@
 
 mod batch_failures;
 mod conversions;
-pub(crate) mod error_policies;
+mod error_policies;
 mod panics;
 mod typed;

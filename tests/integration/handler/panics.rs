@@ -18,13 +18,12 @@ use streamlane::{
     consumer::LaneState,
     handler::MessageHandler,
     health::{PartitionStatus, Rule},
-    testing,
     testing::PrivateServer,
     trace::{Span, SpanEnd, SpanHooks},
     *,
 };
 
-use crate::{consumer::group::basics::SHORT, process::Process, support::*};
+use crate::support::{process::Process, *};
 
 /// The points at which consumer threads call user code. Codecs count as part of the handler.
 const CALL_SITES: [&str; 13] = [

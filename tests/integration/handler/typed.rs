@@ -1,5 +1,4 @@
 //! Typed handlers: decode errors and custom codecs.
-#![allow(clippy::unwrap_used)]
 
 use std::{
     sync::{
@@ -18,7 +17,6 @@ use streamlane::{
     *,
 };
 
-use super::error_policies::{LedgerDown, wait_for_state};
 use crate::support::*;
 
 #[derive(Deserialize)]

@@ -12,10 +12,7 @@ use std::{
 
 use streamlane::{config::ConsumerSettings, consumer::LaneState, health::HttpServer, *};
 
-use crate::{
-    assignment::leases::ms, consumer::group::basics::SHORT, metrics::instruments::prometheus,
-    support::*,
-};
+use crate::support::*;
 
 /// Returns the status code and body.
 fn get(addr: SocketAddr, path: &str) -> (u16, String) {

@@ -1,79 +1,16 @@
 //! Consumer lag, sampled from the server independently of the handlers.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    },
-    thread,
-    time::Duration,
-};
+use std::{thread, time::Duration};
 
 use streamlane::{
     config::Delivery,
-    consumer::{ConsumerBuilder, HasHandler, LaneState},
-    health::{PartitionStatus, Rule, Status},
+    consumer::{ConsumerBuilder, LaneState},
+    health::{Rule, Status},
     testing::PrivateServer,
     *,
 };
 
 use crate::support::*;
-
-/// The minimum sample interval.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-const SHORT: Duration = Duration::from_millis(100);
-
-/// Connects with the minimum sample interval.
-pub(crate) fn open_with_fast_sampling(
-    server: &PrivateServer,
-    topic: &str,
-    partitions: u32,
-) -> Streams {
-    let settings = settings(&server.url(), topic, partitions);
-    Streams::open(settings.sample_interval(SAMPLE_INTERVAL)).unwrap()
-}
-
-/// Blocks handler calls until the test releases them.
-#[derive(Clone, Default)]
-pub(crate) struct Turnstile {
-    allowed: Arc<AtomicUsize>,
-    entered: Arc<AtomicUsize>,
-}
-
-impl Turnstile {
-    /// Releases `n` more calls.
-    pub(crate) fn release(&self, n: usize) {
-        self.allowed.fetch_add(n, SeqCst);
-    }
-
-    /// Releases all current and future calls.
-    pub(crate) fn open(&self) {
-        self.allowed.store(usize::MAX / 2, SeqCst);
-    }
-
-    /// Waits until more than `n` calls have entered.
-    #[track_caller]
-    pub(crate) fn wait_for(&self, n: usize) {
-        wait_until("a handler to be called", || self.entered.load(SeqCst) > n);
-    }
-
-    pub(crate) fn on(&self, builder: ConsumerBuilder) -> ConsumerBuilder<HasHandler> {
-        let gate = self.clone();
-        builder.shared(move |m: &Message<'_>| gate.enter(m))
-    }
-
-    /// Blocks until the call is released or cancelled.
-    pub(crate) fn enter(&self, m: &Message<'_>) -> HandlerResult {
-        let turn = self.entered.fetch_add(1, SeqCst);
-        while self.allowed.load(SeqCst) <= turn && !m.is_cancelled() {
-            thread::sleep(Duration::from_millis(1));
-        }
-        if m.is_cancelled() {
-            Err("cancelled")?;
-        }
-        Ok(())
-    }
-}
 
 fn queue(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c").block(SHORT);
@@ -88,28 +25,6 @@ fn either(streams: &Streams, topic: &str, is_queue: bool) -> ConsumerBuilder {
     }
 }
 
-fn partition(streams: &Streams, topic: &str, partition: u32) -> Option<PartitionStatus> {
-    let mut all = streams.partitions().into_iter();
-    all.find(|p| &*p.topic == topic && p.partition == partition)
-}
-
-/// Waits for the second new sample, which is certain to have been requested after this call.
-#[track_caller]
-pub(crate) fn fresh_sample(streams: &Streams, topic: &str, p: u32) -> PartitionStatus {
-    let (mut before, mut new, mut shown) = (None, 0, None);
-    wait_until("a sample", || {
-        let status = partition(streams, topic, p);
-        let age = status.as_ref().and_then(|s| s.sample_age);
-        if age.is_some() && before.is_none_or(|before| age < Some(before)) {
-            new += 1;
-        }
-        before = age.or(before);
-        shown = status;
-        new > 2
-    });
-    shown.unwrap()
-}
-
 /// Waits until the server has no blocked clients.
 #[track_caller]
 fn wait_for_no_blocked_reads(server: &PrivateServer) {
@@ -119,52 +34,48 @@ fn wait_for_no_blocked_reads(server: &PrivateServer) {
     });
 }
 
-fn stream(topic: &str, p: u32) -> String {
-    format!("re:s:{{{topic}}}:{p}")
-}
-
 #[test]
 fn lag_is_unknown_when_server_cannot_compute_it() {
     let server = server();
-    let streams = open_with_fast_sampling(&server, "r71", 1);
-    let gate = Turnstile::default();
-    publish(&streams, "r71", 0..5);
-    let consumer = gate.on(queue(&streams, "r71")).start().unwrap();
+    let streams = open_with_fast_sampling(&server, "lag-unknown", 1);
+    let gate = HandlerGate::default();
+    publish(&streams, "lag-unknown", 0..5);
+    let consumer = gate.on(queue(&streams, "lag-unknown")).start().unwrap();
     gate.release(1);
     gate.wait_for(1);
-    let key = stream("r71", 0);
+    let key = stream_key("lag-unknown", 0);
     let all = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let fourth = all.items()[3].items()[0].text();
     server.command(&["XDEL", &key, &fourth]).unwrap();
-    let s = fresh_sample(&streams, "r71", 0);
+    let s = fresh_sample(&streams, "lag-unknown", 0);
     assert_eq!((s.unread, s.lag_entries), (None, None), "{s:?}");
     assert_eq!((s.stream_length, s.pending), (Some(4), Some(1)), "{s:?}");
     assert!(!s.caught_up && s.lag > Some(Duration::ZERO), "{s:?}");
     gate.open();
     wait_until("the consumer to catch up", || {
-        let s = partition(&streams, "r71", 0).unwrap();
+        let s = partition_status(&streams, "lag-unknown", 0).unwrap();
         s.caught_up && s.unread == Some(0)
     });
     // The result also holds while the lane is not reading.
     consumer.pause();
     wait_until("the lane to pause", || {
-        partition(&streams, "r71", 0).unwrap().state == LaneState::Paused
+        partition_status(&streams, "lag-unknown", 0).unwrap().state == LaneState::Paused
     });
-    let s = fresh_sample(&streams, "r71", 0);
+    let s = fresh_sample(&streams, "lag-unknown", 0);
     assert_eq!((s.unread, s.caught_up), (Some(0), true), "{s:?}");
 }
 
 #[test]
 fn caught_up_is_based_on_ids_not_server_lag() {
     let server = server();
-    for (topic, is_queue) in [("r72-queue", true), ("r72-ordered", false)] {
+    for (topic, is_queue) in [("caught-up-queue", true), ("caught-up-ordered", false)] {
         let streams = open_with_fast_sampling(&server, topic, 1);
-        let gate = Turnstile::default();
+        let gate = HandlerGate::default();
         publish(&streams, topic, 0..5);
         let builder = either(&streams, topic, is_queue);
         let consumer = gate.on(builder.batch_size(1)).start().unwrap();
         gate.wait_for(0);
-        let key = stream(topic, 0);
+        let key = stream_key(topic, 0);
         server
             .command(&["XTRIM", &key, "MAXLEN", "=", "1"])
             .unwrap();
@@ -172,11 +83,11 @@ fn caught_up_is_based_on_ids_not_server_lag() {
         assert_eq!(s.lag_entries, Some(1), "{topic}: {s:?}");
         gate.open();
         wait_until("the consumer to catch up", || {
-            partition(&streams, topic, 0).unwrap().caught_up
+            partition_status(&streams, topic, 0).unwrap().caught_up
         });
         consumer.pause();
         wait_until("the lane to pause", || {
-            partition(&streams, topic, 0).unwrap().state == LaneState::Paused
+            partition_status(&streams, topic, 0).unwrap().state == LaneState::Paused
         });
         let s = fresh_sample(&streams, topic, 0);
         assert!(s.caught_up, "{topic}: {s:?}");
@@ -189,9 +100,9 @@ fn caught_up_is_based_on_ids_not_server_lag() {
 #[test]
 fn unread_and_pending_counts_are_exact() {
     let server = server();
-    for (topic, is_queue) in [("r73-queue", true), ("r73-ordered", false)] {
+    for (topic, is_queue) in [("lag-exact-queue", true), ("lag-exact-ordered", false)] {
         let streams = open_with_fast_sampling(&server, topic, 1);
-        let gate = Turnstile::default();
+        let gate = HandlerGate::default();
         let builder = either(&streams, topic, is_queue);
         let builder = builder.batch_size(1);
         let consumer = gate.on(builder).start().unwrap();
@@ -232,7 +143,7 @@ fn unread_and_pending_counts_are_exact() {
         }
         gate.open();
         wait_until("the consumer to catch up", || {
-            let s = partition(&streams, topic, 0).unwrap();
+            let s = partition_status(&streams, topic, 0).unwrap();
             s.caught_up && s.lag_entries == Some(0) && s.handled == 1000
         });
         let s = fresh_sample(&streams, topic, 0);
@@ -244,35 +155,37 @@ fn unread_and_pending_counts_are_exact() {
 #[test]
 fn missing_stream_has_zero_lag() {
     let server = server();
-    let streams = open_with_fast_sampling(&server, "r74-there", 1);
-    let none = recording(streams.consumer("r74-none").name("c"), &Seen::default());
+    let streams = open_with_fast_sampling(&server, "lag-there", 1);
+    let none = recording(streams.consumer("lag-none").name("c"), &Seen::default());
     let none = none.start().unwrap();
-    let gate = Turnstile::default();
+    let gate = HandlerGate::default();
     let there = gate
-        .on(streams.consumer("r74-there").name("c"))
+        .on(streams.consumer("lag-there").name("c"))
         .start()
         .unwrap();
     wait_until_running(&none);
     wait_until_running(&there);
-    publish(&streams, "r74-there", 0..3);
+    publish(&streams, "lag-there", 0..3);
     gate.wait_for(0);
     for there in [true, false] {
         for p in 0..2 {
-            let s = fresh_sample(&streams, "r74-none", p);
+            let s = fresh_sample(&streams, "lag-none", p);
             assert_eq!((s.stream_exists, s.stream_length), (Some(there), Some(0)));
             assert_eq!((s.lag_entries, s.tail), (Some(0), Some(StreamId::MIN)));
             assert_eq!(s.lag, Some(Duration::ZERO));
-            server.command(&["DEL", &stream("r74-none", p)]).unwrap();
+            server
+                .command(&["DEL", &stream_key("lag-none", p)])
+                .unwrap();
         }
     }
     assert_eq!(streams.health().status, Status::Healthy);
-    let s = fresh_sample(&streams, "r74-there", 0);
+    let s = fresh_sample(&streams, "lag-there", 0);
     assert_eq!((s.stream_exists, s.lag_entries), (Some(true), Some(3)));
-    assert_eq!(warned("r74-none"), Vec::<String>::new());
+    assert_eq!(warned("lag-none"), Vec::<String>::new());
     // Sampling picks the stream up once it exists.
-    publish(&streams, "r74-none", 0..1);
+    publish(&streams, "lag-none", 0..1);
     wait_until("the stream to be seen", || {
-        (0..2).any(|p| fresh_sample(&streams, "r74-none", p).stream_exists == Some(true))
+        (0..2).any(|p| fresh_sample(&streams, "lag-none", p).stream_exists == Some(true))
     });
     gate.open();
 }
@@ -284,12 +197,12 @@ fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
     let consumer = recording(streams.consumer("no-stream").name("c"), &Seen::default());
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
-    let key = stream("no-stream", 0);
+    let key = stream_key("no-stream", 0);
     server.command(&["DEL", &key]).unwrap();
     server.command(&["SET", &key, "text"]).unwrap();
     publish_to(&streams, "no-stream", 1, &["a", "b"]);
     wait_until("the lag to be unknown", || {
-        let s = partition(&streams, "no-stream", 0).unwrap();
+        let s = partition_status(&streams, "no-stream", 0).unwrap();
         s.stream_length.is_none() && s.sample_age.is_none() && s.lag_entries.is_none()
     });
     for _ in 0..3 {
@@ -303,7 +216,7 @@ fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
     assert_eq!(about.len(), 1, "{about:?}");
     server.command(&["DEL", &key]).unwrap();
     wait_until("the lag to be known again", || {
-        let s = partition(&streams, "no-stream", 0).unwrap();
+        let s = partition_status(&streams, "no-stream", 0).unwrap();
         s.stream_length == Some(0)
     });
 }
@@ -338,11 +251,11 @@ fn denied_sampling_warns_once_and_consuming_continues() {
         "event=lag_sample_rejected topic=no-rights partition=0 consumer=c",
     ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
-    let s = partition(&streams, "no-rights", 0).unwrap();
+    let s = partition_status(&streams, "no-rights", 0).unwrap();
     assert_eq!((s.stream_length, s.tail), (None, None));
     // The lane can still determine on its own that it has caught up.
     wait_until("the lane to have caught up", || {
-        let s = partition(&streams, "no-rights", 0).unwrap();
+        let s = partition_status(&streams, "no-rights", 0).unwrap();
         (s.caught_up, s.lag_entries) == (true, Some(0))
     });
     assert_eq!(streams.health().status, Status::Healthy);
@@ -352,13 +265,13 @@ fn denied_sampling_warns_once_and_consuming_continues() {
 fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
     let server = server();
     let pod = |name: &str| {
-        let settings = settings(&server.url(), "r79", 2).pod_name(name);
+        let settings = settings(&server.url(), "lag-stuck", 2).pod_name(name);
         let settings = settings.sample_interval(SAMPLE_INTERVAL);
         Streams::open(settings).unwrap()
     };
     let streams = pod("a");
-    let gate = Turnstile::default();
-    let own_builder = streams.consumer("r79").name("c");
+    let gate = HandlerGate::default();
+    let own_builder = streams.consumer("lag-stuck").name("c");
     let own_builder = own_builder
         .lease_ttl(Duration::from_secs(1))
         .lease_renew(SHORT);
@@ -369,16 +282,16 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
     wait_until_running(&consumer);
     let lag = |n| {
         wait_until("the lag to be seen", || {
-            partition(&streams, "r79", 0).is_some_and(|s| s.lag_entries == Some(n))
+            partition_status(&streams, "lag-stuck", 0).is_some_and(|s| s.lag_entries == Some(n))
         });
     };
     // The handler is stuck.
-    publish_to(&streams, "r79", 0, &["0", "1"]);
+    publish_to(&streams, "lag-stuck", 0, &["0", "1"]);
     gate.wait_for(0);
     lag(2);
-    publish_to(&streams, "r79", 0, &["2", "3", "4"]);
+    publish_to(&streams, "lag-stuck", 0, &["2", "3", "4"]);
     lag(5);
-    let s = partition(&streams, "r79", 0).unwrap();
+    let s = partition_status(&streams, "lag-stuck", 0).unwrap();
     assert!(
         s.sample_age.unwrap() < WAIT_TIMEOUT && !s.caught_up,
         "{s:?}"
@@ -387,16 +300,16 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
     // The lane is paused with a backlog.
     consumer.pause();
     gate.open();
-    publish_to(&streams, "r79", 0, &["5"]);
+    publish_to(&streams, "lag-stuck", 0, &["5"]);
     wait_until("the lane to pause", || {
-        let s = partition(&streams, "r79", 0).unwrap();
+        let s = partition_status(&streams, "lag-stuck", 0).unwrap();
         s.state == LaneState::Paused && s.lag_entries > Some(0)
     });
     consumer.resume();
     lag(0);
     // A reassigned partition is no longer reported here.
     let peer = pod("b");
-    let other = peer.consumer("r79").name("c");
+    let other = peer.consumer("lag-stuck").name("c");
     let other = other.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT);
     let other = recording(other, &Seen::default()).start().unwrap();
     let shown = |s: &Streams| {
@@ -429,15 +342,18 @@ fn stopped_partition_is_still_sampled() {
     wait_until_running(&consumer);
     publish_to(&streams, "stopped-lag", 1, &["0"]);
     wait_until("the partition to stop", || {
-        partition(&streams, "stopped-lag", 1).unwrap().state == LaneState::Stopped
+        partition_status(&streams, "stopped-lag", 1).unwrap().state == LaneState::Stopped
     });
     publish_to(&streams, "stopped-lag", 1, &["1", "2"]);
     wait_until("the lag to be sampled", || {
-        partition(&streams, "stopped-lag", 1).unwrap().lag_entries == Some(3)
+        partition_status(&streams, "stopped-lag", 1)
+            .unwrap()
+            .lag_entries
+            == Some(3)
     });
-    let s = partition(&streams, "stopped-lag", 1).unwrap();
+    let s = partition_status(&streams, "stopped-lag", 1).unwrap();
     assert!(!s.stopped_by_conflict && s.behind_for.is_some(), "{s:?}");
-    let other = partition(&streams, "stopped-lag", 0).unwrap();
+    let other = partition_status(&streams, "stopped-lag", 0).unwrap();
     assert_eq!((other.caught_up, other.lag_entries), (true, Some(0)));
 }
 
@@ -451,14 +367,14 @@ fn sampling_works_with_large_messages() {
         let draft = publisher.message("T", &body).partition(p);
         draft.publish().unwrap();
     }
-    let gate = Turnstile::default();
+    let gate = HandlerGate::default();
     let consumer = streams.consumer("large-lag").name("c");
     let consumer = gate.on(consumer).start().unwrap();
     gate.wait_for(3);
     // Slow replies lower the sample rate, so rely on the first sample.
     for p in 0..4 {
         wait_until("the lag to be sampled", || {
-            let s = partition(&streams, "large-lag", p).unwrap();
+            let s = partition_status(&streams, "large-lag", p).unwrap();
             (s.stream_length, s.lag_entries) == (Some(1), Some(1))
         });
     }

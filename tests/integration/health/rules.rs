@@ -18,14 +18,7 @@ use streamlane::{
     *,
 };
 
-use super::lag::{Turnstile, fresh_sample};
 use crate::support::*;
-
-const SECOND: Duration = Duration::from_secs(1);
-
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
 
 /// Connects with a short sample interval and one configured consumer.
 fn streams(
@@ -114,7 +107,7 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     let streams = streams(&server, "wedged", 1, |c| {
         c.unhealthy_behind(limit).unhealthy_lag(ms(1500))
     });
-    let gate = Turnstile::default();
+    let gate = HandlerGate::default();
     let consumer = gate.on(streams.consumer("wedged")).start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
@@ -149,8 +142,8 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
 fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let server = server();
     let behind = |c: ConsumerSettings| c.unhealthy_behind(2 * SECOND);
-    let streams = streams(&server, "r81", 2, behind);
-    let busy = streams.consumer("r81").lease_renew(ms(200));
+    let streams = streams(&server, "never-unhealthy", 2, behind);
+    let busy = streams.consumer("never-unhealthy").lease_renew(ms(200));
     let busy = busy.shared(|m: &Message<'_>| {
         thread::sleep(ms(if m.body() == b"slow" { 100 } else { 0 }));
         Ok(())
@@ -158,9 +151,9 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let consumer = busy.start().unwrap();
     wait_until_running(&consumer);
     // A second member without partitions.
-    let idle = settings(&server.url(), "r81", 2).pod_name("idle");
+    let idle = settings(&server.url(), "never-unhealthy", 2).pod_name("idle");
     let idle = Streams::open(idle.sample_interval(SECOND)).unwrap();
-    let none = idle.consumer("r81").name("c").max_partitions(0);
+    let none = idle.consumer("never-unhealthy").name("c").max_partitions(0);
     let none = recording(none, &Seen::default()).start().unwrap();
     let pollers = [HealthPoller::of(&streams), HealthPoller::of(&idle)];
     let began = Instant::now();
@@ -168,14 +161,14 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     // Exceed the limit while idle, then paused, then lagging but progressing.
     thread::sleep(5 * SECOND / 2);
     consumer.pause();
-    publish_to(&streams, "r81", 0, &["slow"]);
+    publish_to(&streams, "never-unhealthy", 0, &["slow"]);
     thread::sleep(5 * SECOND / 2);
     wait_until("the lag to be sampled", || {
         let all = streams.partitions();
         all.iter().any(|p| p.lag_entries == Some(1))
     });
     consumer.resume();
-    publish_to(&streams, "r81", 1, &["slow"; 50]);
+    publish_to(&streams, "never-unhealthy", 1, &["slow"; 50]);
     wait_until("all messages to be processed", || {
         let all = streams.partitions();
         all.iter().map(|p| p.handled).sum::<u64>() == 51
@@ -320,7 +313,7 @@ fn outage_is_reported_promptly_without_failing_liveness() {
     let streams = streams(&server, "away", 2, |c| {
         c.block(block).read_slack(slack).unhealthy_behind(SECOND)
     });
-    let gate = Turnstile::default();
+    let gate = HandlerGate::default();
     let consumer = gate.on(streams.consumer("away")).start().unwrap();
     wait_until_running(&consumer);
     // One lane stays in its handler throughout.
@@ -359,21 +352,21 @@ fn outage_is_reported_promptly_without_failing_liveness() {
 #[test]
 fn expired_stream_is_reported_as_gap_not_lag() {
     let server = server();
-    let streams = streams(&server, "r38", 1, |c| {
+    let streams = streams(&server, "expired-stream", 1, |c| {
         c.batch_size(1).unhealthy_behind(9 * SECOND)
     });
-    let (gate, gaps) = (Turnstile::default(), Seen::<Gap>::default());
+    let (gate, gaps) = (HandlerGate::default(), Seen::<Gap>::default());
     let gap_sink = gaps.clone();
-    let builder = streams.consumer("r38").read_ahead(false);
+    let builder = streams.consumer("expired-stream").read_ahead(false);
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     wait_until_running(&consumer);
     let began = Instant::now();
     let poller = HealthPoller::of(&streams);
-    let ids = publish_to(&streams, "r38", 0, &["0", "1", "2", "3"]);
+    let ids = publish_to(&streams, "expired-stream", 0, &["0", "1", "2", "3"]);
     gate.release(2);
     gate.wait_for(2);
-    let key = ["PEXPIRE", "re:s:{r38}:0", "3000"];
+    let key = ["PEXPIRE", "re:s:{expired-stream}:0", "3000"];
     server.command(&key).unwrap();
     wait_until("the stream to expire", || {
         streams.partitions()[0].stream_exists == Some(false)
@@ -390,9 +383,11 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
     let h = poller.wait_for(Rule::Gap);
     assert_eq!(h.status, Status::Degraded);
-    publish_to(&streams, "r38", 0, &["later"]);
+    publish_to(&streams, "expired-stream", 0, &["later"]);
     wait_until("the new message", || consumer.partitions()[0].handled == 4);
-    let left = server.command(&["PTTL", "re:s:{r38}:0"]).unwrap();
+    let left = server
+        .command(&["PTTL", "re:s:{expired-stream}:0"])
+        .unwrap();
     assert_eq!(left.int(), Some(-1));
     assert!(poller.since(began).iter().all(|h| !is_unhealthy(h)));
 }
@@ -400,30 +395,30 @@ fn expired_stream_is_reported_as_gap_not_lag() {
 #[test]
 fn trimmed_unread_messages_are_counted_in_health() {
     let server = server();
-    let streams = streams(&server, "r76", 1, |c| {
+    let streams = streams(&server, "unread-trimmed", 1, |c| {
         c.batch_size(1).persist_interval(ms(20))
     });
     let bodies: Vec<String> = (0..100).map(|n| n.to_string()).collect();
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
-    let ids = publish_to(&streams, "r76", 0, &bodies);
-    let gate = Turnstile::default();
-    let consumer = gate.on(streams.consumer("r76").read_ahead(false));
+    let ids = publish_to(&streams, "unread-trimmed", 0, &bodies);
+    let gate = HandlerGate::default();
+    let consumer = gate.on(streams.consumer("unread-trimmed").read_ahead(false));
     let consumer = consumer.start().unwrap();
     gate.release(10);
     gate.wait_for(10);
     wait_until("ten messages to be committed", || {
-        stored_position(&server, "r76", "c", 0) == Some(ids[9])
+        stored_position(&server, "unread-trimmed", "c", 0) == Some(ids[9])
     });
     consumer.stop();
     drop(consumer);
     let trim = |n: &str| {
-        let trim = ["XTRIM", "re:s:{r76}:0", "MAXLEN", "=", n];
+        let trim = ["XTRIM", "re:s:{unread-trimmed}:0", "MAXLEN", "=", n];
         server.command(&trim).unwrap();
     };
     trim("5");
-    let (gate, gaps) = (Turnstile::default(), Seen::<Gap>::default());
+    let (gate, gaps) = (HandlerGate::default(), Seen::<Gap>::default());
     let gap_sink = gaps.clone();
-    let builder = streams.consumer("r76").read_ahead(false);
+    let builder = streams.consumer("unread-trimmed").read_ahead(false);
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     let gap = gaps.wait_for(1)[0].clone();
@@ -435,11 +430,11 @@ fn trimmed_unread_messages_are_counted_in_health() {
     );
     let h = HealthPoller::of(&streams).wait_for(Rule::Gap);
     assert!(h.description.contains("85 messages"), "{h}");
-    let s = fresh_sample(&streams, "r76", 0);
+    let s = fresh_sample(&streams, "unread-trimmed", 0);
     assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
     // Second gap: created while the handler is blocked on entry 95.
     gate.wait_for(0);
-    publish_to(&streams, "r76", 0, &["a", "b", "c"]);
+    publish_to(&streams, "unread-trimmed", 0, &["a", "b", "c"]);
     trim("1");
     gate.open();
     let gap = gaps.wait_for(2)[1].clone();
@@ -498,7 +493,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         let c = c.claim_interval(3600 * SECOND).degraded_pending(SECOND);
         c.batch_size(1).degraded_dead_letters(2)
     });
-    let gate = Turnstile::default();
+    let gate = HandlerGate::default();
     let inner = gate.clone();
     let builder = streams.consumer("neglect").shared(move |m: &Message<'_>| {
         if m.body() == b"hopeless" {

@@ -1,5 +1,4 @@
 //! Idempotency markers: `try_begin` and `claim`.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
@@ -16,12 +15,7 @@ use streamlane::{
 
 use crate::support::*;
 
-const HOUR: Duration = Duration::from_hours(1);
 const MARKER: &str = "re:dedupe:{bets}:id";
-
-fn text(server: &PrivateServer, command: &[&str]) -> String {
-    server.command(command).unwrap().text()
-}
 
 fn marked(server: &PrivateServer) -> bool {
     server.command(&["EXISTS", MARKER]).unwrap().int() == Some(1)
@@ -29,7 +23,7 @@ fn marked(server: &PrivateServer) -> bool {
 
 /// Expires the marker.
 fn expire_marker(server: &PrivateServer) {
-    text(server, &["PEXPIRE", MARKER, "1"]);
+    command_text(server, &["PEXPIRE", MARKER, "1"]);
     wait_until("the marker to expire", || !marked(server));
 }
 
@@ -58,12 +52,12 @@ fn only_one_concurrent_caller_acquires_id() {
         }
     });
     assert_eq!(firsts.load(Relaxed), 1);
-    assert_eq!(text(&server, &["GET", MARKER]), "1");
+    assert_eq!(command_text(&server, &["GET", MARKER]), "1");
     let left = server.command(&["PTTL", MARKER]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
     // Markers from other implementations count, as do the forwarder's empty ones.
     for value in ["1", ""] {
-        text(&server, &["SET", MARKER, value]);
+        command_text(&server, &["SET", MARKER, value]);
         assert!(!bets.try_begin("id", HOUR).unwrap());
         assert!(matches!(
             bets.claim("id", HOUR).unwrap(),
@@ -145,9 +139,9 @@ fn expired_claim_does_not_affect_next_holder() {
         let late = claim();
         expire_marker(&server);
         let next = claim();
-        let held = text(&server, &["GET", MARKER]);
+        let held = command_text(&server, &["GET", MARKER]);
         assert!(!end(late), "the claim has a new holder");
-        assert_eq!(text(&server, &["GET", MARKER]), held);
+        assert_eq!(command_text(&server, &["GET", MARKER]), held);
         assert!(next.release().unwrap());
     }
     // Without a new holder, completion succeeds but is reported as late.
@@ -232,7 +226,7 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     let done = thread::spawn(move || claim.complete(HOUR));
     wait_until("the claim to be completed", || {
-        text(&server, &["GET", MARKER]) == "1"
+        command_text(&server, &["GET", MARKER]) == "1"
     });
     relay.close();
     let e = done.join().unwrap().unwrap_err();
@@ -250,7 +244,7 @@ fn oom_rejects_new_claims_but_allows_complete_and_release() {
     let bets = bets(&server.url());
     let [done, given_up] =
         ["done", "given up"].map(|id| bets.claim(id, HOUR).unwrap().acquired().unwrap());
-    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     let e = bets.claim("id", HOUR).unwrap_err();
     assert_eq!(
         (e.server_code(), e.outcome()),
@@ -265,7 +259,7 @@ fn oom_rejects_new_claims_but_allows_complete_and_release() {
 fn completing_without_script_permission_lists_required_acl() {
     let server = server();
     let rules = "ACL SETUSER u reset on >p ~* &* +@all -@scripting";
-    text(&server, &rules.split(' ').collect::<Vec<_>>());
+    command_text(&server, &rules.split(' ').collect::<Vec<_>>());
     let bets = bets(&format!("redis://u:p@127.0.0.1:{}", server.port()));
     assert!(bets.try_begin("simple", HOUR).unwrap());
     for end in [

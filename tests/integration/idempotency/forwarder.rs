@@ -1,5 +1,4 @@
 //! The forwarder publishes each message exactly once, and its high-water marks never decrease.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     sync::{
@@ -19,20 +18,9 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    producer::publishing::{entries, length},
-    support::*,
-};
+use crate::support::*;
 
 const MARKS: &str = "re:{shipping}:state:forward:high-water";
-
-fn text(server: &PrivateServer, command: &[&str]) -> String {
-    server.command(command).unwrap().text()
-}
-
-fn int(server: &PrivateServer, command: &[&str]) -> i64 {
-    server.command(command).unwrap().int().unwrap()
-}
 
 fn forwarder(server: &PrivateServer) -> Forwarder {
     open(&server.url(), "shipping", 2)
@@ -54,7 +42,7 @@ fn bodies(server: &PrivateServer, partition: u32) -> Vec<String> {
 }
 
 fn mark(server: &PrivateServer, source: &str) -> String {
-    text(server, &["HGET", MARKS, source])
+    command_text(server, &["HGET", MARKS, source])
 }
 
 #[test]
@@ -102,9 +90,9 @@ fn redelivered_message_is_forwarded_once() {
     assert_eq!(all[0].1, ["b", "a", "t", "Ship", "k", "k"]);
     assert_eq!(mark(&server, "orders:0/c"), ids[2].to_string());
     let marker = format!("re:dedupe:{{shipping}}:orders:0/c:{}", ids[0]);
-    assert_eq!(text(&server, &["GET", &marker]), "");
+    assert_eq!(command_text(&server, &["GET", &marker]), "");
     let week = 7 * 24 * 3600 * 1000;
-    let left = int(&server, &["PTTL", &marker]);
+    let left = command_int(&server, &["PTTL", &marker]);
     assert!(left <= week && left > week - 3_600_000, "{left}");
     let status = streams
         .publish_stats()
@@ -131,7 +119,7 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     );
     // These have no marker: it expired or never existed.
     let mark_now = "10-0".parse().unwrap();
-    text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
+    command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
     for position in ["5-0", "6-0", "9-18446744073709551615"] {
         let result = shipping.forward(&at(position), &ship("late")).unwrap();
         assert_eq!(
@@ -141,7 +129,7 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
         );
     }
     // The position at the mark counts as forwarded even without a marker.
-    text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
+    command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
     assert_eq!(
         shipping.forward(&at("10-0"), &ship("ten")).unwrap(),
         ForwardResult::AlreadyForwarded
@@ -176,8 +164,8 @@ fn positions_are_compared_numerically() {
         // Sample nearby and distant IDs.
         for position in ids.iter().step_by(5).chain([marked]) {
             let id: StreamId = position.parse().unwrap();
-            text(&server, &["HSET", MARKS, "orders:0", marked]);
-            text(
+            command_text(&server, &["HSET", MARKS, "orders:0", marked]);
+            command_text(
                 &server,
                 &[
                     "DEL",
@@ -206,8 +194,8 @@ fn positions_are_compared_numerically() {
         ("-", true),
         ("", true),
     ] {
-        text(&server, &["HSET", MARKS, "orders:0", marked]);
-        text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:7-0"]);
+        command_text(&server, &["HSET", MARKS, "orders:0", marked]);
+        command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:7-0"]);
         let done = shipping.forward(&at("7-0"), &ship("x")).unwrap();
         assert_eq!(
             matches!(done, ForwardResult::Forwarded(_)),
@@ -233,7 +221,7 @@ fn duplicate_at_new_position_advances_mark() {
     );
     assert_eq!(mark(&server, "orders:0"), "8-0");
     // A marker written by another implementation or by an idempotency claim.
-    text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
+    command_text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
     assert_eq!(
         shipping.forward(&at("9-0"), &ship("nine")).unwrap(),
         ForwardResult::AlreadyForwarded
@@ -260,14 +248,17 @@ fn marks_are_separate_per_source_and_forwarder_name() {
     ));
     assert!(forwarded(&audit, at("4-0").dedupe_id(&b"audit 4-0"[..])));
     assert!(!forwarded(&shipping, at("5-0")));
-    assert_eq!(length(&server, "shipping", 0), 3);
+    assert_eq!(stream_len(&server, "shipping", 0), 3);
     let audit_marks = "re:{shipping}:state:audit:high-water";
-    assert_eq!(text(&server, &["HGET", audit_marks, "orders:0"]), "4-0");
-    assert_eq!(int(&server, &["HLEN", MARKS]), 2);
+    assert_eq!(
+        command_text(&server, &["HGET", audit_marks, "orders:0"]),
+        "4-0"
+    );
+    assert_eq!(command_int(&server, &["HLEN", MARKS]), 2);
     // The marker TTL is configurable.
     let brief = shipping.marker_ttl(Duration::from_mins(1)).unwrap();
     assert!(forwarded(&brief, at("6-0")));
-    assert!(int(&server, &["PTTL", "re:dedupe:{shipping}:orders:0:6-0"]) <= 60_000);
+    assert!(command_int(&server, &["PTTL", "re:dedupe:{shipping}:orders:0:6-0"]) <= 60_000);
 }
 
 #[test]
@@ -359,21 +350,21 @@ fn failed_forward_leaves_no_mark_or_marker() {
     let untouched = || {
         assert_eq!(mark(&server, "orders:0"), "1-0");
         let marker = "re:dedupe:{shipping}:orders:0:5-0";
-        assert_eq!(int(&server, &["EXISTS", marker]), 0);
+        assert_eq!(command_int(&server, &["EXISTS", marker]), 0);
         assert_eq!(bodies(&server, 0), ["first"]);
     };
-    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     let e = forward().unwrap_err();
     assert_eq!(
         (e.server_code(), e.outcome()),
         (Some("OOM"), Outcome::NotApplied),
         "{e}"
     );
-    text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     untouched();
     // This fails after the first message has been added, so the script must undo that.
     let stream = "re:s:{shipping}:1";
-    text(&server, &["SET", stream, "no stream"]);
+    command_text(&server, &["SET", stream, "no stream"]);
     let e = forward().unwrap_err();
     assert_eq!(
         e.server_error_kind(),
@@ -381,8 +372,8 @@ fn failed_forward_leaves_no_mark_or_marker() {
         "{e}"
     );
     untouched();
-    text(&server, &["DEL", stream]);
-    text(
+    command_text(&server, &["DEL", stream]);
+    command_text(
         &server,
         &[
             "XADD",
@@ -405,11 +396,11 @@ fn failed_forward_leaves_no_mark_or_marker() {
     // A failed first forward creates no mark.
     let new = SourcePosition::in_order("new", StreamId::new(1, 0));
     shipping.forward(&new, &out).unwrap_err();
-    assert_eq!(int(&server, &["HEXISTS", MARKS, "new"]), 0);
-    text(&server, &["DEL", stream]);
+    assert_eq!(command_int(&server, &["HEXISTS", MARKS, "new"]), 0);
+    command_text(&server, &["DEL", stream]);
     assert!(matches!(forward().unwrap(), ForwardResult::Forwarded(_)));
-    text(&server, &["DEL", MARKS]);
-    text(&server, &["SET", MARKS, "no hash"]);
+    command_text(&server, &["DEL", MARKS]);
+    command_text(&server, &["SET", MARKS, "no hash"]);
     let e = shipping.forward(&at("6-0"), &ship("six")).unwrap_err();
     assert_eq!(
         e.server_error_kind(),
@@ -424,11 +415,11 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
     let server = server();
     publish(&open(&server.url(), "shipping", 2), "shipping", 0..1);
     // The second message fails, so the script has to undo the first.
-    text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
-    let before = length(&server, "shipping", 0);
+    command_text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
+    let before = stream_len(&server, "shipping", 0);
     for denied in ["hset", "del", "hdel", "xdel"] {
         let rules = format!("ACL SETUSER u reset on >p ~* &* +@all -{denied}");
-        text(&server, &rules.split(' ').collect::<Vec<_>>());
+        command_text(&server, &rules.split(' ').collect::<Vec<_>>());
         let url = format!("redis://u:p@127.0.0.1:{}", server.port());
         let shipping = open(&url, "shipping", 2).forwarder("shipping").unwrap();
         let two = [0, 1].map(|p| Record::new("Ship", "five").partition(p));
@@ -447,8 +438,12 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
         ] {
             assert!(error_text.contains(grant), "{error_text}");
         }
-        assert_eq!(length(&server, "shipping", 0), before, "{denied}");
-        assert_eq!(int(&server, &["HEXISTS", MARKS, "orders:0"]), 0, "{denied}");
+        assert_eq!(stream_len(&server, "shipping", 0), before, "{denied}");
+        assert_eq!(
+            command_int(&server, &["HEXISTS", MARKS, "orders:0"]),
+            0,
+            "{denied}"
+        );
     }
 }
 

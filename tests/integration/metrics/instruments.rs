@@ -1,5 +1,4 @@
 //! Drives every metric above zero, and checks series lifetime and label cardinality.
-
 #![allow(clippy::float_cmp)]
 
 use std::{
@@ -9,7 +8,6 @@ use std::{
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
-    time::Duration,
 };
 
 use streamlane::{
@@ -22,16 +20,7 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    assignment::leases::ms,
-    consumer::group::basics::{SHORT, stream, worker},
-    support::*,
-};
-
-#[path = "../../common/prometheus.rs"]
-pub(crate) mod prometheus;
-
-const HOUR: Duration = Duration::from_hours(1);
+use crate::support::*;
 
 /// The maximum observed value of each instrument, across all labels.
 #[derive(Default)]
@@ -101,7 +90,7 @@ fn publishing(peaks: &mut Peaks) {
         draft(0).dedupe("once", HOUR).publish().unwrap();
     }
     draft(0).deliver_after(ms(50)).publish().unwrap();
-    let broken = ["SET", &stream(topic, 1), "no stream"];
+    let broken = ["SET", &stream_key(topic, 1), "no stream"];
     server.command(&broken).unwrap();
     draft(1).publish().unwrap_err();
     draft(1).deliver_after(ms(50)).publish().unwrap();
@@ -149,17 +138,6 @@ fn buffered(peaks: &mut Peaks) {
     });
 }
 
-#[derive(Debug)]
-struct LedgerDown;
-
-impl std::fmt::Display for LedgerDown {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the ledger is down")
-    }
-}
-
-impl std::error::Error for LedgerDown {}
-
 /// A handler whose action is selected by the message body.
 fn scripted_handler(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
     match m.body() {
@@ -202,7 +180,7 @@ fn consuming(peaks: &mut Peaks) {
     let payload = "0123456789abcdef0123456789abcdef 70000";
     let raw = [
         "XADD",
-        &stream(topic, own[0]),
+        &stream_key(topic, own[0]),
         "*",
         "b",
         "",
@@ -289,7 +267,7 @@ fn letters(peaks: &mut Peaks) {
     publish_to(&streams, topic, 0, &["park"]);
     let raw = [
         "XADD",
-        &stream(topic, 0),
+        &stream_key(topic, 0),
         "*",
         "b",
         "",
@@ -371,7 +349,7 @@ fn queueing(peaks: &mut Peaks) {
         "streams.unread",
     ];
     peaks.wait_for_nonzero(&streams, &sampled);
-    let claim = ["XCLAIM", &stream(topic, 0), "c", "tool", "0", &id];
+    let claim = ["XCLAIM", &stream_key(topic, 0), "c", "tool", "0", &id];
     server.command(&claim).unwrap();
     go.store(true, SeqCst);
     peaks.wait_for_nonzero(&streams, &["streams.late"]);
@@ -395,7 +373,7 @@ fn gaps(peaks: &mut Peaks) {
                 .command(&["HSET", &key, "0", &ids[1].to_string()])
                 .unwrap();
         }
-        let key = stream(topic, 0);
+        let key = stream_key(topic, 0);
         server.command(&["XTRIM", &key, "MAXLEN", "1"]).unwrap();
         let _consumer = recording(builder(), &seen).start().unwrap();
         seen.wait_for(4);
@@ -416,7 +394,7 @@ fn gaps(peaks: &mut Peaks) {
         consumer.partitions()[0].state == LaneState::Blocked
     });
     publish_to(&streams, "m-missing", 0, &["1", "2", "3"]);
-    let trim = ["XTRIM", &stream("m-missing", 0), "MAXLEN", "1"];
+    let trim = ["XTRIM", &stream_key("m-missing", 0), "MAXLEN", "1"];
     server.command(&trim).unwrap();
     peaks.wait_for_nonzero(&streams, &["streams.missing"]);
 }
@@ -592,7 +570,7 @@ fn label_cardinality_is_bounded() {
     let topic = "m-labels";
     let settings = settings(&server.url(), topic, 2).topic_refresh(ms(50));
     let streams = Streams::open(settings).unwrap();
-    let handle = |m: &Message<'_>| match text(m).parse::<u32>() {
+    let handle = |m: &Message<'_>| match body_text(m).parse::<u32>() {
         Ok(n) if n % 7 == 0 => Err(format!("no {n}"))?,
         _ => Ok(()),
     };
@@ -635,8 +613,8 @@ fn label_cardinality_is_bounded() {
     let keys = [
         "re:o:{m-labels}:c",
         "re:e:{m-labels}:c",
-        &stream(topic, 0),
-        &stream(topic, 1),
+        &stream_key(topic, 0),
+        &stream_key(topic, 1),
     ];
     let members = [&["EVAL", MEMBERS, "4"], &keys[..]].concat();
     server.command(&members).unwrap();
@@ -673,10 +651,6 @@ fn label_cardinality_is_bounded() {
     drop((ordered, queue));
     let left = streams.metrics().to_prometheus();
     assert!(!left.contains("consumer="), "{left}");
-}
-
-fn text(m: &Message<'_>) -> String {
-    String::from_utf8_lossy(m.body()).into_owned()
 }
 
 #[test]

@@ -1,3 +1,3 @@
 //! Tests of the `metrics` module.
 
-pub(crate) mod instruments;
+mod instruments;

@@ -1,11 +1,6 @@
 //! Servers that are reachable but reject connections or commands.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
-use std::{
-    fmt::Debug,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fmt::Debug, thread, time::Instant};
 
 use streamlane::{
     config::Persist,
@@ -16,13 +11,10 @@ use streamlane::{
     *,
 };
 
-use super::sockets::ms;
 use crate::support::*;
 
-const SECOND: Duration = Duration::from_secs(1);
-
 /// Returns `total_connections_received`.
-fn dials(server: &PrivateServer) -> u64 {
+fn accepted_connections(server: &PrivateServer) -> u64 {
     let info = server.command(&["INFO", "stats"]).unwrap().text();
     let found = info
         .lines()
@@ -291,10 +283,10 @@ fn rejected_reads_back_off_and_resume() {
                 .iter()
                 .any(|p| p.state == LaneState::Refused)
         );
-        let (began, before) = (Instant::now(), dials(&server));
+        let (began, before) = (Instant::now(), accepted_connections(&server));
         let (reads, used) = (refused_reads(&server), lane_threads("refuse").1);
         thread::sleep(2 * SECOND);
-        let dials = dials(&server) - before - 2; // Exclude the two INFO connections.
+        let dials = accepted_connections(&server) - before - 2; // Exclude the two INFO connections.
         let (reads, used) = (
             refused_reads(&server) - reads,
             lane_threads("refuse").1.saturating_sub(used),
@@ -370,9 +362,9 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         let key = format!("publish on re:s:{{{topic}}}:");
         assert!(e.to_string().contains(&key), "{e}");
         seen.wait_for(4);
-        let (began, before) = (Instant::now(), dials(&server));
+        let (began, before) = (Instant::now(), accepted_connections(&server));
         thread::sleep(2 * SECOND);
-        let dials = dials(&server) - before - 1;
+        let dials = accepted_connections(&server) - before - 1;
         // In a sync mode, each lane may reconnect once.
         assert!(dials <= 4 + began.elapsed().as_secs(), "{dials}");
         need("0").unwrap();

@@ -1,5 +1,4 @@
 //! Recovery from servers that crash, hang, load their data set or become replicas.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     fs,
@@ -16,11 +15,7 @@ use streamlane::{
     *,
 };
 
-use super::sockets::ms;
 use crate::support::*;
-
-/// Documented time limit for recovery once the server is reachable.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 
 fn durable() -> PrivateServer {
     capture_logs();

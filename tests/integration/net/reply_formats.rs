@@ -1,5 +1,4 @@
 //! Empty, malformed, RESP3 and oversized replies.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     collections::BTreeMap,
@@ -73,11 +72,6 @@ fn fill(server: &PrivateServer, topic: &str, partitions: usize) {
 fn filled(partitions: usize) -> Vec<String> {
     let both = |p| [format!("{p} 5-0"), format!("{p} 5-1")];
     (0..partitions).flat_map(both).collect()
-}
-
-fn sorted(mut all: Vec<String>) -> Vec<String> {
-    all.sort();
-    all
 }
 
 #[test]

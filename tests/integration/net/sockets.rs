@@ -1,5 +1,4 @@
 //! Slow, unresponsive, closed and idle connections.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -14,13 +13,7 @@ use streamlane::{
     *,
 };
 
-use crate::{producer::publishing::one_partition, support::*};
-
-const SECOND: Duration = Duration::from_secs(1);
-
-pub(crate) fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
+use crate::support::*;
 
 /// Returns the body of an entry in partition 0.
 fn body_of(server: &PrivateServer, topic: &str, id: StreamId) -> String {
@@ -172,7 +165,9 @@ fn reply_within_read_slack_is_accepted() {
 fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
     let mut reads = 0;
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" if args[1].starts_with(b"re:m:") => StubResponse::Reply(one_partition(args)),
+        b"HMGET" if args[1].starts_with(b"re:m:") => {
+            StubResponse::Reply(one_partition_metadata(args))
+        }
         b"HMGET" => StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
         // Only partition 0 has a stream.
         b"EXISTS" if args.len() > 2 => StubResponse::Reply(Reply::Int(0)),

@@ -1,5 +1,4 @@
 //! The state store appends events to a per-entity stream and publishes them in one transaction.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::thread;
 
@@ -12,10 +11,7 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    producer::publishing::{entries, length},
-    support::*,
-};
+use crate::support::*;
 
 const STATE: &str = "re:{accounts}:state:a1";
 
@@ -100,7 +96,7 @@ fn version_conflict_changes_nothing() {
         assert_eq!(appended, AppendResult::Conflict, "{wrong}");
     }
     assert_eq!(
-        (state(&server).len(), length(&server, "accounts", 0)),
+        (state(&server).len(), stream_len(&server, "accounts", 0)),
         (1, 1)
     );
     let always = store
@@ -130,7 +126,7 @@ fn one_concurrent_append_wins_per_version() {
         assert_eq!(wins, 1);
     }
     assert_eq!(
-        (state(&server).len(), length(&server, "accounts", 0)),
+        (state(&server).len(), stream_len(&server, "accounts", 0)),
         (20, 20)
     );
 }
@@ -188,7 +184,7 @@ fn max_len_trims_topic_but_not_state() {
         ids(store.append("a1", n, &[event("x")]));
     }
     assert_eq!(
-        (state(&server).len(), length(&server, "accounts", 0)),
+        (state(&server).len(), stream_len(&server, "accounts", 0)),
         (5, 2)
     );
 }
@@ -235,11 +231,11 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
             "{e}"
         );
     }
-    assert_eq!(length(&server, "accounts", 0), 0);
+    assert_eq!(stream_len(&server, "accounts", 0), 0);
     let e = store.append_always("a1", &[event("1")]).unwrap_err();
     assert_eq!((e.outcome(), e.operation()), (Outcome::Applied, "append"));
     assert_eq!(
-        length(&server, "accounts", 0),
+        stream_len(&server, "accounts", 0),
         1,
         "the message was published, as the outcome reports"
     );
@@ -277,5 +273,5 @@ fn retry_after_lost_reply_returns_conflict() {
         "the first append was applied"
     );
     let read = store.read("a1", StreamId::MIN, 10).unwrap();
-    assert_eq!((read.len(), length(&server, "accounts", 0)), (2, 2));
+    assert_eq!((read.len(), stream_len(&server, "accounts", 0)), (2, 2));
 }

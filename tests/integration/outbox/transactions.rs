@@ -1,5 +1,4 @@
 //! Outbox transactions: conditions, isolation and the outcome reported after each failure.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -12,27 +11,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::outbox::Reply;
 use streamlane::{
     config::TopicSettings,
     error::ServerErrorKind,
-    outbox::{Command, CommitResult, Committed, Condition, Outbox, Transaction},
+    outbox::{Command, CommitResult, Committed, Condition, Outbox, Reply, Transaction},
     producer::Record,
-    testing,
     testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
     *,
 };
 
-use crate::{
-    producer::publishing::{entries, length, one_partition},
-    support::*,
-};
+use crate::support::*;
 
 const STATE: &str = "re:{orders}:state:o1";
-
-fn text(server: &PrivateServer, command: &[&str]) -> String {
-    server.command(command).unwrap().text()
-}
 
 fn outbox(url: &str) -> Outbox {
     open(url, "orders", 1).outbox("orders").unwrap()
@@ -62,8 +52,8 @@ fn assert_fails(commit: Result<CommitResult>, kind: ErrorKind, outcome: Outcome)
 /// Asserts that [`set_version`] had no effect.
 #[track_caller]
 fn assert_not_applied(server: &PrivateServer) {
-    assert_eq!(text(server, &["EXISTS", STATE]), "0");
-    assert_eq!(length(server, "orders", 0), 0);
+    assert_eq!(command_text(server, &["EXISTS", STATE]), "0");
+    assert_eq!(stream_len(server, "orders", 0), 0);
 }
 
 #[test]
@@ -187,8 +177,11 @@ fn commit_requires_all_conditions() {
             holds,
             "{shown}"
         );
-        assert_eq!(length(&server, "orders", 0), stored, "{shown}");
-        assert_eq!(text(&server, &["HGET", STATE, "count"]), stored.to_string());
+        assert_eq!(stream_len(&server, "orders", 0), stored, "{shown}");
+        assert_eq!(
+            command_text(&server, &["HGET", STATE, "count"]),
+            stored.to_string()
+        );
     }
     assert_eq!(
         connections(&server, "streams-outbox").len(),
@@ -206,7 +199,7 @@ fn commit_requires_all_conditions() {
 /// Starts a stub server with an existing topic. The closure handles all other commands.
 fn topic_stub(mut answer: impl FnMut(&[Vec<u8>]) -> StubResponse + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => StubResponse::Reply(one_partition(args)),
+        b"HMGET" => StubResponse::Reply(one_partition_metadata(args)),
         b"EXISTS" => StubResponse::Reply(testing::Reply::Int((args.len() == 2).into())),
         _ => answer(args),
     })
@@ -313,7 +306,7 @@ fn non_colocated_transaction_is_limited_to_one_partition() {
             .commit(),
     );
     assert_eq!(committed.ids.len(), 2);
-    assert_eq!(text(&server, &["XLEN", "re:s:orders:2"]), "2");
+    assert_eq!(command_text(&server, &["XLEN", "re:s:orders:2"]), "2");
 }
 
 #[test]
@@ -332,8 +325,8 @@ fn concurrent_write_fails_condition() {
         .when(Condition::check(read, interfere))
         .commit();
     assert_eq!(commit.unwrap(), CommitResult::ConditionFailed);
-    assert_eq!(text(&server, &["HGET", STATE, "version"]), "1");
-    assert_eq!(length(&server, "orders", 0), 0);
+    assert_eq!(command_text(&server, &["HGET", STATE, "version"]), "1");
+    assert_eq!(stream_len(&server, "orders", 0), 0);
     let unchanged = Condition::hash_equal(STATE, "version", 1);
     unwrap_committed(set_version(&outbox, 2).when(unchanged).commit());
     assert_eq!(connections(&server, "streams-outbox").len(), 1);
@@ -372,10 +365,10 @@ fn shared_outbox_loses_no_updates() {
     });
     let total = threads * each;
     assert_eq!(
-        text(&server, &["HGET", STATE, "version"]),
+        command_text(&server, &["HGET", STATE, "version"]),
         total.to_string()
     );
-    assert_eq!(length(&server, "orders", 0), total);
+    assert_eq!(stream_len(&server, "orders", 0), total);
 }
 
 #[test]
@@ -416,7 +409,7 @@ fn reader_never_sees_partial_transaction() {
         drop(end);
         assert!(observer.join().unwrap() > 0);
     });
-    assert_eq!(length(&server, "orders", 0), 300);
+    assert_eq!(stream_len(&server, "orders", 0), 300);
 }
 
 #[test]
@@ -490,7 +483,7 @@ fn oom_rejects_whole_transaction() {
         );
         assert_eq!(e.key(), Some(STATE));
     }
-    assert_eq!(length(&server, "orders", 0), 1);
+    assert_eq!(stream_len(&server, "orders", 0), 1);
     server
         .command(&["CONFIG", "SET", "maxmemory", "0"])
         .unwrap();
@@ -601,8 +594,8 @@ fn disconnect_before_exec_reports_not_applied() {
         Outcome::NotApplied,
     );
     assert!(e.is_retryable(), "{e}");
-    assert_eq!(text(&server, &["EXISTS", STATE]), "0");
-    assert_eq!(length(&server, "orders", 0), 1);
+    assert_eq!(command_text(&server, &["EXISTS", STATE]), "0");
+    assert_eq!(stream_len(&server, "orders", 0), 1);
     // The next commit reconnects.
     unwrap_committed(set_version(&outbox, 1).commit());
     // A disconnect while idle causes no error.
@@ -624,14 +617,14 @@ fn lost_exec_reply_reports_unknown() {
     let lost = thread::scope(|s| {
         let call = s.spawn(|| set_version(&outbox, 1).when(mute).commit());
         wait_until("the transaction to be applied", || {
-            length(&server, "orders", 0) == 2
+            stream_len(&server, "orders", 0) == 2
         });
         relay.close();
         call.join().unwrap()
     });
     assert_fails(lost, ErrorKind::Io, Outcome::Unknown);
     assert_eq!(
-        text(&server, &["HGET", STATE, "version"]),
+        command_text(&server, &["HGET", STATE, "version"]),
         "1",
         "the state was written with the message"
     );
@@ -749,16 +742,16 @@ fn server_kill_keeps_state_and_stream_consistent() {
             })
             .collect();
         for _ in 0..3 {
-            let before = length(&server, "orders", 0);
+            let before = stream_len(&server, "orders", 0);
             wait_until("more to be written", || {
-                length(&server, "orders", 0) > before + 20
+                stream_len(&server, "orders", 0) > before + 20
             });
             server.kill();
             server.restart().unwrap();
         }
-        let before = length(&server, "orders", 0);
+        let before = stream_len(&server, "orders", 0);
         wait_until("commits to resume", || {
-            length(&server, "orders", 0) > before
+            stream_len(&server, "orders", 0) > before
         });
         drop(end);
         writers
@@ -791,7 +784,7 @@ fn readonly_error_closes_connection() {
     });
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     unwrap_committed(set_version(&outbox, 2).commit());
-    assert_eq!(length(&server, "orders", 0), 2);
+    assert_eq!(stream_len(&server, "orders", 0), 2);
 }
 
 #[test]
@@ -837,7 +830,7 @@ fn panicking_condition_applies_nothing_and_closes_connection() {
     let outbox = outbox(&server.url());
     let t = set_version(&outbox, 1).when(between_round_trips(|| panic!("on purpose")));
     assert!(catch_unwind(AssertUnwindSafe(|| t.commit())).is_err());
-    assert_eq!(text(&server, &["EXISTS", STATE]), "0");
+    assert_eq!(command_text(&server, &["EXISTS", STATE]), "0");
     wait_until("the connection to be gone", || {
         connections(&server, "streams-outbox").is_empty()
     });

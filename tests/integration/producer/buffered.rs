@@ -1,5 +1,4 @@
 //! Buffered publisher: batching, ordering, overflow, retries and accounting.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     collections::BTreeMap,
@@ -12,14 +11,12 @@ use std::{
 use streamlane::{
     config::{ProducerSettings, TopicSettings},
     error::ServerErrorKind,
-    metrics::PublishStats,
     producer::{FlushReport, Receipt, Record, Undelivered},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
     *,
 };
 
-use super::publishing::{entries, length, xadd_stub};
-use crate::support::*;
+use crate::support::{process::run_isolated, *};
 
 /// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
@@ -41,13 +38,8 @@ fn message(body: &str) -> Record<'_> {
     Record::new("T", body).key("k")
 }
 
-fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
-    let entries = entries(server, topic, partition);
-    entries.into_iter().map(|(_, f)| f[1].clone()).collect()
-}
-
 fn numbers(server: &PrivateServer, topic: &str, partition: u32) -> Vec<u64> {
-    let bodies = bodies(server, topic, partition);
+    let bodies = stored_bodies(server, topic, partition);
     bodies.iter().map(|b| b.parse().unwrap()).collect()
 }
 
@@ -60,10 +52,6 @@ fn report_counts(f: &FlushReport) -> [u64; 6] {
     [
         f.stored, f.refused, f.unknown, f.dropped, f.returned, f.queued,
     ]
-}
-
-fn status(streams: &Streams) -> PublishStats {
-    streams.publish_stats().pop().unwrap()
 }
 
 #[test]
@@ -127,7 +115,7 @@ fn enqueued_message_is_stored_unchanged() {
     );
     let (_, explicit) = all[3].iter().find(|(_, f)| f[1] == "p3").unwrap();
     assert_eq!(explicit[5], key, "the key is kept");
-    let status = status(&streams);
+    let status = publish_stats(&streams);
     assert_eq!((status.stored.iter().sum::<u64>(), status.queued), (2, 0));
 }
 
@@ -145,9 +133,9 @@ fn full_batch_is_sent_and_partial_batch_waits() {
     }
     // Give the sender thread time to dequeue the partial batch.
     thread::sleep(Duration::from_millis(100));
-    assert_eq!((length(&server, "orders", 0), orders.queued()), (0, 3));
+    assert_eq!((stream_len(&server, "orders", 0), orders.queued()), (0, 3));
     orders.enqueue(&message("3")).unwrap();
-    wait_until("the batch", || length(&server, "orders", 0) == 4);
+    wait_until("the batch", || stream_len(&server, "orders", 0) == 4);
     orders.enqueue(&message("4")).unwrap();
     assert_eq!(
         report_counts(&orders.flush(WAIT_TIMEOUT)),
@@ -220,7 +208,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
     }
     assert_eq!(by_key.len(), 40);
     assert!(by_key.values().all(|n| n.len() == 2500 && is_increasing(n)));
-    let status = status(&streams);
+    let status = publish_stats(&streams);
     assert_eq!(
         (
             status.stored.iter().sum::<u64>(),
@@ -275,7 +263,7 @@ fn flush_reports_earlier_failures_once_per_handle() {
 
 #[test]
 fn overflow_policies_apply_during_outage() {
-    crate::process::run_isolated(overflow_the_queue);
+    run_isolated(overflow_the_queue);
 }
 
 fn overflow_the_queue() {
@@ -374,7 +362,10 @@ fn overflow_the_queue() {
     );
     accepted.insert(0, 0);
     assert_eq!(numbers(&server, "waits", 0), accepted);
-    assert_eq!(length(&server, "drops", 0).cast_unsigned(), 1 + part.queued);
+    assert_eq!(
+        stream_len(&server, "drops", 0).cast_unsigned(),
+        1 + part.queued
+    );
     let warned = warned("event=buffered_queue_overflow topic=drops");
     assert_eq!(warned.len(), 1, "{warned:?}");
     assert_stored_or_dropped(&mut oldest);
@@ -473,7 +464,7 @@ fn flush_close_and_drop_time_out_during_outage() {
             (e.kind(), e.outcome()),
             (ErrorKind::Stopped, Outcome::NotApplied)
         );
-        assert_eq!(status(&streams).queued, 0);
+        assert_eq!(publish_stats(&streams).queued, 0);
         let ended = || lane_threads("alone").0 == 0;
         wait_until("the thread to end", ended);
     }
@@ -492,14 +483,17 @@ fn close_aborts_unresponsive_connection() {
     for n in 1..=25 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
-    wait_until("the first batch", || length(&server, "orders", 0) > 1);
+    wait_until("the first batch", || stream_len(&server, "orders", 0) > 1);
     let start = Instant::now();
     let closed = orders.close(Duration::from_millis(200));
     assert!(start.elapsed() < MARGIN);
     let [stored, refused, unknown, dropped, returned, queued] = report_counts(&closed.report);
     assert_eq!((stored, refused, dropped, queued), (0, 0, 0, 0));
     assert_eq!(unknown + returned, 25);
-    assert_eq!(unknown + 1, length(&server, "orders", 0).cast_unsigned());
+    assert_eq!(
+        unknown + 1,
+        stream_len(&server, "orders", 0).cast_unsigned()
+    );
     assert_eq!(returned, closed.undelivered.len() as u64);
     let first = closed.undelivered[0].message().body().to_vec();
     assert_eq!(
@@ -523,7 +517,7 @@ fn lost_replies_report_unknown_and_are_not_resent() {
         .map(|n: u32| orders.enqueue_tracked(&message(&n.to_string())).unwrap())
         .collect();
     wait_until("the batch to be stored", || {
-        length(&server, "orders", 0) > 1
+        stream_len(&server, "orders", 0) > 1
     });
     relay.close();
     orders.enqueue(&message("21")).unwrap();
@@ -868,7 +862,7 @@ fn queued_and_returned_messages_are_reported_as_errors() {
             "{e}"
         );
     }
-    let status = status(&streams);
+    let status = publish_stats(&streams);
     assert_eq!((status.returned, status.queued), (1, 0), "{status:?}");
 }
 
@@ -983,7 +977,7 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
         assert_eq!(returned, undelivered, "close returns all unsent messages");
         let again = orders.close(WAIT_TIMEOUT).undelivered;
         assert!(again.is_empty(), "nothing is accepted after close");
-        let status = status(&streams);
+        let status = publish_stats(&streams);
         assert_eq!(
             (status.queued, status.returned, status.dropped),
             (0, returned, dropped)

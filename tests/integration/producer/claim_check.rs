@@ -13,7 +13,7 @@ use std::{
 use serde::Deserialize;
 use streamlane::{
     admin::{DeadLetterReason, ReplayResult, ReplayTo},
-    config::{Delivery, OnError, Persist, TopicSettings},
+    config::{Delivery, OnError, Persist},
     consumer::LaneState,
     error::ServerErrorKind,
     handler::{Action, Schema, typed},
@@ -24,17 +24,10 @@ use streamlane::{
     *,
 };
 
-use super::{
-    publisher_contract::{TestMessage, publish_apis},
-    publishing::{entries, length},
-};
-use crate::{consumer::ordered::dead_letters::read_dead_letters, support::*};
+use crate::support::*;
 
-const INLINE: usize = 64 * 1024;
-pub(crate) const MB: usize = 1 << 20;
 const SIZES: [usize; 5] = [100, INLINE - 1, INLINE, INLINE + 1, MB];
-const HOUR: Duration = Duration::from_hours(1);
-const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
+
 /// A well-formed reference to a payload that does not exist.
 const DANGLING_REFERENCE: &str = "0123456789abcdef0123456789abcdef 70000";
 
@@ -48,27 +41,9 @@ impl Schema for Doc<'static> {
     type Of<'a> = Doc<'a>;
 }
 
-/// Returns a JSON document of the given size, distinct for each `n`.
-pub(crate) fn doc(n: usize, bytes: usize) -> String {
-    let start = format!(r#"{{"n":{n},"text":""#);
-    let text = bytes.saturating_sub(start.len() + 2);
-    let letters = (0..text).map(|i| char::from(b'a' + ((i * 7 + i / 251 + n) % 26) as u8));
-    start + &letters.collect::<String>() + r#""}"#
-}
-
-pub(crate) fn claim_check_settings() -> TopicSettings {
-    let topic = TopicSettings::default().partitions(1).max_len(1_000_000);
-    topic.claim_check(true).payload_ttl(HOUR)
-}
-
 /// Connects with a single-partition claim check topic and a payload TTL of one hour.
 fn open_claim_check(url: &str, topic: &str) -> Streams {
-    open_with(url, topic, claim_check_settings())
-}
-
-pub(crate) fn open_with(url: &str, topic: &str, of_topic: TopicSettings) -> Streams {
-    let settings = Settings::default().connection_string(url);
-    Streams::open(settings.with_topic(topic, of_topic)).unwrap()
+    open_with_topic(url, topic, claim_check_settings())
 }
 
 fn scan(server: &PrivateServer, pattern: &str) -> Vec<String> {
@@ -131,7 +106,7 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
     for (api, send) in publish_apis(&streams, "ways") {
         for bytes in SIZES {
             let (n, before) = (sent.len(), payloads(&server, "ways").len());
-            let body = doc(n, bytes);
+            let body = json_document(n, bytes);
             let message = TestMessage {
                 key: "k",
                 body: &body,
@@ -168,7 +143,7 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
 #[test]
 fn binary_payload_is_readable_by_every_consumer() {
     let server = server();
-    let streams = open_with(
+    let streams = open_with_topic(
         &server.url(),
         "bytes",
         claim_check_settings().payload_inline_max(1024),
@@ -225,7 +200,7 @@ fn payload_keys_follow_prefix_and_partition_hash_tag() {
         .key_prefix("p:");
     let streams = Streams::open(settings.with_topic("wide", topic)).unwrap();
     let publisher = streams.publisher("wide").unwrap();
-    let body = doc(1, 2000);
+    let body = json_document(1, 2000);
     publisher
         .message("T", &body)
         .key("k")
@@ -246,8 +221,8 @@ fn payload_keys_follow_prefix_and_partition_hash_tag() {
 fn failed_publish_leaves_no_payload() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let streams = open_with(&relay.url(), "none", claim_check_settings());
-    let body = doc(1, MB);
+    let streams = open_with_topic(&relay.url(), "none", claim_check_settings());
+    let body = json_document(1, MB);
     let message = || TestMessage {
         key: "k",
         body: &body,
@@ -261,7 +236,7 @@ fn failed_publish_leaves_no_payload() {
     // The stream key has the wrong type.
     for (api, send) in publish_apis(&streams, "none") {
         send(small).unwrap();
-        let before = length(&server, "none", 0);
+        let before = stream_len(&server, "none", 0);
         server
             .command(&["RENAME", "re:s:{none}:0", "away"])
             .unwrap();
@@ -274,7 +249,10 @@ fn failed_publish_leaves_no_payload() {
             .command(&["RENAME", "away", "re:s:{none}:0"])
             .unwrap();
         assert_eq!(
-            (payloads(&server, "none").len(), length(&server, "none", 0)),
+            (
+                payloads(&server, "none").len(),
+                stream_len(&server, "none", 0)
+            ),
             (0, before),
             "{api}"
         );
@@ -282,13 +260,16 @@ fn failed_publish_leaves_no_payload() {
     // The connection closes mid-request.
     for (api, send) in publish_apis(&streams, "none") {
         send(small).unwrap();
-        let before = length(&server, "none", 0);
+        let before = stream_len(&server, "none", 0);
         relay.fault(Direction::Requests, Fault::CutAfter(500_000));
         if api != "buffered" {
             send(message()).unwrap_err();
         }
         assert_eq!(
-            (payloads(&server, "none").len(), length(&server, "none", 0)),
+            (
+                payloads(&server, "none").len(),
+                stream_len(&server, "none", 0)
+            ),
             (0, before),
             "{api}"
         );
@@ -371,14 +352,6 @@ fn reasons(streams: &Streams, topic: &str) -> Vec<DeadLetterReason> {
         .collect()
 }
 
-/// Returns a command's call count from `INFO commandstats`.
-pub(crate) fn calls(server: &PrivateServer, name: &str) -> u64 {
-    let info = server.command(&["INFO", "commandstats"]).unwrap().text();
-    let start = format!("cmdstat_{name}:calls=");
-    let line = info.lines().find_map(|l| l.strip_prefix(&start));
-    line.map_or(0, |l| l.split(',').next().unwrap().parse().unwrap())
-}
-
 #[test]
 fn forged_reference_cannot_read_other_keys() {
     let (server, streams) = inline_only_topic("forged");
@@ -406,7 +379,7 @@ fn forged_reference_cannot_read_other_keys() {
     for reference in &tries {
         forge(&server, "forged", "", reference);
     }
-    let reads_before = ["get", "getrange", "strlen"].map(|name| calls(&server, name));
+    let reads_before = ["get", "getrange", "strlen"].map(|name| call_count(&server, name));
     let seen = Seen::default();
     start_dead_lettering(&streams, "forged", &seen)
         .drain(WAIT_TIMEOUT)
@@ -415,7 +388,7 @@ fn forged_reference_cannot_read_other_keys() {
     let reasons = reasons(&streams, "forged");
     assert_eq!(reasons, vec![DeadLetterReason::Malformed; tries.len()]);
     assert_eq!(
-        ["get", "getrange", "strlen"].map(|name| calls(&server, name)),
+        ["get", "getrange", "strlen"].map(|name| call_count(&server, name)),
         reads_before
     );
     for key in &secrets {
@@ -475,7 +448,7 @@ fn payload_with_wrong_length_or_type_counts_as_missing() {
 #[test]
 fn payload_above_max_message_bytes_blocks_partition() {
     let (server, streams) = inline_only_topic("oversized");
-    let body = doc(1, MB);
+    let body = json_document(1, MB);
     streams
         .publisher("oversized")
         .unwrap()
@@ -508,7 +481,7 @@ fn with_missing_payloads(
     is_lost: impl Fn(usize) -> bool,
 ) -> (PrivateServer, Streams) {
     let server = server();
-    let streams = open_with(
+    let streams = open_with_topic(
         &server.url(),
         topic,
         claim_check_settings().payload_inline_max(1024),
@@ -516,7 +489,7 @@ fn with_missing_payloads(
     let publisher = streams.publisher(topic).unwrap();
     for i in 0..n {
         let before = payloads(&server, topic);
-        publisher.publish("k", "T", doc(i, 2000)).unwrap();
+        publisher.publish("k", "T", json_document(i, 2000)).unwrap();
         let mut now = payloads(&server, topic);
         now.retain(|key| !before.contains(key));
         if is_lost(i) {
@@ -527,7 +500,7 @@ fn with_missing_payloads(
 }
 
 fn docs(of: impl Iterator<Item = usize>) -> Vec<String> {
-    of.map(|n| doc(n, 2000)).collect()
+    of.map(|n| json_document(n, 2000)).collect()
 }
 
 #[test]
@@ -598,7 +571,7 @@ fn blocked_lane_resumes_when_payload_is_restored() {
     assert!(waits.load(Relaxed));
     assert_eq!(seen.all(), docs(0..1));
     server
-        .command(&["SET", &key, &doc(1, 2000), "EX", "3600"])
+        .command(&["SET", &key, &json_document(1, 2000), "EX", "3600"])
         .unwrap();
     assert_eq!(seen.wait_for(3), docs(0..3));
     drop(consumer);
@@ -608,11 +581,11 @@ fn blocked_lane_resumes_when_payload_is_restored() {
 fn expired_payload_counts_as_missing() {
     let server = server();
     let topic = claim_check_settings().payload_ttl(Duration::from_millis(50));
-    let streams = open_with(&server.url(), "expires", topic);
+    let streams = open_with_topic(&server.url(), "expires", topic);
     streams
         .publisher("expires")
         .unwrap()
-        .publish("k", "T", doc(0, MB))
+        .publish("k", "T", json_document(0, MB))
         .unwrap();
     wait_until("the payload to expire", || {
         scan(&server, "re:x:*").is_empty()
@@ -636,7 +609,7 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     let bodies: Vec<_> = SIZES
         .iter()
         .enumerate()
-        .map(|(n, bytes)| doc(n, *bytes))
+        .map(|(n, bytes)| json_document(n, *bytes))
         .collect();
     for body in &bodies {
         publisher
@@ -768,7 +741,7 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
 fn payload_fetches_respect_batch_bytes() {
     let server = server();
     let streams = open_claim_check(&server.url(), "many");
-    let body = doc(0, MB);
+    let body = json_document(0, MB);
     let messages = vec![Record::new("T", &body).key("k"); 100];
     let publisher = streams.publisher("many").unwrap();
     assert!(publisher.publish_batch(&messages).iter().all(Result::is_ok));
@@ -799,10 +772,10 @@ fn mixed_payloads_keep_order_across_disconnects() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = claim_check_settings().payload_inline_max(1024);
-    let streams = open_with(&relay.url(), "assorted", topic);
+    let streams = open_with_topic(&relay.url(), "assorted", topic);
     let publisher = streams.publisher("assorted").unwrap();
     let bodies: Vec<_> = (0..600)
-        .map(|n| doc(n, if n % 7 < 3 { 5000 } else { 50 }))
+        .map(|n| json_document(n, if n % 7 < 3 { 5000 } else { 50 }))
         .collect();
     let messages: Vec<_> = bodies
         .iter()
@@ -849,7 +822,7 @@ fn payload_acl_errors_list_required_permissions() {
     streams
         .publisher("rights")
         .unwrap()
-        .publish("k", "T", doc(0, MB))
+        .publish("k", "T", json_document(0, MB))
         .unwrap();
     for rules in [
         "ACL SETUSER r on >p ~* &* +@all -getrange",
@@ -884,7 +857,7 @@ fn payload_acl_errors_list_required_permissions() {
         .publisher("rights")
         .unwrap();
     writer.publish("k", "T", "small").unwrap();
-    let e = writer.publish("k", "T", doc(0, MB)).unwrap_err();
+    let e = writer.publish("k", "T", json_document(0, MB)).unwrap_err();
     assert!(
         e.to_string().contains("+eval") && e.to_string().contains("~re:x:*"),
         "{e}"
@@ -904,7 +877,7 @@ fn denied_cleanup_does_not_hide_original_error() {
     server
         .command(&["SET", "re:s:{kept}:0", "no stream"])
         .unwrap();
-    let body = doc(0, MB);
+    let body = json_document(0, MB);
     let message = || publisher.message("T", &body).key("k");
     let once = message().dedupe("id", HOUR).publish().map(|p| p.id);
     for refused in [message().publish(), once] {
@@ -948,8 +921,8 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             .into_iter()
             .map(|b| (b, 1))
             .collect();
-        expected.insert(2, (doc(2, 2000), 2));
-        expected.insert(5, (doc(4, 2000), 2));
+        expected.insert(2, (json_document(2, 2000), 2));
+        expected.insert(5, (json_document(4, 2000), 2));
         assert!(all == expected, "{topic}");
         let all = streams.admin().dead_letters(topic, "c");
         wait_until("four dead letters", || all.count().unwrap() == 4);
@@ -969,7 +942,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             .unwrap();
         assert_eq!(
             failed.body(),
-            Some(doc(2, 2000).as_bytes()),
+            Some(json_document(2, 2000).as_bytes()),
             "the dead letter contains the body"
         );
         fails.store(false, Relaxed);
@@ -987,7 +960,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             "the replay stores the payload externally"
         );
         let replayed = seen.wait_for(12).pop().unwrap();
-        assert_eq!(replayed.0, doc(2, 2000));
+        assert_eq!(replayed.0, json_document(2, 2000));
         let lost = lost.map(|l| all.replay(l.id, to).unwrap());
         assert!(lost.into_iter().all(|r| r == ReplayResult::PayloadMissing));
         drop(consumer);
@@ -998,7 +971,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
 fn delayed_message_stays_inline() {
     let server = server();
     let streams = open_claim_check(&server.url(), "later");
-    let body = doc(0, MB);
+    let body = json_document(0, MB);
     let publisher = streams.publisher("later").unwrap();
     let draft = publisher.message("T", &body).key("k");
     draft
@@ -1006,7 +979,7 @@ fn delayed_message_stays_inline() {
         .publish()
         .unwrap();
     wait_until("the message to be published", || {
-        length(&server, "later", 0) == 1
+        stream_len(&server, "later", 0) == 1
     });
     let read = read_by(&streams, "later", "messages");
     assert!(read.len() == 1 && read[0].1 == body.as_bytes());
@@ -1039,7 +1012,7 @@ fn server_kill_keeps_entry_and_payload_together() {
                 let (publisher, stop_flag, works) = (publisher.clone(), &stop_flag, &works);
                 scope.spawn(move || {
                     while !stop_flag.load(Relaxed) {
-                        let published = publisher.publish("k", "T", doc(n, 200_000));
+                        let published = publisher.publish("k", "T", json_document(n, 200_000));
                         works.fetch_or(published.is_ok(), Relaxed);
                     }
                 });

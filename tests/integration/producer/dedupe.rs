@@ -1,5 +1,4 @@
 //! Publishing with a dedupe ID stores one entry, however often the call is repeated.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     collections::BTreeMap,
@@ -16,18 +15,11 @@ use streamlane::{
     *,
 };
 
-use super::publishing::{assert_publish_fails, entries, length};
 use crate::support::*;
-
-const HOUR: Duration = Duration::from_hours(1);
-
-fn text(server: &PrivateServer, command: &[&str]) -> String {
-    server.command(command).unwrap().text()
-}
 
 /// Returns a command's total and failed call counts.
 fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
-    let stats = text(server, &["INFO", "commandstats"]);
+    let stats = command_text(server, &["INFO", "commandstats"]);
     let line = stats
         .lines()
         .find(|l| l.starts_with(&format!("cmdstat_{name}:")));
@@ -39,11 +31,6 @@ fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
         number("calls=").unwrap_or(0),
         number("failed_calls=").unwrap_or(0),
     )
-}
-
-fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
-    let all = entries(server, topic, partition).into_iter();
-    all.map(|(_, fields)| fields[1].clone()).collect()
 }
 
 #[test]
@@ -79,7 +66,9 @@ fn duplicate_publish_returns_first_id() {
     ] {
         assert_eq!((again.id, again.repeated), (first.id, true));
     }
-    let p = (0..2).find(|p| length(&server, "orders", *p) > 0).unwrap();
+    let p = (0..2)
+        .find(|p| stream_len(&server, "orders", *p) > 0)
+        .unwrap();
     let all = entries(&server, "orders", p);
     assert_eq!(all.len(), 2, "{all:?}");
     assert_eq!(
@@ -88,7 +77,10 @@ fn duplicate_publish_returns_first_id() {
     );
     assert_eq!(all[0].1, all[1].1, "the entry should match a plain publish");
     let marker = "re:once:{orders}:id";
-    assert_eq!(text(&server, &["GET", marker]), first.id.to_string());
+    assert_eq!(
+        command_text(&server, &["GET", marker]),
+        first.id.to_string()
+    );
     let left = server.command(&["PTTL", marker]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
     let status = streams.publish_stats().remove(0);
@@ -125,14 +117,14 @@ fn script_is_sent_only_after_noscript() {
         1,
         "only the first call gets NOSCRIPT"
     );
-    text(&server, &["SCRIPT", "FLUSH"]);
+    command_text(&server, &["SCRIPT", "FLUSH"]);
     (5..10).for_each(publish);
     assert_eq!(
         (calls(&server, "evalsha").0, calls(&server, "eval").0),
         (10, 2)
     );
     let all: Vec<_> = (0..10).map(|n| n.to_string()).collect();
-    assert_eq!(bodies(&server, "orders", 0), all);
+    assert_eq!(stored_bodies(&server, "orders", 0), all);
 }
 
 #[test]
@@ -178,7 +170,7 @@ fn keyless_message_is_routed_by_dedupe_id() {
         let markers = server.command(&["KEYS", "re:once:*"]).unwrap();
         let of_topic = |m: &&Reply| m.text().contains(topic);
         for marker in markers.items().iter().filter(of_topic) {
-            let id = text(&server, &["GET", &marker.text()]);
+            let id = command_text(&server, &["GET", &marker.text()]);
             let tag = marker.text().split(['{', '}']).nth(1).unwrap().to_owned();
             if colocated {
                 assert_eq!(tag, topic);
@@ -230,7 +222,7 @@ fn resend_after_lost_reply_appends_once() {
     };
     let lost = thread::spawn(move || again(&other));
     wait_until("the message to be stored", || {
-        length(&server, "orders", 0) == 3
+        stream_len(&server, "orders", 0) == 3
     });
     relay.close();
     let e = lost.join().unwrap().unwrap_err();
@@ -245,7 +237,10 @@ fn resend_after_lost_reply_appends_once() {
         (resent.id.to_string(), resent.repeated),
         (stored[2].0.clone(), true)
     );
-    assert_eq!(bodies(&server, "orders", 0), ["first", "lost", "again"]);
+    assert_eq!(
+        stored_bodies(&server, "orders", 0),
+        ["first", "lost", "again"]
+    );
 }
 
 #[test]
@@ -270,8 +265,8 @@ fn marker_outlives_deleted_entry_until_ttl() {
         (first.id, true),
         "the deleted entry's ID is returned"
     );
-    assert_eq!(length(&server, "orders", 0), 0);
-    text(&server, &["PEXPIRE", "re:once:{orders}:id", "1"]);
+    assert_eq!(stream_len(&server, "orders", 0), 0);
+    command_text(&server, &["PEXPIRE", "re:once:{orders}:id", "1"]);
     wait_until("the marker to expire", || {
         server
             .command(&["EXISTS", "re:once:{orders}:id"])
@@ -281,7 +276,7 @@ fn marker_outlives_deleted_entry_until_ttl() {
     });
     let after_expiry = once(Duration::from_micros(1500));
     assert!(!after_expiry.repeated && after_expiry.id > first.id);
-    assert_eq!(length(&server, "orders", 0), 1);
+    assert_eq!(stream_len(&server, "orders", 0), 1);
 }
 
 #[test]
@@ -295,7 +290,7 @@ fn batch_reports_duplicates_per_message() {
         .dedupe("a", HOUR)
         .publish()
         .unwrap();
-    text(&server, &["SCRIPT", "FLUSH"]);
+    command_text(&server, &["SCRIPT", "FLUSH"]);
     let batch = [
         Record::new("T", "plain"),
         Record::new("T", "a").dedupe("a", HOUR),
@@ -317,7 +312,10 @@ fn batch_reports_duplicates_per_message() {
     assert_eq!(repeated, [false, true, false, true, false]);
     assert_eq!(results[1].id, before.id);
     assert_eq!(results[3].id, results[2].id);
-    assert_eq!(bodies(&server, "orders", 0), ["a", "plain", "b", "c"]);
+    assert_eq!(
+        stored_bodies(&server, "orders", 0),
+        ["a", "plain", "b", "c"]
+    );
     // Publish a multi-chunk batch twice.
     let ids: Vec<_> = (0..1500).map(|n| n.to_string()).collect();
     let many: Vec<_> = ids
@@ -332,7 +330,7 @@ fn batch_reports_duplicates_per_message() {
         let (a, b) = (a.unwrap(), b.unwrap());
         assert!(!a.repeated && b.repeated && a.id == b.id);
     }
-    assert_eq!(bodies(&server, "orders", 0)[4..], ids);
+    assert_eq!(stored_bodies(&server, "orders", 0)[4..], ids);
 }
 
 #[test]
@@ -374,7 +372,7 @@ fn dedupe_id_is_binary_safe_and_validated() {
             assert_eq!(done.repeated, repeated, "{}", id.escape_ascii());
         }
     }
-    assert_eq!(length(&server, "orders", 0), 5);
+    assert_eq!(stream_len(&server, "orders", 0), 5);
 }
 
 /// Ignoring the dedupe ID would silently allow duplicates.
@@ -399,7 +397,7 @@ fn buffered_and_transactional_apis_reject_dedupe_id() {
         );
         assert!(e.to_string().contains("dedupe id"), "{e}");
     }
-    assert_eq!(length(&server, "orders", 0), 0);
+    assert_eq!(stream_len(&server, "orders", 0), 0);
 }
 
 #[test]
@@ -426,7 +424,7 @@ fn user_without(server: &PrivateServer, commands: &str) -> Streams {
         "ACL", "SETUSER", "u", "reset", "on", ">p", "~*", "&*", "+@all",
     ];
     rules.extend(commands.split(' '));
-    text(server, &rules);
+    command_text(server, &rules);
     let url = format!("redis://u:p@127.0.0.1:{}", server.port());
     open(&url, "orders", 1)
 }
@@ -452,9 +450,9 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
         );
         let grant = "+eval +evalsha +get +set +xadd +del ~re:once:*";
         assert!(e.to_string().contains(grant), "{e}");
-        assert_eq!(length(&server, "orders", 0), 1, "{forbidden}");
+        assert_eq!(stream_len(&server, "orders", 0), 1, "{forbidden}");
     }
-    text(
+    command_text(
         &server,
         &[
             "ACL",
@@ -499,7 +497,7 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
     let once = |id: &str| publisher.message("T", "B").dedupe(id, HOUR).publish();
     // Cache the script so that the next error is OOM, not NOSCRIPT.
     once("before").unwrap();
-    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     for _ in 0..2 {
         let e = once("id").unwrap_err();
         assert_eq!(
@@ -509,11 +507,11 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
         );
         assert!(e.is_retryable(), "{e}");
     }
-    text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    command_text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     assert!(!once("id").unwrap().repeated);
 
     let stream = "re:s:{orders}:0";
-    text(
+    command_text(
         &server,
         &[
             "XADD",
@@ -529,15 +527,15 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
         (ErrorKind::Server, false),
         "{e}"
     );
-    text(&server, &["DEL", stream]);
-    text(&server, &["SET", stream, "no stream"]);
+    command_text(&server, &["DEL", stream]);
+    command_text(&server, &["SET", stream, "no stream"]);
     let e = once("wrong").unwrap_err();
     assert_eq!(
         e.server_error_kind(),
         Some(ServerErrorKind::WrongType),
         "{e}"
     );
-    text(&server, &["DEL", stream]);
+    command_text(&server, &["DEL", stream]);
     for id in ["exhausted", "wrong"] {
         assert!(!once(id).unwrap().repeated, "{id}");
     }
@@ -549,7 +547,7 @@ fn invalid_marker_is_reported_and_not_overwritten() {
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
-    text(&server, &["SET", "re:once:{orders}:id", "hello"]);
+    command_text(&server, &["SET", "re:once:{orders}:id", "hello"]);
     let batch = [
         Record::new("T", "a").dedupe("id", HOUR),
         Record::new("T", "b"),
@@ -561,8 +559,11 @@ fn invalid_marker_is_reported_and_not_overwritten() {
         let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
         assert!(e.to_string().contains("marker"), "{e}");
     }
-    assert_eq!(text(&server, &["GET", "re:once:{orders}:id"]), "hello");
-    assert_eq!(length(&server, "orders", 0), 1);
+    assert_eq!(
+        command_text(&server, &["GET", "re:once:{orders}:id"]),
+        "hello"
+    );
+    assert_eq!(stream_len(&server, "orders", 0), 1);
 }
 
 #[test]
@@ -600,9 +601,9 @@ fn retries_across_server_kills_store_one_copy() {
             move || {
                 let mut kills = 0;
                 while kills < 3 || !stop_flag.load(Relaxed) && kills < 6 {
-                    let before = length(server, "orders", 0);
+                    let before = stream_len(server, "orders", 0);
                     let moved =
-                        || stop_flag.load(Relaxed) || length(server, "orders", 0) > before + 5;
+                        || stop_flag.load(Relaxed) || stream_len(server, "orders", 0) > before + 5;
                     wait_until("some messages", moved);
                     server.kill();
                     server.restart().unwrap();

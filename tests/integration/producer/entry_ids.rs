@@ -1,5 +1,4 @@
 //! Server-generated entry IDs, including streams whose last ID is in the future or at the maximum.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{collections::HashMap, time::SystemTime};
 
@@ -8,10 +7,6 @@ use streamlane::{
     *,
 };
 
-use super::{
-    publisher_contract::{TestMessage, publish_apis},
-    publishing::{entries, length},
-};
 use crate::support::*;
 
 const STREAM: &str = "re:s:{orders}:0";
@@ -118,5 +113,5 @@ fn exhausted_ids_fail_with_non_retryable_error() {
         let names_it = e.key() == Some(STREAM) || e.to_string().contains(STREAM);
         assert!(names_it || api == "forwarder", "{api}: {e}");
     }
-    assert_eq!(length(&server, "orders", 0), 2);
+    assert_eq!(stream_len(&server, "orders", 0), 2);
 }

@@ -15,13 +15,9 @@ use streamlane::{
     *,
 };
 
-use super::{
-    publisher_contract::{TestMessage, publish_apis},
-    publishing::length,
-};
 use crate::support::*;
 
-const SHORT: Duration = Duration::from_millis(300);
+const PUBLISH_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn open_with(url: &str, topic: &str, timeout: Duration, retry_for: Duration) -> Streams {
     let producer = ProducerSettings::new(topic).retry_for(retry_for);
@@ -49,7 +45,7 @@ fn is_failing(streams: &Streams) -> bool {
 /// Enqueues `count` messages of `size` bytes while the server is stopped (SIGSTOP) or has paused writes.
 fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], outage: Duration) {
     let server = server();
-    let streams = open_with(&server.tcp_url(), topic, SHORT, 6 * WAIT_TIMEOUT);
+    let streams = open_with(&server.tcp_url(), topic, PUBLISH_TIMEOUT, 6 * WAIT_TIMEOUT);
     let buffered = streams.buffered(topic).unwrap();
     if connected {
         buffered.enqueue(&Record::new("T", "first")).unwrap();
@@ -74,7 +70,7 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
     }
     buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     assert_eq!(
-        length(&server, topic, 0).cast_unsigned(),
+        stream_len(&server, topic, 0).cast_unsigned(),
         count as u64 + u64::from(connected)
     );
     assert!(!connected || !warned(&format!("event=publish_stalled topic={topic} ")).is_empty());
@@ -83,10 +79,22 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
 
 #[test]
 fn buffered_messages_outlast_a_stall() {
-    outlast("paused", true, false, [2000, 10], 2 * SHORT);
-    outlast("paused-at-start", false, false, [2000, 10], 2 * SHORT);
-    outlast("stopped", true, true, [2000, 10], 2 * SHORT);
-    outlast("stopped-in-send", true, true, [1, 7 << 20], 4 * SHORT);
+    outlast("paused", true, false, [2000, 10], 2 * PUBLISH_TIMEOUT);
+    outlast(
+        "paused-at-start",
+        false,
+        false,
+        [2000, 10],
+        2 * PUBLISH_TIMEOUT,
+    );
+    outlast("stopped", true, true, [2000, 10], 2 * PUBLISH_TIMEOUT);
+    outlast(
+        "stopped-in-send",
+        true,
+        true,
+        [1, 7 << 20],
+        4 * PUBLISH_TIMEOUT,
+    );
 }
 
 #[test]
@@ -103,7 +111,12 @@ fn buffered_messages_outlast_the_tcp_user_timeout() {
 #[test]
 fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
     let server = server();
-    let streams = open_with(&server.url(), "expired", SHORT, 8 * SHORT);
+    let streams = open_with(
+        &server.url(),
+        "expired",
+        PUBLISH_TIMEOUT,
+        8 * PUBLISH_TIMEOUT,
+    );
     let buffered = streams.buffered("expired").unwrap();
     let send = || {
         buffered.enqueue(&Record::new("T", "x")).unwrap();
@@ -113,7 +126,7 @@ fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
     server.pause().unwrap();
     let start = Instant::now();
     assert_eq!(send().unknown, 1);
-    assert!(start.elapsed() > 7 * SHORT);
+    assert!(start.elapsed() > 7 * PUBLISH_TIMEOUT);
 }
 
 #[test]

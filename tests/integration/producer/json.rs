@@ -1,5 +1,4 @@
 //! JSON publishing, including serializers that fail, panic or publish reentrantly.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     fmt,
@@ -15,7 +14,6 @@ use streamlane::{
     *,
 };
 
-use super::publishing::{assert_publish_fails, entries, length};
 use crate::support::*;
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
@@ -274,7 +272,7 @@ fn serializer_can_publish_reentrantly() {
     let (single, batched) = (("Within", r#""single""#), ("Within", r#""batched""#));
     let one = [single, batched, DONE];
     assert_eq!(messages(&server, "nested"), pairs(&one.repeat(4)));
-    assert_eq!(length(&server, "nested", 0), 12);
+    assert_eq!(stream_len(&server, "nested", 0), 12);
 }
 
 #[test]

@@ -1,5 +1,4 @@
 //! Publish failures: outcome classification, deadlines and reply matching.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     thread,
@@ -13,9 +12,6 @@ use streamlane::{
     *,
 };
 
-use super::publishing::{
-    assert_publish_fails, entries, length, open_with_timeout, writers, xadd_stub,
-};
 use crate::support::*;
 
 /// Allowed overrun of a deadline on a slow machine.
@@ -39,7 +35,11 @@ fn batch_reconnects_after_readonly() {
             let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
             assert_eq!(e.server_error_kind(), Some(ServerErrorKind::ReadOnly));
         }
-        assert_eq!(writers(&stub).len(), round, "each batch reconnects");
+        assert_eq!(
+            xadd_connections(&stub).len(),
+            round,
+            "each batch reconnects"
+        );
     }
 }
 
@@ -53,7 +53,7 @@ fn lost_reply_reports_unknown_and_is_not_resent() {
     let other = publisher.clone();
     let lost = thread::spawn(move || other.publish("k", "T", "lost"));
     wait_until("the message to be stored", || {
-        length(&server, "orders", 0) == 2
+        stream_len(&server, "orders", 0) == 2
     });
     relay.close();
     let e = assert_publish_fails(lost.join().unwrap(), ErrorKind::Io, Outcome::Unknown);
@@ -86,7 +86,7 @@ fn disconnect_before_write_reports_not_applied() {
     for result in publisher.publish_batch(&vec![Record::new("T", "down"); 2]) {
         assert_eq!(result.unwrap_err().outcome(), Outcome::NotApplied);
     }
-    assert_eq!(length(&server, "orders", 0), 1);
+    assert_eq!(stream_len(&server, "orders", 0), 1);
     relay.refuse_new(false).unwrap();
     wait_until("publishing to work again", || {
         publisher.publish("k", "T", "up").is_ok()
@@ -119,7 +119,7 @@ fn partial_write_reports_not_applied() {
         ErrorKind::Io,
         Outcome::NotApplied,
     );
-    assert_eq!(length(&server, "orders", 0), 1);
+    assert_eq!(stream_len(&server, "orders", 0), 1);
     publisher.publish("k", "T", "second").unwrap();
 }
 
@@ -241,7 +241,7 @@ fn oom_rejection_keeps_connection_open() {
         result.unwrap();
     }
     assert_eq!(xadd_clients(&server), writers);
-    assert_eq!(length(&server, "orders", 0), 4);
+    assert_eq!(stream_len(&server, "orders", 0), 4);
 }
 
 #[test]
@@ -305,5 +305,34 @@ fn closed_idle_connection_is_detected_before_write() {
         idle();
     }
     publisher.publish("k", "T", "B").unwrap();
-    assert_eq!(length(&server, "orders", 0), 9);
+    assert_eq!(stream_len(&server, "orders", 0), 9);
+}
+
+#[test]
+fn publish_with_unknown_outcome_is_not_resent() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "no-resend", ms(500));
+    let publisher = streams.publisher("no-resend").unwrap();
+    publisher.publish("k", "T", "0").unwrap();
+    relay.fault(Direction::Replies, Fault::Swallow);
+    let e = publisher.publish("k", "T", "1").unwrap_err();
+    assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
+    relay.heal();
+    publisher.publish("k", "T", "2").unwrap();
+    assert_eq!(stream_len(&server, "no-resend", 0), 3);
+    // Resending is safe with a dedupe ID.
+    let again = || {
+        publisher
+            .message("T", "3")
+            .key("k")
+            .dedupe("id", Duration::from_mins(1))
+            .publish()
+    };
+    assert!(!again().unwrap().repeated);
+    relay.fault(Direction::Replies, Fault::Swallow);
+    assert_eq!(again().unwrap_err().outcome(), Outcome::Unknown);
+    relay.heal();
+    assert!(again().unwrap().repeated);
+    assert_eq!(stream_len(&server, "no-resend", 0), 4);
 }

@@ -2,7 +2,6 @@
 
 use streamlane::{config::TopicSettings, producer::Record, *};
 
-use super::publishing::{assert_publish_fails, entries, length};
 use crate::support::*;
 
 /// Connects with the given partitioner configured for the topic.
@@ -102,7 +101,7 @@ fn unknown_partitioner_requires_explicit_partition() {
     }
     let lengths = || {
         (0..4)
-            .map(|p| length(&server, "orders", p))
+            .map(|p| stream_len(&server, "orders", p))
             .collect::<Vec<_>>()
     };
     assert_eq!(lengths(), [0, 0, 1, 0]);

@@ -1,11 +1,10 @@
 //! Behaviour common to all publish APIs: validation, statistics, trace propagation and rejections.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread,
     time::Duration,
@@ -13,121 +12,17 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    idempotency::{ForwardResult, SourcePosition},
-    metrics::PublishStats,
     producer::Record,
     testing::{Direction, Fault, Relay},
     trace::Traceparent,
     *,
 };
 
-use super::publishing::{entries, length, open_with_timeout};
 use crate::support::*;
-
-const DAY: Duration = Duration::from_hours(24);
-
-/// The message fields that every API supports.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct TestMessage<'a> {
-    pub key: &'a str,
-    pub body: &'a str,
-    pub partition: Option<u32>,
-}
-
-impl<'a> TestMessage<'a> {
-    fn outgoing(self) -> Record<'a> {
-        let m = Record::new("T", self.body).key(self.key);
-        match self.partition {
-            Some(p) => m.partition(p),
-            None => m,
-        }
-    }
-}
-
-/// Publishes a message and returns its ID. The state store returns the ID in the state stream.
-pub type PublishFn = Box<dyn Fn(TestMessage<'_>) -> Result<StreamId>>;
-
-/// Source of unique dedupe IDs and positions.
-static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-
-/// Returns a named publish function for each API.
-pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
-    let publisher = || streams.publisher(topic).unwrap();
-    let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
-    let buffered = streams.buffered(topic).unwrap();
-    let outbox = streams.outbox(topic).unwrap();
-    let (store, forwarder) = (
-        streams.state_store(topic).unwrap(),
-        streams.forwarder(topic).unwrap(),
-    );
-    let next = || NEXT_ID.fetch_add(1, Relaxed);
-    let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
-        let draft = p.message("T", m.body).key(m.key);
-        let draft = match m.partition {
-            Some(p) => draft.partition(p),
-            None => draft,
-        };
-        match id {
-            Some(id) => draft.dedupe(id, DAY).publish().map(|p| p.id),
-            None => draft.publish(),
-        }
-    };
-    let only = |mut results: Vec<Result<StreamId>>| {
-        assert_eq!(results.len(), 1);
-        results.remove(0)
-    };
-    let dedicated =
-        move |m: TestMessage<'_>| only(dedicated.dedicated().publish_batch(&[m.outgoing()]));
-    vec![
-        ("shared", Box::new(move |m| draft(&shared, m, None))),
-        ("dedicated", Box::new(dedicated)),
-        (
-            "batch",
-            Box::new(move |m| only(batch.publish_batch(&[m.outgoing()]))),
-        ),
-        (
-            "once",
-            Box::new(move |m| draft(&once, m, Some(&next().to_string()))),
-        ),
-        (
-            "buffered",
-            Box::new(move |m| {
-                let mut receipt = buffered.enqueue_tracked(&m.outgoing())?;
-                receipt.wait(WAIT_TIMEOUT).expect("receipt should resolve")
-            }),
-        ),
-        (
-            "outbox",
-            Box::new(move |m| {
-                let commit = outbox.transaction().publish(m.outgoing()).commit()?;
-                Ok(commit.committed().unwrap().ids[0])
-            }),
-        ),
-        (
-            "state store",
-            Box::new(move |m| Ok(store.append_always("s", &[m.outgoing()])?[0])),
-        ),
-        (
-            "forwarder",
-            Box::new(move |m| {
-                let source = SourcePosition::in_order("s", StreamId::new(next(), 0));
-                let forwarding = forwarder.forward(&source, &[m.outgoing()])?;
-                match forwarding {
-                    ForwardResult::Forwarded(ids) => Ok(ids[0]),
-                    other => panic!("{other:?}"),
-                }
-            }),
-        ),
-    ]
-}
-
-fn status(streams: &Streams) -> PublishStats {
-    streams.publish_stats().pop().unwrap()
-}
 
 /// Returns `[stored, refused, unknown]`.
 fn counted(streams: &Streams) -> [u64; 3] {
-    let s = status(streams);
+    let s = publish_stats(streams);
     [s.stored.iter().sum(), s.refused, s.unknown]
 }
 
@@ -168,7 +63,7 @@ fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
         let now = [stored + 1, refused + 1, unknown];
         assert_eq!(counted(&streams), now, "{api}");
     }
-    assert_eq!(length(&server, "orders", 0), 0);
+    assert_eq!(stream_len(&server, "orders", 0), 0);
 }
 
 #[test]
@@ -196,7 +91,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
         let to = Some(3);
         send(TestMessage { partition: to, ..m }).unwrap();
     }
-    assert_eq!(length(&server, "orders", 3), 8);
+    assert_eq!(stream_len(&server, "orders", 3), 8);
     // This client is configured with the default partitioner.
     let streams = open(TopicSettings::default());
     for (api, send) in publish_apis(&streams, "orders") {
@@ -212,7 +107,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
             "{api}: {e}"
         );
     }
-    assert_eq!(length(&server, "orders", 3), 8);
+    assert_eq!(stream_len(&server, "orders", 3), 8);
     assert_eq!(counted(&streams), [0, 8, 0]);
 }
 
@@ -228,7 +123,7 @@ fn keyless_round_robin_is_shared_between_publishers() {
         let temporary = streams.publisher("orders").unwrap();
         temporary.publish("", "T", "b").unwrap();
     }
-    assert_eq!(status(&streams).stored, [2; 4]);
+    assert_eq!(publish_stats(&streams).stored, [2; 4]);
 }
 
 #[test]

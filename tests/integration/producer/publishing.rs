@@ -1,78 +1,16 @@
 //! Publishing: wire format, validation, routing and batch results.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeMap, thread, time::Duration};
 
 use streamlane::{
     config::{TopicSettings, Trim},
     error::ServerErrorKind,
     producer::Record,
-    testing::{PrivateServer, Reply, Stub, StubResponse},
+    testing::{Reply, Stub, StubResponse},
     *,
 };
 
 use crate::support::*;
-
-fn key(topic: &str, partition: u32) -> String {
-    format!("re:s:{{{topic}}}:{partition}")
-}
-
-pub fn length(server: &PrivateServer, topic: &str, partition: u32) -> i64 {
-    let len = server.command(&["XLEN", &key(topic, partition)]);
-    len.unwrap().int().unwrap()
-}
-
-/// Every entry of a partition: its id and its fields.
-pub fn entries(server: &PrivateServer, topic: &str, partition: u32) -> Vec<(String, Vec<String>)> {
-    let range = server.command(&["XRANGE", &key(topic, partition), "-", "+"]);
-    let text = |fields: &Reply| fields.items().iter().map(Reply::text).collect();
-    let range = range.unwrap();
-    let pair = |e: &Reply| (e.items()[0].text(), text(&e.items()[1]));
-    range.items().iter().map(pair).collect()
-}
-
-pub fn open_with_timeout(url: &str, topic: &str, timeout: Duration) -> Streams {
-    Streams::open(settings(url, topic, 1).publish_timeout(timeout)).unwrap()
-}
-
-#[track_caller]
-pub fn assert_publish_fails(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Error {
-    let e = result.unwrap_err();
-    assert_eq!((e.kind(), e.outcome()), (kind, outcome), "{e}");
-    e
-}
-
-/// Returns the `HMGET` reply for the metadata of a single-partition topic.
-pub fn one_partition(args: &[Vec<u8>]) -> Reply {
-    let value = |field: &Vec<u8>| match &field[..] {
-        b"partitions" | b"v" => Reply::bulk("1"),
-        b"maxLen" => Reply::bulk("1000000"),
-        _ => Reply::Nil,
-    };
-    Reply::Array(args[2..].iter().map(value).collect())
-}
-
-/// Starts a stub server with an existing topic. The closure handles `XADD`.
-pub fn xadd_stub(mut answer: impl FnMut(&[Vec<u8>]) -> StubResponse + Send + 'static) -> Stub {
-    Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => StubResponse::Reply(one_partition(args)),
-        b"EXISTS" => StubResponse::Reply(Reply::Int((args.len() == 2).into())),
-        b"XADD" => answer(args),
-        _ => StubResponse::Default,
-    })
-    .unwrap()
-}
-
-/// Returns the connections that sent `XADD`.
-pub fn writers(stub: &Stub) -> BTreeSet<u64> {
-    let seen = stub.received();
-    let adds = seen.iter().filter(|s| s.name() == "XADD");
-    adds.map(|s| s.connection).collect()
-}
 
 /// Returns the received commands, except the handshake and configuration checks.
 fn commands(stub: &Stub) -> Vec<String> {
@@ -381,7 +319,7 @@ fn each_message_of_a_batch_has_its_own_result() {
     let after = publisher.publish_batch(&[Record::new("T", "after")]);
     assert!(after.iter().all(Result::is_ok));
     assert_eq!(
-        writers(&stub).len(),
+        xadd_connections(&stub).len(),
         1,
         "the connection is reused after an error reply"
     );
@@ -395,7 +333,7 @@ fn keyless_batch_goes_to_one_round_robin_partition() {
     let server = server();
     let streams = open(&server.url(), "turns", 4);
     let publisher = streams.publisher("turns").unwrap();
-    let lengths = || [0, 1, 2, 3].map(|p| length(&server, "turns", p));
+    let lengths = || [0, 1, 2, 3].map(|p| stream_len(&server, "turns", p));
     let three = [(); 3].map(|()| Record::new("T", "B"));
     let all_ok = |messages: &[Record<'_>]| {
         assert!(publisher.publish_batch(messages).iter().all(Result::is_ok));
@@ -503,4 +441,25 @@ fn shared_publisher_keeps_key_order_across_threads() {
     let stored: BTreeMap<_, _> = stored.map(|(id, f)| (f[1].clone(), id)).collect();
     assert_eq!(stored.len(), 8 * 150);
     assert_eq!(stored, returned, "each caller gets its own message's ID");
+}
+
+#[test]
+fn publish_uses_one_command_per_message() {
+    const N: u32 = 1000;
+    let server = server();
+    let streams = open(&server.url(), "one-command", 4);
+    publish(&streams, "one-command", 0..1);
+    let all = || -> u64 {
+        let stats = run_command(&server, &["INFO", "commandstats"]).text();
+        let calls = stats.split(":calls=").skip(1);
+        calls
+            .map(|rest| rest.split(',').next().unwrap().parse::<u64>().unwrap())
+            .sum()
+    };
+    let before = (all(), call_count(&server, "xadd"));
+    publish(&streams, "one-command", 0..N);
+    let after = (all(), call_count(&server, "xadd"));
+    assert_eq!(after.1 - before.1, u64::from(N));
+    let others = after.0 - before.0 - u64::from(N);
+    assert!(others < u64::from(N) / 4, "{others} in the background");
 }

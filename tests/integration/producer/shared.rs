@@ -1,10 +1,5 @@
 //! One publisher shared by many threads under faults. Every call must return in time with an
 //! accurate outcome.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::unwrap_used
-)]
 
 use std::{
     cell::RefCell,
@@ -26,16 +21,15 @@ use streamlane::{
     *,
 };
 
-use super::publishing::{assert_publish_fails, entries, open_with_timeout};
 use crate::support::*;
 
 const CALLERS: usize = 16;
 
 /// Publish timeout.
 const TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Allowed overrun of the timeout on a slow machine.
 const MARGIN: Duration = Duration::from_secs(5);
-
 const TOPIC: &str = "shared";
 
 /// The result and duration of one publish.

@@ -1,5 +1,4 @@
 //! Age-based retention, protection of unread messages, and the trimmer lease.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{thread, time::Duration};
 
@@ -7,87 +6,11 @@ use streamlane::{
     config::{AckDelete, Delivery, TopicSettings, Trim},
     metrics::TrimReason,
     producer::Record,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply, eventually},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
-use crate::support::*;
-
-/// A timestamp in the past.
-pub(crate) const MS: u64 = 1_700_000_000_000;
-pub(crate) const HOUR: Duration = Duration::from_hours(1);
-pub(crate) const SECOND: Duration = Duration::from_secs(1);
-/// Timeout that allows for lease expiry and several trim passes.
-const TRIM_TIMEOUT: Duration = Duration::from_secs(40);
-
-pub(crate) fn int(server: &PrivateServer, command: &[&str]) -> i64 {
-    server.command(command).unwrap().int().unwrap()
-}
-
-pub(crate) fn stream(topic: &str) -> String {
-    format!("re:s:{{{topic}}}:0")
-}
-
-pub(crate) fn trim_lease_key(topic: &str) -> String {
-    format!("re:tr:{{{topic}}}")
-}
-
-pub(crate) fn len(server: &PrivateServer, topic: &str) -> i64 {
-    int(server, &["XLEN", &stream(topic)])
-}
-
-/// The id of the n-th old entry.
-pub(crate) fn id(n: u64) -> String {
-    format!("{}-0", MS + n)
-}
-
-/// Creates a single-partition topic with `n` old entries.
-pub(crate) fn add_old_topic(server: &PrivateServer, topic: &str, n: u64) {
-    let meta = format!("re:m:{{{topic}}}");
-    server
-        .command(&["HSET", &meta, "partitions", "1", "v", "1"])
-        .unwrap();
-    add(server, topic, 0..n);
-}
-
-pub(crate) fn add(server: &PrivateServer, topic: &str, range: std::ops::Range<u64>) {
-    let mut client = server.client().unwrap();
-    for n in range {
-        let entry = ["XADD", &stream(topic), &id(n), "b", "x", "t", "T", "k", ""];
-        client.send(&entry).unwrap();
-        client.receive().unwrap();
-    }
-}
-
-pub(crate) fn set_position(server: &PrivateServer, topic: &str, consumer: &str, at: u64) {
-    let key = format!("re:p:{{{topic}}}:{consumer}");
-    server.command(&["HSET", &key, "0", &id(at)]).unwrap();
-}
-
-pub(crate) fn retention_settings(age: Duration) -> TopicSettings {
-    TopicSettings::default()
-        .partitions(1)
-        .trim(Trim::Exact)
-        .max_len(10_000)
-        .retention(age)
-        .background_trim_interval(SECOND)
-}
-
-/// Simulates a process that uses the topic until the returned publisher is dropped.
-pub(crate) fn open_trimmer(
-    url: &str,
-    topic: &str,
-    settings: TopicSettings,
-    pod: &str,
-) -> (Streams, Publisher) {
-    let settings = Settings::default()
-        .connection_string(url)
-        .pod_name(pod)
-        .with_topic(topic, settings);
-    let streams = Streams::open(settings).unwrap();
-    let publisher = streams.publisher(topic).unwrap();
-    (streams, publisher)
-}
+use crate::support::{retention::*, *};
 
 /// Waits for the counter, which is updated only after the trim's reply arrives.
 #[track_caller]
@@ -104,19 +27,6 @@ fn trimmed(streams: &Streams, reason: TrimReason) -> u64 {
         .sum()
 }
 
-#[track_caller]
-pub(crate) fn wait_for_trim(description: &str, condition: impl FnMut() -> bool) {
-    assert!(
-        eventually(TRIM_TIMEOUT, condition),
-        "timed out waiting for: {description}"
-    );
-}
-
-/// Sleeps for several trim intervals.
-pub(crate) fn sleep_trim_intervals() {
-    thread::sleep(3 * SECOND);
-}
-
 #[test]
 fn old_entries_are_trimmed_up_to_slowest_consumer() {
     let server = server();
@@ -127,11 +37,11 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
     let (streams, _publisher) =
         open_trimmer(&server.url(), "slowest", retention_settings(HOUR), "p");
     wait_for_trim("the processed entries to be trimmed", || {
-        len(&server, "slowest") == 150
+        stream_len(&server, "slowest", 0) == 150
     });
-    let first = server.command(&["XRANGE", &stream("slowest"), "-", "+", "COUNT", "1"]);
+    let first = server.command(&["XRANGE", &stream_key("slowest", 0), "-", "+", "COUNT", "1"]);
     let first = first.unwrap().items()[0].items()[0].text();
-    assert_eq!(first, id(50), "the entry at the position is kept");
+    assert_eq!(first, old_id(50), "the entry at the position is kept");
     wait_until("the warning", || {
         warned("event=retention_blocked topic=slowest ")
             .iter()
@@ -139,10 +49,12 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
     });
     server.command(&["DEL", "re:p:{slowest}:slow"]).unwrap();
     wait_for_trim("trimming up to the next consumer", || {
-        len(&server, "slowest") == 80
+        stream_len(&server, "slowest", 0) == 80
     });
     server.command(&["DEL", "re:p:{slowest}:fast"]).unwrap();
-    wait_for_trim("all entries to be trimmed", || len(&server, "slowest") == 0);
+    wait_for_trim("all entries to be trimmed", || {
+        stream_len(&server, "slowest", 0) == 0
+    });
     assert_trimmed(&streams, TrimReason::MinId, 120);
     assert_trimmed(&streams, TrimReason::Age, 80);
     assert!(
@@ -160,7 +72,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
     for topic in ["young", "group"] {
         add_old_topic(&server, topic, 10);
     }
-    let group = stream("group");
+    let group = stream_key("group", 0);
     for n in 0..2 {
         // Groups created by another client.
         let at = if n == 0 { "0" } else { "$" };
@@ -182,7 +94,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
     ];
     server.command(&read).unwrap();
     for n in [0, 1, 2, 5] {
-        server.command(&["XACK", &group, "g0", &id(n)]).unwrap();
+        server.command(&["XACK", &group, "g0", &old_id(n)]).unwrap();
     }
     let (_streams, publisher) = open_trimmer(&server.url(), "young", retention_settings(HOUR), "p");
     let (_others, _publisher) = open_trimmer(&server.url(), "group", retention_settings(HOUR), "q");
@@ -190,22 +102,28 @@ fn recent_and_unacknowledged_entries_are_kept() {
         publisher.publish("k", "T", n.to_string()).unwrap();
     }
     wait_for_trim("the old entries to be trimmed", || {
-        len(&server, "young") == 5
+        stream_len(&server, "young", 0) == 5
     });
     wait_for_trim("the processed entries to be trimmed", || {
-        len(&server, "group") == 7
+        stream_len(&server, "group", 0) == 7
     });
     sleep_trim_intervals();
-    assert_eq!((len(&server, "young"), len(&server, "group")), (5, 7));
+    assert_eq!(
+        (
+            stream_len(&server, "young", 0),
+            stream_len(&server, "group", 0)
+        ),
+        (5, 7)
+    );
     assert!(
         !warned("event=retention_blocked topic=group ").is_empty(),
         "group g0 should block trimming"
     );
     for n in [3, 4, 6, 7] {
-        server.command(&["XACK", &group, "g0", &id(n)]).unwrap();
+        server.command(&["XACK", &group, "g0", &old_id(n)]).unwrap();
     }
     wait_for_trim("the newly acknowledged entries to be trimmed", || {
-        len(&server, "group") == 3
+        stream_len(&server, "group", 0) == 3
     });
     assert_eq!(warned("topic=young "), [""; 0]);
 }
@@ -222,13 +140,19 @@ fn caught_up_and_stateless_consumers_do_not_block_trim() {
     // The stream exceeds the release threshold, so a blocking consumer would show up in `released`.
     let settings = retention_settings(HOUR).max_len(10);
     let (streams, _publisher) = open_trimmer(&server.url(), "idle", settings, "p");
-    wait_for_trim("all entries to be trimmed", || len(&server, "idle") == 0);
+    wait_for_trim("all entries to be trimmed", || {
+        stream_len(&server, "idle", 0) == 0
+    });
     assert_trimmed(&streams, TrimReason::Age, 30);
     assert_eq!(streams.trim_stats()[0].released.len(), 0);
     assert_eq!(warned("topic=idle "), [""; 0]);
-    add(&server, "idle", 30..31);
+    add_old_entries(&server, "idle", 30..31);
     sleep_trim_intervals();
-    assert_eq!(len(&server, "idle"), 1, "the unread entry is kept");
+    assert_eq!(
+        stream_len(&server, "idle", 0),
+        1,
+        "the unread entry is kept"
+    );
 }
 
 #[test]
@@ -245,9 +169,11 @@ fn registered_consumer_without_position_blocks_trim() {
             .iter()
             .any(|l| l.contains("consumer=new"))
     });
-    assert_eq!(len(&server, "fresh"), 30);
+    assert_eq!(stream_len(&server, "fresh", 0), 30);
     server.command(&["HDEL", "re:c:{fresh}", "new"]).unwrap();
-    wait_for_trim("all entries to be trimmed", || len(&server, "fresh") == 0);
+    wait_for_trim("all entries to be trimmed", || {
+        stream_len(&server, "fresh", 0) == 0
+    });
 }
 
 #[test]
@@ -276,13 +202,16 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
         let words = warned("event=retention_blocked topic=dead ").into_iter();
         words.filter(|l| l.contains("consumer=dead-b")).count() == 1
     });
-    assert!(len(&server, "dead") >= 49, "unread entries are kept");
+    assert!(
+        stream_len(&server, "dead", 0) >= 49,
+        "unread entries are kept"
+    );
     let errors = || logged(&["ERROR", "event=retention_forced topic=dead ", "dead-b"]);
     assert_eq!(errors().len(), 0, "the backlog is below the threshold");
     // Ten times MaxLen.
     send(1000);
     wait_for_trim("the unread entries to be trimmed", || {
-        errors().len() == 1 && len(&server, "dead") == 0
+        errors().len() == 1 && stream_len(&server, "dead", 0) == 0
     });
     let of = || {
         let mut all = streams.trim_stats().into_iter();
@@ -298,12 +227,14 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
     // New entries are protected until the threshold is reached again.
     send(20);
     sleep_trim_intervals();
-    assert_eq!((len(&server, "dead"), errors().len()), (20, 1));
+    assert_eq!((stream_len(&server, "dead", 0), errors().len()), (20, 1));
     send(80);
     wait_for_trim("the second loss to be logged", || {
         of().released.get("dead-b") == Some(&2) && errors().len() == 2
     });
-    wait_for_trim("all entries to be trimmed", || len(&server, "dead") == 0);
+    wait_for_trim("all entries to be trimmed", || {
+        stream_len(&server, "dead", 0) == 0
+    });
 }
 
 #[test]
@@ -314,14 +245,14 @@ fn forced_trim_keeps_recent_entries_that_fit() {
     let settings = retention_settings(HOUR).max_len(100);
     let (streams, publisher) = open_trimmer(&server.url(), "room", settings, "p");
     wait_for_trim("the processed entries to be trimmed", || {
-        len(&server, "room") == 31
+        stream_len(&server, "room", 0) == 31
     });
     for n in 0..55 {
         publisher.publish("k", "T", n.to_string()).unwrap();
     }
     // Length 86 exceeds the threshold of 80. The target is 66, and 55 entries are recent.
     wait_for_trim("the old entries to be trimmed", || {
-        len(&server, "room") == 55
+        stream_len(&server, "room", 0) == 55
     });
     assert_trimmed(&streams, TrimReason::Age, 30);
     wait_for_trim("the unread counter", || streams.trim_stats()[0].unread > 0);
@@ -336,23 +267,26 @@ fn one_process_trims_and_another_takes_over_on_stop() {
     add_old_topic(&server, "two", 10);
     let one = open_trimmer(&server.url(), "two", retention_settings(HOUR), "one");
     wait_for_trim("a lease", || {
-        int(&server, &["EXISTS", &trim_lease_key("two")]) == 1
+        command_int(&server, &["EXISTS", &trim_lease_key("two")]) == 1
     });
     let two = open_trimmer(&server.url(), "two", retention_settings(HOUR), "two");
-    wait_for_trim("a trim pass", || len(&server, "two") == 0);
+    wait_for_trim("a trim pass", || stream_len(&server, "two", 0) == 0);
     sleep_trim_intervals();
-    add(&server, "two", 10..20);
-    wait_for_trim("another trim pass", || len(&server, "two") == 0);
+    add_old_entries(&server, "two", 10..20);
+    wait_for_trim("another trim pass", || stream_len(&server, "two", 0) == 0);
     assert_trimmed(&one.0, TrimReason::Age, 20);
     assert_eq!(trimmed(&two.0, TrimReason::Age), 0);
     let held = || server.command(&["GET", &trim_lease_key("two")]).unwrap();
-    let (before, ttl) = (held(), int(&server, &["PTTL", &trim_lease_key("two")]));
+    let (before, ttl) = (
+        held(),
+        command_int(&server, &["PTTL", &trim_lease_key("two")]),
+    );
     assert!((1..=6000).contains(&ttl), "{ttl}");
     drop(one);
     assert_eq!(held(), Reply::Nil, "the lease is released");
-    add(&server, "two", 20..30);
+    add_old_entries(&server, "two", 20..30);
     wait_for_trim("the second process to take over", || {
-        len(&server, "two") == 0
+        stream_len(&server, "two", 0) == 0
     });
     assert_trimmed(&two.0, TrimReason::Age, 10);
     assert!(held() != Reply::Nil && held() != before);
@@ -364,15 +298,15 @@ fn disconnected_trimmer_loses_lease() {
     add_old_topic(&server, "cut", 10);
     let relay = Relay::to(&server).unwrap();
     let one = open_trimmer(&relay.url(), "cut", retention_settings(HOUR), "one");
-    wait_for_trim("a trim pass", || len(&server, "cut") == 0);
+    wait_for_trim("a trim pass", || stream_len(&server, "cut", 0) == 0);
     let two = open_trimmer(&server.url(), "cut", retention_settings(HOUR), "two");
     sleep_trim_intervals();
     for way in [Direction::Requests, Direction::Replies] {
         relay.fault(way, Fault::BlackHole);
     }
-    add(&server, "cut", 10..20);
+    add_old_entries(&server, "cut", 10..20);
     wait_for_trim("the second process to take over", || {
-        len(&server, "cut") == 0
+        stream_len(&server, "cut", 0) == 0
     });
     assert_trimmed(&one.0, TrimReason::Age, 10);
     assert_trimmed(&two.0, TrimReason::Age, 10);
@@ -400,9 +334,11 @@ fn dead_letters_expire_without_new_writes() {
         .start()
         .unwrap();
     let key = "re:d:{letters}:c";
-    wait_for_trim("the dead letters", || int(&server, &["EXISTS", key]) == 1);
+    wait_for_trim("the dead letters", || {
+        command_int(&server, &["EXISTS", key]) == 1
+    });
     wait_for_trim("the dead letters to be trimmed", || {
-        int(&server, &["XLEN", key]) == 0
+        command_int(&server, &["XLEN", key]) == 0
     });
     assert_eq!(consumer.partitions()[0].dead_lettered, 3);
 }
@@ -423,7 +359,7 @@ fn nothing_is_trimmed_without_scan_permission() {
             .any(|l| l.contains("+scan"))
             && !warned("event=retention_blocked topic=rights partition=0").is_empty()
     });
-    assert_eq!(len(&server, "rights"), 10);
+    assert_eq!(stream_len(&server, "rights", 0), 10);
 }
 
 #[test]
@@ -435,7 +371,7 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
             .unwrap();
         for (size, max) in [(10, 10), (10, 300), (20_000, 10), (20_000, 150)] {
             for trim in [Trim::Approx, Trim::Exact] {
-                let topic = format!("r95-{size}-{max}-{trim:?}");
+                let topic = format!("approx-trim-{size}-{max}-{trim:?}");
                 let settings = TopicSettings::default()
                     .partitions(1)
                     .max_len(max)
@@ -448,17 +384,17 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
                 for stored in publisher.publish_batch(&all) {
                     stored.unwrap();
                 }
-                let len = len(&server, &topic).cast_unsigned();
+                let len = stream_len(&server, &topic, 0).cast_unsigned();
                 let upper_bound = if trim == Trim::Exact { max } else { max + more };
                 assert!((max..=upper_bound).contains(&len), "{nodes} {topic}: {len}");
             }
         }
         // The first publish trims a stream that is already far above the limit.
-        add_old_topic(&server, "r95", 3000);
+        add_old_topic(&server, "approx-trim", 3000);
         let settings = TopicSettings::default().partitions(1).max_len(100);
-        let (_streams, publisher) = open_trimmer(&server.url(), "r95", settings, "p");
+        let (_streams, publisher) = open_trimmer(&server.url(), "approx-trim", settings, "p");
         publisher.publish("k", "T", "x").unwrap();
-        assert!((100..=200).contains(&len(&server, "r95")));
+        assert!((100..=200).contains(&stream_len(&server, "approx-trim", 0)));
     }
 }
 
@@ -466,13 +402,13 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
 fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
     let server = server();
     let settings = TopicSettings::default().partitions(1).max_len(1000);
-    let (streams, publisher) = open_trimmer(&server.url(), "r96", settings, "p");
+    let (streams, publisher) = open_trimmer(&server.url(), "bounded-queue", settings, "p");
     let seen = Seen::default();
     let of = seen.clone();
     let hold = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let held = hold.clone();
     let consumer = streams
-        .consumer("r96")
+        .consumer("bounded-queue")
         .name("c")
         .delivery(Delivery::WorkQueue)
         .batch_size(1)
@@ -497,14 +433,26 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
             stored.unwrap();
         }
     }
-    assert!(len(&server, "r96") <= 1100, "bounded by default");
+    assert!(
+        stream_len(&server, "bounded-queue", 0) <= 1100,
+        "bounded by default"
+    );
     let gone = server
-        .command(&["XRANGE", &stream("r96"), "-", "+", "COUNT", "1"])
+        .command(&[
+            "XRANGE",
+            &stream_key("bounded-queue", 0),
+            "-",
+            "+",
+            "COUNT",
+            "1",
+        ])
         .unwrap();
     assert!(gone.items()[0].items()[0].text() > seen.all()[0].to_string());
     hold.store(false, std::sync::atomic::Ordering::SeqCst);
     wait_until("the remaining messages to be processed", || {
-        let pending = server.command(&["XPENDING", &stream("r96"), "c"]).unwrap();
+        let pending = server
+            .command(&["XPENDING", &stream_key("bounded-queue", 0), "c"])
+            .unwrap();
         seen.len() > 900 && pending.items()[0].int() == Some(0)
     });
     let status = &consumer.partitions()[0];
@@ -545,7 +493,9 @@ fn ack_delete_counts_only_topic_entries_once() {
     let retries = "re:rt:{ack-counts}:c";
     wait_for_trim("all messages to be processed", || {
         let handled: u64 = consumer.partitions().iter().map(|p| p.handled).sum();
-        handled == 81 && len(&server, "ack-counts") == 0 && int(&server, &["XLEN", retries]) == 0
+        handled == 81
+            && stream_len(&server, "ack-counts", 0) == 0
+            && command_int(&server, &["XLEN", retries]) == 0
     });
     consumer.stop();
     assert_trimmed(&streams, TrimReason::Ack, 82);
@@ -556,9 +506,9 @@ fn ack_delete_counts_only_topic_entries_once() {
 fn xdel_and_trim_leave_loadable_rdb() {
     let server = server();
     let settings = retention_settings(SECOND);
-    let (streams, publisher) = open_trimmer(&server.url(), "r97", settings, "p");
+    let (streams, publisher) = open_trimmer(&server.url(), "loadable-rdb", settings, "p");
     let consumer = streams
-        .consumer("r97")
+        .consumer("loadable-rdb")
         .name("c")
         .delivery(Delivery::WorkQueue)
         .ack_delete(AckDelete::Immediate)
@@ -574,13 +524,13 @@ fn xdel_and_trim_leave_loadable_rdb() {
         .start()
         .unwrap();
     // Build a node of old entries that ends in a recent tombstone.
-    add_old_topic(&server, "r97-hole", 120);
+    add_old_topic(&server, "loadable-rdb-hole", 120);
     let kept = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
-    let (others, young) = open_trimmer(&server.url(), "r97-hole", kept, "q");
+    let (others, young) = open_trimmer(&server.url(), "loadable-rdb-hole", kept, "q");
     let last = young.publish("k", "T", "x").unwrap().to_string();
-    let hole = stream("r97-hole");
+    let hole = stream_key("loadable-rdb-hole", 0);
     server.command(&["XDEL", &hole, &last]).unwrap();
-    let swept = others.admin().trim_now("r97-hole").unwrap();
+    let swept = others.admin().trim_now("loadable-rdb-hole").unwrap();
     assert_eq!((swept[0].trimmed, swept[0].length), (120, 0));
     let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();
     let nodes = info
@@ -590,7 +540,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
     assert_eq!(nodes.unwrap()[1].int(), Some(0), "no empty node is left");
     let stream_info = |name: &str| {
         let stream_info = server
-            .command(&["XINFO", "STREAM", &stream("r97")])
+            .command(&["XINFO", "STREAM", &stream_key("loadable-rdb", 0)])
             .unwrap();
         let mut pairs = stream_info.items().chunks(2);
         pairs.find(|p| p[0].text() == name).unwrap()[1]
@@ -605,10 +555,10 @@ fn xdel_and_trim_leave_loadable_rdb() {
         // An external XDEL past the trim point.
         let last = publisher.publish("k", "T", "by hand").unwrap();
         server
-            .command(&["XDEL", &stream("r97"), &last.to_string()])
+            .command(&["XDEL", &stream_key("loadable-rdb", 0), &last.to_string()])
             .unwrap();
         wait_for_trim("all messages to be processed and deleted", || {
-            len(&server, "r97") == 0
+            stream_len(&server, "loadable-rdb", 0) == 0
         });
         assert_eq!(stream_info("radix-tree-keys"), 0, "no empty node is left");
         let reloaded = server.command(&["DEBUG", "RELOAD"]).unwrap();
@@ -616,5 +566,8 @@ fn xdel_and_trim_leave_loadable_rdb() {
         server.check_dump().unwrap();
     }
     drop(consumer);
-    assert_eq!(logged(&["ERROR", "event=retention_", "topic=r97"]), [""; 0]);
+    assert_eq!(
+        logged(&["ERROR", "event=retention_", "topic=loadable-rdb"]),
+        [""; 0]
+    );
 }

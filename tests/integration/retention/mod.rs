@@ -1,3 +1,3 @@
 //! Tests of the `retention` module.
 
-pub(crate) mod background_trim;
+mod background_trim;

@@ -1,9 +1,11 @@
 //! Adding partitions to a live topic, and recovering lost topic metadata.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{
+        AtomicBool,
+        Ordering::{Relaxed, SeqCst},
+    },
     thread,
     time::Duration,
 };
@@ -16,13 +18,7 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    producer::publisher_contract::{TestMessage, publish_apis},
-    support::*,
-};
-
-const SOON: Duration = Duration::from_millis(20);
-const NEVER: Duration = Duration::from_hours(1);
+use crate::support::*;
 
 /// Partition, type, key and body of each processed message.
 type Handled = Seen<(u32, String, String, String)>;
@@ -526,4 +522,77 @@ fn growth_is_detected_after_server_restart() {
         "the refresh thread should stop promptly"
     );
     assert!(connections(&server, "streams-topics").is_empty());
+}
+
+#[test]
+fn partition_count_survives_lost_metadata() {
+    let server = server();
+    let streams = open(&server.url(), "lost-metadata", 3);
+    publish_to(&streams, "lost-metadata", 0, &["0"]);
+    publish_to(&streams, "lost-metadata", 2, &["2"]);
+    run_command(&server, &["DEL", "re:m:{lost-metadata}"]);
+    // This client has no configured partition count.
+    let settings = Settings::default().connection_string(server.url());
+    let follower = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let _consumer = recording(worker(&follower, "lost-metadata"), &seen)
+        .start()
+        .unwrap();
+    let mut all = seen.wait_for(2);
+    all.sort();
+    assert_eq!(all, ["0", "2"]);
+    assert_eq!(
+        run_command(&server, &["HGET", "re:m:{lost-metadata}", "partitions"]).text(),
+        "3"
+    );
+}
+
+#[test]
+fn concurrent_creation_never_lowers_partition_count() {
+    let server = server();
+    let stop_flag = AtomicBool::new(false);
+    let recorded = || {
+        run_command(&server, &["HGET", "re:m:{create-race}", "partitions"])
+            .text()
+            .parse::<u32>()
+    };
+    let url = server.url();
+    thread::scope(|s| {
+        let _stop_guard = StopOnDrop(&stop_flag);
+        let watching = s.spawn(|| {
+            let mut last = 0;
+            while !stop_flag.load(SeqCst) {
+                let Ok(now) = recorded() else { continue };
+                assert!(now >= last, "{now} after {last}");
+                last = now;
+            }
+        });
+        let makers = (2..10).map(|partitions| {
+            let url = &url;
+            s.spawn(move || {
+                let publisher = open(url, "create-race", partitions)
+                    .publisher("create-race")
+                    .unwrap();
+                publisher.publish("k", "T", "").map_err(|e| e.kind())
+            })
+        });
+        let results: Vec<_> = makers
+            .collect::<Vec<_>>()
+            .into_iter()
+            .map(|m| m.join().unwrap())
+            .collect();
+        assert!(
+            results[7].is_ok(),
+            "the largest count should succeed: {results:?}"
+        );
+        // A later request for fewer partitions is rejected.
+        assert!(results.iter().all(|r| {
+            r.as_ref()
+                .err()
+                .is_none_or(|kind| *kind == ErrorKind::Config)
+        }));
+        stop_flag.store(true, SeqCst);
+        watching.join().unwrap();
+    });
+    assert_eq!(recorded(), Ok(9));
 }

@@ -1,5 +1,4 @@
 //! Retention limits belong to the topic, not to the process that publishes.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
@@ -12,12 +11,7 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    retention::background_trim::{add_old_topic, id, int, len, set_position, stream},
-    support::*,
-};
-
-const HOUR: Duration = Duration::from_hours(1);
+use crate::support::{retention::*, *};
 
 fn unset() -> TopicSettings {
     TopicSettings::default().partitions(1)
@@ -44,9 +38,15 @@ fn create(server: &PrivateServer, topic: &str, settings: TopicSettings) -> Admin
 /// Appends without trimming, like a service with a larger limit.
 fn append(server: &PrivateServer, topic: &str, count: u32) {
     let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', 'x', 't', 'T', 'k', '') end return 1";
-    int(
+    command_int(
         server,
-        &["EVAL", script, "1", &stream(topic), &count.to_string()],
+        &[
+            "EVAL",
+            script,
+            "1",
+            &stream_key(topic, 0),
+            &count.to_string(),
+        ],
     );
 }
 
@@ -80,7 +80,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
             admin.alter(topic).max_len(limit).apply().unwrap();
             wait_until("the new limit", || {
                 publisher.publish("k", "T", "x").unwrap();
-                len(&server, topic) == limit.cast_signed()
+                stream_len(&server, topic, 0) == limit.cast_signed()
             });
         }
         let dedupe = limit.to_string();
@@ -125,7 +125,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
             let before = newest();
             assert!(publish(), "{path}");
             wait_until(path, || newest() > before);
-            assert_eq!(len(&server, topic), limit.cast_signed(), "{path}");
+            assert_eq!(stream_len(&server, topic, 0), limit.cast_signed(), "{path}");
         }
     }
 }
@@ -152,7 +152,7 @@ fn explicit_settings_raise_the_record_and_never_lower_it() {
         publish(&streams, &kept, 0..10);
         publish(&streams, &kept, 0..10);
         assert_eq!(
-            (recorded(&admin, &kept), len(&server, &kept)),
+            (recorded(&admin, &kept), stream_len(&server, &kept, 0)),
             (expected, 20)
         );
         assert_eq!(warnings("retention_setting_ignored", &kept), 1);
@@ -213,7 +213,10 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         }
         publisher.publish("k", "T", "x").unwrap();
         assert_eq!(
-            (len(&server, topic), warnings("trimming_suspended", topic)),
+            (
+                stream_len(&server, topic, 0),
+                warnings("trimming_suspended", topic)
+            ),
             (1001, 1)
         );
         let e = admin
@@ -225,7 +228,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         assert_eq!(admin.alter(topic).max_len(100).apply().unwrap(), 901);
         wait_until("trimming to resume", || {
             publisher.publish("k", "T", "x").unwrap();
-            len(&server, topic) == 100
+            stream_len(&server, topic, 0) == 100
         });
     }
 }
@@ -247,9 +250,9 @@ fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
         .unwrap()
         .items()[0]
         .text();
-    int(&server, &["ZADD", bucket, "1", &item]);
-    wait_until("delivery", || int(&server, &["ZCARD", bucket]) == 0);
-    assert_eq!(len(&server, topic), 101);
+    command_int(&server, &["ZADD", bucket, "1", &item]);
+    wait_until("delivery", || command_int(&server, &["ZCARD", bucket]) == 0);
+    assert_eq!(stream_len(&server, topic, 0), 101);
 }
 
 #[test]
@@ -269,7 +272,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", vec![0; 70_000]).unwrap();
     let body = server.command(&["KEYS", "re:x:*"]).unwrap().items()[0].text();
-    assert!(int(&server, &["TTL", &body]) > 3649 * 86_400);
+    assert!(command_int(&server, &["TTL", &body]) > 3649 * 86_400);
 
     let alter = admin.alter(topic).retention(Some(HOUR));
     let counts = |alter: &AlterTopic| alter.preview().map(|p| (p.deleted, p.unprocessed)).unwrap();
@@ -279,7 +282,9 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     );
     assert_eq!(counts(&alter), (10, 0));
     alter.apply().unwrap();
-    wait_until("processed messages to expire", || len(&server, topic) == 22);
+    wait_until("processed messages to expire", || {
+        stream_len(&server, topic, 0) == 22
+    });
     admin.alter(topic).retention(None).apply().unwrap();
     assert_eq!(
         impatient.trim_now(topic).unwrap_err().kind(),
@@ -293,7 +298,7 @@ fn alter_deletes_unprocessed_messages_only_when_forced() {
     let admin = create(&server, topic, unset().trim(Trim::None));
     add_old_topic(&server, topic, 30);
     server
-        .command(&["XGROUP", "CREATE", &stream(topic), "g", &id(9)])
+        .command(&["XGROUP", "CREATE", &stream_key(topic, 0), "g", &old_id(9)])
         .unwrap();
     let alter = |n| admin.alter(topic).max_len(n);
     for (invalid, kind) in [
@@ -306,13 +311,13 @@ fn alter_deletes_unprocessed_messages_only_when_forced() {
         assert_eq!(invalid.apply().unwrap_err().kind(), kind, "{invalid:?}");
     }
     assert_eq!(
-        (recorded(&admin, topic).trim, len(&server, topic)),
+        (recorded(&admin, topic).trim, stream_len(&server, topic, 0)),
         (Trim::None, 30)
     );
     alter(20).apply().unwrap();
     alter(5).force().apply().unwrap();
     assert_eq!(
-        (recorded(&admin, topic).trim, len(&server, topic)),
+        (recorded(&admin, topic).trim, stream_len(&server, topic, 0)),
         (Trim::Approx, 5)
     );
 }
@@ -370,9 +375,9 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
         for left in [0, 5] {
             let topic = &format!("limits-first-{delivery:?}{left}");
             add_old_topic(&server, topic, 20);
-            int(
+            command_int(
                 &server,
-                &["XTRIM", &stream(topic), "MAXLEN", &left.to_string()],
+                &["XTRIM", &stream_key(topic, 0), "MAXLEN", &left.to_string()],
             );
             for is_first in [true, false] {
                 let streams = process(&server.url(), topic, unset());
@@ -392,4 +397,26 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
             }
         }
     }
+}
+
+#[test]
+fn exact_max_len_is_enforced_by_xadd() {
+    let server = server();
+    let layout = TopicSettings::default()
+        .partitions(1)
+        .max_len(50)
+        .trim(Trim::Exact);
+    let settings = settings(&server.url(), "exact-maxlen", 1).with_topic("exact-maxlen", layout);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("exact-maxlen").unwrap();
+    for n in 1..=200 {
+        publisher.publish("k", "T", n.to_string()).unwrap();
+        assert_eq!(stream_len(&server, "exact-maxlen", 0), n.min(50));
+    }
+    let calls = ["xadd", "xtrim", "xdel", "eval", "evalsha"].map(|c| call_count(&server, c));
+    assert_eq!((calls[0], calls[1], calls[2]), (200, 0, 0));
+    assert!(
+        calls[3] + calls[4] < 10,
+        "no script call per message: {calls:?}"
+    );
 }

@@ -1,42 +1,17 @@
 //! Publishing and consuming on Redis Cluster.
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    thread,
-    time::Duration,
-};
+use std::time::Duration;
 
 use streamlane::{
     ErrorKind, Outcome, Settings, Streams,
-    config::{Delivery, TopicSettings},
+    config::TopicSettings,
     health::Status,
     outbox::Command,
     producer::Record,
     testing::{PrivateCluster, PrivateServer, eventually},
 };
 
-use crate::{
-    producer::publisher_contract::{TestMessage, publish_apis},
-    support::*,
-};
-
-const LONG: Duration = Duration::from_mins(1);
-/// Topics that hash to different nodes.
-const TOPICS: [&str; 4] = ["orders", "payments", "audit", "clicks"];
-
-fn open_all(cluster: &PrivateCluster) -> Streams {
-    capture_logs();
-    let of = TopicSettings::default().partitions(2).max_len(1_000_000);
-    let topic = |all: Settings, name| all.with_topic(name, of.clone());
-    let settings = Settings::default().connection_string(cluster.url());
-    Streams::open(TOPICS.into_iter().fold(settings, topic)).unwrap()
-}
-
-fn sorted(mut bodies: Vec<String>) -> Vec<String> {
-    bodies.sort();
-    bodies
-}
+use crate::support::{cluster::*, *};
 
 #[test]
 fn topics_are_routed_to_their_slot_owners() {
@@ -65,58 +40,6 @@ fn topics_are_routed_to_their_slot_owners() {
     let mut topics = TOPICS.to_vec();
     topics.sort_unstable();
     assert_eq!(streams.admin().topics(None, 10).unwrap().topics, topics);
-}
-
-/// Publishes through every API while `disturb` runs. Asserts that no publish fails, that a work
-/// queue receives every message, and that an ordered consumer receives them in key order.
-pub(crate) fn publish_during(cluster: &PrivateCluster, disturb: impl FnOnce()) {
-    let streams = open_all(cluster);
-    let [ordered, shared] = [Seen::default(), Seen::default()];
-    let billing = recording(streams.consumer("orders").name("billing"), &ordered);
-    let billing = billing.start().unwrap();
-    let queue = streams.consumer("orders").name("queue");
-    let queue = recording(queue.delivery(Delivery::WorkQueue), &shared);
-    let queue = queue.start().unwrap();
-    let stop = AtomicBool::new(false);
-    let apis = publish_apis(&streams, "orders").len();
-    let publish = |api: usize| {
-        let (name, send) = publish_apis(&streams, "orders").swap_remove(api);
-        let mut sent = Vec::new();
-        while sent.is_empty() || !stop.load(Relaxed) {
-            let body = format!("{name} {:06}", sent.len());
-            let message = TestMessage {
-                key: name,
-                body: &body,
-                partition: None,
-            };
-            send(message).unwrap_or_else(|e| panic!("{name}: {e}"));
-            sent.push(body);
-        }
-        sent
-    };
-    let publish = &publish;
-    let sent: Vec<Vec<String>> = thread::scope(|s| {
-        let threads: Vec<_> = (0..apis).map(|api| s.spawn(move || publish(api))).collect();
-        let disturbed = catch_unwind(AssertUnwindSafe(|| {
-            ordered.wait_for(1);
-            disturb();
-        }));
-        stop.store(true, Relaxed);
-        disturbed.unwrap();
-        threads.into_iter().map(|t| t.join().unwrap()).collect()
-    });
-    for consumer in [&billing, &queue] {
-        consumer.drain(LONG).unwrap();
-    }
-    let (ordered, shared) = (ordered.all(), sorted(shared.all()));
-    for sent in sent {
-        let api = sent[0].rsplit_once(' ').unwrap().0;
-        let mut read: Vec<_> = ordered.iter().filter(|b| b.starts_with(api)).collect();
-        read.dedup();
-        assert_eq!(read, sent.iter().collect::<Vec<_>>(), "{api}");
-        let missing = sent.iter().find(|body| shared.binary_search(body).is_err());
-        assert_eq!(missing, None, "the work queue missed a message");
-    }
 }
 
 #[test]
@@ -194,37 +117,21 @@ fn clients_recover_after_primary_is_killed() {
     consumer.drain(LONG).unwrap();
 }
 
-/// Starts a single-node cluster that serves all slots.
-pub(crate) fn cluster_of_one() -> PrivateServer {
-    cluster_of_one_with(&[])
-}
-
-/// Like `cluster_of_one`, with extra configuration lines.
-pub(crate) fn cluster_of_one_with(lines: &[&str]) -> PrivateServer {
-    let builder = PrivateServer::builder().tcp().config("cluster-enabled yes");
-    let builder = lines.iter().fold(builder, |b, line| b.config(*line));
-    let server = builder.start().unwrap();
-    server
-        .command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])
-        .unwrap();
-    wait_until("the cluster state to be ok", || {
-        let info = server.command(&["CLUSTER", "INFO"]).unwrap().text();
-        info.contains("cluster_state:ok")
-    });
-    server
-}
-
 #[test]
 fn clients_recover_from_clusterdown() {
     capture_logs();
-    let server = cluster_of_one();
-    let streams = open(&server.url(), "r120", 1);
+    let server = single_node_cluster();
+    let streams = open(&server.url(), "clusterdown", 1);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("r120").name("c"), &seen)
+    let consumer = recording(streams.consumer("clusterdown").name("c"), &seen)
         .start()
         .unwrap();
-    let short = settings(&server.url(), "r120", 1).publish_timeout(Duration::from_millis(300));
-    let publisher = Streams::open(short).unwrap().publisher("r120").unwrap();
+    let short =
+        settings(&server.url(), "clusterdown", 1).publish_timeout(Duration::from_millis(300));
+    let publisher = Streams::open(short)
+        .unwrap()
+        .publisher("clusterdown")
+        .unwrap();
     publisher.publish("k", "T", "before").unwrap();
     seen.wait_for(1);
 
@@ -257,7 +164,7 @@ fn clients_recover_from_clusterdown() {
 
 #[test]
 fn cross_slot_settings_and_transactions_are_rejected() {
-    let server = cluster_of_one();
+    let server = single_node_cluster();
     let not_colocated = TopicSettings::default().co_locate_partitions(false);
     let settings = Settings::default().connection_string(server.url());
     let streams = Streams::open(settings.with_topic("apart", not_colocated)).unwrap();

@@ -12,13 +12,7 @@ use streamlane::{
     testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
 };
 
-use super::cluster::{cluster_of_one, cluster_of_one_with, publish_during};
-use crate::{
-    retention::background_trim::{HOUR, add_old_topic, len, retention_settings},
-    support::*,
-};
-
-const DAY: Duration = Duration::from_hours(24);
+use crate::support::{cluster::*, retention::*, *};
 
 /// Migrates the slot of `key`, calling `halfway` when half of its keys have moved.
 fn move_slowly(cluster: &PrivateCluster, key: &str, halfway: impl FnOnce()) {
@@ -79,7 +73,7 @@ fn batch_publish_waits_for_slot_migration() {
 
 #[test]
 fn clusterdown_causes_no_reconnect_storm() {
-    let server = cluster_of_one();
+    let server = single_node_cluster();
     let short = settings(&server.url(), "storm", 1).publish_timeout(Duration::from_secs(2));
     let publisher = Streams::open(short).unwrap().publisher("storm").unwrap();
     publisher.publish("k", "T", "x").unwrap();
@@ -158,7 +152,7 @@ fn single_node_cluster_uses_configured_address() {
     capture_logs();
     // The node announces either no address or a wrong one.
     for elsewhere in [&[][..], &["cluster-announce-ip 127.0.0.9"]] {
-        let server = cluster_of_one_with(elsewhere);
+        let server = single_node_cluster_with(elsewhere);
         let relay = Relay::to(&server).unwrap();
         let streams = open(&relay.url(), "orders", 1);
         let publisher = streams.publisher("orders").unwrap();
@@ -287,14 +281,14 @@ fn topics_are_trimmed_by_age_while_another_node_hangs() {
     add_old_topic(healthy_node, healthy, 5);
     second.publish("k", "T", "x").unwrap();
     wait_until("old entries to be trimmed", || {
-        len(healthy_node, healthy) == 1
+        stream_len(healthy_node, healthy, 0) == 1
     });
     hangs.resume().unwrap();
 }
 
 #[test]
 fn lost_reply_on_cluster_reports_unknown() {
-    let server = cluster_of_one();
+    let server = single_node_cluster();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), "unsure", 1).publish_timeout(Duration::from_millis(800));
     let streams = Streams::open(settings).unwrap();

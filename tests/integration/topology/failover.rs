@@ -13,10 +13,7 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    assignment::{lease_faults::*, leases::*},
-    support::*,
-};
+use crate::support::{leases::*, *};
 
 /// Two servers, either of which can replicate the other.
 struct Pair([PrivateServer; 2]);
@@ -58,7 +55,7 @@ impl Pair {
 fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
     let pair = Pair::start();
     let [one, _] = &pair.0;
-    fill_up(one, "demoted", 400);
+    fill_backlog(one, "demoted", 400);
     let a = slow_member(&one.url(), "demoted", ms(20));
     pair.set_replica(1, true);
     pair.wait_for_link(1);
@@ -128,7 +125,7 @@ fn run_failover(
         .start()
         .unwrap();
     let is_busy = !work.is_zero();
-    fill_up(one, topic, if is_busy { 400 } else { 1 });
+    fill_backlog(one, topic, if is_busy { 400 } else { 1 });
     calls.wait_for(8);
     pair.set_replica(1, true);
     pair.wait_for_link(1);

@@ -16,7 +16,7 @@ use streamlane::{
     *,
 };
 
-use crate::{producer::publishing::entries, support::*};
+use crate::support::*;
 
 type Attributes = Vec<(&'static str, String)>;
 

@@ -1,9 +1,8 @@
 //! Message fields are binary-safe, and malformed entries go through the error policy.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
-use streamlane::message::DecodeError;
 use streamlane::{
-    config::OnError, consumer::LaneState, producer::Record, testing::PrivateServer, *,
+    config::OnError, consumer::LaneState, message::DecodeError, producer::Record,
+    testing::PrivateServer, *,
 };
 
 use crate::support::*;

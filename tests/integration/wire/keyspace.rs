@@ -1,5 +1,4 @@
 //! Compares the documented key table with the keys that all features actually create.
-#![allow(clippy::unwrap_used)]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,12 +17,8 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    consumer::group::basics::{SHORT, worker},
-    support::*,
-};
+use crate::support::*;
 
-const HOUR: Duration = Duration::from_hours(1);
 const PREFIX: &str = "keys:";
 
 /// Maps each matched table row to an example key.

@@ -1,5 +1,6 @@
 //! Tests of the `wire` module.
 
 mod content;
+mod key_isolation;
 mod keyspace;
 mod redisevents;

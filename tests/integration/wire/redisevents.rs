@@ -1,23 +1,18 @@
 //! Sharing a topic with `RedisEvents` services, which are simulated with plain commands.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-use streamlane::config::{AckDelete, Delivery};
 use streamlane::{
     admin::ResetTo,
-    config::{StartFrom, TopicSettings, Trim},
+    config::{AckDelete, Delivery, StartFrom, TopicSettings, Trim},
     testing::{PrivateServer, Reply, eventually},
     *,
 };
 
-use crate::{
-    consumer::group::basics::{SHORT, pending, stream, worker},
-    support::*,
-};
+use crate::support::*;
 
 const PEER_ID: &str = "1b3a45ca-59c5-d080-8e1c-02429c2efc50";
 
@@ -34,10 +29,6 @@ fn fill(server: &PrivateServer, topic: &str) {
     for n in 1..=10 {
         run(server, topic, &format!("XADD re:s:@:0 1-{n} b x t T"));
     }
-}
-
-fn length(server: &PrivateServer, topic: &str) -> i64 {
-    run(server, topic, "XLEN re:s:@:0").int().unwrap()
 }
 
 #[track_caller]
@@ -125,12 +116,12 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
             fill(server, topic);
         }
         seen.wait_for(10);
-        assert!(!eventually(Duration::from_secs(2), || length(
-            server, topic
+        assert!(!eventually(Duration::from_secs(2), || stream_len(
+            server, topic, 0
         ) < 10));
         run(server, topic, commit);
         wait_until("committed entries to be deleted", || {
-            length(server, topic) == 6
+            stream_len(server, topic, 0) == 6
         });
         streams
             .admin()
@@ -138,7 +129,9 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
             .force()
             .apply()
             .unwrap();
-        wait_until("all entries to be deleted", || length(server, topic) == 0);
+        wait_until("all entries to be deleted", || {
+            stream_len(server, topic, 0) == 0
+        });
     });
 }
 
@@ -153,14 +146,14 @@ fn ack_delete_waits_for_a_complete_scan() {
     let _consumer = recording(builder, &seen).start().unwrap();
     seen.wait_for(10);
     wait_until("acknowledgements", || {
-        pending(&server, &stream(topic, 0)) == 0
+        pending_count(&server, &stream_key(topic, 0)) == 0
     });
     expect_warning("event=ack_delete_suspended topic=peer-no-scan");
-    assert_eq!(length(&server, topic), 10);
+    assert_eq!(stream_len(&server, topic, 0), 10);
     assert_eq!(streams.admin().consumers(topic).unwrap().len(), 1);
     expect_warning("event=consumer_scan_failed topic=peer-no-scan");
     run(&server, topic, "ACL SETUSER default +scan");
-    wait_until("deletion", || length(&server, topic) == 0);
+    wait_until("deletion", || stream_len(&server, topic, 0) == 0);
 }
 
 #[test]
@@ -177,11 +170,11 @@ fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
     let _consumer = recording(worker(&streams, topic), &Seen::default())
         .start()
         .unwrap();
-    wait_until("the first sweep", || length(&server, topic) == 0);
+    wait_until("the first sweep", || stream_len(&server, topic, 0) == 0);
     run(&server, topic, "HSET re:p:@:peer 0 1-4");
     fill(&server, topic);
-    wait_until("another sweep", || length(&server, topic) <= 7);
-    assert_eq!(length(&server, topic), 7);
+    wait_until("another sweep", || stream_len(&server, topic, 0) <= 7);
+    assert_eq!(stream_len(&server, topic, 0), 7);
 }
 
 #[test]
@@ -256,7 +249,7 @@ fn in_flight_entries_are_refreshed_before_a_foreign_member_would_claim_them() {
             };
             wait_until("the entries to become idle", || idle() == 10);
             wait_until("a refresh", || idle() == 0);
-            assert_eq!(pending(server, &stream(topic, 0)), 10);
+            assert_eq!(pending_count(server, &stream_key(topic, 0)), 10);
         },
     );
 }
@@ -331,7 +324,10 @@ fn a_redisevents_work_queue_configuration_runs_with_warnings() {
         .unwrap();
     fill(&server, topic);
     consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!((seen.len(), pending(&server, &stream(topic, 0))), (10, 0));
+    assert_eq!(
+        (seen.len(), pending_count(&server, &stream_key(topic, 0))),
+        (10, 0)
+    );
     expect_warning("event=setting_obsolete key=UseConsumerGroup");
     for key in ["Persist", "Instances:Mode", "Backpressure:Enabled"] {
         let warning = format!("event=setting_ignored topic={topic} key={key}");

@@ -1,222 +1,100 @@
-//! Acknowledgement ordering, retry counts and group creation.
+//! When and how entries are acknowledged.
 
-use std::thread;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
 
-use streamlane::{admin::ReplayTo, testing::Reply, *};
+use streamlane::{
+    consumer::LaneState,
+    testing::{Direction, Fault, Relay},
+    *,
+};
 
-use super::scenarios::*;
-use crate::producer::publishing::length;
-
-/// Stores a string at `key` so that writes fail with `WRONGTYPE`.
-fn set_wrong_type(server: &PrivateServer, key: &str) {
-    run_command(server, &["SET", key, "in the way"]);
-}
+use crate::support::{queue::*, *};
 
 #[test]
 fn entry_stays_pending_until_retry_is_stored() {
     let server = server();
-    let streams = open(&server.url(), "x02", 1);
-    set_wrong_type(&server, "re:r:{x02}:c");
+    let streams = open(&server.url(), "retry-first", 1);
+    set_wrong_type(&server, "re:r:{retry-first}:c");
     let seen = Seen::default();
-    let builder = retrying(&streams, "x02");
+    let builder = retrying(&streams, "retry-first");
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.shared(handle).start().unwrap();
-    publish(&streams, "x02", 0..1);
+    publish(&streams, "retry-first", 0..1);
     seen.wait_for(1);
     // The script writes this key before it fails.
-    wait_until("an attempt", || exists(&server, "re:ri:{x02}:c"));
-    assert_eq!((seen.len(), pending(&server, &stream("x02", 0))), (1, 1));
-    run_command(&server, &["DEL", "re:r:{x02}:c"]);
+    wait_until("an attempt", || exists(&server, "re:ri:{retry-first}:c"));
+    assert_eq!(
+        (
+            seen.len(),
+            pending_count(&server, &stream_key("retry-first", 0))
+        ),
+        (1, 1)
+    );
+    run_command(&server, &["DEL", "re:r:{retry-first}:c"]);
     let calls = seen.wait_for(2);
     assert_eq!((calls[0].attempt, calls[1].attempt), (1, 2));
-    wait_until_drained(&server, "x02", 1);
+    wait_until_drained(&server, "retry-first", 1);
     assert_eq!(seen.len(), 2);
 }
 
 #[test]
 fn entry_stays_pending_until_dead_letter_is_stored() {
     let server = server();
-    let streams = open(&server.url(), "x03", 1);
-    set_wrong_type(&server, "re:d:{x03}:c");
+    let streams = open(&server.url(), "dlq-first", 1);
+    set_wrong_type(&server, "re:d:{dlq-first}:c");
     let seen = Seen::default();
-    let builder = worker(&streams, "x03").retry(0);
+    let builder = worker(&streams, "dlq-first").retry(0);
     let _consumer = builder
         .shared(recording_handler(&seen, |_| true))
         .start()
         .unwrap();
-    publish(&streams, "x03", 0..1);
+    publish(&streams, "dlq-first", 0..1);
     wait_until("the error to be logged", || {
-        !warned("re:d:{x03}:c").is_empty()
+        !warned("re:d:{dlq-first}:c").is_empty()
     });
-    assert_eq!(pending(&server, &stream("x03", 0)), 1);
-    run_command(&server, &["DEL", "re:d:{x03}:c"]);
-    wait_for_dead_letters(&streams, "x03", 1);
-    wait_until_drained(&server, "x03", 1);
+    assert_eq!(pending_count(&server, &stream_key("dlq-first", 0)), 1);
+    run_command(&server, &["DEL", "re:d:{dlq-first}:c"]);
+    wait_for_dead_letters(&streams, "dlq-first", 1);
+    wait_until_drained(&server, "dlq-first", 1);
     assert_eq!(
-        (seen.len(), wait_for_dead_letters(&streams, "x03", 1).len()),
+        (
+            seen.len(),
+            wait_for_dead_letters(&streams, "dlq-first", 1).len()
+        ),
         (1, 1)
     );
 }
 
 #[test]
-fn dead_letter_is_replayed_to_original_partition() {
-    let server = server();
-    let streams = open(&server.url(), "x04", 3);
-    let seen = Seen::default();
-    let builder = worker(&streams, "x04").retry(1).retry_delays(TICK, TICK);
-    let handle = recording_handler(&seen, |m| m.attempt() < 3);
-    let _consumer = builder.shared(handle).start().unwrap();
-    publish_to(&streams, "x04", 2, &["body"]);
-    let letter = wait_for_dead_letters(&streams, "x04", 1).remove(0);
-    assert_eq!((letter.partition, length(&server, "x04", 2)), (2, 1));
-    let all = dead_letter_admin(&streams, "x04");
-    all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
-        .unwrap();
-    assert_eq!(length(&server, "x04", 2), 2);
-    let calls = seen.wait_for(3);
-    assert!(calls.iter().all(|call| call.partition == 2), "{calls:?}");
-}
-
-#[test]
-fn retry_count_matches_setting() {
-    let server = server();
-    for attempts in [0, 1, 4] {
-        let topic = format!("x06-{attempts}");
-        let streams = open(&server.url(), &topic, 1);
-        let seen = Seen::default();
-        let builder = worker(&streams, &topic)
-            .retry(attempts)
-            .retry_delays(TICK, TICK);
-        let _consumer = builder
-            .shared(recording_handler(&seen, |_| true))
-            .start()
-            .unwrap();
-        publish(&streams, &topic, 0..1);
-        let letter = wait_for_dead_letters(&streams, &topic, 1).remove(0);
-        assert_eq!(
-            (letter.attempts, letter.deliveries),
-            (attempts, attempts + 1)
-        );
-        let made: Vec<u32> = seen.all().iter().map(|call| call.attempt).collect();
-        assert_eq!(made, (1..=attempts + 1).collect::<Vec<_>>());
-    }
-}
-
-/// Returns the `last-delivered-id` of group `c`.
-fn last_delivered(server: &PrivateServer, key: &str) -> Option<String> {
-    let groups = server.command(&["XINFO", "GROUPS", key]).ok()?;
-    groups.items().iter().find_map(|group| {
-        let fields: Vec<String> = group.items().iter().map(Reply::text).collect();
-        let field = |name: &str| {
-            fields
-                .iter()
-                .position(|f| f == name)
-                .map(|at| &fields[at + 1])
-        };
-        (field("name")? == "c").then(|| field("last-delivered-id").unwrap().clone())
-    })
-}
-
-#[test]
-fn start_creates_groups_at_beginning_of_stream() {
-    let server = server();
-    let streams = open(&server.url(), "x07", 2);
-    let seen = Seen::default();
-    let consumer = recording(worker(&streams, "x07"), &seen).start().unwrap();
-    for key in [stream("x07", 0), stream("x07", 1), "re:rt:{x07}:c".into()] {
-        assert_eq!(
-            last_delivered(&server, &key).as_deref(),
-            Some("0-0"),
-            "{key}"
-        );
-    }
-    publish_to(&streams, "x07", 1, &["0"]);
-    seen.wait_for(1);
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-}
-
-#[test]
-fn delivery_count_comes_from_server() {
-    let server = server();
-    let streams = open(&server.url(), "x08", 1);
-    publish(&streams, "x08", 0..1);
-    leave_pending(&server, "x08", "ghost");
-    set_delivery_count(&server, "x08", "7");
-    let seen = Seen::default();
-    let builder = worker(&streams, "x08")
-        .retry(0)
-        .claim_idle(ms(100))
-        .claim_interval(ms(50));
-    let _consumer = builder
-        .shared(recording_handler(&seen, |_| true))
-        .start()
-        .unwrap();
-    let letter = wait_for_dead_letters(&streams, "x08", 1).remove(0);
-    assert_eq!((letter.deliveries, letter.attempts), (8, 0));
-    assert_eq!(seen.all()[0].attempt, 8);
-}
-
-#[test]
-fn partition_count_survives_lost_metadata() {
-    let server = server();
-    let streams = open(&server.url(), "x09", 3);
-    publish_to(&streams, "x09", 0, &["0"]);
-    publish_to(&streams, "x09", 2, &["2"]);
-    run_command(&server, &["DEL", "re:m:{x09}"]);
-    // This client has no configured partition count.
-    let settings = Settings::default().connection_string(server.url());
-    let follower = Streams::open(settings).unwrap();
-    let seen = Seen::default();
-    let _consumer = recording(worker(&follower, "x09"), &seen).start().unwrap();
-    let mut all = seen.wait_for(2);
-    all.sort();
-    assert_eq!(all, ["0", "2"]);
-    assert_eq!(
-        run_command(&server, &["HGET", "re:m:{x09}", "partitions"]).text(),
-        "3"
-    );
-}
-
-#[test]
-fn drain_waits_for_read_in_progress() {
-    let server = server();
-    let streams = open(&server.url(), "x10", 2);
-    for round in 0..20 {
-        let seen = Seen::default();
-        let builder = worker(&streams, "x10").block(ms(300));
-        let consumer = recording(builder, &seen).start().unwrap();
-        if round % 2 == 0 {
-            wait_until_running(&consumer); // Odd rounds drain during startup.
-        }
-        publish_to(&streams, "x10", 0, &["0", "1"]);
-        publish_to(&streams, "x10", 1, &["2"]);
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        assert_eq!(seen.len(), 3, "round {round}");
-        wait_until_drained(&server, "x10", 2);
-    }
-}
-
-#[test]
 fn rejected_xack_is_logged_and_retried() {
     let server = server();
-    let streams = open(&server.url(), "x11", 1);
+    let streams = open(&server.url(), "xack-denied", 1);
     let seen = Seen::default();
-    let _consumer = recording(worker(&streams, "x11"), &seen).start().unwrap();
-    publish_to(&streams, "x11", 0, &["0"]);
+    let _consumer = recording(worker(&streams, "xack-denied"), &seen)
+        .start()
+        .unwrap();
+    publish_to(&streams, "xack-denied", 0, &["0"]);
     seen.wait_for(1);
-    wait_until_drained(&server, "x11", 1);
+    wait_until_drained(&server, "xack-denied", 1);
     run_command(&server, &["ACL", "SETUSER", "default", "-xack"]);
-    publish_to(&streams, "x11", 0, &["1"]);
+    publish_to(&streams, "xack-denied", 0, &["1"]);
     seen.wait_for(2);
     wait_until("the error to be logged", || {
-        warned("topic=x11 partition=0 consumer=c")
+        warned("topic=xack-denied partition=0 consumer=c")
             .iter()
             .any(|line| line.contains("xack"))
     });
-    assert_eq!(pending(&server, &stream("x11", 0)), 1);
+    assert_eq!(pending_count(&server, &stream_key("xack-denied", 0)), 1);
     run_command(&server, &["ACL", "SETUSER", "default", "+xack"]);
-    wait_until_drained(&server, "x11", 1);
-    publish_to(&streams, "x11", 0, &["2"]);
+    wait_until_drained(&server, "xack-denied", 1);
+    publish_to(&streams, "xack-denied", 0, &["2"]);
     assert_eq!(
         seen.wait_for(3),
         ["0", "1", "2"],
@@ -225,49 +103,332 @@ fn rejected_xack_is_logged_and_retried() {
 }
 
 #[test]
-fn deleted_stream_is_recreated_with_group() {
+fn processed_entries_are_acknowledged_before_pausing() {
     let server = server();
-    let streams = open(&server.url(), "x12", 1);
-    let seen = Seen::default();
-    let consumer = recording(worker(&streams, "x12"), &seen).start().unwrap();
-    wait_until_running(&consumer);
-    publish_to(&streams, "x12", 0, &["0"]);
+    let topic = "acked-paused";
+    let streams = open(&server.url(), topic, 1);
+    publish(&streams, topic, 0..1);
+    let (begun, seen, go) = (
+        Seen::default(),
+        Seen::default(),
+        Arc::new(AtomicBool::new(false)),
+    );
+    let handle = {
+        let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
+        move |m: &Message<'_>| -> HandlerResult {
+            begun.push(());
+            wait_until("the test to release the handler", || go.load(SeqCst));
+            seen.push(body_text(m));
+            Ok(())
+        }
+    };
+    let consumer = worker(&streams, topic).shared(handle).start().unwrap();
+    begun.wait_for(1);
+    consumer.pause();
+    go.store(true, SeqCst);
     seen.wait_for(1);
-    run_command(&server, &["DEL", &stream("x12", 0)]);
-    wait_until("the group to be recreated", || {
-        last_delivered(&server, &stream("x12", 0)).is_some()
+    wait_until("the processed entry to be acknowledged", || {
+        pending_count(&server, &stream_key(topic, 0)) == 0
     });
-    publish_to(&streams, "x12", 0, &["1", "2"]);
-    assert_eq!(seen.wait_for(3), ["0", "1", "2"]);
-    assert!(!logged(&["ERROR", "x12", "event=group_lost"]).is_empty());
-    wait_until_drained(&server, "x12", 1);
+    consumer.resume();
+    assert_eq!(seen.len(), 1);
 }
 
 #[test]
-fn binary_fields_survive_delay_and_retry_queues() {
+fn large_batches_are_acknowledged_in_chunks() {
     let server = server();
-    let streams = open(&server.url(), "x13", 1);
-    let all: Vec<u8> = (0..=255).collect();
-    let seen = Seen::default();
-    let builder = retrying(&streams, "x13");
-    let handle = recording_handler(&seen, |m| m.attempt() < 3);
-    let _consumer = builder.shared(handle).start().unwrap();
-    let publisher = streams.publisher("x13").unwrap();
-    let draft = || {
-        let draft = publisher.message(&all, &all).key(&all);
-        draft.header("h", &all).correlation_id(&all)
-    };
-    draft().publish().unwrap();
-    draft().deliver_after(TICK).publish().unwrap();
-    let calls = seen.wait_for(6);
-    for call in &calls {
-        assert_eq!(call.fields, calls[0].fields);
-        for name in ["b", "t", "k"] {
-            let found = call.fields.iter().find(|(n, _)| n == name.as_bytes());
-            assert_eq!(found.unwrap().1, all, "{name}");
-        }
+    let (topic, many) = ("large-batch", 30_000);
+    let streams = open(&server.url(), topic, 1);
+    streams.publisher(topic).unwrap();
+    let script = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
+    let (key, all) = (stream_key(topic, 0), many.to_string());
+    for command in [
+        &["EVAL", script, "1", &*key, &all][..],
+        &["CONFIG", "SET", "slowlog-max-len", "100000"],
+        &["CONFIG", "SET", "slowlog-log-slower-than", "0"],
+    ] {
+        server.command(command).unwrap();
     }
-    wait_until_drained(&server, "x13", 1);
-    thread::sleep(TICK);
-    assert_eq!(seen.len(), 6);
+    let (idle, seen) = (Duration::from_millis(600), Seen::default());
+    let handle = {
+        let seen = seen.clone();
+        move |batch: &Batch<'_>| -> HandlerResult {
+            if batch.len() > 8000 {
+                thread::sleep(3 * idle);
+            }
+            seen.push(batch.len());
+            Ok(())
+        }
+    };
+    let worker = worker(&streams, topic).claim_idle(idle);
+    let consumer = worker
+        .batch_size(many)
+        .batch_bytes(16 << 20)
+        .shared_batches(handle);
+    let consumer = consumer.start().unwrap();
+    wait_until("all to be handled", || {
+        seen.all().iter().sum::<usize>() == many as usize
+    });
+    wait_until("all to be acknowledged", || {
+        pending_count(&server, &key) == 0
+    });
+    consumer.stop();
+    assert!(*seen.all().iter().max().unwrap() > 8000, "{:?}", seen.all());
+    let log = server.command(&["SLOWLOG", "GET", "-1"]).unwrap();
+    let of_scripts = log.items().iter().filter_map(|entry| {
+        let words = entry.items()[3].items();
+        (words[0].text().eq_ignore_ascii_case("EVALSHA")).then(|| words.last().unwrap().text())
+    });
+    let counts = of_scripts.filter_map(|last| {
+        let more = last
+            .strip_prefix("... (")?
+            .strip_suffix(" more arguments)")?;
+        more.parse::<u32>().ok()
+    });
+    let counts: Vec<_> = counts.collect();
+    assert!(
+        counts.len() >= 8,
+        "expected chunks for three idle resets and one acknowledgement: {counts:?}"
+    );
+    assert!(counts.iter().all(|n| *n <= 5000), "{counts:?}");
+}
+
+/// An error that panics on drop, which happens after its message is processed.
+struct PanicOnDrop;
+
+impl std::fmt::Display for PanicOnDrop {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("no such account")
+    }
+}
+
+impl std::fmt::Debug for PanicOnDrop {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Spoilt")
+    }
+}
+
+impl std::error::Error for PanicOnDrop {}
+
+impl Drop for PanicOnDrop {
+    fn drop(&mut self) {
+        assert!(thread::panicking(), "dropped");
+    }
+}
+
+/// The restarted lane rereads its pending entries, including processed but unacknowledged ones.
+#[test]
+fn lane_restart_does_not_redeliver_processed_entries() {
+    let server = server();
+    let streams = open(&server.url(), "lane-anew", 1);
+    let seen = Seen::default();
+    let handle = {
+        let seen = seen.clone();
+        move |m: &Message<'_>| -> HandlerResult {
+            seen.push(body_text(m));
+            if body_text(m) == "1" {
+                Err(PanicOnDrop)?;
+            }
+            Ok(())
+        }
+    };
+    let consumer = worker(&streams, "lane-anew")
+        .shared(handle)
+        .start()
+        .unwrap();
+    // After this, acknowledgements are deferred until the next read.
+    publish_to(&streams, "lane-anew", 0, &["first"]);
+    seen.wait_for(1);
+    wait_until("the first message to be acknowledged", || {
+        pending_count(&server, &stream_key("lane-anew", 0)) == 0
+    });
+    let both = "for n = 0, 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
+    server
+        .command(&["EVAL", both, "1", &stream_key("lane-anew", 0)])
+        .unwrap();
+    wait_until("the lane to panic", || {
+        !warned("dropped (event=lane_panicked topic=lane-anew partition=0 consumer=c").is_empty()
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["first", "0", "1"]);
+    assert_eq!(pending_count(&server, &stream_key("lane-anew", 0)), 0);
+}
+
+#[test]
+fn late_acknowledgement_is_rejected_counted_and_logged() {
+    let server = server();
+    let topic = "late-ack";
+    let streams = open(&server.url(), topic, 1);
+    let (begun, seen) = (Seen::default(), Seen::default());
+    let go = Arc::new(AtomicBool::new(false));
+    let handle = {
+        let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
+        move |m: &Message<'_>| -> HandlerResult {
+            begun.push(());
+            wait_until("the test to release the handler", || go.load(SeqCst));
+            seen.push(body_text(m));
+            Ok(())
+        }
+    };
+    let worker = worker(&streams, topic).persist_interval(SHORT);
+    let consumer = worker.shared(handle).start().unwrap();
+    let id = publish_to(&streams, topic, 0, &["held"])[0].to_string();
+    begun.wait_for(1);
+    let key = stream_key(topic, 0);
+    // An external consumer claims the entry, and keeps it until the idle timeout.
+    let claim = ["XCLAIM", &key, "c", "tool", "0", &id];
+    assert_eq!(server.command(&claim).unwrap().items().len(), 1);
+    go.store(true, SeqCst);
+    let late = || consumer.partitions()[0].late;
+    wait_until("the late counter", || late() == 1);
+    let entries = || {
+        let all = pending_entries(&server, &key).into_iter();
+        all.map(|(id, name, _)| (id, name)).collect::<Vec<_>>()
+    };
+    let of_the_other = [(id.clone(), "tool".to_owned())];
+    assert_eq!(entries(), of_the_other);
+
+    // Later messages are acknowledged normally.
+    publish_to(&streams, topic, 0, &["own"]);
+    assert_eq!(seen.wait_for(2), ["held", "own"]);
+    wait_until("the second message to be acknowledged", || {
+        entries() == of_the_other
+    });
+    consumer.stop();
+    assert_eq!((entries().len(), late(), seen.len()), (1, 1, 2));
+    let warnings = warned("event=ack_too_late");
+    let warnings: Vec<_> = warnings.iter().filter(|l| l.contains(topic)).collect();
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    let named = warnings[0].starts_with("WARN") && warnings[0].contains("count=1 ");
+    assert!(named && warnings[0].contains(&id), "{warnings:?}");
+}
+
+/// Other partitions must keep running in the meantime.
+#[test]
+fn entry_stays_pending_until_dead_letter_is_written() {
+    let server = server();
+    let topic = "ack-wrongtype";
+    let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
+    let (key, all) = ("re:d:{ack-wrongtype}:c", seen.clone());
+    server.command(&["SET", key, "x"]).unwrap();
+    let builder = member(&streams, topic).retry(0);
+    let consumer = builder.shared(move |m: &Message<'_>| {
+        all.push(body_text(m));
+        if body_text(m) == "bad" {
+            Err("no such account")?;
+        }
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    let ids = publish_to(&streams, topic, 0, &["bad", "good"]);
+    let reason_contains = |text: &str| {
+        let lanes = consumer.partitions();
+        lanes[0].state != LaneState::Running && lanes[0].reason.contains(text)
+    };
+    wait_until("the lane to name the key", || {
+        reason_contains(key) && reason_contains("WRONGTYPE")
+    });
+    let begun = Instant::now();
+    publish_to(&streams, topic, 1, &["elsewhere"]);
+    wait_until("the other partition", || {
+        seen.all().contains(&"elsewhere".into())
+    });
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
+    thread::sleep(ms(300));
+    let waits = pending_entries(&server, &stream_key(topic, 0));
+    assert!(
+        waits.iter().any(|(id, ..)| *id == ids[0].to_string()),
+        "{waits:?}"
+    );
+
+    server.command(&["DEL", key]).unwrap();
+    wait_until("the next message", || seen.all().contains(&"good".into()));
+    assert_drained(&server, topic, 2);
+    let all = read_dead_letters(&streams, topic);
+    assert_eq!((all.len(), all[0].first_id), (1, ids[0]));
+    assert_eq!(seen.len(), 3, "no redelivery: {:?}", seen.all());
+}
+
+#[test]
+fn dead_letters_retries_and_acks_are_written_during_oom() {
+    let server = server();
+    let topic = "ack-oom";
+    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
+    let hold = Arc::clone(&held);
+    let builder = member(&streams, topic).retry(1).retry_delays(SHORT, SHORT);
+    let builder = builder.shared(move |m: &Message<'_>| {
+        while hold.load(SeqCst) {
+            thread::sleep(ms(2));
+        }
+        all.push(body_text(m));
+        match &*body_text(m) {
+            "hopeless" => Err("no such account").or_dead_letter(),
+            "bad" => Err("no such account".into()),
+            _ => Ok(()),
+        }
+    });
+    let ids = publish_to(&streams, topic, 0, &["hopeless", "bad", "good"]);
+    let consumer = builder.start().unwrap();
+    wait_until("all entries to become pending", || {
+        pending_count(&server, &stream_key(topic, 0)) == 3
+    });
+    server
+        .command(&["CONFIG", "SET", "maxmemory", "1"])
+        .unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    assert!(
+        publisher.publish("k", "T", "x").is_err(),
+        "the server should be out of memory"
+    );
+    held.store(false, SeqCst);
+    let begun = Instant::now();
+    wait_until("the other dead letter", || {
+        read_dead_letters(&streams, topic).len() == 2
+    });
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
+    assert_drained(&server, topic, 1);
+    assert_eq!(read_dead_letters(&streams, topic)[0].first_id, ids[0]);
+    assert_eq!(read_dead_letters(&streams, topic)[1].first_id, ids[1]);
+    assert_eq!(seen.len(), 4);
+    drop(consumer);
+}
+
+#[test]
+fn lost_reply_creates_one_retry_or_dead_letter() {
+    let server = server();
+    for (topic, attempts, expected) in [("lost-reject-once", 0, 1), ("lost-reject-again", 1, 2)] {
+        let relay = Arc::new(Relay::to(&server).unwrap());
+        let direct = open(&server.url(), topic, 1);
+        let streams = open(&relay.url(), topic, 1);
+        let seen = Seen::default();
+        let fault = Arc::clone(&relay);
+        let builder = worker(&streams, topic).read_slack(ms(300)).retry(attempts);
+        let handle = recording_handler(&seen, move |m| {
+            if m.body() == b"1" && m.attempt() == 1 {
+                // Message 0 has already cached the script.
+                fault.fault_existing(Direction::Replies, Fault::Swallow);
+            }
+            true
+        });
+        let builder = builder.retry_delays(TICK, TICK);
+        let consumer = builder.shared(handle).start().unwrap();
+        publish_to(&direct, topic, 0, &["0", "1", "2"]);
+        let dead = wait_for_dead_letters(&direct, topic, 3);
+        wait_until_drained(&server, topic, 1);
+        let connects = consumer.partitions().iter().map(|p| p.connects).max();
+        assert!(
+            connects > Some(1),
+            "{topic}: the lost reply should force a reconnect"
+        );
+        for body in ["0", "1", "2"] {
+            let of = dead
+                .iter()
+                .filter(|letter| letter.body() == Some(body.as_bytes()));
+            assert_eq!(of.count(), 1, "{topic} {body}");
+        }
+        consumer.stop();
+        assert_eq!(wait_for_dead_letters(&direct, topic, 3), dead);
+        assert_eq!(seen.len(), 3 * expected, "{topic}");
+    }
 }

@@ -11,16 +11,12 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    HandlerResult, Message,
     config::Delivery,
     testing::{PrivateServer, eventually, now_ns},
+    *,
 };
 
-use super::{
-    basics::SHORT,
-    fixtures::{Streams, WAIT_TIMEOUT, capture_logs, on_log, settings, text},
-};
-use crate::process::Process;
+use crate::support::{process::Process, *};
 
 /// Environment variable that holds the [`ChildConfig`] as JSON.
 const JOB: &str = "STREAMLANE_MEMBER_JOB";
@@ -146,14 +142,14 @@ fn entry() {
     let work = job.work;
     let handle = move |m: &Message<'_>| -> HandlerResult {
         let note = |line: String| (&log).write_all(line.as_bytes()).unwrap();
-        note(format!("begun {} {}\n", m.attempt(), text(m)));
+        note(format!("begun {} {}\n", m.attempt(), body_text(m)));
         match work {
             None => loop {
                 thread::park();
             },
             Some(work) => thread::sleep(work),
         }
-        note(format!("finished {}\n", text(m)));
+        note(format!("finished {}\n", body_text(m)));
         Ok(())
     };
     let _consumer = builder.shared(handle).start().unwrap();

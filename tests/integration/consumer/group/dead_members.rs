@@ -9,14 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{admin::DeadLetterReason, config::Delivery, *};
+use streamlane::{admin::DeadLetterReason, config::Delivery, testing::PrivateServer, *};
 
-use super::{child::ChildConfig, fixtures::*};
+use super::child::ChildConfig;
+use crate::support::{queue::*, *};
 
 #[test]
 fn entry_of_killed_member_is_claimed_after_idle_time() {
     let server = server();
-    let topic = "r50-killed";
+    let topic = "killed-idle";
     let (idle, interval) = (ms(1000), ms(100));
     let job = ChildConfig {
         ttl: Some(Duration::from_mins(1)),
@@ -24,7 +25,7 @@ fn entry_of_killed_member_is_claimed_after_idle_time() {
         ..ChildConfig::new(&server, topic, "slow")
     };
     let victim = job.start();
-    let streams = as_pod(&server, topic, 1, "sibling");
+    let streams = open_as_pod(&server, topic, 1, "sibling");
     publish_after_group_exists(&server, &streams, topic, 1);
     job.wait_for_calls(1);
     // The entry must not be claimed while its owner is alive.
@@ -45,7 +46,7 @@ fn entry_of_killed_member_is_claimed_after_idle_time() {
 
 /// Waits for the starting member to create the group, then publishes.
 fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
-    let key = stream(topic, 0);
+    let key = stream_key(topic, 0);
     wait_until("the group to be created", || {
         server.command(&["XPENDING", &key, "c"]).is_ok()
     });
@@ -56,8 +57,8 @@ fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: 
 #[test]
 fn reclaim_completes_although_reclaimers_are_killed() {
     let server = server();
-    let topic = "r52-killed";
-    let key = stream(topic, 0);
+    let topic = "killed-reclaimer";
+    let key = stream_key(topic, 0);
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..300);
     assert_eq!(orphan(&server, &key, 300).len(), 300);
@@ -95,7 +96,7 @@ fn reclaim_completes_although_reclaimers_are_killed() {
     wait_until("the dead members to be removed", || {
         member_names(&server, &key).len() == 2
     });
-    leftovers::assert_only_documented_keys(&server, topic, &["c"]);
+    key_audit::assert_only_documented_keys(&server, topic, &["c"]);
 }
 
 /// Uses default settings except for the heartbeat TTL.
@@ -106,14 +107,14 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
     const ALL: u32 = 16 * PARTITIONS;
     for sibling in [true, false] {
         let server = server();
-        let topic = &format!("r54-killed-{sibling}");
-        let streams = as_pod(&server, topic, PARTITIONS, "other");
+        let topic = &format!("killed-sibling-{sibling}");
+        let streams = open_as_pod(&server, topic, PARTITIONS, "other");
         let job = ChildConfig {
             ttl: Some(TTL),
             partitions: PARTITIONS,
             ..ChildConfig::new(&server, topic, "victim")
         };
-        let bodies = numbers(0, ALL);
+        let bodies = numbers(0..ALL);
         let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
         for (p, bodies) in (0..).zip(bodies.chunks(16)) {
             publish_to(&streams, topic, p, bodies);
@@ -121,7 +122,7 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
         let victim = job.start();
         let in_flight = || -> i64 {
             (0..PARTITIONS)
-                .map(|p| pending(&server, &stream(topic, p)))
+                .map(|p| pending_count(&server, &stream_key(topic, p)))
                 .sum()
         };
         job.wait_for_calls(PARTITIONS as usize);
@@ -145,7 +146,7 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
         assert_drained(&server, topic, PARTITIONS);
         assert_eq!(
             sort_numeric(seen.all()),
-            numbers(0, ALL),
+            numbers(0..ALL),
             "each message is processed once"
         );
         drop(there);
@@ -155,8 +156,8 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
 #[test]
 fn busy_member_reclaims_once_its_handler_returns() {
     let server = server();
-    let topic = "r54-slow";
-    let streams = as_pod(&server, topic, 1, "busy");
+    let topic = "killed-slow";
+    let streams = open_as_pod(&server, topic, 1, "busy");
     let quick = ms(1000);
     let job = ChildConfig {
         ttl: Some(quick),
@@ -172,7 +173,7 @@ fn busy_member_reclaims_once_its_handler_returns() {
         .lease_ttl(quick)
         .lease_renew(quick / 6);
     let sibling = builder.shared(move |m: &Message<'_>| {
-        all.push(text(m));
+        all.push(body_text(m));
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
         }
@@ -188,7 +189,7 @@ fn busy_member_reclaims_once_its_handler_returns() {
     let begun = Instant::now();
     assert_eq!(seen.wait_for(2), ["1", "0"]);
     // Must not wait for the idle scan, which runs every 30 s.
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     assert_drained(&server, topic, 1);
 }
 
@@ -196,10 +197,10 @@ fn busy_member_reclaims_once_its_handler_returns() {
 fn reclaim_works_for_every_transport_and_queue_mode() {
     let server = server();
     let cases = [
-        ("r55-tcp-work", server.tcp_url(), false),
-        ("r55-unix-work", server.url(), false),
-        ("r55-tcp-leased", server.tcp_url(), true),
-        ("r55-unix-leased", server.url(), true),
+        ("killed-tcp-work", server.tcp_url(), false),
+        ("killed-unix-work", server.url(), false),
+        ("killed-tcp-leased", server.tcp_url(), true),
+        ("killed-unix-leased", server.url(), true),
     ];
     let victims = cases.each_ref().map(|(topic, url, leased)| {
         publish(&open(url, topic, 1), topic, 0..50);
@@ -213,7 +214,11 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
     });
     for (victim, job) in victims {
         job.wait_for_calls(1);
-        assert_eq!(pending(&server, &stream(&job.topic, 0)), 16, "{job:?}");
+        assert_eq!(
+            pending_count(&server, &stream_key(&job.topic, 0)),
+            16,
+            "{job:?}"
+        );
         victim.kill();
     }
     let rest = cases.each_ref().map(|(topic, url, leased)| {
@@ -234,9 +239,9 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
         if topic.ends_with("work") {
             all = sort_numeric(all); // Work queues are unordered.
         }
-        assert_eq!(all, numbers(0, 50), "{topic}");
+        assert_eq!(all, numbers(0..50), "{topic}");
         assert!(
-            begun.elapsed() < TTL + RECOVERY_LIMIT,
+            begun.elapsed() < TTL + RECLAIM_LIMIT,
             "{topic}: {:?}",
             begun.elapsed()
         );
@@ -249,8 +254,8 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
 #[test]
 fn crashes_do_not_consume_retries() {
     let server = server();
-    let topic = "r58-innocent";
-    let streams = as_pod(&server, topic, 1, "fixed");
+    let topic = "killed-innocent";
+    let streams = open_as_pod(&server, topic, 1, "fixed");
     publish(&streams, topic, 0..1);
     let job = ChildConfig {
         retries: Some(3),
@@ -267,7 +272,7 @@ fn crashes_do_not_consume_retries() {
         .map(|(_, attempt)| attempt)
         .collect();
     assert_eq!(attempts, [1, 2, 3, 4, 5]);
-    let key = stream(topic, 0);
+    let key = stream_key(topic, 0);
     assert_eq!(
         pending_entries(&server, &key)[0].2,
         5,

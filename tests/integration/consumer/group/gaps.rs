@@ -14,7 +14,6 @@ use streamlane::{
     *,
 };
 
-use super::basics::{as_pod, leased_worker, pending, stream, worker};
 use crate::support::*;
 
 /// Stream length after `flood`.
@@ -27,7 +26,13 @@ fn flood(server: &PrivateServer, topic: &str, bodies: Range<u32>) {
 }
 
 fn trim_to(server: &PrivateServer, topic: &str, to: u32) {
-    let trim = ["XTRIM", &stream(topic, 0), "MAXLEN", "=", &to.to_string()];
+    let trim = [
+        "XTRIM",
+        &stream_key(topic, 0),
+        "MAXLEN",
+        "=",
+        &to.to_string(),
+    ];
     server.command(&trim).unwrap();
 }
 
@@ -90,7 +95,7 @@ fn trim_under_blocked_members_is_counted_once() {
         ("stands-a", worker as fn(&_, &_) -> _, 2),
         ("stands-b", leased_worker, 1),
     ] {
-        let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
+        let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
         let (go, held) = gate();
         let held = Arc::new(held);
         let members = pods.each_ref().map(|streams| {
@@ -101,7 +106,7 @@ fn trim_under_blocked_members_is_counted_once() {
         for n in 1..=blocked {
             publish(&pods[0], topic, 0..1);
             wait_until("a handler to block", || {
-                pending(&server, &stream(topic, 0)) == i64::from(n)
+                pending_count(&server, &stream_key(topic, 0)) == i64::from(n)
             });
         }
         for (bodies, gone) in [(1..501, 400), (501..601, 500)] {
@@ -159,7 +164,7 @@ fn trim_while_stopped_is_counted_at_start() {
         ("away-a", worker as fn(&_, &_) -> _),
         ("away-b", leased_worker),
     ] {
-        let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
+        let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
         let start = |streams: &Streams| Member::start(kind(streams, topic), || ());
         let streams = &pods[0];
         let member = start(streams);
@@ -221,7 +226,7 @@ fn lost_after_drain(member: &Member, handled: usize) -> u64 {
 #[test]
 fn trimming_processed_entries_is_not_a_loss() {
     let server = server();
-    let key = stream("no-loss", 0);
+    let key = stream_key("no-loss", 0);
     let streams = open(&server.url(), "no-loss", 1);
     let member = Member::start(worker(&streams, "no-loss"), || ());
     wait_until_running(&member.consumer);
@@ -297,7 +302,7 @@ fn aof_restart_causes_no_false_loss() {
         server.restart().unwrap();
     };
     // Restart with no member running.
-    let (topic, key) = ("came-back-a", stream("came-back-a", 0));
+    let (topic, key) = ("came-back-a", stream_key("came-back-a", 0));
     let streams = open(&server.url(), topic, 1);
     let start = || Member::start(worker(&streams, topic), || ());
     let member = start();
@@ -312,7 +317,7 @@ fn aof_restart_causes_no_false_loss() {
     assert_ne!(progress.partitions[0].state, ProgressState::Gap);
     assert_eq!(lost_after_drain(&start(), 10), 0);
     // Restart while a member is blocked mid-stream.
-    let (topic, key) = ("came-back-b", stream("came-back-b", 0));
+    let (topic, key) = ("came-back-b", stream_key("came-back-b", 0));
     let streams = open(&server.url(), topic, 1);
     let (go, held) = gate();
     for bodies in [1..21, 0..1, 21..61] {
@@ -335,7 +340,7 @@ fn aof_restart_causes_no_false_loss() {
 fn loss_is_reported_even_if_check_reply_is_lost() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let (topic, key) = ("unheard", stream("unheard", 0));
+    let (topic, key) = ("unheard", stream_key("unheard", 0));
     let (go, held) = gate();
     let proxied = open(&relay.url(), topic, 1);
     let member = Member::start(worker(&proxied, topic), held);
@@ -347,7 +352,7 @@ fn loss_is_reported_even_if_check_reply_is_lost() {
         server.command(&count).unwrap().text().ends_with(many)
     };
     wait_until("the handler to block and the ordinal to be stored", || {
-        pending(&server, &key) == 1 && counts(" 1")
+        pending_count(&server, &key) == 1 && counts(" 1")
     });
     publish(&direct, topic, 1..501);
     relay.fault(Direction::Replies, Fault::BlackHole);
@@ -376,7 +381,7 @@ fn trim_during_delayed_read_reply_is_counted() {
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
     wait_until("the entry to become pending", || {
-        pending(&server, &stream(topic, 0)) == 1
+        pending_count(&server, &stream_key(topic, 0)) == 1
     });
     flood(&server, topic, 1..501);
     relay.heal();
@@ -394,7 +399,7 @@ fn trim_of_partition_added_while_stopped_is_counted() {
     drop((member, one));
     let two = open(&server.url(), topic, 2);
     publish_to(&two, topic, 1, &["x"; 500]);
-    let trim = ["XTRIM", &stream(topic, 1), "MAXLEN", "=", "100"];
+    let trim = ["XTRIM", &stream_key(topic, 1), "MAXLEN", "=", "100"];
     server.command(&trim).unwrap();
     let member = Member::start(worker(&two, topic), || ());
     assert_eq!(lost_after_drain(&member, 100), 400);
@@ -424,8 +429,8 @@ fn on_gap_runs_before_stop_completes() {
 #[test]
 fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let server = server();
-    let (topic, key) = ("left-behind", stream("left-behind", 0));
-    let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
+    let (topic, key) = ("left-behind", stream_key("left-behind", 0));
+    let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
     let (go, held) = gate();
     let held = Arc::new(held);
     let soon = Duration::from_millis(600);
@@ -435,7 +440,7 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
         Member::start(builder.claim_interval(soon), move || held())
     });
     publish(&pods[0], topic, 0..1);
-    wait_until("a handler to block", || pending(&server, &key) == 1);
+    wait_until("a handler to block", || pending_count(&server, &key) == 1);
     let all = members.each_ref();
     for member in all {
         member.consumer.pause();
@@ -444,7 +449,7 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     publish(&pods[0], topic, 1..11);
     let read = ["XREADGROUP", "GROUP", "c", "x", "STREAMS", &key, ">"];
     server.command(&read).unwrap();
-    assert_eq!(pending(&server, &key), 11);
+    assert_eq!(pending_count(&server, &key), 11);
     trim_to(&server, topic, 10);
     for member in all {
         member.consumer.resume();

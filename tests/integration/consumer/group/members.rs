@@ -1,33 +1,34 @@
-//! Group membership: removal of dead members, duplicate pod names, restarts and resets.
+//! Group membership: removal of dead members, duplicate pod names and restarts.
 
 use std::{
+    collections::BTreeSet,
     thread,
     time::{Duration, Instant},
 };
 
 use streamlane::{
-    admin::{PendingPolicy, ResetTo},
-    testing::PrivateServer,
+    testing::{Direction, Fault, Relay},
     *,
 };
 
-use super::{child::ChildConfig, fixtures::*};
+use super::child::ChildConfig;
+use crate::support::{queue::*, *};
 
 #[test]
 fn stopped_members_are_removed_from_group() {
     let server = server();
-    let topic = "r65-ghosts";
-    let keys = [stream(topic, 0), format!("re:rt:{{{topic}}}:c")];
+    let topic = "members-ghosts";
+    let keys = [stream_key(topic, 0), format!("re:rt:{{{topic}}}:c")];
     let quick = |streams: &Streams| {
         let builder = worker(streams, topic);
         builder.lease_ttl(ms(900)).lease_renew(ms(150))
     };
     let seen = Seen::default();
-    let here = as_pod(&server, topic, 1, "here");
+    let here = open_as_pod(&server, topic, 1, "here");
     let _stays = recording(quick(&here), &seen).start().unwrap();
     let mut peak_members = 0;
     for n in 0..30 {
-        let streams = as_pod(&server, topic, 1, &format!("host-{}", n * 7919));
+        let streams = open_as_pod(&server, topic, 1, &format!("host-{}", n * 7919));
         let consumer = recording(quick(&streams), &seen).start().unwrap();
         wait_until_running(&consumer);
         peak_members = peak_members.max(member_names(&server, &keys[0]).len());
@@ -49,11 +50,11 @@ fn stopped_members_are_removed_from_group() {
 #[test]
 fn idle_members_are_not_removed() {
     let server = server();
-    let topic = "r66-quiet";
-    let key = stream(topic, 0);
+    let topic = "members-quiet";
+    let key = stream_key(topic, 0);
     let seen = Seen::default();
     let consumers = ["a", "b"].map(|pod| {
-        let streams = as_pod(&server, topic, 1, pod);
+        let streams = open_as_pod(&server, topic, 1, pod);
         let builder = worker(&streams, topic).lease_ttl(ms(1800));
         let builder = builder.lease_renew(ms(150)).claim_idle(ms(300));
         let builder = builder.claim_interval(ms(100));
@@ -76,7 +77,7 @@ fn idle_members_are_not_removed() {
 #[test]
 fn processes_with_same_pod_name_cause_no_duplicates() {
     let server = server();
-    let topic = "r67-twins";
+    let topic = "members-twins";
     let job = ChildConfig {
         ttl: Some(TTL),
         work: Some(ms(2)),
@@ -86,7 +87,7 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
     let first = job.start();
     publish(&publisher, topic, 0..300);
     job.wait_for_calls(10);
-    let streams = as_pod(&server, topic, 1, "twin");
+    let streams = open_as_pod(&server, topic, 1, "twin");
     let seen = Seen::default();
     let second = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&publisher, topic, 300..500);
@@ -99,7 +100,7 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
     assert_drained(&server, topic, 1);
     assert_eq!(
         sort_numeric(everything()),
-        numbers(0, 500),
+        numbers(0..500),
         "each message is processed once"
     );
     // The newer process supersedes the older one.
@@ -115,8 +116,8 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
 #[test]
 fn duplicate_member_in_one_process_is_rejected() {
     let server = server();
-    let topic = "r67-here";
-    let [one, other] = ["twin", "twin"].map(|pod| as_pod(&server, topic, 1, pod));
+    let topic = "members-here";
+    let [one, other] = ["twin", "twin"].map(|pod| open_as_pod(&server, topic, 1, pod));
     let seen = Seen::default();
     let _first = recording(member(&one, topic), &seen).start().unwrap();
     let e = recording(member(&other, topic), &seen).start().unwrap_err();
@@ -128,8 +129,8 @@ fn duplicate_member_in_one_process_is_rejected() {
 #[test]
 fn restarted_pod_reclaims_pending_entries_immediately() {
     let server = server();
-    let topic = "r67-again";
-    let streams = as_pod(&server, topic, 1, "fixed");
+    let topic = "members-again";
+    let streams = open_as_pod(&server, topic, 1, "fixed");
     publish(&streams, topic, 0..40);
     let job = ChildConfig::new(&server, topic, "fixed");
     let process = job.start();
@@ -141,105 +142,138 @@ fn restarted_pod_reclaims_pending_entries_immediately() {
     let _consumer = recording(builder, &seen).start().unwrap();
     seen.wait_for(40);
     let took = begun.elapsed();
-    assert!(took < RECOVERY_LIMIT, "{took:?}");
+    assert!(took < RECLAIM_LIMIT, "{took:?}");
     assert_drained(&server, topic, 1);
     assert_eq!(
         sort_numeric(seen.all()),
-        numbers(0, 40),
+        numbers(0..40),
         "each message is processed once"
     );
 }
 
 #[test]
-fn group_rollback_skips_no_messages() {
-    let server = PrivateServer::builder().tcp().start().unwrap();
-    capture_logs();
-    let topic = "r70-back";
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
-    let consumer = recording(member(&streams, topic), &seen).start().unwrap();
-    publish(&streams, topic, 0..500);
-    seen.wait_for(500);
-    assert_drained(&server, topic, 1);
-    server.command(&["SAVE"]).unwrap();
-    let lost = publish_to(
-        &streams,
-        topic,
-        0,
-        &numbers(500, 1000)
-            .iter()
-            .map(String::as_str)
-            .collect::<Vec<_>>(),
-    );
-    seen.wait_for(1000);
-    server.kill();
-    server.restart().unwrap();
-    let there = server.command(&["XLEN", &stream(topic, 0)]).unwrap();
-    assert_eq!(
-        there.int(),
-        Some(500),
-        "entries after the snapshot are lost"
-    );
-    let begun = Instant::now();
-    wait_until_running(&consumer);
-    // New entries must not be mistaken for processed ones.
-    let again = publish_to(&streams, topic, 0, &["1000", "1001"]);
-    assert!(again[0] > lost[499]);
-    seen.wait_for(1002);
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
-    assert_drained(&server, topic, 1);
-    assert_eq!(
-        sort_numeric(seen.all()),
-        numbers(0, 1002),
-        "each message is processed once"
-    );
-
-    // Rewinding only the group redelivers the whole stream.
-    let key = stream(topic, 0);
-    let back = ["XGROUP", "SETID", &key, "c", "0"];
-    server.command(&back).unwrap();
-    seen.wait_for(1002 + 502);
-    publish(&streams, topic, 1002..1003);
-    seen.wait_for(1002 + 503);
-    assert_drained(&server, topic, 1);
-    thread::sleep(Duration::from_millis(100));
-    assert_eq!(seen.len(), 1505);
-}
-
-#[test]
-fn reset_with_pending_entries_requires_policy() {
+fn restarts_of_one_pod_get_distinct_member_names() {
     let server = server();
-    let topic = "r69-reset";
-    let key = stream(topic, 0);
-    let streams = open(&server.url(), topic, 1);
-    let refuses = member(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
-    publish(&streams, topic, 0..5);
-    let refuses = refuses.start().unwrap();
-    wait_until("five pending entries", || pending(&server, &key) == 5);
-    let admin = streams.admin();
-    let reset = || admin.reset(topic, "c", ResetTo::End);
-    let e = reset().pending(PendingPolicy::Drop).apply().unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
-    refuses.stop();
-    assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
-    let e = reset().apply().unwrap_err();
-    assert!(e.to_string().contains("PendingPolicy::"), "{e}");
-    assert_eq!(pending(&server, &key), 5, "nothing was changed");
-    reset()
-        .force()
-        .pending(PendingPolicy::Drop)
-        .apply()
-        .unwrap();
-    let seen = Seen::default();
-    let consumer = recording(member(&streams, topic), &seen).start().unwrap();
-    publish(&streams, topic, 5..7);
-    assert_eq!(seen.wait_for(2), numbers(5, 7));
-    assert_drained(&server, topic, 1);
+    let key = stream_key("member-names", 0);
+    let mut known = BTreeSet::new();
+    for round in 1..=3 {
+        let streams = open_as_pod(&server, "member-names", 1, "pod");
+        let seen = Seen::default();
+        let work = recording(worker(&streams, "member-names"), &seen)
+            .start()
+            .unwrap();
+        let ordered = recording(streams.consumer("member-names").name("e"), &seen);
+        let ordered = ordered.start().unwrap();
+        publish_to(&streams, "member-names", 0, &["body"]);
+        seen.wait_for(2);
+        let members = run_command(&server, &["XINFO", "CONSUMERS", &key, "c"]);
+        known.extend(members.items().iter().map(|m| m.items()[1].text()));
+        let claim = run_command(&server, &["HGET", "re:o:{member-names}:e", "0"]).text();
+        known.insert(claim.split('|').nth(1).unwrap().to_owned());
+        // Each name is the pod name plus a new epoch.
+        assert!(
+            known.iter().all(|name| name.starts_with("pod#")),
+            "{known:?}"
+        );
+        assert!(known.len() >= round, "{known:?}");
+        work.stop();
+        ordered.stop();
+    }
+}
 
-    // A forced reset works while a member is running.
-    let again = admin.reset(topic, "c", ResetTo::Start).force();
-    again.pending(PendingPolicy::Keep).apply().unwrap();
-    seen.wait_for(9);
-    assert_drained(&server, topic, 1);
-    assert_eq!(seen.all()[2..], numbers(0, 7));
-    drop(consumer);
+#[test]
+fn new_member_is_not_treated_as_dead() {
+    let server = server();
+    let (topic, partitions) = ("just-come", 32);
+    // Slow down this member's reclaim pass, so that its member list becomes stale.
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), topic, partitions).pod_name("looks");
+    let reclaiming = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let worker = |streams: &Streams| worker(streams, topic).claim_interval(SHORT);
+    let first = recording(worker(&reclaiming), &seen).start().unwrap();
+    wait_until_running(&first);
+    for way in [Direction::Requests, Direction::Replies] {
+        relay.fault(way, Fault::Delay(Duration::from_millis(20)));
+    }
+    let joining = open_as_pod(&server, topic, partitions, "comes");
+    let handle = {
+        let seen = seen.clone();
+        move |m: &Message<'_>| -> HandlerResult {
+            seen.push(body_text(m));
+            thread::sleep(Duration::from_secs(2));
+            Ok(())
+        }
+    };
+    thread::sleep(Duration::from_secs(1)); // Join in the middle of a pass.
+    let second = worker(&joining).shared(handle).start().unwrap();
+    let publisher = joining.publisher(topic).unwrap();
+    for n in 0..100 {
+        let n = n.to_string();
+        publisher.publish(n.clone(), "T", n).unwrap();
+    }
+    seen.wait_for(100);
+    relay.heal();
+    let key = |p| stream_key(topic, p);
+    wait_until("all to be acknowledged", || {
+        (0..partitions).all(|p| pending_count(&server, &key(p)) == 0)
+    });
+    second.stop();
+    first.stop();
+    let mut all = seen.all();
+    all.sort();
+    all.dedup();
+    assert_eq!((all.len(), seen.len()), (100, 100), "each is handled once");
+}
+
+#[test]
+fn without_client_list_only_same_pod_entries_wait_for_reclaim() {
+    let server = server();
+    let topic = "no-list";
+    let rules = ["ACL", "SETUSER", "default", "-client|list"];
+    server.command(&rules).unwrap();
+    let (streams, seen) = (open_as_pod(&server, topic, 1, "m"), Seen::default());
+    let worker = worker(&streams, topic).claim_interval(SHORT);
+    let worker = worker.lease_ttl(Duration::from_secs(4)).lease_renew(SHORT);
+    let consumer = recording(worker, &seen).start().unwrap();
+    wait_until_running(&consumer);
+    // The first member has the same pod name and could still be running, so its entry is reclaimed
+    // later.
+    add_pending_for(&server, &stream_key(topic, 0), "m#0a1b2c3d", 0..1);
+    add_pending_for(&server, &stream_key(topic, 0), "z#0a1b2c3d", 1..2);
+    assert_eq!(seen.wait_for(2), ["1", "0"]);
+}
+
+#[test]
+fn restart_leaks_no_threads_or_connections() {
+    let server = server();
+    let streams = open(&server.url(), "noleak", 2);
+    let seen = Seen::default();
+    // Exclude process-wide connections, which open lazily.
+    let connected = || {
+        let all = run_command(&server, &["CLIENT", "LIST"]).text();
+        let of_consumer = |line: &&str| line.contains(":noleak:") && !line.contains("streams-pub");
+        all.lines().filter(of_consumer).count()
+    };
+    let mut first = (0, 0);
+    for round in 0..4 {
+        let builder = retrying(&streams, "noleak").claim_interval(ms(50));
+        let consumer = recording(builder, &seen).start().unwrap();
+        publish(&streams, "noleak", 0..1);
+        seen.wait_for(round + 1);
+        thread::sleep(ms(700)); // Let lazy connections open.
+        let (threads, connections) = (lane_threads("noleak").0, connected());
+        if round == 0 {
+            first = (threads, connections);
+        }
+        assert!(threads >= 3, "two partitions and retries: {threads}");
+        assert_eq!(threads, first.0, "round {round}");
+        assert!(connections >= 3, "one per lane: {connections}");
+        // One connection may open late.
+        assert!(connections <= first.1 + 1, "{connections}, first {first:?}");
+        consumer.stop();
+        wait_until("no thread to be left", || lane_threads("noleak").0 == 0);
+    }
+    wait_until_drained(&server, "noleak", 2);
+    assert_eq!(seen.len(), 4);
 }

@@ -1,21 +1,19 @@
 //! Tests of the `consumer::group` module.
 
+mod ack_delete;
 mod acknowledgement;
-pub(crate) mod basics;
+mod basics;
+mod checkpoints;
 mod child;
+mod dead_letters;
 mod dead_members;
-mod delivery;
-mod edge_cases;
-mod fixtures;
+mod flow_control;
 mod gaps;
-mod integrity;
+mod leased;
 mod members;
-mod outcomes;
 mod pending;
-mod proxy;
 mod recovery;
 mod replay;
+mod resets;
 mod retries;
 mod retry_content;
-mod robustness;
-mod scenarios;

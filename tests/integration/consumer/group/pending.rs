@@ -1,7 +1,10 @@
 //! Pending entries: deleted entries, claiming idle ones, and slow handlers.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -12,9 +15,10 @@ use streamlane::{
     *,
 };
 
-use super::{
-    fixtures::*,
+use crate::support::{
     proxy::{forward, intercepting_proxy, is_command},
+    queue::*,
+    *,
 };
 
 /// Body, attempt number, start time and end time of each handler call.
@@ -27,7 +31,7 @@ impl Calls {
         move |m| {
             let begun = Instant::now();
             thread::sleep(work);
-            all.push((text(m), m.attempt(), begun, Instant::now()));
+            all.push((body_text(m), m.attempt(), begun, Instant::now()));
             Ok(())
         }
     }
@@ -41,8 +45,8 @@ impl Calls {
 #[test]
 fn xautoclaim_reply_with_nil_entries_is_parsed() {
     let server = server();
-    let topic = "r45-nils";
-    let key = stream(topic, 0);
+    let topic = "pending-nils";
+    let key = stream_key(topic, 0);
     publish(&open(&server.url(), topic, 1), topic, 0..3);
     let ids = orphan(&server, &key, 3);
     let cursors = Seen::<String>::default();
@@ -76,7 +80,7 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
         .claim_idle(ms(100))
         .claim_interval(ms(50));
     let consumer = recording(builder, &seen).start().unwrap();
-    assert_eq!(seen.wait_for(1), numbers(0, 1));
+    assert_eq!(seen.wait_for(1), numbers(0..1));
     wait_until("the deleted entries to be counted as lost", || {
         consumer.partitions()[0].lost == 2
     });
@@ -102,9 +106,12 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
 /// Covers both claiming idle entries and taking over from a dead member.
 #[test]
 fn deleted_pending_entries_are_reported_as_lost() {
-    for (name, topic) in [("tool", "r47-claimed"), ("svc#0a1b2c3d", "r47-taken-over")] {
+    for (name, topic) in [
+        ("tool", "pending-claimed"),
+        ("svc#0a1b2c3d", "pending-taken-over"),
+    ] {
         let server = server();
-        let key = stream(topic, 0);
+        let key = stream_key(topic, 0);
         let streams = open(&server.url(), topic, 1);
         publish(&streams, topic, 0..3);
         let ids = read_as(&server, name, &key, 3);
@@ -116,7 +123,7 @@ fn deleted_pending_entries_are_reported_as_lost() {
             _ => builder,
         };
         let consumer = recording(builder, &seen).start().unwrap();
-        assert_eq!(seen.wait_for(1), numbers(1, 2), "{topic}");
+        assert_eq!(seen.wait_for(1), numbers(1..2), "{topic}");
         wait_until("the deleted entries to be counted as lost", || {
             consumer.partitions()[0].lost == 2
         });
@@ -139,8 +146,8 @@ fn deleted_pending_entries_are_reported_as_lost() {
 #[test]
 fn idle_entries_are_claimed_behind_active_ones() {
     let server = server();
-    let topic = "r49-behind";
-    let key = stream(topic, 0);
+    let topic = "pending-behind";
+    let key = stream_key(topic, 0);
     publish(&open(&server.url(), topic, 1), topic, 0..350);
     let ids = orphan(&server, &key, 350);
     let calls = Calls::default();
@@ -157,7 +164,7 @@ fn idle_entries_are_claimed_behind_active_ones() {
         });
         let _stop_guard = StopOnDrop(&stop_flag);
         let members = ["a", "b"].map(|pod| {
-            let streams = as_pod(&server, topic, 1, pod);
+            let streams = open_as_pod(&server, topic, 1, pod);
             let builder = member(&streams, topic).claim_idle(ms(1000));
             let builder = builder.claim_interval(ms(250));
             builder.shared(calls.handler(ms(1))).start().unwrap()
@@ -166,7 +173,7 @@ fn idle_entries_are_claimed_behind_active_ones() {
         thread::sleep(ms(600));
         assert_eq!(
             sort_numeric(calls.bodies()),
-            numbers(250, 350),
+            numbers(250..350),
             "active entries must not be claimed"
         );
         stop_flag.store(true, SeqCst);
@@ -176,7 +183,7 @@ fn idle_entries_are_claimed_behind_active_ones() {
     });
     assert_eq!(
         sort_numeric(calls.bodies()),
-        numbers(0, 350),
+        numbers(0..350),
         "each message is processed once"
     );
 }
@@ -193,12 +200,12 @@ fn entry_in_slow_handler_is_not_claimed() {
 fn check_slow_handler(members: usize) {
     const IDLE: i64 = 1200;
     let server = server();
-    let topic = &format!("r50-slow-{members}");
+    let topic = &format!("pending-slow-{members}");
     let calls = Calls::default();
     let all: Vec<_> = ["a", "b"][..members]
         .iter()
         .map(|pod| {
-            let streams = as_pod(&server, topic, 1, pod);
+            let streams = open_as_pod(&server, topic, 1, pod);
             let builder = member(&streams, topic).claim_idle(ms(IDLE.cast_unsigned()));
             let builder = builder.claim_interval(ms(100));
             builder.shared(calls.handler(ms(4200))).start().unwrap()
@@ -206,9 +213,9 @@ fn check_slow_handler(members: usize) {
         .collect();
     all.iter().for_each(wait_until_running);
     publish(&open(&server.url(), topic, 1), topic, 0..1);
-    let key = stream(topic, 0);
+    let key = stream_key(topic, 0);
     wait_until("the entry to become pending", || {
-        pending(&server, &key) == 1
+        pending_count(&server, &key) == 1
     });
     let mut oldest = 0;
     let begun = Instant::now();
@@ -237,18 +244,18 @@ fn check_slow_handler(members: usize) {
 fn entries_waiting_in_slow_batch_are_not_claimed() {
     const ONE_READ: u32 = 16;
     let server = server();
-    let topic = "r51-waiting";
+    let topic = "pending-waiting";
     let calls = Calls::default();
     publish(&open(&server.url(), topic, 1), topic, 0..ONE_READ);
     let start = |pod| {
-        let streams = as_pod(&server, topic, 1, pod);
+        let streams = open_as_pod(&server, topic, 1, pod);
         let builder = member(&streams, topic).claim_idle(ms(300));
         let builder = builder.claim_interval(ms(60));
         builder.shared(calls.handler(ms(150))).start().unwrap()
     };
     let busy = start("busy");
     wait_until("the whole batch to become pending", || {
-        pending(&server, &stream(topic, 0)) == i64::from(ONE_READ)
+        pending_count(&server, &stream_key(topic, 0)) == i64::from(ONE_READ)
     });
     // Offset the two members' reclaim timers.
     thread::sleep(ms(500));
@@ -257,7 +264,7 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
     assert_drained(&server, topic, 1);
     assert_eq!(
         sort_numeric(calls.bodies()),
-        numbers(0, ONE_READ),
+        numbers(0..ONE_READ),
         "each message is processed once"
     );
     let handled = |c: &Consumer| c.partitions()[0].handled;
@@ -267,8 +274,8 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
 #[test]
 fn concurrent_members_claim_each_entry_once() {
     let server = server();
-    let topic = "r53-at-once";
-    let key = stream(topic, 0);
+    let topic = "pending-at-once";
+    let key = stream_key(topic, 0);
     publish(&open(&server.url(), topic, 1), topic, 0..500);
     assert_eq!(orphan(&server, &key, 500).len(), 500);
     let calls = Calls::default();
@@ -277,7 +284,7 @@ fn concurrent_members_claim_each_entry_once() {
         let start = |n| {
             let (server, calls, barrier) = (&server, &calls, &barrier);
             move || {
-                let streams = as_pod(server, topic, 1, &format!("pod-{n}"));
+                let streams = open_as_pod(server, topic, 1, &format!("pod-{n}"));
                 let builder = member(&streams, topic).claim_idle(ms(2000));
                 let builder = builder.claim_interval(ms(50));
                 barrier.wait();
@@ -291,7 +298,7 @@ fn concurrent_members_claim_each_entry_once() {
     assert_drained(&server, topic, 1);
     assert_eq!(
         sort_numeric(calls.bodies()),
-        numbers(0, 500),
+        numbers(0..500),
         "each message is processed once"
     );
     let shares = members.iter().filter(|m| m.partitions()[0].handled > 0);
@@ -304,15 +311,170 @@ fn concurrent_members_claim_each_entry_once() {
 #[test]
 fn zero_claim_idle_or_interval_is_rejected() {
     let server = server();
-    let streams = open(&server.url(), "r56-zero", 1);
+    let streams = open(&server.url(), "pending-zero", 1);
     let refused = |b: ConsumerBuilder| {
         let e = b.shared(|_: &Message<'_>| Ok(())).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
         e.to_string()
     };
-    let builder = || worker(&streams, "r56-zero");
+    let builder = || worker(&streams, "pending-zero");
     let e = refused(builder().claim_idle(Duration::ZERO));
     assert!(e.contains("Claim:IdleMs") && e.contains("100"), "{e}");
     let e = refused(builder().claim_interval(Duration::ZERO));
     assert!(e.contains("Claim:IntervalMs") && e.contains("50"), "{e}");
+}
+
+#[test]
+fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
+    let server = server();
+    let pods = ["slow", "other"].map(|pod| open_as_pod(&server, "kept-alive", 1, pod));
+    let idle = 3 * SHORT;
+    let (begun, go, seen) = (
+        Seen::default(),
+        Arc::new(AtomicU32::new(0)),
+        Seen::default(),
+    );
+    let handle = {
+        let (begun, go, seen) = (begun.clone(), go.clone(), seen.clone());
+        move |m: &Message<'_>| -> HandlerResult {
+            begun.push(());
+            wait_until("the test to release the handler", || go.load(SeqCst) > 0);
+            seen.push(String::from_utf8_lossy(m.body()).into_owned());
+            Ok(())
+        }
+    };
+    let claims = |b: ConsumerBuilder| b.claim_idle(idle).claim_interval(SHORT / 2);
+    publish(&pods[0], "kept-alive", 0..3); // Publish first so that one read returns all three.
+    let slow = claims(worker(&pods[0], "kept-alive"))
+        .shared(handle)
+        .start()
+        .unwrap();
+    begun.wait_for(1);
+    // Leave one entry pending for a dead external consumer.
+    let key = stream_key("kept-alive", 0);
+    publish(&pods[0], "kept-alive", 3..4);
+    let read = [
+        "XREADGROUP",
+        "GROUP",
+        "c",
+        "ghost",
+        "COUNT",
+        "10",
+        "STREAMS",
+        &key,
+        ">",
+    ];
+    let ghost = server.command(&read).unwrap();
+    assert_eq!(
+        ghost.items()[0].items()[1].items().len(),
+        1,
+        "the slow member has the other entries"
+    );
+    let other = recording(claims(worker(&pods[1], "kept-alive")), &seen)
+        .start()
+        .unwrap();
+    seen.wait_for(1);
+    thread::sleep(3 * idle);
+    assert_eq!(
+        seen.all(),
+        ["3"],
+        "the slow member's entries must not be claimed"
+    );
+    let counts = server
+        .command(&["XPENDING", &key, "c", "-", "+", "10"])
+        .unwrap();
+    assert!(
+        counts.items().iter().all(|e| e.items()[3] == Reply::Int(1)),
+        "{counts:?}"
+    );
+    go.store(1, SeqCst);
+    seen.wait_for(4);
+    slow.stop();
+    other.stop();
+    assert_eq!(pending_count(&server, &key), 0);
+    assert_eq!(seen.len(), 4);
+}
+
+#[test]
+fn in_flight_entry_is_protected_without_claim_scan() {
+    let server = server();
+    let streams = open(&server.url(), "no-claim-scan", 1);
+    for idle in [0, 1, 99] {
+        let builder = worker(&streams, "no-claim-scan").claim_idle(ms(idle));
+        let e = recording(builder, &Seen::default()).start().unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config);
+        assert!(e.to_string().contains("Claim:IdleMs"), "{e}");
+    }
+    let seen = Seen::default();
+    let join = |pod: &str, scan_interval: Duration| {
+        let streams = open_as_pod(&server, "no-claim-scan", 1, pod);
+        let slow = recording_handler(&seen, |_| {
+            thread::sleep(ms(2100));
+            false
+        });
+        let builder = worker(&streams, "no-claim-scan").claim_idle(ms(700));
+        let builder = builder.claim_interval(scan_interval).shared(slow);
+        (builder.start().unwrap(), streams)
+    };
+    // Disable the owner's claim scan, which would also reset the idle time.
+    let first = join("a", Duration::from_hours(1));
+    publish(&streams, "no-claim-scan", 0..1);
+    seen.wait_for(1);
+    let second = join("b", ms(50));
+    wait_until_drained(&server, "no-claim-scan", 1);
+    second.0.drain(WAIT_TIMEOUT).unwrap();
+    drop((first, second));
+    assert_eq!(
+        seen.len(),
+        1,
+        "no redelivery after three times the idle limit"
+    );
+}
+
+#[test]
+fn idle_entries_are_claimed_behind_1500_active_ones() {
+    const BUSY: u16 = 1500;
+    let server = server();
+    let streams = open(&server.url(), "long-pel", 1);
+    let key = stream_key("long-pel", 0);
+    let fill = "for n = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], '*', 'b', ARGV[2], 't', 'T') end";
+    run_command(
+        &server,
+        &["EVAL", fill, "1", &key, &BUSY.to_string(), "busy"],
+    );
+    leave_pending(&server, "long-pel", "busy");
+    run_command(&server, &["EVAL", fill, "1", &key, "2", "abandoned"]);
+    leave_pending(&server, "long-pel", "ghost");
+    let range = run_command(
+        &server,
+        &["XRANGE", &key, "-", "+", "COUNT", &BUSY.to_string()],
+    );
+    let ids: Vec<String> = range.items().iter().map(|e| e.items()[0].text()).collect();
+    let seen = Seen::default();
+    let builder = worker(&streams, "long-pel")
+        .claim_idle(ms(2000))
+        .claim_interval(ms(50));
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        let _stop_guard = StopOnDrop(&stop_flag);
+        s.spawn(|| {
+            let mut busy: Vec<&str> = vec!["XCLAIM", &key, "c", "busy", "0"];
+            busy.extend(ids.iter().map(String::as_str));
+            busy.push("JUSTID");
+            while !stop_flag.load(SeqCst) {
+                run_command(&server, &busy);
+                thread::sleep(ms(50));
+            }
+        });
+        let consumer = recording(builder, &seen).start().unwrap();
+        assert_eq!(seen.wait_for(2), ["abandoned", "abandoned"]);
+        consumer.stop();
+        stop_flag.store(true, SeqCst);
+    });
+    assert_eq!(
+        pending_count(&server, &key),
+        i64::from(BUSY),
+        "the active entries stay pending"
+    );
+    assert_eq!(seen.len(), 2);
 }

@@ -10,15 +10,16 @@ use std::{
 };
 
 use streamlane::{
-    config::Delivery,
-    consumer::LaneState,
+    config::{Delivery, Persist},
+    consumer::{ConsumerBuilder, LaneState},
     testing::{Direction, Fault, Relay, Reply, StubResponse},
     *,
 };
 
-use super::{
-    fixtures::*,
+use crate::support::{
     proxy::{has_arg, intercepting_proxy, is_command, strip_block},
+    queue::*,
+    *,
 };
 
 /// A command and its arguments, without the key.
@@ -27,11 +28,12 @@ type KeyCommand = &'static [&'static str];
 #[test]
 fn read_reply_later_than_block_time_is_tolerated() {
     let server = server();
-    let topic = "r4-late";
+    let topic = "recovery-late";
     let front = intercepting_proxy(&server, |args, client| {
         let (wait, request) = strip_block(args);
-        let wait = wait
-            .filter(|_| is_command(args, "XREADGROUP") && has_arg(args, &stream("r4-late", 0)))?;
+        let wait = wait.filter(|_| {
+            is_command(args, "XREADGROUP") && has_arg(args, &stream_key("recovery-late", 0))
+        })?;
         client.send(&request).unwrap();
         Some(match client.receive().unwrap() {
             Reply::Nil => StubResponse::Delay(wait.mul_f64(1.9), b"*-1\r\n".to_vec()),
@@ -44,7 +46,7 @@ fn read_reply_later_than_block_time_is_tolerated() {
     wait_until_running(&consumer);
     thread::sleep(ms(1500));
     publish(&open(&server.url(), topic, 1), topic, 0..5);
-    assert_eq!(seen.wait_for(5), numbers(0, 5));
+    assert_eq!(seen.wait_for(5), numbers(0..5));
     assert_drained(&server, topic, 1);
     let status = &consumer.partitions()[0];
     assert_eq!((status.connects, status.failures), (1, 0), "{status:?}");
@@ -54,7 +56,7 @@ fn read_reply_later_than_block_time_is_tolerated() {
 #[test]
 fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let server = server();
-    let topic = "r29-silent";
+    let topic = "recovery-silent";
     let relay = Relay::to(&server).unwrap();
     let (seen, streams) = (Seen::default(), open(&relay.url(), topic, 1));
     // The claim idle time is five minutes, so reclaiming plays no part here.
@@ -69,7 +71,7 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     publish(&direct, topic, 1..4);
     // The entry is pending, but the member never received it.
     wait_until("an entry to become pending", || {
-        pending(&server, &stream(topic, 0)) >= 1
+        pending_count(&server, &stream_key(topic, 0)) >= 1
     });
     thread::sleep(ms(200));
     assert_eq!(seen.len(), 1);
@@ -77,8 +79,8 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     relay.close();
     let begun = Instant::now();
     let all = seen.wait_for(4);
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
-    assert_eq!(all, numbers(0, 4), "pending entries precede new ones");
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
+    assert_eq!(all, numbers(0..4), "pending entries precede new ones");
     assert_drained(&server, topic, 1);
     assert!(consumer.partitions()[0].connects > 1);
 }
@@ -87,14 +89,14 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
 #[test]
 fn group_is_recreated_after_flushall_and_logged_once() {
     let server = server();
-    let topic = "r31-flushed";
+    let topic = "recovery-flushed";
     let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
     let (held, all) = (Arc::new(AtomicBool::new(false)), seen.clone());
     let hold = Arc::clone(&held);
     let consumer = member(&streams, topic)
         .block(ms(5000))
         .shared(move |m: &Message<'_>| {
-            all.push(text(m));
+            all.push(body_text(m));
             while hold.load(SeqCst) {
                 thread::sleep(ms(2));
             }
@@ -102,7 +104,7 @@ fn group_is_recreated_after_flushall_and_logged_once() {
         });
     let consumer = consumer.start().unwrap();
     let loss_logs = || {
-        let mut lines = warned(&stream(topic, 0));
+        let mut lines = warned(&stream_key(topic, 0));
         lines.retain(|l| l.contains("event=group_lost"));
         lines
     };
@@ -120,7 +122,7 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     let ids = publish_to(&streams, topic, 0, &["2"]);
     let begun = Instant::now();
     seen.wait_for(3);
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     let lines = loss_logs();
     assert_eq!(lines.len(), 1, "{lines:#?}");
     // The log describes the last checkpoint.
@@ -135,10 +137,10 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     publish_to(&streams, topic, 0, &["4"]);
     let begun = Instant::now();
     seen.wait_for(5);
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     assert_eq!(loss_logs().len(), 2, "{:#?}", loss_logs());
     assert_drained(&server, topic, 1);
-    assert_eq!(seen.all(), numbers(0, 5), "each message is processed once");
+    assert_eq!(seen.all(), numbers(0..5), "each message is processed once");
     assert_eq!(consumer.partitions()[0].gaps, 2);
 }
 
@@ -146,13 +148,13 @@ fn group_is_recreated_after_flushall_and_logged_once() {
 #[test]
 fn reused_id_in_recreated_stream_is_delivered() {
     let server = server();
-    let topic = "r31-same-id";
-    let key = stream(topic, 0);
+    let topic = "recovery-same-id";
+    let key = stream_key(topic, 0);
     let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
     let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
     let hold = Arc::clone(&held);
     let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
-        all.push(text(m));
+        all.push(body_text(m));
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
         }
@@ -168,7 +170,7 @@ fn reused_id_in_recreated_stream_is_delivered() {
     server.command(&["DEL", &key]).unwrap();
     add("1");
     held.store(false, SeqCst);
-    assert_eq!(seen.wait_for(2), numbers(0, 2));
+    assert_eq!(seen.wait_for(2), numbers(0..2));
     assert_drained(&server, topic, 1);
     drop(consumer);
 }
@@ -178,16 +180,16 @@ fn reused_id_in_recreated_stream_is_delivered() {
 fn blocked_reader_recovers_from_stream_removal() {
     let server = server();
     let cases: [(&str, KeyCommand); 5] = [
-        ("r32-del", &["DEL"]),
-        ("r32-unlink", &["UNLINK"]),
-        ("r32-expire", &["PEXPIRE", "1"]),
-        ("r32-flush", &["FLUSHDB"]),
-        ("r32-set", &["SET", "x"]),
+        ("recovery-del", &["DEL"]),
+        ("recovery-unlink", &["UNLINK"]),
+        ("recovery-expire", &["PEXPIRE", "1"]),
+        ("recovery-flush", &["FLUSHDB"]),
+        ("recovery-set", &["SET", "x"]),
     ];
     for (case, command) in cases {
         for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
             let topic = &format!("{case}-{delivery:?}");
-            let key = stream(topic, 0);
+            let key = stream_key(topic, 0);
             let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
             let builder = member(&streams, topic).delivery(delivery).block(ms(1000));
             let consumer = recording(builder, &seen).start().unwrap();
@@ -212,9 +214,9 @@ fn blocked_reader_recovers_from_stream_removal() {
             }
             let begun = Instant::now();
             publish(&streams, topic, 1..2);
-            assert_eq!(seen.wait_for(2), numbers(0, 2), "{topic}");
+            assert_eq!(seen.wait_for(2), numbers(0..2), "{topic}");
             let took = begun.elapsed();
-            assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
+            assert!(took < RECLAIM_LIMIT, "{topic}: {took:?}");
             wait_until_running(&consumer);
         }
     }
@@ -230,8 +232,8 @@ fn group_is_recreated_for_every_missing_group_error() {
         "ERR no such key",
     ]) {
         let server = server();
-        let topic = &format!("r32-says-{n}");
-        let key = stream(topic, 0);
+        let topic = &format!("nogroup-error-{n}");
+        let key = stream_key(topic, 0);
         let gone = Arc::new(AtomicU32::new(0));
         let (times, of) = (Arc::clone(&gone), key.clone());
         let front = intercepting_proxy(&server, move |args, _| {
@@ -250,7 +252,7 @@ fn group_is_recreated_for_every_missing_group_error() {
         publish(&direct, topic, 1..3);
         let begun = Instant::now();
         wait_until("the new messages", || seen.all().contains(&"2".into()));
-        assert!(begun.elapsed() < RECOVERY_LIMIT, "{error}: {:?}", begun.elapsed());
+        assert!(begun.elapsed() < RECLAIM_LIMIT, "{error}: {:?}", begun.elapsed());
         assert!(seen.all().contains(&"1".into()), "{error}");
         assert_eq!(gone.load(SeqCst), 0, "{error}");
         wait_until_running(&consumer);
@@ -258,83 +260,16 @@ fn group_is_recreated_for_every_missing_group_error() {
     }
 }
 
-/// The group is destroyed after 8 of 20 messages, and 5 more follow.
-#[test]
-fn destroyed_group_resumes_from_checkpoint() {
-    for stopped in [false, true] {
-        let server = server();
-        let topic = &format!("r34-destroyed-{stopped}");
-        let key = stream(topic, 0);
-        let (seen, streams) = (Seen::<String>::default(), open(&server.url(), topic, 1));
-        let ids = publish_to(
-            &streams,
-            topic,
-            0,
-            &numbers(1, 21)
-                .iter()
-                .map(String::as_str)
-                .collect::<Vec<_>>(),
-        );
-        let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
-        let hold = Arc::clone(&held);
-        let start = || {
-            let (hold, all) = (Arc::clone(&hold), all.clone());
-            let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
-                if text(m) == "9" {
-                    while hold.load(SeqCst) && !m.is_cancelled() {
-                        thread::sleep(ms(2));
-                    }
-                    if hold.load(SeqCst) {
-                        Err("not now").or_block()?;
-                    }
-                }
-                all.push(text(m));
-                // Slow enough for acknowledgements to be flushed between messages.
-                thread::sleep(ms(60));
-                Ok(())
-            });
-            consumer.start().unwrap()
-        };
-        let consumer = start();
-        seen.wait_for(8);
-        let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
-        let first = format!("{} ", ids[8]);
-        wait_until("the group checkpoint", || {
-            server.command(&mark).unwrap().text().starts_with(&first)
-        });
-        if stopped {
-            consumer.stop();
-            assert_eq!(pending_entries(&server, &key)[0].0, ids[8].to_string());
-        }
-        server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
-        publish(&streams, topic, 21..26);
-        held.store(false, SeqCst);
-        let _again = stopped.then(start);
-        assert_eq!(seen.wait_for(25), numbers(1, 26), "stopped: {stopped}");
-        assert_drained(&server, topic, 1);
-        assert_eq!(seen.len(), 25, "no duplicates");
-        let lines = warned(&key);
-        let lost: Vec<_> = lines
-            .iter()
-            .filter(|l| l.contains("event=group_lost"))
-            .collect();
-        assert_eq!(lost.len(), 1, "{lines:#?}");
-        for expected in [&*ids[8].to_string(), "last checkpoint"] {
-            assert!(lost[0].contains(expected), "{expected}: {}", lost[0]);
-        }
-    }
-}
-
 #[test]
 fn concurrent_starts_create_one_group_without_warnings() {
     let server = server();
-    let topic = "r35-at-once";
+    let topic = "recovery-at-once";
     let (seen, barrier) = (Seen::default(), Barrier::new(20));
     let members: Vec<_> = thread::scope(|s| {
         let start = |n| {
             let (server, seen, barrier) = (&server, &seen, &barrier);
             move || {
-                let streams = as_pod(server, topic, 1, &format!("pod-{n}"));
+                let streams = open_as_pod(server, topic, 1, &format!("pod-{n}"));
                 barrier.wait();
                 recording(worker(&streams, topic), seen).start().unwrap()
             }
@@ -342,16 +277,16 @@ fn concurrent_starts_create_one_group_without_warnings() {
         let all: Vec<_> = (0..20).map(|n| s.spawn(start(n))).collect();
         all.into_iter().map(|t| t.join().unwrap()).collect()
     });
-    for key in [stream(topic, 0), format!("re:rt:{{{topic}}}:c")] {
+    for key in [stream_key(topic, 0), format!("re:rt:{{{topic}}}:c")] {
         let groups = server.command(&["XINFO", "GROUPS", &key]).unwrap();
         assert_eq!(groups.items().len(), 1, "{key}");
-        let at = field(&groups.items()[0], "last-delivered-id").text();
+        let at = xinfo_field(&groups.items()[0], "last-delivered-id").text();
         assert_eq!(at, "0-0", "{key}");
     }
     publish(&open(&server.url(), topic, 1), topic, 0..400);
     seen.wait_for(400);
     assert_drained(&server, topic, 1);
-    assert_eq!(sort_numeric(seen.all()), numbers(0, 400));
+    assert_eq!(sort_numeric(seen.all()), numbers(0..400));
     assert_eq!(warned(topic), [""; 0]);
     drop(members);
 }
@@ -360,11 +295,11 @@ fn concurrent_starts_create_one_group_without_warnings() {
 #[test]
 fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
     let server = server();
-    let topic = "r35-meanwhile";
+    let topic = "recovery-meanwhile";
     publish(&open(&server.url(), topic, 1), topic, 0..1);
     let metadata_reads = AtomicU32::new(0);
     let front = intercepting_proxy(&server, move |args, _| {
-        let concerned = is_command(args, "HMGET") && has_arg(args, "re:m:{r35-meanwhile}");
+        let concerned = is_command(args, "HMGET") && has_arg(args, "re:m:{recovery-meanwhile}");
         let first = concerned && metadata_reads.fetch_add(1, SeqCst) == 0;
         first.then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
     });
@@ -379,23 +314,23 @@ fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
 #[test]
 fn restarted_member_processes_pending_entries_then_blocks() {
     let server = server();
-    let topic = "r41-restarted";
-    let streams = as_pod(&server, topic, 1, "fixed");
+    let topic = "recovery-restarted";
+    let streams = open_as_pod(&server, topic, 1, "fixed");
     let refuses = worker(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
     publish(&streams, topic, 0..3);
     let refuses = refuses.start().unwrap();
     wait_until("three pending entries", || {
-        pending(&server, &stream(topic, 0)) == 3
+        pending_count(&server, &stream_key(topic, 0)) == 3
     });
     refuses.stop();
-    assert_eq!(pending(&server, &stream(topic, 0)), 3);
+    assert_eq!(pending_count(&server, &stream_key(topic, 0)), 3);
 
     let seen = Seen::default();
     let builder = worker(&streams, topic).block(ms(1000));
     let begun = Instant::now();
     let consumer = recording(builder, &seen).start().unwrap();
-    assert_eq!(seen.wait_for(3), numbers(0, 3));
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_eq!(seen.wait_for(3), numbers(0..3));
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     publish(&streams, topic, 3..5);
     seen.wait_for(5);
     assert_drained(&server, topic, 1);
@@ -414,5 +349,91 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     // Two lanes read: the partition lane and the retry lane.
     let reads = calls("xreadgroup") / 2.0 / passed;
     assert!((0.1..2.0).contains(&reads), "{reads} reads a second: {all}");
-    assert_eq!(seen.all(), numbers(0, 5));
+    assert_eq!(seen.all(), numbers(0..5));
+}
+
+#[test]
+fn deleted_stream_is_recreated_with_group() {
+    let server = server();
+    let streams = open(&server.url(), "deleted-stream", 1);
+    let seen = Seen::default();
+    let consumer = recording(worker(&streams, "deleted-stream"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    publish_to(&streams, "deleted-stream", 0, &["0"]);
+    seen.wait_for(1);
+    run_command(&server, &["DEL", &stream_key("deleted-stream", 0)]);
+    wait_until("the group to be recreated", || {
+        last_delivered(&server, &stream_key("deleted-stream", 0)).is_some()
+    });
+    publish_to(&streams, "deleted-stream", 0, &["1", "2"]);
+    assert_eq!(seen.wait_for(3), ["0", "1", "2"]);
+    assert!(!logged(&["ERROR", "deleted-stream", "event=group_lost"]).is_empty());
+    wait_until_drained(&server, "deleted-stream", 1);
+}
+
+#[test]
+fn entries_of_lost_reply_precede_new_ones() {
+    let server = server();
+    for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
+        let topic = format!("lost-read-{delivery:?}");
+        let relay = Relay::to(&server).unwrap();
+        let streams = open(&relay.url(), &topic, 1);
+        let seen = Seen::default();
+        let builder = worker(&streams, &topic).delivery(delivery);
+        let builder = builder.read_slack(ms(300));
+        let consumer = recording(builder, &seen).start().unwrap();
+        wait_until_running(&consumer);
+        let publisher = open(&server.url(), &topic, 1);
+        relay.fault_existing(Direction::Replies, Fault::Swallow);
+        publish_to(&publisher, &topic, 0, &["0", "1", "2"]);
+        wait_until("an entry to become pending", || {
+            pending_count(&server, &stream_key(&topic, 0)) > 0
+        });
+        publish_to(&publisher, &topic, 0, &["3", "4", "5", "6", "7", "8", "9"]);
+        // The wait is far shorter than the claim idle time.
+        let all: Vec<String> = (0..10).map(|n| n.to_string()).collect();
+        assert_eq!(seen.wait_for(10), all, "{topic}");
+        wait_until_drained(&server, &topic, 1);
+        assert_eq!(seen.len(), 10);
+    }
+}
+
+type BuilderFn = fn(&Streams, &str) -> ConsumerBuilder;
+
+#[test]
+fn scripts_are_reloaded_after_script_flush() {
+    capture_logs();
+    let server = server();
+    for (topic, kind) in [
+        ("no-scripts-a", worker as BuilderFn),
+        ("no-scripts-b", leased_worker),
+        ("no-scripts-c", |streams, topic| {
+            let builder = streams.consumer(topic).name("c");
+            builder.persist(Persist::SyncBatch)
+        }),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let handled = seen.clone();
+        let handle = move |m: &Message<'_>| -> HandlerResult {
+            thread::sleep(Duration::from_millis(12)); // Slow enough to trigger a gap check.
+            handled.push(body_text(m));
+            Ok(())
+        };
+        let consumer = kind(&streams, topic).batch_size(5).shared(handle);
+        let consumer = consumer.start().unwrap();
+        wait_until_running(&consumer);
+        for round in 0..2 {
+            thread::sleep(Duration::from_millis(1100)); // Let the connection count as stable.
+            publish(&streams, topic, 0..20);
+            seen.wait_for(round * 20 + 10);
+            server.command(&["SCRIPT", "FLUSH"]).unwrap();
+            seen.wait_for(round * 20 + 20);
+        }
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.len(), 40, "{topic}");
+        assert_eq!(warned(topic), [""; 0]);
+    }
 }

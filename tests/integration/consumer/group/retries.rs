@@ -1,127 +1,33 @@
-//! Queue retries and dead letters: atomicity with the acknowledgement, timing and attempt counts.
+//! Queue retries: isolation, delays and attempt counts.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use streamlane::{
-    admin::{ReplayResult, ReplayTo},
-    consumer::LaneState,
-    testing::Reply,
+    admin::{DeadLetterReason, ReplayResult, ReplayTo},
+    config::{Delivery, OnError, TopicSettings, Trim},
+    health::PartitionStatus,
+    testing::{PrivateServer, Reply, eventually},
     *,
 };
 
-use super::fixtures::*;
-
-/// Other partitions must keep running in the meantime.
-#[test]
-fn entry_stays_pending_until_dead_letter_is_written() {
-    let server = server();
-    let topic = "r59-wrongtype";
-    let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
-    let (key, all) = ("re:d:{r59-wrongtype}:c", seen.clone());
-    server.command(&["SET", key, "x"]).unwrap();
-    let builder = member(&streams, topic).retry(0);
-    let consumer = builder.shared(move |m: &Message<'_>| {
-        all.push(text(m));
-        if text(m) == "bad" {
-            Err("no such account")?;
-        }
-        Ok(())
-    });
-    let consumer = consumer.start().unwrap();
-    let ids = publish_to(&streams, topic, 0, &["bad", "good"]);
-    let reason_contains = |text: &str| {
-        let lanes = consumer.partitions();
-        lanes[0].state != LaneState::Running && lanes[0].reason.contains(text)
-    };
-    wait_until("the lane to name the key", || {
-        reason_contains(key) && reason_contains("WRONGTYPE")
-    });
-    let begun = Instant::now();
-    publish_to(&streams, topic, 1, &["elsewhere"]);
-    wait_until("the other partition", || {
-        seen.all().contains(&"elsewhere".into())
-    });
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
-    thread::sleep(ms(300));
-    let waits = pending_entries(&server, &stream(topic, 0));
-    assert!(
-        waits.iter().any(|(id, ..)| *id == ids[0].to_string()),
-        "{waits:?}"
-    );
-
-    server.command(&["DEL", key]).unwrap();
-    wait_until("the next message", || seen.all().contains(&"good".into()));
-    assert_drained(&server, topic, 2);
-    let all = read_dead_letters(&streams, topic);
-    assert_eq!((all.len(), all[0].first_id), (1, ids[0]));
-    assert_eq!(seen.len(), 3, "no redelivery: {:?}", seen.all());
-}
-
-#[test]
-fn dead_letters_retries_and_acks_are_written_during_oom() {
-    let server = server();
-    let topic = "r59-oom";
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
-    let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
-    let hold = Arc::clone(&held);
-    let builder = member(&streams, topic).retry(1).retry_delays(SHORT, SHORT);
-    let builder = builder.shared(move |m: &Message<'_>| {
-        while hold.load(SeqCst) {
-            thread::sleep(ms(2));
-        }
-        all.push(text(m));
-        match &*text(m) {
-            "hopeless" => Err("no such account").or_dead_letter(),
-            "bad" => Err("no such account".into()),
-            _ => Ok(()),
-        }
-    });
-    let ids = publish_to(&streams, topic, 0, &["hopeless", "bad", "good"]);
-    let consumer = builder.start().unwrap();
-    wait_until("all entries to become pending", || {
-        pending(&server, &stream(topic, 0)) == 3
-    });
-    server
-        .command(&["CONFIG", "SET", "maxmemory", "1"])
-        .unwrap();
-    let publisher = streams.publisher(topic).unwrap();
-    assert!(
-        publisher.publish("k", "T", "x").is_err(),
-        "the server should be out of memory"
-    );
-    held.store(false, SeqCst);
-    let begun = Instant::now();
-    wait_until("the other dead letter", || {
-        read_dead_letters(&streams, topic).len() == 2
-    });
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
-    assert_drained(&server, topic, 1);
-    assert_eq!(read_dead_letters(&streams, topic)[0].first_id, ids[0]);
-    assert_eq!(read_dead_letters(&streams, topic)[1].first_id, ids[1]);
-    assert_eq!(seen.len(), 4);
-    drop(consumer);
-}
+use crate::support::{queue::*, *};
 
 /// 200 always-failing messages keep the retry lane busy.
 #[test]
 fn failing_retries_do_not_delay_other_messages() {
     const PAUSE: Duration = ms(400);
     let server = server();
-    let topic = "r60-many";
+    let topic = "retries-many";
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
     let all = seen.clone();
     let builder = member(&streams, topic).retry(3).retry_jitter(0);
     let builder = builder.retry_delays(PAUSE, PAUSE * 2);
     let consumer = builder.shared(move |m: &Message<'_>| {
-        all.push((text(m), m.attempt(), Instant::now()));
-        match text(m).split_once(' ') {
+        all.push((body_text(m), m.attempt(), Instant::now()));
+        match body_text(m).split_once(' ') {
             Some(("bad", _)) => Err("no such account".into()),
             Some(("good", _)) if m.attempt() == 1 => Err("not yet".into()),
             _ => Ok(()),
@@ -146,11 +52,11 @@ fn failing_retries_do_not_delay_other_messages() {
     }
     wait_until("the new messages", || calls("new").len() == 100);
     let took = begun.elapsed();
-    assert!(took < RECOVERY_LIMIT, "new messages were delayed: {took:?}");
+    assert!(took < RECLAIM_LIMIT, "new messages were delayed: {took:?}");
     wait_until("the successful retry", || calls("good").len() == 2);
     let good = calls("good");
     let late = good[1].2.duration_since(good[0].2).saturating_sub(PAUSE);
-    assert!(late < RECOVERY_LIMIT, "{late:?} late");
+    assert!(late < RECLAIM_LIMIT, "{late:?} late");
     wait_until("dead letters", || {
         read_dead_letters(&streams, topic).len() == 200
     });
@@ -179,10 +85,10 @@ fn failing_retries_do_not_delay_other_messages() {
 #[test]
 fn attempt_number_spans_claims_and_retries_until_replay() {
     let server = server();
-    let topic = "r63-attempts";
+    let topic = "retries-attempts";
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
     let ids = publish_to(&streams, topic, 0, &["x"]);
-    orphan(&server, &stream(topic, 0), 1);
+    orphan(&server, &stream_key(topic, 0), 1);
     let all = seen.clone();
     let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
     let builder = builder.claim_idle(ms(300)).claim_interval(ms(50));
@@ -214,6 +120,411 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
     let again = &read_dead_letters(&streams, topic)[1];
     assert_eq!((again.attempts, again.deliveries), (2, 3));
     assert_eq!(again.first_id, ids[0], "the original ID is kept");
-    let length = server.command(&["XLEN", &stream(topic, 0)]).unwrap();
+    let length = server.command(&["XLEN", &stream_key(topic, 0)]).unwrap();
     assert_eq!(length, Reply::Int(1), "the topic stream is unchanged");
+}
+
+#[test]
+fn retry_count_matches_setting() {
+    let server = server();
+    for attempts in [0, 1, 4] {
+        let topic = format!("retry-count-{attempts}");
+        let streams = open(&server.url(), &topic, 1);
+        let seen = Seen::default();
+        let builder = worker(&streams, &topic)
+            .retry(attempts)
+            .retry_delays(TICK, TICK);
+        let _consumer = builder
+            .shared(recording_handler(&seen, |_| true))
+            .start()
+            .unwrap();
+        publish(&streams, &topic, 0..1);
+        let letter = wait_for_dead_letters(&streams, &topic, 1).remove(0);
+        assert_eq!(
+            (letter.attempts, letter.deliveries),
+            (attempts, attempts + 1)
+        );
+        let made: Vec<u32> = seen.all().iter().map(|call| call.attempt).collect();
+        assert_eq!(made, (1..=attempts + 1).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn retries_are_not_visible_to_other_groups() {
+    let server = server();
+    let streams = open(&server.url(), "private-retry", 1);
+    let (seen, others) = (Seen::default(), Seen::default());
+    let builder = retrying(&streams, "private-retry");
+    let _c = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
+    let d = second_group(&streams, "private-retry").shared(recording_handler(&others, |_| false));
+    let d = d.start().unwrap();
+    publish(&streams, "private-retry", 0..3);
+    wait_for_dead_letters(&streams, "private-retry", 3);
+    wait_until_drained(&server, "private-retry", 1);
+    d.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(
+        (seen.len(), stream_len(&server, "private-retry", 0)),
+        (9, 3)
+    );
+    assert_eq!(bodies(&others.all()), ["0", "1", "2"]);
+    assert!(others.all().iter().all(|call| call.attempt == 1));
+}
+
+#[test]
+fn retries_and_delays_respect_max_len() {
+    let server = server();
+    let layout = TopicSettings::default()
+        .partitions(1)
+        .max_len(10)
+        .trim(Trim::Exact);
+    let settings = settings(&server.url(), "retry-maxlen", 1).with_topic("retry-maxlen", layout);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("retry-maxlen").unwrap();
+    publish(&streams, "retry-maxlen", 0..10);
+    let seen = Seen::default();
+    let builder = retrying(&streams, "retry-maxlen");
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
+    wait_for_dead_letters(&streams, "retry-maxlen", 10);
+    wait_until_drained(&server, "retry-maxlen", 1);
+    assert_eq!(
+        (seen.len(), stream_len(&server, "retry-maxlen", 0)),
+        (30, 10)
+    );
+    for n in 0..10 {
+        let body = format!("late-{n}");
+        publisher
+            .message("T", &body)
+            .deliver_after(TICK)
+            .publish()
+            .unwrap();
+    }
+    let all = dead_letter_admin(&streams, "retry-maxlen");
+    wait_until("the delayed messages to be dead-lettered", || {
+        all.count().unwrap() == 20
+    });
+    all.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
+    wait_until("the replayed messages to be dead-lettered", || {
+        all.count().unwrap() == 40
+    });
+    wait_until_drained(&server, "retry-maxlen", 1);
+    assert_eq!(stream_len(&server, "retry-maxlen", 0), 10);
+}
+
+#[test]
+fn retry_due_time_uses_server_clock() {
+    let server = server();
+    let streams = open(&server.url(), "server-clock", 1);
+    let clock = || {
+        let time = run_command(&server, &["TIME"]);
+        let part = |i: usize| time.items()[i].text().parse::<i64>().unwrap();
+        part(0) * 1000 + part(1) / 1000
+    };
+    let hour = Duration::from_hours(1);
+    let seen = Seen::default();
+    let builder = worker(&streams, "server-clock")
+        .retry(3)
+        .retry_delays(hour, hour)
+        .retry_jitter(0);
+    let handle = recording_handler(&seen, |m| m.attempt() == 1);
+    let _consumer = builder.shared(handle).start().unwrap();
+    let before = clock();
+    publish(&streams, "server-clock", 0..1);
+    let due = || {
+        run_command(
+            &server,
+            &["ZRANGE", "re:r:{server-clock}:c", "0", "-1", "WITHSCORES"],
+        )
+    };
+    wait_until("the retry to be scheduled", || due().items().len() == 2);
+    let after = clock();
+    let (item, at) = (due().items()[0].text(), due().items()[1].text());
+    let at: i64 = at.parse().unwrap();
+    assert!(
+        (before + 3_600_000..=after + 3_600_000).contains(&at),
+        "{before} {at} {after}"
+    );
+    // The stored score alone determines when the retry is due.
+    thread::sleep(ms(300));
+    assert_eq!(seen.len(), 1);
+    let soon = (clock() + 200).to_string();
+    run_command(&server, &["ZADD", "re:r:{server-clock}:c", &soon, &item]);
+    let handled = seen.wait_for(2);
+    assert!(clock() >= soon.parse().unwrap(), "{handled:?}");
+    wait_until_drained(&server, "server-clock", 1);
+}
+
+/// Adds an entry to the retry stream.
+fn add_retry(server: &PrivateServer, topic: &str, id: &str, partition: &str, body: &str) {
+    let key = format!("re:rt:{{{topic}}}:c");
+    let own = ["!", "6", "!partition", partition, "!first", "4-0", "!since"];
+    let more = [
+        "0",
+        "!attempts",
+        "0",
+        "!deliveries",
+        "0",
+        "b",
+        body,
+        "t",
+        "T",
+    ];
+    let add = [&["XADD", &*key, id][..], &own, &more].concat();
+    server.command(&add).unwrap();
+}
+
+#[test]
+fn retries_with_same_id_from_different_streams_are_both_kept() {
+    let server = server();
+    let topic = "one-id";
+    let streams = open(&server.url(), topic, 1);
+    streams.publisher(topic).unwrap();
+    server
+        .command(&["XADD", &stream_key(topic, 0), "5-0", "b", "new", "t", "T"])
+        .unwrap();
+    add_retry(&server, topic, "5-0", "0", "replayed");
+    let seen = Seen::default();
+    let handle = {
+        let seen = seen.clone();
+        move |m: &Message<'_>| -> HandlerResult {
+            if m.attempt() == 1 {
+                Err("not yet")?;
+            }
+            seen.push(body_text(m));
+            Ok(())
+        }
+    };
+    let consumer = worker(&streams, topic)
+        .retry(3)
+        .retry_delays(Duration::from_secs(1), Duration::from_secs(1));
+    let _consumer = consumer.shared(handle).start().unwrap();
+    let mut all = seen.wait_for(2);
+    all.sort();
+    assert_eq!(all, ["new", "replayed"]);
+}
+
+#[test]
+fn factory_panic_fails_only_retries_of_its_partition() {
+    let server = server();
+    let topic = "no-handler";
+    let streams = open(&server.url(), topic, 2);
+    streams.publisher(topic).unwrap();
+    for (partition, body) in [("0", "a"), ("1", "b"), ("0", "c")] {
+        add_retry(&server, topic, "*", partition, body);
+    }
+    let seen = Seen::default();
+    let factory = {
+        let seen = seen.clone();
+        move |p| {
+            let thread = thread::current();
+            let retries = thread.name().is_some_and(|name| name.contains("retries"));
+            assert!(p == 0 || !retries, "no handler for partition {p}");
+            let seen = seen.clone();
+            move |m: &Message<'_>| -> HandlerResult {
+                seen.push(body_text(m));
+                Ok(())
+            }
+        }
+    };
+    let consumer = worker(&streams, topic).retry(0).messages(factory);
+    let consumer = consumer.start().unwrap();
+    wait_until("a dead letter", || {
+        streams.admin().dead_letters(topic, "c").count().unwrap() == 1
+    });
+    seen.wait_for(2);
+    consumer.stop();
+    assert_eq!(seen.all(), ["a", "c"]);
+    assert_eq!(pending_count(&server, &format!("re:rt:{{{topic}}}:c")), 0);
+}
+
+/// Sums a status field over all lanes.
+fn sum(consumer: &Consumer, of: impl Fn(&PartitionStatus) -> u64) -> u64 {
+    consumer.partitions().iter().map(of).sum()
+}
+
+/// Body, attempt number and time of each handler call.
+type TimedCalls = Seen<(String, u32, Instant)>;
+
+/// Returns the body and attempt number of each call, in order.
+fn order(calls: &TimedCalls) -> Vec<(String, u32)> {
+    let all = calls.all().into_iter();
+    all.map(|(body, attempt, _)| (body, attempt)).collect()
+}
+
+/// Allowance for the server's millisecond resolution.
+const CLOCK_TOLERANCE: Duration = ms(2);
+
+/// The delay requested with `RetryAfter`.
+const AFTER: Duration = ms(300);
+
+/// Publishes a message that always returns `RetryAfter`, followed by a normal one.
+fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError, topic: &str) {
+    let streams = open(&server.url(), topic, 1);
+    let rescheduled = delivery == Delivery::WorkQueue || policy == OnError::Retry;
+    let builder = match delivery {
+        Delivery::WorkQueue => worker(&streams, topic),
+        _ => leased_worker(&streams, topic),
+    };
+    let builder = match policy {
+        // The configured backoff would time the test out, so `RetryAfter` must override it.
+        OnError::Retry => builder
+            .retry(1)
+            .retry_delays(2 * WAIT_TIMEOUT, 2 * WAIT_TIMEOUT),
+        _ => builder.on_error(policy),
+    };
+    publish_to(&streams, topic, 0, &["asks", "next"]); // Publish first so that one read returns both.
+    let calls = TimedCalls::default();
+    let all = calls.clone();
+    let consumer = builder.shared(move |m: &Message<'_>| {
+        if rescheduled && m.attempt() > 1 {
+            // Wait for the second message, to make the order deterministic.
+            let other = || all.len() > 1;
+            eventually(WAIT_TIMEOUT / 4, other);
+        }
+        all.push((body_text(m), m.attempt(), Instant::now()));
+        match &*body_text(m) {
+            "asks" => Err("not yet").or_retry_after(AFTER),
+            _ => Ok(()),
+        }
+    });
+    let consumer = consumer.start().unwrap();
+    let of = |(body, attempt): (&str, u32)| (body.to_owned(), attempt);
+    let expected = if rescheduled {
+        [("asks", 1), ("next", 1), ("asks", 2)]
+    } else {
+        [("asks", 1), ("asks", 2), ("next", 1)]
+    };
+    calls.wait_for(3);
+    assert_eq!(order(&calls), expected.map(of), "{topic}");
+    let all = calls.all();
+    let attempts: Vec<_> = all.iter().filter(|(body, ..)| body == "asks").collect();
+    let delay = attempts[1].2.duration_since(attempts[0].2);
+    assert!(delay + CLOCK_TOLERANCE >= AFTER, "{topic}: {delay:?}");
+
+    let skipped = || sum(&consumer, |p| p.skipped);
+    if policy == OnError::Retry {
+        wait_until("a dead letter", || {
+            read_dead_letters(&streams, topic).len() == 1
+        });
+        let letter = read_dead_letters(&streams, topic).remove(0);
+        assert_eq!((letter.attempts, letter.deliveries), (1, 2), "{topic}");
+        assert_eq!(letter.reason, Some(DeadLetterReason::Retries), "{topic}");
+        assert_eq!(letter.body(), Some(&b"asks"[..]));
+    } else {
+        wait_until("the message to be skipped", || skipped() == 1);
+    }
+    assert_drained(server, topic, 1);
+    let retries = policy == OnError::Retry;
+    assert_eq!(skipped(), u64::from(!retries), "{topic}");
+    assert_eq!(
+        read_dead_letters(&streams, topic).len(),
+        usize::from(retries)
+    );
+    assert_eq!(
+        sum(&consumer, |p| p.retried),
+        u64::from(rescheduled),
+        "{topic}"
+    );
+    assert_eq!(sum(&consumer, |p| p.failures), 2, "{topic}");
+    assert_eq!(calls.len(), 3, "{topic}: {:?}", calls.all());
+}
+
+#[test]
+fn retry_after_follows_delivery_mode_and_policy() {
+    use Delivery::{LeasedQueue, WorkQueue};
+    let server = server();
+    thread::scope(|s| {
+        for (delivery, policy, topic) in [
+            (WorkQueue, OnError::Retry, "asks-shared-retry"),
+            (WorkQueue, OnError::BestEffort, "asks-shared-best"),
+            (LeasedQueue, OnError::Retry, "asks-owned-retry"),
+            (LeasedQueue, OnError::BestEffort, "asks-owned-best"),
+        ] {
+            let server = &server;
+            s.spawn(move || check_retry_after(server, delivery, policy, topic));
+        }
+    });
+}
+
+#[test]
+fn custom_backoff_receives_attempt_number() {
+    let server = server();
+    let topic = "own-pauses";
+    let streams = open(&server.url(), topic, 1);
+    let pause = |nth: u32| ms(40) * nth;
+    let (backoff_calls, calls) = (Seen::default(), TimedCalls::default());
+    let (nth, all) = (backoff_calls.clone(), calls.clone());
+    let builder = worker(&streams, topic).retry(5).retry_backoff(move |n| {
+        nth.push(n);
+        pause(n)
+    });
+    let consumer = builder.shared(move |m: &Message<'_>| {
+        all.push((body_text(m), m.attempt(), Instant::now()));
+        if m.attempt() < 4 {
+            Err("not yet")?;
+        }
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    publish(&streams, topic, 0..1);
+    let all = calls.wait_for(4);
+    assert_drained(&server, topic, 1);
+    assert_eq!(backoff_calls.all(), [1, 2, 3]);
+    for (n, pair) in (1..).zip(all.windows(2)) {
+        assert_eq!((pair[0].1, pair[1].1), (n, n + 1));
+        let delay = pair[1].2.duration_since(pair[0].2);
+        assert!(delay + CLOCK_TOLERANCE >= pause(n), "{delay:?} after {n}");
+    }
+    assert_eq!(calls.len(), 4);
+    assert!(read_dead_letters(&streams, topic).is_empty());
+    assert_eq!(sum(&consumer, |p| p.retried), 3);
+}
+
+#[test]
+fn max_attempts_header_lowers_retry_limit() {
+    let server = server();
+    let topic = "capped-retry";
+    let streams = open(&server.url(), topic, 1);
+    let calls = TimedCalls::default();
+    let all = calls.clone();
+    let builder = worker(&streams, topic)
+        .retry(5)
+        .retry_delays(ms(20), ms(20));
+    let consumer = builder.shared(move |m: &Message<'_>| {
+        all.push((body_text(m), m.attempt(), Instant::now()));
+        match m.attempt() {
+            1..4 => Err("not yet".into()),
+            _ => Ok(()),
+        }
+    });
+    let _consumer = consumer.start().unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    let capped = publisher.message("T", "capped").key("k").max_attempts(1);
+    let id = capped.publish().unwrap();
+    publish_to(&streams, topic, 0, &["other"]);
+    wait_until("a dead letter", || {
+        read_dead_letters(&streams, topic).len() == 1
+    });
+    calls.wait_for(6);
+    assert_drained(&server, topic, 1);
+    let of = |body: &str| {
+        let all = order(&calls).into_iter();
+        let entries = all.filter(|(b, _)| b == body).map(|(_, attempt)| attempt);
+        entries.collect::<Vec<_>>()
+    };
+    assert_eq!(of("capped"), [1, 2]);
+    assert_eq!(
+        of("other"),
+        [1, 2, 3, 4],
+        "other messages keep the configured limit"
+    );
+    let all = read_dead_letters(&streams, topic);
+    assert_eq!((all.len(), all[0].first_id), (1, id));
+    assert_eq!((all[0].attempts, all[0].deliveries), (1, 2));
+    assert_eq!(all[0].reason, Some(DeadLetterReason::Retries));
 }

@@ -1,6 +1,6 @@
 //! Retries preserve message content, and corrupt retry items do not block other messages.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{collections::BTreeMap, thread, time::Instant};
 
 use streamlane::{
     admin::{DeadLetter, DeadLetterReason, ReplayTo},
@@ -8,7 +8,7 @@ use streamlane::{
     *,
 };
 
-use super::fixtures::*;
+use crate::support::{queue::*, *};
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -62,7 +62,7 @@ fn add(server: &PrivateServer, key: &str, fields: &[&[u8]]) {
 fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let server = server();
     let topic = "same-bytes";
-    let key = stream(topic, 1);
+    let key = stream_key(topic, 1);
     let streams = open(&server.url(), topic, 2);
     let publisher = streams.publisher(topic).unwrap();
     let all: Vec<u8> = (0..=255).collect();
@@ -161,8 +161,8 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     let all = seen.clone();
     let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
     let consumer = builder.shared(move |m: &Message<'_>| {
-        all.push(text(m));
-        if text(m).starts_with("later") && m.attempt() == 1 {
+        all.push(body_text(m));
+        if body_text(m).starts_with("later") && m.attempt() == 1 {
             Err("not yet")?;
         }
         Ok(())
@@ -193,7 +193,7 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     wait_until("all valid messages", || {
         (0..2).all(|p| received(&format!("new {p}"), 1) && received(&format!("later {p}"), 2))
     });
-    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     assert_drained(&server, topic, 2);
     let broken = read_dead_letters(&streams, topic);
     let malformed = broken
@@ -205,4 +205,311 @@ fn corrupt_retry_items_do_not_block_other_messages() {
         broken.len()
     );
     wait_until_running(&consumer);
+}
+
+#[test]
+fn binary_fields_survive_delay_and_retry_queues() {
+    let server = server();
+    let streams = open(&server.url(), "binary-fields", 1);
+    let all: Vec<u8> = (0..=255).collect();
+    let seen = Seen::default();
+    let builder = retrying(&streams, "binary-fields");
+    let handle = recording_handler(&seen, |m| m.attempt() < 3);
+    let _consumer = builder.shared(handle).start().unwrap();
+    let publisher = streams.publisher("binary-fields").unwrap();
+    let draft = || {
+        let draft = publisher.message(&all, &all).key(&all);
+        draft.header("h", &all).correlation_id(&all)
+    };
+    draft().publish().unwrap();
+    draft().deliver_after(TICK).publish().unwrap();
+    let calls = seen.wait_for(6);
+    for call in &calls {
+        assert_eq!(call.fields, calls[0].fields);
+        for name in ["b", "t", "k"] {
+            let found = call.fields.iter().find(|(n, _)| n == name.as_bytes());
+            assert_eq!(found.unwrap().1, all, "{name}");
+        }
+    }
+    wait_until_drained(&server, "binary-fields", 1);
+    thread::sleep(TICK);
+    assert_eq!(seen.len(), 6);
+}
+
+#[test]
+fn retry_and_replay_keep_id_and_timestamp() {
+    let server = server();
+    let streams = open(&server.url(), "same-identity", 1);
+    let times = Seen::default();
+    let noted = times.clone();
+    let builder = retrying(&streams, "same-identity");
+    let _consumer = builder
+        .shared(move |m| {
+            noted.push((m.id(), m.timestamp()));
+            Err("never")?
+        })
+        .start()
+        .unwrap();
+    let id = publish_to(&streams, "same-identity", 0, &["body"])[0];
+    let letter = wait_for_dead_letters(&streams, "same-identity", 1).remove(0);
+    assert_eq!(
+        (letter.first_id, letter.last_failure > letter.first_failure),
+        (id, true)
+    );
+    let all = dead_letter_admin(&streams, "same-identity");
+    all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    assert_eq!(
+        wait_for_dead_letters(&streams, "same-identity", 2)[1].first_id,
+        id
+    );
+    assert_eq!(times.all(), vec![(id, id.timestamp()); 6]);
+}
+
+#[test]
+fn retry_adds_bounded_size_overhead() {
+    let server = server();
+    let streams = open(&server.url(), "retry-overhead", 1);
+    let body = "x".repeat(200_000);
+    let seen = Seen::default();
+    let gate = Switch::default();
+    let held = gate.clone();
+    let builder = retrying(&streams, "retry-overhead");
+    let handle = recording_handler(&seen, move |m| {
+        if m.attempt() == 2 {
+            testing::eventually(WAIT_TIMEOUT, || held.is_on());
+        }
+        m.attempt() < 3
+    });
+    let _consumer = builder.shared(handle).start().unwrap();
+    publish_to(&streams, "retry-overhead", 0, &[&body]);
+    seen.wait_for(2);
+    let size = |key: &str| -> usize {
+        let entries = run_command(&server, &["XRANGE", key, "-", "+"]);
+        let fields = entries.items()[0].items()[1].items();
+        fields.iter().map(|f| f.text().len()).sum()
+    };
+    let (published, again) = (
+        size(&stream_key("retry-overhead", 0)),
+        size("re:rt:{retry-overhead}:c"),
+    );
+    gate.turn_on();
+    let calls = seen.wait_for(3);
+    assert!(calls.iter().all(|call| call.body == body), "byte for byte");
+    assert!(again <= published + 200, "{published}, then {again}");
+    wait_until_drained(&server, "retry-overhead", 1);
+}
+
+#[test]
+fn empty_and_absent_key_stay_distinct() {
+    let server = server();
+    let streams = open(&server.url(), "empty-key", 1);
+    let (seen, fixed) = (Seen::default(), Switch::default());
+    let broken = fixed.clone();
+    let builder = worker(&streams, "empty-key")
+        .retry(1)
+        .retry_delays(TICK, TICK);
+    let handle = recording_handler(&seen, move |_| !broken.is_on());
+    let _consumer = builder.shared(handle).start().unwrap();
+    let publisher = streams.publisher("empty-key").unwrap();
+    // This library always writes the key field; other publishers may omit it.
+    publisher.message("T", "empty").publish().unwrap();
+    let later = publisher.message("T", "empty").key("");
+    later.deliver_after(TICK).publish().unwrap();
+    for _ in 0..2 {
+        run_command(
+            &server,
+            &[
+                "XADD",
+                &stream_key("empty-key", 0),
+                "*",
+                "b",
+                "none",
+                "t",
+                "T",
+            ],
+        );
+    }
+    let dead = wait_for_dead_letters(&streams, "empty-key", 4);
+    fixed.turn_on();
+    for letter in &dead {
+        let key = (letter.body() == Some(b"empty")).then_some(&b""[..]);
+        assert_eq!(letter.key(), key, "{letter}");
+        dead_letter_admin(&streams, "empty-key")
+            .replay(letter.id, ReplayTo::ThisConsumer)
+            .unwrap();
+    }
+    let calls = seen.wait_for(12);
+    for call in &calls {
+        let key = call.fields.iter().find(|(name, _)| name == b"k");
+        let wanted = (call.body == "empty").then(|| (b"k".to_vec(), Vec::new()));
+        assert_eq!(key.cloned(), wanted, "{call:?}");
+    }
+    assert_eq!(calls.iter().filter(|call| call.body == "empty").count(), 6);
+}
+
+#[test]
+fn empty_and_absent_body_stay_distinct() {
+    let server = server();
+    let streams = open(&server.url(), "empty-body", 1);
+    let seen = Seen::default();
+    let builder = retrying(&streams, "empty-body");
+    let _consumer = builder
+        .shared(recording_handler(&seen, |m| m.attempt() < 3))
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("empty-body").unwrap();
+    publisher.message("T", "").publish().unwrap();
+    publisher
+        .message("T", "")
+        .deliver_after(ms(10))
+        .publish()
+        .unwrap();
+    let calls = seen.wait_for(6);
+    wait_until_drained(&server, "empty-body", 1);
+    for call in &calls {
+        let body: Vec<_> = call
+            .fields
+            .iter()
+            .filter(|(name, _)| name == b"b")
+            .collect();
+        assert_eq!(body, [&(b"b".to_vec(), Vec::new())], "{call:?}");
+        assert!(call.body.is_empty());
+    }
+    // A missing body is malformed and must not turn into an empty one.
+    run_command(
+        &server,
+        &["XADD", &stream_key("empty-body", 0), "*", "t", "T"],
+    );
+    let letter = wait_for_dead_letters(&streams, "empty-body", 1).remove(0);
+    assert_eq!(
+        (letter.body(), letter.message_type()),
+        (None, Some(&b"T"[..]))
+    );
+    assert_eq!(seen.len(), 6);
+}
+
+/// Characters that would break naive escaping.
+const CONTROL: &str = "\n\t\r\0\x01\x1f\"'\\{}[]:,\u{7f}\u{2028}";
+
+#[test]
+fn headers_survive_retry_dead_letter_and_replay() {
+    let server = server();
+    let streams = open(&server.url(), "control-chars", 1);
+    let (seen, fixed) = (Seen::default(), Switch::default());
+    let broken = fixed.clone();
+    let consumer = worker(&streams, "control-chars")
+        .retry(1)
+        .retry_delays(TICK, TICK);
+    let _consumer = consumer
+        .shared(recording_handler(&seen, move |m| {
+            assert_eq!(m.headers().get(CONTROL).unwrap(), Some(CONTROL.as_bytes()));
+            !broken.is_on()
+        }))
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("control-chars").unwrap();
+    let draft = publisher.message("T", "body").key(CONTROL);
+    draft.header(CONTROL, CONTROL).publish().unwrap();
+    let letter = wait_for_dead_letters(&streams, "control-chars", 1).remove(0);
+    fixed.turn_on();
+    let all = dead_letter_admin(&streams, "control-chars");
+    all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    let calls = seen.wait_for(3);
+    assert_eq!(letter.fields, calls[0].fields);
+    assert!(
+        letter.error.contains("no such account"),
+        "the handler should not have panicked: {letter}"
+    );
+    assert_eq!(calls[0].fields, calls[1].fields);
+    assert_eq!(letter.key(), Some(CONTROL.as_bytes()));
+}
+
+#[test]
+fn corrupt_retry_item_is_dead_lettered() {
+    let server = server();
+    let streams = open(&server.url(), "corrupt-item", 1);
+    publish(&streams, "corrupt-item", 0..3);
+    for (n, junk) in ["", "no item", "\u{93}\u{1}", "null", "0"]
+        .iter()
+        .enumerate()
+    {
+        let item = format!("bad-{n}");
+        run_command(&server, &["HSET", "re:ri:{corrupt-item}:c", &item, junk]);
+        run_command(&server, &["ZADD", "re:r:{corrupt-item}:c", "1", &item]);
+    }
+    run_command(
+        &server,
+        &[
+            "ZADD",
+            "re:r:{corrupt-item}:c",
+            "1",
+            "there is no such item",
+        ],
+    );
+    let seen = Seen::default();
+    let builder = retrying(&streams, "corrupt-item");
+    let handle = recording_handler(&seen, |m| m.attempt() < 3);
+    let _consumer = builder.shared(handle).start().unwrap();
+    assert_eq!(seen.wait_for(9).len(), 9);
+    wait_until_drained(&server, "corrupt-item", 1);
+    let dead = wait_for_dead_letters(&streams, "corrupt-item", 5);
+    assert!(
+        dead.iter()
+            .all(|l| l.reason == Some(DeadLetterReason::Malformed)),
+        "{dead:?}"
+    );
+    assert!(!exists(&server, "re:ri:{corrupt-item}:c"));
+}
+
+#[test]
+fn reserved_looking_headers_do_not_affect_retries() {
+    let server = server();
+    let streams = open(&server.url(), "reserved-names", 1);
+    let publisher = streams.publisher("reserved-names").unwrap();
+    let names = [
+        "x-defer-ack",
+        "x-retry-group",
+        "x-max-retries",
+        "retryCount",
+        "!",
+        "!attempts",
+    ];
+    for name in names {
+        let draft = publisher.message("T", name);
+        draft
+            .header(name, "true")
+            .header("n", "1000000")
+            .publish()
+            .unwrap();
+        run_command(
+            &server,
+            &[
+                "XADD",
+                &stream_key("reserved-names", 0),
+                "*",
+                "b",
+                name,
+                "t",
+                "T",
+                name,
+                "true",
+            ],
+        );
+    }
+    let seen = Seen::default();
+    let builder = retrying(&streams, "reserved-names");
+    let handle = recording_handler(&seen, |m| m.attempt() == 1);
+    let _consumer = builder.shared(handle).start().unwrap();
+    let calls = seen.wait_for(4 * names.len());
+    wait_until_drained(&server, "reserved-names", 1);
+    for name in names {
+        let of: Vec<_> = calls.iter().filter(|call| call.body == name).collect();
+        assert_eq!(of.len(), 4, "{name}: {of:?}");
+        assert_eq!(
+            of.iter().filter(|call| call.attempt == 2).count(),
+            2,
+            "{name}"
+        );
+    }
+    assert_eq!(seen.len(), 4 * names.len());
 }

@@ -17,25 +17,14 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    handler::error_policies::{LedgerDown, text, topic_with_messages},
-    support::*,
-};
-
-const NONE: Duration = Duration::ZERO;
+use crate::support::*;
 
 /// Returns a builder that retries twice without backoff and then dead-letters.
 fn dead_lettering(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
-    builder.dead_letter_after(2).dead_letter_delays(NONE, NONE)
-}
-
-/// All dead letters of consumer `c`.
-pub(crate) fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
-    let page = streams.admin().dead_letters(topic, "c").page(None, 10_000);
-    let page = page.unwrap();
-    assert_eq!(page.next, None);
-    page.letters
+    builder
+        .dead_letter_after(2)
+        .dead_letter_delays(Duration::ZERO, Duration::ZERO)
 }
 
 fn last_ids(letters: &[DeadLetter]) -> Vec<StreamId> {
@@ -64,8 +53,8 @@ fn failing_at(
 ) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
     let seen = seen.clone();
     move |m: &Message<'_>| {
-        seen.push(format!("{} {}", text(m), m.attempt()));
-        if text(m) == body {
+        seen.push(format!("{} {}", body_text(m), m.attempt()));
+        if body_text(m) == body {
             Err(LedgerDown)?;
         }
         Ok(())
@@ -147,7 +136,7 @@ fn successful_retry_creates_no_dead_letter() {
     let seen = Seen::default();
     let calls = seen.clone();
     let consumer = dead_lettering(&streams, "mends").shared(move |m| {
-        calls.push(format!("{} {}", text(m), m.attempt()));
+        calls.push(format!("{} {}", body_text(m), m.attempt()));
         // One requested retry, then two from the policy.
         match m.attempt() {
             1 => Err(LedgerDown).or_retry_after(Duration::from_millis(1)),
@@ -184,8 +173,8 @@ fn explicit_dead_letter_overrides_policy() {
         let consumer = builder
             .classify(|e| e.is::<LedgerDown>().then_some(Action::DeadLetter))
             .shared(move |m| {
-                calls.push(text(m));
-                match &*text(m) {
+                calls.push(body_text(m));
+                match &*body_text(m) {
                     "handler" => Err("no").or_dead_letter(),
                     "hook" => Err(LedgerDown)?,
                     _ => Ok(()),
@@ -342,13 +331,13 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
         let seen = Seen::default();
         let calls = seen.clone();
         let one = move |m: &Message<'_>| -> HandlerResult {
-            if text(m) == "1" {
+            if body_text(m) == "1" {
                 Err(LedgerDown)?;
             }
             Ok(())
         };
         let consumer = dead_lettering(&streams, topic).shared_batches(move |b| {
-            let bodies: Vec<_> = b.messages().map(|m| text(&m)).collect();
+            let bodies: Vec<_> = b.messages().map(|m| body_text(&m)).collect();
             calls.push(bodies.join(""));
             if marks {
                 b.each(one)
@@ -392,8 +381,8 @@ fn dead_letter_commits_position_in_every_persist_mode() {
             builder = builder.persist_interval(hour);
         }
         let consumer = configure(builder).shared(move |m| {
-            calls.push(text(m));
-            match &*text(m) {
+            calls.push(body_text(m));
+            match &*body_text(m) {
                 "1" => Err(LedgerDown)?,
                 // Block so that the position stays at the dead letter.
                 "2" => Err(LedgerDown).or_block(),
@@ -441,11 +430,11 @@ fn lost_reply_does_not_duplicate_dead_letter() {
             .read_ahead(false);
         let fault = Arc::clone(&relay);
         let consumer = configure(builder).shared(move |m| {
-            if text(m) == "1" {
+            if body_text(m) == "1" {
                 // Message 0 has already cached the script.
                 fault.fault_existing(Direction::Replies, Fault::Swallow);
             }
-            if text(m) == "2" {
+            if body_text(m) == "2" {
                 Ok(())
             } else {
                 Err(LedgerDown).or_dead_letter()
@@ -480,13 +469,13 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
         .consumer("pauses-parks")
         .name("c")
         .dead_letter_after(4)
-        .dead_letter_delays(NONE, NONE)
+        .dead_letter_delays(Duration::ZERO, Duration::ZERO)
         .dead_letter_backoff(move |nth| {
             pauses.push(nth);
             match nth {
                 1 => Duration::from_millis(300),
                 2 => panic!("no pause"),
-                3 => NONE,
+                3 => Duration::ZERO,
                 _ => Duration::from_hours(1),
             }
         })
@@ -572,7 +561,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
     capture_logs();
     let server = server();
     for (topic, max_len, age) in [
-        ("few-parks", 100, NONE),
+        ("few-parks", 100, Duration::ZERO),
         ("brief", 100_000, Duration::from_secs(4)),
     ] {
         let streams = open(&server.url(), topic, 1);
@@ -650,7 +639,7 @@ fn dead_letter_settings_are_applied_and_validated() {
         .consumer("c")
         .on_error(OnError::DeadLetter)
         .dead_letter_attempts(1)
-        .dead_letter_backoff_base(NONE);
+        .dead_letter_backoff_base(Duration::ZERO);
     let settings = settings(&server.url(), "configured-parking", 1).with_consumer(entry);
     let streams = Streams::open(settings).unwrap();
     let seen = Seen::default();
@@ -688,7 +677,7 @@ fn gated_consumer(
     let builder = streams.consumer(topic).name("c");
     let builder = builder.persist_interval(Duration::from_millis(20));
     let consumer = builder.shared(move |m| {
-        calls.push(text(m));
+        calls.push(body_text(m));
         while go.load(SeqCst) == 0 {
             std::thread::sleep(Duration::from_millis(1));
         }

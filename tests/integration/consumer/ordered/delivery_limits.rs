@@ -18,13 +18,7 @@ use streamlane::{
     *,
 };
 
-use super::dead_letters::read_dead_letters;
-use crate::{
-    handler::error_policies::{LedgerDown, text, topic_with_messages, wait_for_state},
-    support::*,
-};
-
-const NONE: Duration = Duration::ZERO;
+use crate::support::*;
 
 fn meta(topic: &str) -> String {
     format!("re:p:{{{topic}}}:c:meta")
@@ -78,7 +72,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
         let (server, streams, ids) = topic_with_messages(topic, 5);
         set_delivery_count(&server, topic, ids[0], 20);
         for run in 0..2 {
-            let streams = streams_again(&server, topic, &streams);
+            let streams = reopen(&server, topic, &streams);
             let seen = Seen::default();
             let builder = configure(streams.consumer(topic).name("c"));
             let consumer = recording(builder, &seen).start().unwrap();
@@ -152,7 +146,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
 }
 
 /// `OnError::Fail` stops the whole `Streams`, so that case needs a new one.
-fn streams_again(server: &PrivateServer, topic: &str, streams: &Streams) -> Streams {
+fn reopen(server: &PrivateServer, topic: &str, streams: &Streams) -> Streams {
     if topic.ends_with("fail") {
         open(&server.url(), topic, 1)
     } else {
@@ -240,7 +234,7 @@ fn delivery_is_not_counted_while_message_is_blocked() {
     let handler_server = Arc::clone(&server);
     let consumer = streams.consumer(topic).name("c").shared(move |m| {
         let field = delivery_record(&handler_server, topic);
-        record.push(format!("{} {field}", text(m)));
+        record.push(format!("{} {field}", body_text(m)));
         if is_fixed.load(SeqCst) {
             Ok(())
         } else {
@@ -269,7 +263,7 @@ fn delivery_is_not_counted_while_message_is_blocked() {
 fn failing(seen: &Seen<String>) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
     let seen = seen.clone();
     move |m: &Message<'_>| {
-        seen.push(format!("{} {}", text(m), m.attempt()));
+        seen.push(format!("{} {}", body_text(m), m.attempt()));
         Err(LedgerDown)?
     }
 }
@@ -314,7 +308,7 @@ fn max_attempts_header_lowers_retry_limit() {
         .consumer(topic)
         .name("c")
         .dead_letter_after(2)
-        .dead_letter_delays(NONE, NONE);
+        .dead_letter_delays(Duration::ZERO, Duration::ZERO);
     let consumer = builder.shared(failing(&seen)).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let letters = read_dead_letters(&streams, topic);
@@ -364,7 +358,7 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
         .name("c")
         .dead_letter_after(3);
     let consumer = builder
-        .dead_letter_delays(NONE, NONE)
+        .dead_letter_delays(Duration::ZERO, Duration::ZERO)
         .shared_batches(move |b| {
             record.push(b.messages().map(|m| m.max_attempts()).collect::<Vec<_>>());
             Err(LedgerDown)?
@@ -384,7 +378,7 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
         .consumer("capped-marked")
         .name("c")
         .dead_letter_after(3);
-    let consumer = builder.dead_letter_delays(NONE, NONE);
+    let consumer = builder.dead_letter_delays(Duration::ZERO, Duration::ZERO);
     let consumer = consumer.shared_batches(move |b| b.each(|m| one(m)));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let attempts: Vec<_> = read_dead_letters(&streams, "capped-marked")

@@ -1,6 +1,5 @@
 //! Detection of messages removed before they were read, and of positions past the end of the
 //! stream.
-#![allow(clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::{
     sync::{
@@ -18,23 +17,13 @@ use streamlane::{
     *,
 };
 
-use super::positions::Monitor;
 use crate::support::*;
 
-const SOON: Duration = Duration::from_millis(20);
 /// An ID far in the future.
 const FUTURE_ID: &str = "9999999999999-0";
 
-fn stream(topic: &str) -> String {
-    format!("re:s:{{{topic}}}:0")
-}
-
 fn positions(topic: &str) -> String {
     format!("re:p:{{{topic}}}:c")
-}
-
-fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
-    range.map(|n| n.to_string()).collect()
 }
 
 /// A single-partition consumer that records messages and gap reports.
@@ -134,10 +123,18 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         let streams = open(&server.url(), topic, 1);
         let ids = handle(&streams, topic, &refs(&ten()));
         let unread = publish_to(&streams, topic, 0, &refs(&many));
-        remove(&server, &stream(topic), &unread);
-        let left = server.command(&["XLEN", &stream(topic)]).unwrap().int();
+        remove(&server, &stream_key(topic, 0), &unread);
+        let left = server
+            .command(&["XLEN", &stream_key(topic, 0)])
+            .unwrap()
+            .int();
         let first = server
-            .command(&["XRANGE", &stream(topic), &format!("({}", ids[9]), "+"])
+            .command(&[
+                "XRANGE",
+                &stream_key(topic, 0),
+                &format!("({}", ids[9]),
+                "+",
+            ])
             .unwrap();
         let kept = first.items().len();
         let lost = 90 - kept as u64;
@@ -190,14 +187,14 @@ fn trimming_processed_entries_is_not_a_gap() {
     handle(&streams, "fine", &refs(&ten()));
     for maxlen in ["4", "0"] {
         server
-            .command(&["XTRIM", &stream("fine"), "MAXLEN", maxlen])
+            .command(&["XTRIM", &stream_key("fine", 0), "MAXLEN", maxlen])
             .unwrap();
         handle(&streams, "fine", &["more"]);
     }
     // Neither is trimming before the first start, nor deleting a processed entry.
     let ids = publish_to(&streams, "fine", 0, &["a", "b", "c"]);
     server
-        .command(&["XTRIM", &stream("fine"), "MAXLEN", "2"])
+        .command(&["XTRIM", &stream_key("fine", 0), "MAXLEN", "2"])
         .unwrap();
     let gaps = Seen::<Gap>::default();
     let gap_sink = gaps.clone();
@@ -209,7 +206,7 @@ fn trimming_processed_entries_is_not_a_gap() {
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(2), ["b", "c"]);
     server
-        .command(&["XDEL", &stream("fine"), &ids[1].to_string()])
+        .command(&["XDEL", &stream_key("fine", 0), &ids[1].to_string()])
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(gaps.all().is_empty(), "{:?}", gaps.all());
@@ -254,7 +251,7 @@ fn trim_under_slow_consumer_reports_gap() {
             !ahead || !stats.contains("cmdstat_xread:calls=1,")
         });
         server
-            .command(&["XTRIM", &stream(topic), "MAXLEN", "10"])
+            .command(&["XTRIM", &stream_key(topic, 0), "MAXLEN", "10"])
             .unwrap();
         // Outlast the gap check interval: 2 s, or 100 times the duration of the first check.
         let times = times.all();
@@ -287,13 +284,23 @@ fn stream_recreated_while_running_is_read_from_start() {
         let remove: &[&str] = if flush {
             &["FLUSHALL"]
         } else {
-            &["DEL", &stream(topic)]
+            &["DEL", &stream_key(topic, 0)]
         };
         server.command(remove).unwrap();
         // These IDs are below the current position.
         for id in ["1-1", "1-2", "1-3"] {
             server
-                .command(&["XADD", &stream(topic), id, "b", id, "t", "T", "k", ""])
+                .command(&[
+                    "XADD",
+                    &stream_key(topic, 0),
+                    id,
+                    "b",
+                    id,
+                    "t",
+                    "T",
+                    "k",
+                    "",
+                ])
                 .unwrap();
         }
         let all = recorder.seen.wait_for(13);
@@ -314,11 +321,21 @@ fn stream_recreated_while_stopped_is_read_from_start() {
     for (topic, id) in [("anew-later", "*"), ("anew-earlier", "5-*")] {
         let streams = open(&server.url(), topic, 1);
         handle(&streams, topic, &refs(&ten()));
-        server.command(&["DEL", &stream(topic)]).unwrap();
+        server.command(&["DEL", &stream_key(topic, 0)]).unwrap();
         for n in 0..3 {
             let n = n.to_string();
             server
-                .command(&["XADD", &stream(topic), id, "b", &n, "t", "T", "k", ""])
+                .command(&[
+                    "XADD",
+                    &stream_key(topic, 0),
+                    id,
+                    "b",
+                    &n,
+                    "t",
+                    "T",
+                    "k",
+                    "",
+                ])
                 .unwrap();
         }
         let recorder = GapRecorder::start(streams.consumer(topic));
@@ -340,13 +357,13 @@ fn gap_is_detected_before_first_processed_message() {
     let streams = open(&server.url(), "never", 1);
     publish_to(&streams, "never", 0, &["of old"]);
     server
-        .command(&["XTRIM", &stream("never"), "MAXLEN", "0"])
+        .command(&["XTRIM", &stream_key("never", 0), "MAXLEN", "0"])
         .unwrap();
     let consumer = recording(streams.consumer("never").name("c"), &Seen::default());
     consumer.start().unwrap().stop();
     publish_to(&streams, "never", 0, &["lost", "lost", "kept"]);
     server
-        .command(&["XTRIM", &stream("never"), "MAXLEN", "1"])
+        .command(&["XTRIM", &stream_key("never", 0), "MAXLEN", "1"])
         .unwrap();
     let recorder = GapRecorder::start(streams.consumer("never"));
     assert_eq!(recorder.seen.wait_for(1), ["kept"]);
@@ -385,14 +402,14 @@ struct Backup(Vec<u8>);
 
 impl Backup {
     fn of(server: &PrivateServer, topic: &str) -> Self {
-        match server.command(&["DUMP", &stream(topic)]).unwrap() {
+        match server.command(&["DUMP", &stream_key(topic, 0)]).unwrap() {
             streamlane::testing::Reply::Bulk(bytes) => Self(bytes),
             other => panic!("{other:?}"),
         }
     }
 
     fn restore(&self, server: &PrivateServer, topic: &str) {
-        let key = stream(topic);
+        let key = stream_key(topic, 0);
         let args: [&[u8]; 5] = [b"RESTORE", key.as_bytes(), b"0", &self.0, b"REPLACE"];
         assert_eq!(server.command(&args).unwrap().text(), "OK");
     }
@@ -434,7 +451,17 @@ fn lost_stream_tail_causes_no_duplicates() {
         // failover.
         let next = StreamId::new(kept[9].ms(), kept[9].seq() + 1).to_string();
         server
-            .command(&["XADD", &stream(topic), &next, "b", "new", "t", "T", "k", ""])
+            .command(&[
+                "XADD",
+                &stream_key(topic, 0),
+                &next,
+                "b",
+                "new",
+                "t",
+                "T",
+                "k",
+                "",
+            ])
             .unwrap();
         let all = recorder.seen.wait_for(before + 1);
         assert_eq!(all[before..], ["new"]);
@@ -549,7 +576,7 @@ fn gap_without_ordinal_is_not_a_warning() {
         .command(&["HSET", &positions("peer"), "0", &ids[5].to_string()])
         .unwrap();
     server
-        .command(&["XTRIM", &stream("peer"), "MAXLEN", "2"])
+        .command(&["XTRIM", &stream_key("peer", 0), "MAXLEN", "2"])
         .unwrap();
     let recorder = GapRecorder::start(streams.consumer("peer"));
     assert_eq!(recorder.seen.wait_for(2), ["8", "9"]);
@@ -572,7 +599,7 @@ fn gap_without_ordinal_is_not_a_warning() {
     recorder.consumer.stop();
     publish_to(&streams, "peer", 0, &["lost", "kept"]);
     server
-        .command(&["XTRIM", &stream("peer"), "MAXLEN", "1"])
+        .command(&["XTRIM", &stream_key("peer", 0), "MAXLEN", "1"])
         .unwrap();
     let recorder = GapRecorder::start(streams.consumer("peer"));
     assert_eq!(recorder.expect_gap().lost, Some(1));
@@ -643,7 +670,7 @@ fn stream_ttl_logs_warning_and_expiry_reports_gap() {
     let streams = open(&server.url(), "mortal", 1);
     let ids = publish_to(&streams, "mortal", 0, &["0"]);
     server
-        .command(&["PEXPIRE", &stream("mortal"), "3000"])
+        .command(&["PEXPIRE", &stream_key("mortal", 0), "3000"])
         .unwrap();
     let recorder = GapRecorder::start(streams.consumer("mortal"));
     recorder.seen.wait_for(1);
@@ -694,7 +721,7 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     let bodies = numbers(0..40);
     let ids = publish_to(&streams, "expires38", 0, &refs(&bodies));
     seen.wait_for(2);
-    let key = stream("expires38");
+    let key = stream_key("expires38", 0);
     server.command(&["PEXPIRE", &key, "3000"]).unwrap();
     wait_until("a warning", || {
         !logged(&[
@@ -730,7 +757,17 @@ fn future_ids_are_consumed_normally() {
     let streams = open(&server.url(), "future", 1);
     let add = |id: &str| {
         server
-            .command(&["XADD", &stream("future"), id, "b", id, "t", "T", "k", ""])
+            .command(&[
+                "XADD",
+                &stream_key("future", 0),
+                id,
+                "b",
+                id,
+                "t",
+                "T",
+                "k",
+                "",
+            ])
             .unwrap()
     };
     let recorder = GapRecorder::start(streams.consumer("future"));
@@ -749,7 +786,7 @@ fn future_ids_are_consumed_normally() {
         recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!((recorder.seen.len(), recorder.gaps.len()), (0, 0));
         server
-            .command(&["XTRIM", &stream("future"), "MAXLEN", "0"])
+            .command(&["XTRIM", &stream_key("future", 0), "MAXLEN", "0"])
             .unwrap();
     }
 }
@@ -761,7 +798,7 @@ fn lane_survives_panic_in_on_gap() {
     handle(&streams, "hook", &refs(&ten()));
     publish_to(&streams, "hook", 0, &["lost", "kept"]);
     server
-        .command(&["XTRIM", &stream("hook"), "MAXLEN", "1"])
+        .command(&["XTRIM", &stream_key("hook", 0), "MAXLEN", "1"])
         .unwrap();
     let seen = Seen::default();
     let builder = streams
@@ -823,7 +860,7 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
     });
     let consumer = recording(builder, &seen).start().unwrap();
     wait_until_running(&consumer);
-    let key = stream("backwards");
+    let key = stream_key("backwards", 0);
     let add = |id: &str, body: &str| {
         let add = ["XADD", &key, id, "b", body, "t", "T", "k", ""];
         server.command(&add).unwrap();

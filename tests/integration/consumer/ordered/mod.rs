@@ -1,6 +1,6 @@
 //! Tests of the `consumer::ordered` module.
 
-pub(crate) mod dead_letters;
+mod dead_letters;
 mod delivery_limits;
 mod gaps;
 mod positions;

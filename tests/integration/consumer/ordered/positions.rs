@@ -1,5 +1,4 @@
 //! When and how positions are committed.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
@@ -13,62 +12,8 @@ use streamlane::{
 
 use crate::support::*;
 
-/// Long enough that the flush timer never fires during a test.
-const NEVER: Duration = Duration::from_hours(1);
-const SOON: Duration = Duration::from_millis(20);
-
-fn key(topic: &str) -> String {
-    format!("re:p:{{{topic}}}:c")
-}
-
 fn field(server: &PrivateServer, key: &str, field: &str) -> String {
     server.command(&["HGET", key, field]).unwrap().text()
-}
-
-/// Replaces a key with a string so that hash commands fail.
-fn set_wrong_type(server: &PrivateServer, key: &str) {
-    server.command(&["SET", key, "no hash"]).unwrap();
-}
-
-/// Records the server's commands with `MONITOR`.
-pub(crate) struct Monitor(Client);
-
-impl Monitor {
-    pub(crate) fn of(server: &PrivateServer) -> Self {
-        let mut client = server.client().unwrap();
-        client.set_timeout(WAIT_TIMEOUT).unwrap();
-        client.command(&["MONITOR"]).unwrap();
-        Self(client)
-    }
-
-    /// Returns the arguments of the recorded commands that begin with `start`.
-    pub(crate) fn commands(mut self, server: &PrivateServer, start: &[&str]) -> Vec<Vec<String>> {
-        server.command(&["ECHO", "that-is-all"]).unwrap();
-        let mut found = Vec::new();
-        loop {
-            let line = self.0.receive().unwrap().text();
-            let words: Vec<String> = line
-                .split_once("] ")
-                .map(|(_, words)| {
-                    words
-                        .split(' ')
-                        .map(|w| w.trim_matches('"').to_owned())
-                        .collect()
-                })
-                .unwrap_or_default();
-            if words.iter().any(|w| w == "that-is-all") {
-                return found;
-            }
-            if words.len() > start.len()
-                && words
-                    .iter()
-                    .zip(start)
-                    .all(|(w, s)| w.eq_ignore_ascii_case(s))
-            {
-                found.push(words);
-            }
-        }
-    }
 }
 
 #[test]
@@ -123,7 +68,10 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
         let (record, socket) = (seen.clone(), server.socket_path());
         let record_position = move |id: StreamId| {
             let mut client = Client::connect_unix(&socket).unwrap();
-            let value = client.command(&["HGET", &key(topic), "0"]).unwrap().text();
+            let value = client
+                .command(&["HGET", &positions_key(topic), "0"])
+                .unwrap()
+                .text();
             let at: StreamId = value.split('|').next().unwrap().parse().unwrap();
             record.push((id, at));
         };
@@ -174,7 +122,11 @@ fn sync_position_advances_past_filtered_messages() {
         stored_position(&server, "sync-filter", "c", 0) == Some(ids[4])
     });
     assert_eq!(
-        field(&server, &(key("sync-filter") + ":meta"), "0:ordinal"),
+        field(
+            &server,
+            &(positions_key("sync-filter") + ":meta"),
+            "0:ordinal"
+        ),
         format!("{} 5", ids[4])
     );
     drop(consumer);
@@ -210,7 +162,7 @@ fn position_and_metadata_have_expected_format() {
     let ids = publish_to(&streams, "format", 0, &["0", "1"]);
     let consumer = recording(streams.consumer("format").name("c"), &Seen::default());
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    let value = field(&server, &key("format"), "0");
+    let value = field(&server, &positions_key("format"), "0");
     let (id, writer) = value.split_once('|').unwrap();
     assert_eq!(id, ids[1].to_string());
     let parts: Vec<usize> = writer.split('-').map(str::len).collect();
@@ -221,7 +173,7 @@ fn position_and_metadata_have_expected_format() {
             .all(|c| c == '-' || c.is_ascii_digit() || ('a'..='f').contains(&c)),
         "{writer}"
     );
-    let meta = key("format") + ":meta";
+    let meta = positions_key("format") + ":meta";
     assert_eq!(field(&server, &meta, "0:instanceId"), writer);
     assert_eq!(field(&server, &meta, "0:ordinal"), format!("{} 2", ids[1]));
     let at = field(&server, &meta, "0:updatedUtc");
@@ -236,7 +188,7 @@ fn ordinals_include_filtered_entries() {
     let server = server();
     let streams = open(&server.url(), "ordinals", 2);
     let publisher = streams.publisher("ordinals").unwrap();
-    let meta = key("ordinals") + ":meta";
+    let meta = positions_key("ordinals") + ":meta";
     let mut n = 0;
     // Put filtered runs at the start, middle and end.
     for (run, t) in [(3, "B"), (1, "A"), (40, "B"), (7, "A"), (1, "B")] {
@@ -287,7 +239,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
         let consumer = recording(consumer.block(SOON).persist(persist), &seen)
             .start()
             .unwrap();
-        let ordinal = || field(&server, &(key(topic) + ":meta"), "0:ordinal");
+        let ordinal = || field(&server, &(positions_key(topic) + ":meta"), "0:ordinal");
         wait_until("the ordinal to be recovered", || ordinal().ends_with(" 3"));
         let ids = publish_to(&streams, topic, 0, &["3", "4"]);
         wait_until("the ordinal to advance", || {
@@ -309,7 +261,7 @@ fn async_commit_failure_does_not_stop_processing() {
         .persist_interval(SOON);
     let consumer = recording(consumer, &seen).start().unwrap();
     wait_until_running(&consumer);
-    set_wrong_type(&server, &key("wrong-type"));
+    set_wrong_type(&server, &positions_key("wrong-type"));
     publish_to(&streams, "wrong-type", 0, &["0", "1"]);
     seen.wait_for(2);
     wait_until("a warning", || {
@@ -332,7 +284,9 @@ fn async_commit_failure_does_not_stop_processing() {
     };
     let before = refused();
     wait_until("two retries", || refused() >= before + 2);
-    server.command(&["DEL", &key("wrong-type")]).unwrap();
+    server
+        .command(&["DEL", &positions_key("wrong-type")])
+        .unwrap();
     wait_until("the newest position", || {
         stored_position(&server, "wrong-type", "c", 0) == Some(ids[1])
     });
@@ -372,7 +326,7 @@ fn sync_commit_failure_blocks_lane() {
             .batch_size(2);
         let consumer = recording(consumer, &seen).start().unwrap();
         wait_until_running(&consumer);
-        set_wrong_type(&server, &key(topic));
+        set_wrong_type(&server, &positions_key(topic));
         // Add the entries atomically so that the first batch is full.
         let xadd =
             |n: &str| format!("redis.call('XADD', KEYS[1], '*', 'b', '{n}', 't', 'T', 'k', '')");
@@ -387,7 +341,7 @@ fn sync_commit_failure_blocks_lane() {
         let unstored = if persist == Persist::SyncBatch { 2 } else { 1 };
         assert_eq!(seen.len(), unstored, "{topic}: {:?}", seen.all());
         assert_eq!(streams.health().rule, Rule::Blocked);
-        server.command(&["DEL", &key(topic)]).unwrap();
+        server.command(&["DEL", &positions_key(topic)]).unwrap();
         assert_eq!(seen.wait_for(4), ["0", "1", "2", "3"]);
         wait_until("the position to be committed", || {
             stored_position(&server, topic, "c", 0) == consumer.position(0).map(|p| p.id)
@@ -433,7 +387,7 @@ fn stored_positions_never_move_backwards() {
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 600);
         let mut last = [StreamId::MIN; 4];
-        let writes = monitor.commands(&server, &["HSET", &key(topic)]);
+        let writes = monitor.commands(&server, &["HSET", &positions_key(topic)]);
         assert!(writes.len() > 4, "{writes:?}");
         for write in writes {
             for pair in write[2..].chunks(2) {
@@ -467,7 +421,7 @@ fn flush_commits_partitions_in_chunks() {
     seen.wait_for(40);
     let monitor = Monitor::of(&server);
     let stopped = consumer.stop();
-    let writes = monitor.commands(&server, &["HSET", &key("forty")]);
+    let writes = monitor.commands(&server, &["HSET", &positions_key("forty")]);
     let sizes: Vec<usize> = writes.iter().map(|w| (w.len() - 2) / 2).collect();
     assert_eq!(sizes.iter().sum::<usize>(), 40, "{sizes:?}");
     assert!(sizes.iter().all(|n| *n <= 16), "{sizes:?}");

@@ -1,6 +1,5 @@
 //! Reset markers: the partition owner applies a marker while running or at its next start, then
 //! deletes it.
-#![allow(clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::{
     sync::{Arc, Mutex, mpsc},
@@ -16,15 +15,11 @@ use streamlane::{
 
 use crate::support::*;
 
-const SOON: Duration = Duration::from_millis(20);
 /// Several poll intervals, for checking that something does not happen.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
+
 /// Instance ID of an external tool.
 const TOOL_INSTANCE: &str = "11c7db43-78ec-ec85-be43-a32aea5fd96e";
-
-fn positions_key(topic: &str) -> String {
-    format!("re:p:{{{topic}}}:c")
-}
 
 fn get(server: &PrivateServer, topic: &str, field: &str) -> String {
     server
@@ -45,10 +40,6 @@ fn wait_until_cleared(server: &PrivateServer, topic: &str) {
     wait_until("the marker to be deleted", || {
         get(server, topic, "__reset:0").is_empty()
     });
-}
-
-fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
-    range.map(|n| n.to_string()).collect()
 }
 
 fn filled(server: &PrivateServer, topic: &str, n: u32) -> (Streams, Vec<StreamId>) {

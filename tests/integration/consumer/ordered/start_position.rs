@@ -1,5 +1,4 @@
 //! The initial position: `StartFrom` and `StartFromWhenMissing`.
-#![allow(clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::{
     sync::mpsc,
@@ -15,9 +14,6 @@ use streamlane::{
 
 use crate::support::*;
 
-/// A timestamp in the past, for explicit entry IDs.
-const MS: u64 = 1_700_000_000_000;
-
 fn timestamp(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms)
 }
@@ -30,7 +26,7 @@ fn add(server: &PrivateServer, topic: &str, partition: u32, id: &str) {
         .unwrap();
 }
 
-/// Two entries before [`MS`], two at it and one after it.
+/// Two entries before [`PAST_MS`], two at it and one after it.
 const IDS: [&str; 5] = [
     "1699999999998-0",
     "1699999999999-7",
@@ -82,7 +78,7 @@ fn streams_with_date(server: &PrivateServer, topic: &str, name: &str) -> Streams
     let entry = ConsumerSettings::new(topic)
         .consumer(name)
         .start_from_when_missing(StartFrom::Date)
-        .start_from_date(timestamp(MS));
+        .start_from_date(timestamp(PAST_MS));
     Streams::open(settings(&server.url(), topic, 1).with_consumer(entry)).unwrap()
 }
 
@@ -117,9 +113,13 @@ fn start_from_is_applied_once_per_value() {
     assert_eq!(run(builder()), IDS);
     assert_eq!(run(beginning()), IDS, "a reset");
     assert_eq!(run(beginning()), none, "once");
-    assert_eq!(run(date(MS)), IDS[2..]);
-    assert_eq!(run(date(MS)), none);
-    assert_eq!(run(date(MS + 1)), IDS[4..], "a new date is applied again");
+    assert_eq!(run(date(PAST_MS)), IDS[2..]);
+    assert_eq!(run(date(PAST_MS)), none);
+    assert_eq!(
+        run(date(PAST_MS + 1)),
+        IDS[4..],
+        "a new date is applied again"
+    );
     add(&server, "points", 0, "1700000000002-0");
     assert_eq!(run(now()), none, "existing entries are skipped");
     add(&server, "points", 0, "1700000000003-0");
@@ -201,7 +201,7 @@ fn start_date_is_inclusive() {
     let streams = filled(&server, "dated");
     let seen = Seen::default();
     let builder = streams.consumer("dated").name("c");
-    let (consumer, hold) = start_gated(builder.start_from_date(timestamp(MS)), &seen);
+    let (consumer, hold) = start_gated(builder.start_from_date(timestamp(PAST_MS)), &seen);
     let value = server
         .command(&["HGET", "re:p:{dated}:c", "0"])
         .unwrap()
@@ -223,7 +223,7 @@ fn persist_none_applies_start_from_every_time() {
     let builder = || streams.consumer("none").name("c").persist(Persist::None);
     for _ in 0..2 {
         assert_eq!(run(builder().start_from(StartFrom::Beginning)), IDS);
-        assert_eq!(run(builder().start_from_date(timestamp(MS))), IDS[2..]);
+        assert_eq!(run(builder().start_from_date(timestamp(PAST_MS))), IDS[2..]);
         assert!(run(builder().start_from(StartFrom::Now)).is_empty());
     }
     assert_eq!(

@@ -18,8 +18,11 @@ use streamlane::{
     testing::{Event, Kind, PrivateServer, Recorder, eventually, now_ns},
 };
 
-use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, process::Process, proof::Logs, settings};
-use crate::PARTITIONS;
+use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, settings};
+use crate::{
+    PARTITIONS,
+    support::{history::Logs, process::Process},
+};
 
 /// Environment variable that holds the [`WorkerConfig`] as JSON.
 const JOB: &str = "STREAMLANE_WORKER_JOB";
@@ -344,7 +347,7 @@ pub struct Worker {
 impl Worker {
     pub fn start(job: WorkerConfig) -> Self {
         let text = serde_json::to_string(&job).unwrap();
-        let process = Process::start("common::worker::entry", &[(JOB, &text)]);
+        let process = Process::start("workload::worker::entry", &[(JOB, &text)]);
         Self { job, process }
     }
 

@@ -6,7 +6,7 @@ use streamlane::testing::{Client, PrivateServer, Reply, Stub, StubResponse};
 
 /// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the
 /// proxy.
-pub(crate) fn intercepting_proxy(
+pub fn intercepting_proxy(
     server: &PrivateServer,
     mut intercept: impl FnMut(&[Vec<u8>], &mut Client) -> Option<StubResponse> + Send + 'static,
 ) -> Stub {
@@ -34,13 +34,13 @@ fn pass_through(client: &mut Client, args: &[Vec<u8>]) -> StubResponse {
 }
 
 /// Forwards a command and returns the reply, including error replies.
-pub(crate) fn forward(client: &mut Client, args: &[Vec<u8>]) -> Reply {
+pub fn forward(client: &mut Client, args: &[Vec<u8>]) -> Reply {
     client.send(args).unwrap();
     client.receive().unwrap()
 }
 
 /// Removes `BLOCK` from a read and returns its duration and the remaining arguments.
-pub(crate) fn strip_block(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>) {
+pub fn strip_block(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>) {
     let mut args = args.to_vec();
     let is_read = args[0].to_ascii_uppercase().starts_with(b"XREAD");
     let at = args
@@ -54,10 +54,10 @@ pub(crate) fn strip_block(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>) 
     (wait, args)
 }
 
-pub(crate) fn is_command(args: &[Vec<u8>], name: &str) -> bool {
+pub fn is_command(args: &[Vec<u8>], name: &str) -> bool {
     args[0].eq_ignore_ascii_case(name.as_bytes())
 }
 
-pub(crate) fn has_arg(args: &[Vec<u8>], word: &str) -> bool {
+pub fn has_arg(args: &[Vec<u8>], word: &str) -> bool {
     args.iter().any(|a| a == word.as_bytes())
 }

@@ -1,7 +1,5 @@
 //! Exit status and output of `streamlane-check`.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     fs,
     path::PathBuf,

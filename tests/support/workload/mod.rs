@@ -1,14 +1,10 @@
 //! Fixtures shared by the multi-process tests. Each test binary defines its own `PARTITIONS`.
 #![allow(dead_code)]
 
-pub mod dice;
-pub mod leftovers;
 pub mod load;
-pub mod process;
-pub mod proof;
 pub mod worker;
 
-use std::{env, time::Duration};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use streamlane::{Settings, Streams, config::TopicSettings, testing::PrivateServer};
@@ -47,14 +43,6 @@ pub fn ownership_key() -> String {
 pub fn expire_leases(server: &PrivateServer, consumer: &str) {
     let [owners, expiries] = ["o", "e"].map(|kind| format!("re:{kind}:{{{TOPIC}}}:{consumer}"));
     server.command(&["DEL", &owners, &expiries]).unwrap();
-}
-
-pub fn number_from_env(name: &str) -> Option<u64> {
-    let text = env::var(name).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|e| panic!("{name}={text}: {e}")),
-    )
 }
 
 /// Connects with trimming effectively disabled, so that a missing message is a real loss.

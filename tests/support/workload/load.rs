@@ -18,8 +18,8 @@ use streamlane::{
     testing::{Event, Kind, Recorder, eventually},
 };
 
-use super::{TOPIC, WAIT_TIMEOUT, proof::Logs};
-use crate::PARTITIONS;
+use super::{TOPIC, WAIT_TIMEOUT};
+use crate::{PARTITIONS, support::history::Logs};
 
 /// Keys per partition.
 const KEYS: u32 = 5;

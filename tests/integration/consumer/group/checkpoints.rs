@@ -1,0 +1,230 @@
+//! Group checkpoints, and recreating a destroyed group from them.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+};
+
+use streamlane::{admin::ResetTo, config::Delivery, testing::PrivateServer, *};
+
+use crate::support::{queue::*, *};
+
+#[test]
+fn position_and_group_checkpoint_round_trip() {
+    let server = server();
+    let streams = open(&server.url(), "round-trip", 1);
+    let ids = publish_to(&streams, "round-trip", 0, &["0", "1", "2"]);
+    let consumer = streams.consumer("round-trip").name("c").shared(|_| Ok(()));
+    let consumer = consumer.start().unwrap();
+    wait_until("the last message", || {
+        consumer.position(0).is_some_and(|p| p.id == ids[2])
+    });
+    consumer.stop();
+    assert_eq!(stored_position(&server, "round-trip", "c", 0), Some(ids[2]));
+    let preview = streams
+        .admin()
+        .reset("round-trip", "c", ResetTo::Start)
+        .preview()
+        .unwrap();
+    assert_eq!(preview.partitions[0].current, Some(ids[2]));
+    // A destroyed group is recreated from its checkpoint.
+    let work = || {
+        let seen = Seen::default();
+        let builder = streams
+            .consumer("round-trip")
+            .name("g")
+            .delivery(Delivery::WorkQueue);
+        (recording(builder, &seen).start().unwrap(), seen)
+    };
+    let (consumer, seen) = work();
+    seen.wait_for(3);
+    let mark = || run_command(&server, &["HGET", "re:p:{round-trip}:g:meta", "0:group"]).text();
+    wait_until("the checkpoint", || mark() == format!(" {}", ids[2]));
+    consumer.stop();
+    run_command(
+        &server,
+        &["XGROUP", "DESTROY", &stream_key("round-trip", 0), "g"],
+    );
+    let (consumer, seen) = work();
+    publish_to(&streams, "round-trip", 0, &["3"]);
+    assert_eq!(seen.wait_for(1), ["3"]);
+    consumer.stop();
+}
+
+/// Returns the group checkpoint's ID and raw value.
+fn checkpoint(server: &PrivateServer, topic: &str) -> Option<(StreamId, String)> {
+    let meta = format!("re:p:{{{topic}}}:c:meta");
+    let text = run_command(server, &["HGET", &meta, "0:group"]).text();
+    let (first, delivered) = text.split_once(' ')?;
+    let id = match first {
+        "" => delivered.parse().ok()?,
+        first => first.parse().ok()?,
+    };
+    Some((id, text))
+}
+
+#[test]
+fn group_checkpoint_never_moves_backwards() {
+    let server = server();
+    let seen = Seen::default();
+    let pods = ["a", "b", "c", "d"].map(|pod| open_as_pod(&server, "monotonic", 1, pod));
+    let consumers = pods.each_ref().map(|streams| {
+        let uneven = recording_handler(&seen, |m| {
+            thread::sleep(ms(m.id().seq().wrapping_mul(7) % 5));
+            false
+        });
+        let builder = worker(streams, "monotonic")
+            .batch_size(7)
+            .persist_interval(TICK);
+        builder.shared(uneven).start().unwrap()
+    });
+    consumers.iter().for_each(wait_until_running);
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        let _stop_guard = StopOnDrop(&stop_flag);
+        let watching = s.spawn(|| {
+            let (mut last, mut moves) = (StreamId::MIN, BTreeSet::new());
+            while !stop_flag.load(SeqCst) {
+                if let Some((id, text)) = checkpoint(&server, "monotonic") {
+                    assert!(id >= last, "{text} after {last}");
+                    last = id;
+                    moves.insert(text);
+                }
+                thread::sleep(ms(5));
+            }
+            moves.len()
+        });
+        for wave in 0..4 {
+            publish(&pods[0], "monotonic", wave * 200..wave * 200 + 200);
+            thread::sleep(ms(500));
+        }
+        seen.wait_for(800);
+        let newest = run_command(
+            &server,
+            &[
+                "XREVRANGE",
+                &stream_key("monotonic", 0),
+                "+",
+                "-",
+                "COUNT",
+                "1",
+            ],
+        );
+        let newest = newest.items()[0].items()[0].text();
+        wait_until("the checkpoint to reach the last entry", || {
+            checkpoint(&server, "monotonic").is_some_and(|(_, text)| text == format!(" {newest}"))
+        });
+        stop_flag.store(true, SeqCst);
+        assert!(
+            watching.join().unwrap() > 1,
+            "the checkpoint should advance"
+        );
+    });
+    assert_eq!(seen.len(), 800);
+}
+
+#[test]
+fn destroyed_group_is_recreated_at_checkpoint() {
+    let server = server();
+    let streams = open(&server.url(), "lost-group", 1);
+    let seen = Seen::default();
+    let consumer = recording(worker(&streams, "lost-group"), &seen)
+        .start()
+        .unwrap();
+    publish(&streams, "lost-group", 0..20);
+    seen.wait_for(20);
+    let key = stream_key("lost-group", 0);
+    let is_checkpointed = || {
+        let mark = server
+            .command(&["HGET", "re:p:{lost-group}:c:meta", "0:group"])
+            .unwrap()
+            .text();
+        mark.starts_with(' ') && !mark.ends_with(" 0-0")
+    };
+    wait_until("a checkpoint with no pending entries", is_checkpointed);
+    server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
+    publish(&streams, "lost-group", 20..25);
+    seen.wait_for(25);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(
+        seen.all(),
+        (0..25).map(|n| n.to_string()).collect::<Vec<_>>()
+    );
+    let errors = warned("topic=lost-group partition=0 consumer=c");
+    let lost: Vec<_> = errors
+        .iter()
+        .filter(|l| l.contains("event=group_lost"))
+        .collect();
+    assert_eq!(lost.len(), 1, "{errors:?}");
+}
+
+/// The group is destroyed after 8 of 20 messages, and 5 more follow.
+#[test]
+fn destroyed_group_resumes_from_checkpoint() {
+    for stopped in [false, true] {
+        let server = server();
+        let topic = &format!("checkpoints-destroyed-{stopped}");
+        let key = stream_key(topic, 0);
+        let (seen, streams) = (Seen::<String>::default(), open(&server.url(), topic, 1));
+        let ids = publish_to(
+            &streams,
+            topic,
+            0,
+            &numbers(1..21)
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>(),
+        );
+        let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
+        let hold = Arc::clone(&held);
+        let start = || {
+            let (hold, all) = (Arc::clone(&hold), all.clone());
+            let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
+                if body_text(m) == "9" {
+                    while hold.load(SeqCst) && !m.is_cancelled() {
+                        thread::sleep(ms(2));
+                    }
+                    if hold.load(SeqCst) {
+                        Err("not now").or_block()?;
+                    }
+                }
+                all.push(body_text(m));
+                // Slow enough for acknowledgements to be flushed between messages.
+                thread::sleep(ms(60));
+                Ok(())
+            });
+            consumer.start().unwrap()
+        };
+        let consumer = start();
+        seen.wait_for(8);
+        let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
+        let first = format!("{} ", ids[8]);
+        wait_until("the group checkpoint", || {
+            server.command(&mark).unwrap().text().starts_with(&first)
+        });
+        if stopped {
+            consumer.stop();
+            assert_eq!(pending_entries(&server, &key)[0].0, ids[8].to_string());
+        }
+        server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
+        publish(&streams, topic, 21..26);
+        held.store(false, SeqCst);
+        let _again = stopped.then(start);
+        assert_eq!(seen.wait_for(25), numbers(1..26), "stopped: {stopped}");
+        assert_drained(&server, topic, 1);
+        assert_eq!(seen.len(), 25, "no duplicates");
+        let lines = warned(&key);
+        let lost: Vec<_> = lines
+            .iter()
+            .filter(|l| l.contains("event=group_lost"))
+            .collect();
+        assert_eq!(lost.len(), 1, "{lines:#?}");
+        for expected in [&*ids[8].to_string(), "last checkpoint"] {
+            assert!(lost[0].contains(expected), "{expected}: {}", lost[0]);
+        }
+    }
+}

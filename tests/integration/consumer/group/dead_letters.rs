@@ -1,0 +1,221 @@
+//! Queue entries that are dead-lettered: malformed, oversized or delivered too often.
+
+use std::thread;
+
+use streamlane::{
+    admin::{DeadLetterReason, ReplayTo},
+    *,
+};
+
+use crate::support::{queue::*, *};
+
+#[test]
+fn delivery_count_comes_from_server() {
+    let server = server();
+    let streams = open(&server.url(), "server-count", 1);
+    publish(&streams, "server-count", 0..1);
+    leave_pending(&server, "server-count", "ghost");
+    set_delivery_count(&server, "server-count", "7");
+    let seen = Seen::default();
+    let builder = worker(&streams, "server-count")
+        .retry(0)
+        .claim_idle(ms(100))
+        .claim_interval(ms(50));
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
+    let letter = wait_for_dead_letters(&streams, "server-count", 1).remove(0);
+    assert_eq!((letter.deliveries, letter.attempts), (8, 0));
+    assert_eq!(seen.all()[0].attempt, 8);
+}
+
+#[test]
+fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
+    let server = server();
+    let streams = open(&server.url(), "over-limit", 1);
+    publish(&streams, "over-limit", 0..2);
+    leave_pending(&server, "over-limit", "ghost");
+    let id = set_delivery_count(&server, "over-limit", "1000");
+    let seen = Seen::default();
+    let builder = retrying(&streams, "over-limit")
+        .claim_idle(ms(100))
+        .claim_interval(ms(50));
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| false))
+        .start()
+        .unwrap();
+    let letter = wait_for_dead_letters(&streams, "over-limit", 1).remove(0);
+    assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
+    assert_eq!(letter.last_id.to_string(), id);
+    assert!(letter.deliveries >= 1000, "{letter}");
+    seen.wait_for(1);
+    wait_until_drained(&server, "over-limit", 1);
+    assert_eq!(bodies(&seen.all()), ["1"]);
+}
+
+#[test]
+fn claimed_malformed_entry_is_dead_lettered_once() {
+    let server = server();
+    let streams = open(&server.url(), "claimed-junk", 1);
+    publish(&streams, "claimed-junk", 0..1);
+    let junk = [
+        "XADD",
+        &stream_key("claimed-junk", 0),
+        "*",
+        "timestamp",
+        "not-a-number",
+    ];
+    let junk = run_command(&server, &junk).text();
+    leave_pending(&server, "claimed-junk", "ghost");
+    let seen = Seen::default();
+    let consumer = retrying(&streams, "claimed-junk")
+        .claim_idle(ms(100))
+        .claim_interval(ms(50));
+    let _consumer = consumer
+        .shared(recording_handler(&seen, |_| false))
+        .start()
+        .unwrap();
+    let letter = wait_for_dead_letters(&streams, "claimed-junk", 1).remove(0);
+    assert_eq!(letter.reason, Some(DeadLetterReason::Malformed));
+    assert_eq!(letter.last_id.to_string(), junk);
+    wait_until_drained(&server, "claimed-junk", 1);
+    thread::sleep(ms(400)); // Allow several claim scans.
+    assert_eq!(wait_for_dead_letters(&streams, "claimed-junk", 1).len(), 1);
+    assert_eq!(bodies(&seen.all()), ["0"]);
+}
+
+#[test]
+fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
+    let server = server();
+    let streams = open(&server.url(), "malformed-entry", 1);
+    publish(&streams, "malformed-entry", 0..1);
+    let seen = Seen::default();
+    let builder = retrying(&streams, "malformed-entry");
+    let handle = recording_handler(&seen, |m| m.attempt() < 4);
+    let _consumer = builder.shared(handle).start().unwrap();
+    let letter = wait_for_dead_letters(&streams, "malformed-entry", 1).remove(0);
+    let all = dead_letter_admin(&streams, "malformed-entry");
+    all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    wait_for_dead_letters(&streams, "malformed-entry", 2);
+    // A replay preserves all fields.
+    for call in seen.all() {
+        assert_eq!((&*call.body, &call.fields), ("0", &letter.fields));
+    }
+    assert_eq!(seen.len(), 6);
+    for key in ["re:s:{malformed-entry}:0", "re:rt:{malformed-entry}:c"] {
+        run_command(
+            &server,
+            &["XADD", key, "*", "\u{3}\u{1}topi", "\u{3}\u{1}ab"],
+        );
+        run_command(&server, &["XADD", key, "*", "b", "a body and no type"]);
+    }
+    let dead = wait_for_dead_letters(&streams, "malformed-entry", 6);
+    let junk = dead[2..].iter();
+    assert!(
+        junk.clone()
+            .all(|l| l.reason == Some(DeadLetterReason::Malformed)),
+        "{dead:?}"
+    );
+    wait_until_drained(&server, "malformed-entry", 1);
+    assert_eq!(seen.len(), 6);
+}
+
+/// A retry would silently drop fields, whereas a dead letter records how many were omitted.
+#[test]
+fn message_with_too_many_fields_is_dead_lettered_without_retry() {
+    let server = server();
+    let streams = open(&server.url(), "many-fields", 1);
+    let calls = Seen::default();
+    let handle = {
+        let calls = calls.clone();
+        move |_: &Message<'_>| -> HandlerResult {
+            calls.push(());
+            Err("no such account".into())
+        }
+    };
+    let consumer = worker(&streams, "many-fields")
+        .retry(3)
+        .shared(handle)
+        .start()
+        .unwrap();
+    let mut add = vec!["XADD".to_owned(), stream_key("many-fields", 0), "*".into()];
+    add.extend(["b", "x", "t", "T"].map(str::to_owned));
+    add.extend((0..3500).flat_map(|n| [format!("f{n}"), n.to_string()]));
+    server.command(&add).unwrap();
+    let letters = || {
+        streams
+            .admin()
+            .dead_letters("many-fields", "c")
+            .page(None, 10)
+            .unwrap()
+            .letters
+    };
+    wait_until("the dead letter", || letters().len() == 1);
+    assert_eq!(
+        (letters()[0].fields.len(), letters()[0].omitted),
+        (3000, 502)
+    );
+    assert_eq!(calls.len(), 1);
+    consumer.stop();
+}
+
+#[test]
+fn forged_reference_reads_and_deletes_nothing() {
+    let server = server();
+    let streams = open(&server.url(), "forged-ref", 1);
+    let length = "secret".len();
+    let others = "re:x:{other}:0123456789abcdef0123456789abcdef";
+    for key in ["victim", others] {
+        run_command(&server, &["SET", key, "secret"]);
+    }
+    let forged = [
+        "victim".to_owned(),
+        others.to_owned(),
+        format!("victim {length}"),
+        format!("{others} {length}"),
+        format!("../{{other}}:0123456789abcdef0123456789abcdef {length}"),
+        "* 99999999999999999999".to_owned(),
+    ];
+    let publisher = streams.publisher("forged-ref").unwrap();
+    for reference in &forged {
+        let draft = publisher.message("T", "mine");
+        let draft = draft
+            .header("x-payload-ref", reference)
+            .header("x", reference);
+        draft.publish().unwrap();
+        run_command(
+            &server,
+            &[
+                "XADD",
+                &stream_key("forged-ref", 0),
+                "*",
+                "b",
+                "",
+                "t",
+                "T",
+                "x",
+                reference,
+            ],
+        );
+    }
+    let seen = Seen::default();
+    let builder = retrying(&streams, "forged-ref");
+    let consumer = builder
+        .shared(recording_handler(&seen, |m| m.attempt() == 1))
+        .start()
+        .unwrap();
+    seen.wait_for(2 * forged.len());
+    wait_until_drained(&server, "forged-ref", 1);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    for call in seen.all() {
+        assert!(call.body.is_empty() || call.body == "mine", "{call:?}");
+    }
+    for key in ["victim", others] {
+        assert_eq!(
+            run_command(&server, &["GET", key]).text(),
+            "secret",
+            "{key}"
+        );
+    }
+}

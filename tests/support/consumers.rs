@@ -1,0 +1,97 @@
+//! Builds consumers and waits for their state.
+
+use std::time::Duration;
+
+use streamlane::{
+    config::Delivery,
+    consumer::{ConsumerBuilder, LaneState},
+    health::PartitionStatus,
+    testing::PrivateServer,
+    *,
+};
+
+use super::{SHORT, Seen, open, recording, settings, wait_until};
+
+/// Returns a builder for a work queue member of group `c`.
+pub fn worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
+    let builder = streams.consumer(topic).name("c");
+    builder.delivery(Delivery::WorkQueue).block(SHORT)
+}
+
+/// Returns a builder for a leased queue member of group `c`.
+pub fn leased_worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
+    let builder = streams.consumer(topic).name("c");
+    let builder = builder.delivery(Delivery::LeasedQueue).block(SHORT);
+    builder.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT)
+}
+
+/// Long enough that waiting for a blocking read would fail a test.
+pub const LONG_BLOCK: Duration = Duration::from_secs(30);
+
+pub fn idle_consumer(server: &PrivateServer, topic: &str) -> (Streams, Consumer, Seen<String>) {
+    let streams = open(&server.url(), topic, 2);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).name("c").block(LONG_BLOCK), &seen);
+    let consumer = consumer.start().unwrap();
+    (streams, consumer, seen)
+}
+
+#[track_caller]
+pub fn wait_until_stopped(consumer: &Consumer) {
+    wait_until("every lane to end", || {
+        consumer
+            .partitions()
+            .iter()
+            .all(|p| p.state == LaneState::Stopped)
+    });
+}
+
+/// Waits until all lanes of `consumer` are running.
+#[track_caller]
+pub fn wait_until_running(consumer: &Consumer) {
+    wait_until("all lanes to run", || {
+        consumer
+            .partitions()
+            .iter()
+            .all(|p| p.state == streamlane::consumer::LaneState::Running)
+    });
+}
+
+#[track_caller]
+pub fn wait_for_state(consumer: &Consumer, partition: usize, state: LaneState) -> PartitionStatus {
+    wait_until(&format!("partition {partition} to be {state:?}"), || {
+        consumer.partitions()[partition].state == state
+    });
+    consumer.partitions().swap_remove(partition)
+}
+
+/// The minimum sample interval.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Connects with the minimum sample interval.
+pub fn open_with_fast_sampling(server: &PrivateServer, topic: &str, partitions: u32) -> Streams {
+    let settings = settings(&server.url(), topic, partitions);
+    Streams::open(settings.sample_interval(SAMPLE_INTERVAL)).unwrap()
+}
+
+pub fn partition_status(streams: &Streams, topic: &str, partition: u32) -> Option<PartitionStatus> {
+    let mut all = streams.partitions().into_iter();
+    all.find(|p| &*p.topic == topic && p.partition == partition)
+}
+
+/// Waits for the second new sample, which is certain to have been requested after this call.
+#[track_caller]
+pub fn fresh_sample(streams: &Streams, topic: &str, p: u32) -> PartitionStatus {
+    let (mut before, mut new, mut shown) = (None, 0, None);
+    wait_until("a sample", || {
+        let status = partition_status(streams, topic, p);
+        let age = status.as_ref().and_then(|s| s.sample_age);
+        if age.is_some() && before.is_none_or(|before| age < Some(before)) {
+            new += 1;
+        }
+        before = age.or(before);
+        shown = status;
+        new > 2
+    });
+    shown.unwrap()
+}

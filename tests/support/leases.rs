@@ -1,0 +1,159 @@
+//! Consumer instances that share the leases of eight partitions.
+
+use std::{
+    collections::BTreeSet,
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{consumer::ConsumerBuilder, testing::PrivateServer, *};
+
+use super::{Seen, WAIT_TIMEOUT, ms, open, publish_to, settings, wait_until};
+
+/// Long enough for renewals on a busy machine, short enough to wait for expiry.
+pub const TTL: Duration = ms(2500);
+pub const RENEW: Duration = ms(400);
+
+/// A consumer instance that records the partition and body of each message.
+pub struct Member {
+    pub streams: Streams,
+    pub consumer: Consumer,
+    pub seen: Seen<(u32, String)>,
+}
+
+impl Member {
+    pub fn owned_count(&self) -> usize {
+        self.consumer.owned().len()
+    }
+
+    /// Returns the partitions for which this instance runs a lane.
+    pub fn lanes(&self) -> Vec<u32> {
+        let lanes = self.consumer.partitions();
+        lanes.iter().map(|p| p.partition).collect()
+    }
+
+    pub fn connects(&self, partition: u32) -> Option<u64> {
+        let all = self.consumer.partitions();
+        all.iter()
+            .find(|p| p.partition == partition)
+            .map(|p| p.connects)
+    }
+}
+
+pub fn member_builder(url: &str, pod: &str, topic: &str) -> (Streams, ConsumerBuilder) {
+    let streams = Streams::open(settings(url, topic, 8).pod_name(pod)).unwrap();
+    let builder = streams.consumer(topic).name("c");
+    let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
+    (streams, builder.persist_interval(ms(100)).block(ms(2000)))
+}
+
+pub fn join_as(
+    url: &str,
+    pod: &str,
+    topic: &str,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) -> Member {
+    let (streams, builder) = member_builder(url, pod, topic);
+    let seen = Seen::default();
+    let all = seen.clone();
+    let consumer = configure(builder).shared(move |m: &Message<'_>| {
+        all.push((
+            m.partition(),
+            String::from_utf8_lossy(m.body()).into_owned(),
+        ));
+        Ok(())
+    });
+    Member {
+        consumer: consumer.start().unwrap(),
+        streams,
+        seen,
+    }
+}
+
+pub fn join(url: &str, pod: &str, topic: &str) -> Member {
+    join_as(url, pod, topic, |b| b)
+}
+
+/// Waits until all eight partitions have one owner and the members' counts differ by at most one.
+#[track_caller]
+pub fn wait_until_balanced(members: &[&Member]) {
+    let is_balanced = || {
+        let all: Vec<u32> = members.iter().flat_map(|m| m.consumer.owned()).collect();
+        let lanes: Vec<u32> = members.iter().flat_map(|m| m.lanes()).collect();
+        let sizes = || members.iter().map(|m| m.owned_count());
+        let covers_all = |v: &[u32]| v.len() == 8 && v.iter().collect::<BTreeSet<_>>().len() == 8;
+        covers_all(&all)
+            && covers_all(&lanes)
+            && sizes().max().unwrap() - sizes().min().unwrap() <= 1
+    };
+    let initial: Vec<_> = members.iter().map(|m| m.consumer.owned()).collect();
+    let in_time = testing::eventually(WAIT_TIMEOUT, is_balanced);
+    assert!(
+        in_time,
+        "from {initial:?} to {:?}",
+        members
+            .iter()
+            .map(|m| (m.consumer.owned(), m.lanes()))
+            .collect::<Vec<_>>()
+    );
+}
+
+pub fn fill(server: &PrivateServer, topic: &str, bodies: &[&str]) {
+    let streams = open(&server.url(), topic, 8);
+    for p in 0..8 {
+        publish_to(&streams, topic, p, bodies);
+    }
+}
+
+pub fn lease_fields(server: &PrivateServer, topic: &str) -> Vec<String> {
+    let all = server
+        .command(&["HKEYS", &format!("re:o:{{{topic}}}:c")])
+        .unwrap();
+    all.items().iter().map(testing::Reply::text).collect()
+}
+
+/// A member with a slow handler that records the start time of each call.
+pub struct SlowMember {
+    pub streams: Streams,
+    pub consumer: Consumer,
+    pub calls: Seen<Instant>,
+}
+
+impl SlowMember {
+    /// Counts the handler calls that started in `from..to`.
+    pub fn calls_between(&self, from: Instant, to: Instant) -> usize {
+        let all = self.calls.all();
+        all.iter().filter(|at| (from..to).contains(at)).count()
+    }
+
+    /// Waits for the next handler call and returns the elapsed time.
+    #[track_caller]
+    pub fn wait_for_call(&self) -> Duration {
+        let (begun, before) = (Instant::now(), self.calls.len());
+        wait_until("a call", || self.calls.len() > before);
+        begun.elapsed()
+    }
+}
+
+pub fn slow_member(url: &str, topic: &str, work: Duration) -> SlowMember {
+    let (streams, builder) = member_builder(url, "slow", topic);
+    let calls = Seen::default();
+    let all = calls.clone();
+    let consumer = builder.shared(move |_: &Message<'_>| {
+        all.push(Instant::now());
+        thread::sleep(work);
+        Ok(())
+    });
+    SlowMember {
+        consumer: consumer.start().unwrap(),
+        streams,
+        calls,
+    }
+}
+
+/// Publishes `each` messages to each of the eight partitions.
+pub fn fill_backlog(server: &PrivateServer, topic: &str, each: usize) {
+    let bodies: Vec<_> = (0..each).map(|n| n.to_string()).collect();
+    let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
+    fill(server, topic, &bodies);
+}

@@ -1,0 +1,44 @@
+//! Helpers shared by the test binaries.
+//!
+//! General helpers are re-exported here; the public modules serve one feature each. `workload/`
+//! depends on constants of the test binary, so the `crash` and `rebalance` binaries declare it.
+
+// Each binary uses a subset.
+#![allow(dead_code, unreachable_pub)]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod commands;
+mod consumers;
+mod dead_letters;
+mod handlers;
+mod logs;
+mod publishing;
+mod setup;
+mod stubs;
+mod threads;
+mod time;
+
+pub mod cluster;
+pub mod history;
+pub mod key_audit;
+pub mod leases;
+pub mod process;
+pub mod prometheus;
+pub mod proxy;
+pub mod queue;
+pub mod retention;
+pub mod rng;
+
+#[allow(unused_imports)]
+pub use self::{
+    commands::*, consumers::*, dead_letters::*, handlers::*, logs::*, publishing::*, setup::*,
+    stubs::*, threads::*, time::*,
+};
+
+pub fn number_from_env(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|e| panic!("{name}={text}: {e}")),
+    )
+}

@@ -1,0 +1,160 @@
+//! Publishes test messages through each API.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use streamlane::{
+    config::TopicSettings,
+    idempotency::{ForwardResult, SourcePosition},
+    metrics::PublishStats,
+    producer::Record,
+    *,
+};
+
+use super::{DAY, HOUR, WAIT_TIMEOUT};
+
+/// Publishes the numbers as message bodies, all with the same key.
+pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
+    let publisher = streams.publisher(topic).unwrap();
+    for n in range {
+        publisher.publish("key", "T", n.to_string()).unwrap();
+    }
+}
+
+/// Publishes bodies to one partition, in order.
+pub fn publish_to(
+    streams: &Streams,
+    topic: &str,
+    partition: u32,
+    bodies: &[&str],
+) -> Vec<StreamId> {
+    let publisher = streams.publisher(topic).unwrap();
+    bodies
+        .iter()
+        .map(|body| {
+            let draft = publisher.message("T", *body).key("k");
+            draft.partition(partition).publish().unwrap()
+        })
+        .collect()
+}
+
+#[track_caller]
+pub fn assert_publish_fails(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Error {
+    let e = result.unwrap_err();
+    assert_eq!((e.kind(), e.outcome()), (kind, outcome), "{e}");
+    e
+}
+
+pub fn publish_stats(streams: &Streams) -> PublishStats {
+    streams.publish_stats().pop().unwrap()
+}
+
+/// The message fields that every API supports.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TestMessage<'a> {
+    pub key: &'a str,
+    pub body: &'a str,
+    pub partition: Option<u32>,
+}
+
+impl<'a> TestMessage<'a> {
+    pub fn outgoing(self) -> Record<'a> {
+        let m = Record::new("T", self.body).key(self.key);
+        match self.partition {
+            Some(p) => m.partition(p),
+            None => m,
+        }
+    }
+}
+
+/// Publishes a message and returns its ID. The state store returns the ID in the state stream.
+pub type PublishFn = Box<dyn Fn(TestMessage<'_>) -> Result<StreamId>>;
+
+/// Source of unique dedupe IDs and positions.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+/// Returns a named publish function for each API.
+pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
+    let publisher = || streams.publisher(topic).unwrap();
+    let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
+    let buffered = streams.buffered(topic).unwrap();
+    let outbox = streams.outbox(topic).unwrap();
+    let (store, forwarder) = (
+        streams.state_store(topic).unwrap(),
+        streams.forwarder(topic).unwrap(),
+    );
+    let next = || NEXT_ID.fetch_add(1, Relaxed);
+    let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
+        let draft = p.message("T", m.body).key(m.key);
+        let draft = match m.partition {
+            Some(p) => draft.partition(p),
+            None => draft,
+        };
+        match id {
+            Some(id) => draft.dedupe(id, DAY).publish().map(|p| p.id),
+            None => draft.publish(),
+        }
+    };
+    let only = |mut results: Vec<Result<StreamId>>| {
+        assert_eq!(results.len(), 1);
+        results.remove(0)
+    };
+    let dedicated =
+        move |m: TestMessage<'_>| only(dedicated.dedicated().publish_batch(&[m.outgoing()]));
+    vec![
+        ("shared", Box::new(move |m| draft(&shared, m, None))),
+        ("dedicated", Box::new(dedicated)),
+        (
+            "batch",
+            Box::new(move |m| only(batch.publish_batch(&[m.outgoing()]))),
+        ),
+        (
+            "once",
+            Box::new(move |m| draft(&once, m, Some(&next().to_string()))),
+        ),
+        (
+            "buffered",
+            Box::new(move |m| {
+                let mut receipt = buffered.enqueue_tracked(&m.outgoing())?;
+                receipt.wait(WAIT_TIMEOUT).expect("receipt should resolve")
+            }),
+        ),
+        (
+            "outbox",
+            Box::new(move |m| {
+                let commit = outbox.transaction().publish(m.outgoing()).commit()?;
+                Ok(commit.committed().unwrap().ids[0])
+            }),
+        ),
+        (
+            "state store",
+            Box::new(move |m| Ok(store.append_always("s", &[m.outgoing()])?[0])),
+        ),
+        (
+            "forwarder",
+            Box::new(move |m| {
+                let source = SourcePosition::in_order("s", StreamId::new(next(), 0));
+                let forwarding = forwarder.forward(&source, &[m.outgoing()])?;
+                match forwarding {
+                    ForwardResult::Forwarded(ids) => Ok(ids[0]),
+                    other => panic!("{other:?}"),
+                }
+            }),
+        ),
+    ]
+}
+
+pub const INLINE: usize = 64 * 1024;
+pub const MB: usize = 1 << 20;
+
+/// Returns a JSON document of the given size, distinct for each `n`.
+pub fn json_document(n: usize, bytes: usize) -> String {
+    let start = format!(r#"{{"n":{n},"text":""#);
+    let text = bytes.saturating_sub(start.len() + 2);
+    let letters = (0..text).map(|i| char::from(b'a' + ((i * 7 + i / 251 + n) % 26) as u8));
+    start + &letters.collect::<String>() + r#""}"#
+}
+
+pub fn claim_check_settings() -> TopicSettings {
+    let topic = TopicSettings::default().partitions(1).max_len(1_000_000);
+    topic.claim_check(true).payload_ttl(HOUR)
+}

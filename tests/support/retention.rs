@@ -1,0 +1,94 @@
+//! Topics with old entries, and background trimmers.
+
+use std::{thread, time::Duration};
+
+use streamlane::{
+    config::{TopicSettings, Trim},
+    testing::{PrivateServer, eventually},
+    *,
+};
+
+use super::{PAST_MS, SECOND, stream_key};
+
+/// Timeout that allows for lease expiry and several trim passes.
+pub const TRIM_TIMEOUT: Duration = Duration::from_secs(40);
+
+pub fn trim_lease_key(topic: &str) -> String {
+    format!("re:tr:{{{topic}}}")
+}
+
+/// The id of the n-th old entry.
+pub fn old_id(n: u64) -> String {
+    format!("{}-0", PAST_MS + n)
+}
+
+/// Creates a single-partition topic with `n` old entries.
+pub fn add_old_topic(server: &PrivateServer, topic: &str, n: u64) {
+    let meta = format!("re:m:{{{topic}}}");
+    server
+        .command(&["HSET", &meta, "partitions", "1", "v", "1"])
+        .unwrap();
+    add_old_entries(server, topic, 0..n);
+}
+
+pub fn add_old_entries(server: &PrivateServer, topic: &str, range: std::ops::Range<u64>) {
+    let mut client = server.client().unwrap();
+    for n in range {
+        let entry = [
+            "XADD",
+            &stream_key(topic, 0),
+            &old_id(n),
+            "b",
+            "x",
+            "t",
+            "T",
+            "k",
+            "",
+        ];
+        client.send(&entry).unwrap();
+        client.receive().unwrap();
+    }
+}
+
+pub fn set_position(server: &PrivateServer, topic: &str, consumer: &str, at: u64) {
+    let key = format!("re:p:{{{topic}}}:{consumer}");
+    server.command(&["HSET", &key, "0", &old_id(at)]).unwrap();
+}
+
+pub fn retention_settings(age: Duration) -> TopicSettings {
+    TopicSettings::default()
+        .partitions(1)
+        .trim(Trim::Exact)
+        .max_len(10_000)
+        .retention(age)
+        .background_trim_interval(SECOND)
+}
+
+/// Simulates a process that uses the topic until the returned publisher is dropped.
+pub fn open_trimmer(
+    url: &str,
+    topic: &str,
+    settings: TopicSettings,
+    pod: &str,
+) -> (Streams, Publisher) {
+    let settings = Settings::default()
+        .connection_string(url)
+        .pod_name(pod)
+        .with_topic(topic, settings);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    (streams, publisher)
+}
+
+#[track_caller]
+pub fn wait_for_trim(description: &str, condition: impl FnMut() -> bool) {
+    assert!(
+        eventually(TRIM_TIMEOUT, condition),
+        "timed out waiting for: {description}"
+    );
+}
+
+/// Sleeps for several trim intervals.
+pub fn sleep_trim_intervals() {
+    thread::sleep(3 * SECOND);
+}

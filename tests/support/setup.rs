@@ -1,0 +1,63 @@
+//! Starts servers, connects clients and creates topics.
+
+use std::time::Duration;
+
+use streamlane::{admin::Admin, config::TopicSettings, testing::PrivateServer, *};
+
+use super::{capture_logs, publish_to};
+
+pub fn server() -> PrivateServer {
+    capture_logs();
+    PrivateServer::builder().tcp().start().unwrap()
+}
+
+/// Returns settings for one topic with trimming effectively disabled.
+pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
+    capture_logs();
+    Settings::default().connection_string(url).with_topic(
+        topic,
+        TopicSettings::default()
+            .partitions(partitions)
+            .max_len(1_000_000),
+    )
+}
+
+pub fn open(url: &str, topic: &str, partitions: u32) -> Streams {
+    Streams::open(settings(url, topic, partitions)).unwrap()
+}
+
+/// Connects under the given pod name, to simulate a separate process.
+pub fn open_as_pod(server: &PrivateServer, topic: &str, partitions: u32, pod: &str) -> Streams {
+    let settings = settings(&server.url(), topic, partitions);
+    Streams::open(settings.pod_name(pod)).unwrap()
+}
+
+pub fn open_with_timeout(url: &str, topic: &str, timeout: Duration) -> Streams {
+    Streams::open(settings(url, topic, 1).publish_timeout(timeout)).unwrap()
+}
+
+pub fn open_with_topic(url: &str, topic: &str, of_topic: TopicSettings) -> Streams {
+    let settings = Settings::default().connection_string(url);
+    Streams::open(settings.with_topic(topic, of_topic)).unwrap()
+}
+
+pub fn connect_admin(server: &PrivateServer) -> Admin {
+    Streams::connect(server.url()).unwrap().admin()
+}
+
+pub fn admin_with_topic(server: &PrivateServer, topic: &str, partitions: u32) -> Admin {
+    let admin = Streams::connect(server.url()).unwrap().admin();
+    let settings = TopicSettings::default().partitions(partitions);
+    admin.create(topic, settings).unwrap();
+    admin
+}
+
+/// Starts a server with a single-partition topic that holds the bodies `0..n`.
+pub fn topic_with_messages(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<StreamId>) {
+    let server = server();
+    let streams = open(&server.url(), topic, 1);
+    let bodies: Vec<String> = (0..n).map(|n| n.to_string()).collect();
+    let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+    let ids = publish_to(&streams, topic, 0, &bodies);
+    (server, streams, ids)
+}

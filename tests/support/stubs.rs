@@ -1,0 +1,33 @@
+//! Scripted servers.
+
+use std::collections::BTreeSet;
+
+use streamlane::testing::{Reply, Stub, StubResponse};
+
+/// Returns the `HMGET` reply for the metadata of a single-partition topic.
+pub fn one_partition_metadata(args: &[Vec<u8>]) -> Reply {
+    let value = |field: &Vec<u8>| match &field[..] {
+        b"partitions" | b"v" => Reply::bulk("1"),
+        b"maxLen" => Reply::bulk("1000000"),
+        _ => Reply::Nil,
+    };
+    Reply::Array(args[2..].iter().map(value).collect())
+}
+
+/// Starts a stub server with an existing topic. The closure handles `XADD`.
+pub fn xadd_stub(mut answer: impl FnMut(&[Vec<u8>]) -> StubResponse + Send + 'static) -> Stub {
+    Stub::start(move |args, _| match &args[0][..] {
+        b"HMGET" => StubResponse::Reply(one_partition_metadata(args)),
+        b"EXISTS" => StubResponse::Reply(Reply::Int((args.len() == 2).into())),
+        b"XADD" => answer(args),
+        _ => StubResponse::Default,
+    })
+    .unwrap()
+}
+
+/// Returns the connections that sent `XADD`.
+pub fn xadd_connections(stub: &Stub) -> BTreeSet<u64> {
+    let seen = stub.received();
+    let adds = seen.iter().filter(|s| s.name() == "XADD");
+    adds.map(|s| s.connection).collect()
+}

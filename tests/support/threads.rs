@@ -1,0 +1,44 @@
+//! Inspects and stops the threads of the test process.
+
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+/// Returns the count and total CPU time of threads whose name ends in `-{topic}`. Linux truncates
+/// thread names to 15 bytes.
+pub fn lane_threads(topic: &str) -> (usize, Duration) {
+    let (mut n, mut used) = (0, Duration::ZERO);
+    for task in fs::read_dir("/proc/self/task").unwrap().flatten() {
+        // The thread may have exited since the directory was listed.
+        let Ok(name) = fs::read_to_string(task.path().join("comm")) else {
+            continue;
+        };
+        if name.trim_end().ends_with(&format!("-{topic}")) {
+            let stat = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
+            let ns = stat.split(' ').next().and_then(|ns| ns.parse().ok());
+            n += 1;
+            used += Duration::from_nanos(ns.unwrap_or(0));
+        }
+    }
+    (n, used)
+}
+
+/// Sets a stop flag on drop, so that helper threads also exit when a test panics.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+/// The names of this process's threads.
+pub fn thread_names() -> Vec<String> {
+    let tasks = fs::read_dir("/proc/self/task").unwrap();
+    tasks
+        .filter_map(|t| fs::read_to_string(t.ok()?.path().join("comm")).ok())
+        .map(|name| name.trim().to_owned())
+        .collect()
+}
