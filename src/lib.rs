@@ -50,6 +50,7 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
+//! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
 //! | `testing` | The `testing` module: temporary servers, fault injection and a delivery checker |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |

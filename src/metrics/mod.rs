@@ -1,16 +1,23 @@
 //! The metrics API. The [guide](crate::guide::metrics) lists all metrics.
 
+// Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters.
+// Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
+// `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
+
+mod instruments;
 pub(crate) mod lane_stats;
 pub(crate) mod partition_status;
+#[cfg(feature = "prometheus")]
+mod prometheus;
 mod publish_stats;
+mod reader;
+mod sample;
 mod snapshot;
-mod table;
-mod text;
 mod trim_stats;
 
 use std::{fmt, sync::Arc};
 
-use self::table::{INSTRUMENTS, MetricDef};
+use self::instruments::INSTRUMENTS;
 pub(crate) use self::{
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
@@ -22,6 +29,7 @@ pub(crate) use self::{
 };
 pub use self::{
     publish_stats::PublishStats,
+    sample::{Instrument, InstrumentKind, Sample, Value},
     trim_stats::{TrimReason, TrimStats},
 };
 
@@ -29,6 +37,8 @@ pub use self::{
 ///
 /// [`instruments`](Self::instruments) lists the metrics. The handle is cheap to clone and holds a
 /// weak reference: it reports no samples after the last `Streams` handle is dropped.
+///
+/// With the `prometheus` feature, this is a `prometheus_client::collector::Collector`.
 #[derive(Clone)]
 pub struct Metrics {
     source: Arc<dyn MetricsSource>,
@@ -37,70 +47,6 @@ pub struct Metrics {
 pub(crate) trait MetricsSource: Send + Sync {
     /// Takes a snapshot, or returns `None` if the `Streams` was dropped.
     fn snapshot(&self) -> Option<MetricsSnapshot>;
-}
-
-/// The type of a metric.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub enum InstrumentKind {
-    /// A monotonic count. It starts at 0 with the process or, for lane metrics, when the partition
-    /// is assigned.
-    Counter,
-    /// A current value. If it is unknown or not applicable, the series is omitted instead of
-    /// reporting 0.
-    Gauge,
-    /// A bucketed distribution of the values recorded since the process started.
-    Histogram,
-}
-
-/// The definition of a metric.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Instrument {
-    /// The name, such as `streams.published`.
-    pub name: &'static str,
-    /// The metric type.
-    pub kind: InstrumentKind,
-    /// The unit, such as `messages` or `ms`.
-    pub unit: &'static str,
-    /// The label names, in the order used by samples.
-    pub labels: &'static [&'static str],
-    /// A short description.
-    pub help: &'static str,
-}
-
-/// One value of an instrument.
-#[derive(Clone, Copy, PartialEq, Debug)]
-#[non_exhaustive]
-pub struct Sample<'a> {
-    /// The metric that this sample belongs to.
-    pub instrument: &'a Instrument,
-    /// The label names and values, in the instrument's order.
-    pub labels: &'a [(&'static str, &'a str)],
-    /// The value.
-    pub value: Value<'a>,
-}
-
-/// The value of a [`Sample`], in the unit of its instrument.
-#[derive(Clone, Copy, PartialEq, Debug)]
-#[non_exhaustive]
-pub enum Value<'a> {
-    /// A counter value.
-    Counter(u64),
-    /// A gauge value.
-    Gauge(f64),
-    /// A histogram.
-    #[non_exhaustive]
-    Histogram {
-        /// The inclusive upper bounds of the buckets, ascending. The last bucket is unbounded.
-        bounds: &'a [f64],
-        /// The non-cumulative count of each bucket. Has one more element than `bounds`.
-        counts: &'a [u64],
-        /// The sum of all values.
-        sum: f64,
-        /// The number of values.
-        count: u64,
-    },
 }
 
 impl Metrics {
@@ -138,18 +84,18 @@ impl Metrics {
 
     /// Renders all samples in the Prometheus text format (`text/plain; version=0.0.4`).
     ///
-    /// Dots in names become underscores. Counters end in `_total`, and millisecond values end in
-    /// `_ms`.
+    /// Dots in names become underscores. Counters end in `_total`. Durations are converted to
+    /// seconds and end in `_seconds`.
+    #[cfg(feature = "prometheus")]
     pub fn to_prometheus(&self) -> String {
-        let mut out = String::new();
-        self.write_prometheus(&mut out);
-        out
+        prometheus::to_text(self.clone())
     }
+}
 
-    /// Like [`to_prometheus`](Self::to_prometheus), but appends to `out`.
-    pub fn write_prometheus(&self, out: &mut String) {
-        let mut writer = text::PrometheusWriter::new(out);
-        self.visit(&mut |sample| writer.write(sample));
+#[cfg(feature = "prometheus")]
+impl prometheus_client::collector::Collector for Metrics {
+    fn encode(&self, encoder: prometheus_client::encoding::DescriptorEncoder<'_>) -> fmt::Result {
+        prometheus::encode(&self.source.snapshot().unwrap_or_default(), encoder)
     }
 }
 
@@ -160,34 +106,8 @@ impl fmt::Debug for Metrics {
 }
 
 fn visit(snapshot: &MetricsSnapshot, visitor: &mut dyn FnMut(&Sample<'_>)) {
-    for MetricDef { instrument, read } in INSTRUMENTS {
-        read(
-            snapshot,
-            &mut Emitter {
-                instrument,
-                visitor,
-            },
-        );
-    }
-}
-
-/// Passes the samples of one instrument to the visitor.
-struct Emitter<'a> {
-    instrument: &'static Instrument,
-    visitor: &'a mut dyn FnMut(&Sample<'_>),
-}
-
-impl Emitter<'_> {
-    /// Emits a sample. `labels` holds the label values in the instrument's order.
-    fn send(&mut self, labels: &[&str], value: Value<'_>) {
-        debug_assert_eq!(labels.len(), self.instrument.labels.len());
-        let names = self.instrument.labels.iter().copied();
-        let labels: smallvec::SmallVec<[_; 4]> = names.zip(labels.iter().copied()).collect();
-        (self.visitor)(&Sample {
-            instrument: self.instrument,
-            labels: &labels,
-            value,
-        });
+    for metric in INSTRUMENTS {
+        metric.read(snapshot, visitor);
     }
 }
 

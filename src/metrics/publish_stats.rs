@@ -1,7 +1,6 @@
 //! Per-topic publish counters.
 
 use std::{
-    array,
     collections::BTreeMap,
     fmt::{Display, Write},
     sync::{
@@ -152,30 +151,19 @@ impl PublishCounts {
     }
 
     pub(crate) fn status(&self, topic: &str) -> PublishStats {
-        let [
-            refused,
-            unknown,
-            repeated,
-            dropped,
-            returned,
-            queued,
-            scheduled,
-            moved,
-            postponed,
-        ] = array::from_fn(|i| self.totals[i].load(Ordering::Relaxed));
         let stored = self.stored.lock();
         PublishStats {
             topic: topic.to_owned(),
             stored: stored.iter().map(|n| n.load(Ordering::Relaxed)).collect(),
-            refused,
-            unknown,
-            repeated,
-            dropped,
-            returned,
-            queued,
-            scheduled,
-            moved,
-            postponed,
+            refused: self.get(PublishCounter::Refused),
+            unknown: self.get(PublishCounter::Unknown),
+            repeated: self.get(PublishCounter::Repeated),
+            dropped: self.get(PublishCounter::Dropped),
+            returned: self.get(PublishCounter::Returned),
+            queued: self.get(PublishCounter::Queued),
+            scheduled: self.get(PublishCounter::Scheduled),
+            moved: self.get(PublishCounter::Moved),
+            postponed: self.get(PublishCounter::Postponed),
         }
     }
 }

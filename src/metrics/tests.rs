@@ -13,7 +13,6 @@ use super::{
     },
     partition_status::PartitionStatus,
     publish_stats::PublishStats,
-    table::INSTRUMENTS,
     trim_stats::TrimReason,
     *,
 };
@@ -176,15 +175,15 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
     let consumed = of("streams_consumed_total");
     let partitions: Vec<_> = consumed.iter().map(|s| &*s.0["partition"]).collect();
     assert_eq!(partitions, ["0", "retry"]);
-    let durations = &families["streams_batch_duration_ms"];
+    let durations = &families["streams_batch_duration_seconds"];
     let at = |end: &str| {
         let matches =
             |s: &&(String, prometheus::Series)| s.1.0.get("le").is_some_and(|le| le == end);
         durations.series.iter().find(matches).unwrap().1.1
     };
-    assert_eq!((at("1"), at("2.5"), at("+Inf")), (0.0, 1.0, 1.0));
+    assert_eq!((at("0.001"), at("0.0025"), at("+Inf")), (0.0, 1.0, 1.0));
     let sum = durations.series.iter().find(|s| s.0.ends_with("_sum"));
-    assert_eq!(sum.unwrap().1.1, 1.5);
+    assert_eq!(sum.unwrap().1.1, 0.0015);
     for (row, name) in INSTRUMENTS.iter().zip(names()) {
         let instrument = row.instrument;
         let help = families.get(&name).map(|f| &*f.help);
@@ -195,9 +194,13 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
 }
 
 fn names() -> impl Iterator<Item = String> {
-    INSTRUMENTS
-        .iter()
-        .map(|row| text::PrometheusName(&row.instrument).to_string())
+    INSTRUMENTS.iter().map(|row| {
+        let name = super::prometheus::family_name(&row.instrument);
+        match row.instrument.kind {
+            InstrumentKind::Counter => name + "_total",
+            _ => name,
+        }
+    })
 }
 
 #[test]
@@ -333,4 +336,58 @@ fn documented_metric_table_matches_code() {
         page.contains(&table),
         "docs/metrics.md is out of date; expected:\n{table}"
     );
+}
+
+/// Metrics of a queue and an ordered consumer, which together have every series.
+fn every_series() -> Metrics {
+    Metrics::new(Arc::new(FixedSource(|| {
+        let (mut snapshot, mut ordered) = (full(), full().consumers.remove(0));
+        (ordered.name, ordered.is_queue) = ("d".into(), false);
+        snapshot.consumers.push(ordered);
+        Some(snapshot)
+    })))
+}
+
+#[test]
+fn promtool_accepts_every_series() {
+    let text = every_series().to_prometheus();
+    let families = prometheus::parse(&text).unwrap();
+    assert_eq!(families.len(), INSTRUMENTS.len());
+    assert_eq!(
+        families["streams_handler_busy_seconds"].series[0].1.1,
+        0.005
+    );
+    prometheus::promtool(&["check", "metrics"], &text);
+}
+
+#[test]
+fn documented_alert_rules_are_valid_and_use_existing_metrics() {
+    let page = include_str!("../docs/operations.md");
+    let rules = page
+        .split("```")
+        .find_map(|block| block.strip_prefix("yaml\n"))
+        .unwrap();
+    let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let used: BTreeSet<_> = words.filter(|w| w.starts_with("streams_")).collect();
+    assert!(used.len() > 10, "{used:?}");
+    for metric in used {
+        assert!(
+            names().any(|name| name == metric),
+            "{metric} does not exist"
+        );
+    }
+    prometheus::promtool(&["check", "rules", "/dev/stdin"], rules);
+}
+
+#[test]
+fn collector_uses_prefix_of_user_registry() {
+    let mut registry = prometheus_client::registry::Registry::with_prefix("app");
+    registry.register_collector(Box::new(every_series()));
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+    assert!(
+        text.contains("# TYPE app_streams_lost counter\napp_streams_lost_total{"),
+        "{text}"
+    );
+    assert_eq!(text.matches("# TYPE app_").count(), INSTRUMENTS.len());
 }

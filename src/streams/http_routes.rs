@@ -10,9 +10,9 @@ use crate::{
     error::Result,
     health::{Health, HttpResponse, HttpServer, PartitionStatus, Routes},
     metrics::PublishStats,
+    wire::StreamId,
 };
 
-const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 /// Content type of the Prometheus text format.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -35,7 +35,10 @@ impl Streams {
     ///   do not count, because a restart would not fix them.
     /// - `/readyz` (readiness): 503 until a partition has been read, and while
     ///   [`health`](Self::health) is unhealthy.
-    /// - `/status`: health, partitions, ownership and publish counters as JSON.
+    /// - `/status`: health, partitions, ownership and publish counters as JSON. Fields are named as
+    ///   in `streamlane status --json` and `streamlane ownership --json`, but hold the sampled
+    ///   values of [`PartitionStatus`]. In particular, `oldest_age_ms` is the estimate in
+    ///   [`PartitionStatus::lag`].
     ///
     /// There is no authentication, and responses include names and error messages, so bind to a
     /// loopback or pod address. Up to 32 clients are served concurrently, for at most 5 s each; a
@@ -64,52 +67,37 @@ impl Streams {
 }
 
 impl Routes for WeakStreams {
-    fn page(&self, path: &str) -> Option<HttpResponse> {
+    fn route(&self, path: &str) -> HttpResponse {
         let render = match path {
-            "/" => |_: &Streams| ok(TEXT, INDEX.into()),
-            "/metrics" => |s: &Streams| ok(METRICS, s.metrics().to_prometheus()),
+            "/" => |_: &Streams| HttpResponse::text(HttpResponse::OK, INDEX),
+            "/metrics" => |s: &Streams| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
             "/healthz" => |s: &Streams| liveness(&s.health()),
             "/readyz" => |s: &Streams| readiness(&s.health()),
-            "/status" => |s: &Streams| ok(JSON, format!("{:#}\n", status(s))),
-            _ => return None,
+            "/status" => |s: &Streams| HttpResponse::ok(JSON, format!("{:#}\n", status(s))),
+            _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
         };
-        Some(
-            self.upgrade()
-                .map_or_else(stopped, |streams| render(&streams)),
-        )
-    }
-}
-
-fn ok(content_type: &'static str, body: String) -> HttpResponse {
-    HttpResponse {
-        is_ok: true,
-        content_type,
-        body,
-    }
-}
-
-fn stopped() -> HttpResponse {
-    HttpResponse {
-        is_ok: false,
-        ..ok(TEXT, "stopped\n".into())
+        match self.upgrade() {
+            Some(streams) => render(&streams),
+            None => HttpResponse::text(HttpResponse::UNAVAILABLE, "stopped\n"),
+        }
     }
 }
 
 fn liveness(health: &Health) -> HttpResponse {
     if health.is_live() {
-        return ok(TEXT, "alive\n".into());
+        return HttpResponse::text(HttpResponse::OK, "alive\n");
     }
-    HttpResponse {
-        is_ok: false,
-        ..ok(TEXT, health.liveness_failures.join("\n") + "\n")
-    }
+    let failures = health.liveness_failures.join("\n");
+    HttpResponse::text(HttpResponse::UNAVAILABLE, failures + "\n")
 }
 
 fn readiness(health: &Health) -> HttpResponse {
-    HttpResponse {
-        is_ok: health.is_ready(),
-        ..ok(TEXT, format!("{health}\n"))
-    }
+    let status = if health.is_ready() {
+        HttpResponse::OK
+    } else {
+        HttpResponse::UNAVAILABLE
+    };
+    HttpResponse::text(status, format!("{health}\n"))
 }
 
 fn status(streams: &Streams) -> Value {
@@ -136,26 +124,26 @@ fn partition(p: &PartitionStatus) -> Value {
     json!({
         "topic": &*p.topic,
         "consumer": &*p.consumer,
-        "partition": is_partition.then_some(p.partition),
-        "state": format!("{:?}", p.state),
+        "partition": if is_partition { json!(p.partition) } else { json!("retry") },
+        "lane_state": format!("{:?}", p.state),
         "reason": p.reason,
-        "inStateMs": ms(Some(p.in_state)),
-        "position": p.position.id.to_string(),
-        "tail": p.tail.map(|id| id.to_string()),
-        "lagEntries": p.lag_entries,
-        "lagMs": ms(p.lag),
-        "streamLength": p.stream_length,
-        "sampleAgeMs": ms(p.sample_age),
+        "in_state_ms": ms(Some(p.in_state)),
+        "position": (p.position.id != StreamId::MIN).then(|| p.position.id.to_string()),
+        "tail": p.tail.filter(|id| *id != StreamId::MIN).map(|id| id.to_string()),
+        "lag": p.lag_entries,
+        "oldest_age_ms": ms(p.lag),
+        "length": p.stream_length,
+        "sample_age_ms": ms(p.sample_age),
         "unread": p.unread,
         "pending": p.pending,
         "handled": p.handled,
         "skipped": p.skipped,
-        "deadLetters": p.dead_lettered,
+        "dead_lettered": p.dead_lettered,
         "retried": p.retried,
         "failures": p.failures,
         "gaps": p.gaps,
         "lost": p.lost,
-        "handlerForMs": ms(p.handler_elapsed),
+        "handler_busy_ms": ms(p.handler_elapsed),
         "attempt": p.attempt,
     })
 }
@@ -165,21 +153,21 @@ fn member(m: &Member) -> Value {
 }
 
 fn ownership(o: &Ownership) -> Value {
-    let members = |some: &[Member]| some.iter().map(member).collect::<Vec<_>>();
-    let owners = o.owners.iter().map(|owner| owner.as_ref().map(member));
+    let owners = o.owners.iter().enumerate();
+    let owners = owners.map(|(p, m)| json!({ "partition": p, "owner": m.as_ref().map(member) }));
     let contested = o.contested.iter();
-    let contested = contested.map(|(p, by)| json!({ "partition": p, "by": member(by) }));
+    let contested = contested.map(|(p, by)| json!({ "partition": p, "other": member(by) }));
     json!({
         "topic": &*o.topic,
         "consumer": &*o.consumer,
         "mode": format!("{:?}", o.mode),
-        "standing": format!("{:?}", o.lease_state),
-        "me": o.me.as_ref().map(member),
+        "lease_state": format!("{:?}", o.lease_state),
+        "member": o.me.as_ref().map(member),
         "owned": o.owned,
-        "owners": owners.collect::<Vec<_>>(),
-        "members": members(&o.members),
+        "partitions": owners.collect::<Vec<_>>(),
+        "members": o.members.iter().map(member).collect::<Value>(),
         "contested": contested.collect::<Vec<_>>(),
-        "unownedForMs": ms(o.unowned_for),
+        "unowned_for_ms": ms(o.unowned_for),
     })
 }
 
@@ -195,6 +183,6 @@ fn published(p: &PublishStats) -> Value {
         "queued": p.queued,
         "scheduled": p.scheduled,
         "moved": p.moved,
-        "putOff": p.postponed,
+        "postponed": p.postponed,
     })
 }

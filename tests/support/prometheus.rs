@@ -1,7 +1,34 @@
-//! A strict parser for the Prometheus text exposition format.
+//! A strict parser for the Prometheus text exposition format, and a `promtool` runner.
 #![allow(unreachable_pub, dead_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    io::{self, Write},
+    process::{Command, Stdio},
+};
+
+/// Asserts that `promtool` accepts `input`. Skips the check if it is missing, unless `CI=true`.
+pub fn promtool(args: &[&str], input: &str) {
+    let program = env::var_os("PROMTOOL").unwrap_or_else(|| "promtool".into());
+    let child = Command::new(program)
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    let is_ci = env::var("CI").is_ok_and(|ci| ci == "true");
+    let mut child = match child {
+        Err(e) if e.kind() == io::ErrorKind::NotFound && !is_ci => {
+            // The test harness would hide the output of `eprintln!`.
+            return writeln!(io::stderr(), "skipped: promtool is not installed").unwrap();
+        }
+        child => child.expect("cannot run promtool"),
+    };
+    let written = child.stdin.take().unwrap().write_all(input.as_bytes());
+    let output = child.wait_with_output().unwrap();
+    assert!(output.status.success() && written.is_ok(), "{output:?}");
+}
 
 /// Labels, and the value.
 pub type Series = (BTreeMap<String, String>, f64);

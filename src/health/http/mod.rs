@@ -1,7 +1,10 @@
 //! A minimal HTTP server for metrics and health. One thread polls a bounded number of non-blocking
 //! connections, so a slow client cannot delay others.
+//!
+//! `connection` reads and parses a request, and `response` encodes the reply.
 
-mod exchange;
+mod connection;
+mod response;
 
 use std::{
     fmt, io,
@@ -14,7 +17,8 @@ use std::{
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use self::exchange::{HttpConnection, Interest};
+use self::connection::HttpConnection;
+pub(crate) use self::response::HttpResponse;
 use crate::{
     error::{Error, Result},
     runtime::{clock, fork, fork::Process, log, thread::spawn, unwind},
@@ -29,16 +33,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maps request paths to responses.
 pub(crate) trait Routes: Send + Sync {
-    /// Returns the response for a path, or `None` for a 404. Must not contact Redis.
-    fn page(&self, path: &str) -> Option<HttpResponse>;
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct HttpResponse {
-    /// Selects status 200 if true and 503 if false.
-    pub(crate) is_ok: bool,
-    pub(crate) content_type: &'static str,
-    pub(crate) body: String,
+    /// Returns the response for a path. Must not contact Redis.
+    fn route(&self, path: &str) -> HttpResponse;
 }
 
 /// An HTTP server for metrics and health, created by
@@ -132,11 +128,10 @@ impl HttpLoop {
             };
             let now = clock::now();
             let routes = &*self.routes;
-            let mut at = 0;
+            let mut ready = ready.into_iter();
             self.clients.retain_mut(|client| {
-                let is_ready = ready.get(at).copied().unwrap_or(false);
-                at += 1;
-                now < client.deadline && (!is_ready || client.step(|path| page(routes, path)))
+                let is_ready = ready.next().unwrap_or(false);
+                now < client.deadline() && (!is_ready || client.step(|path| route(routes, path)))
             });
             backoff_until = match self.accept(now) {
                 Ok(()) => None,
@@ -153,14 +148,8 @@ impl HttpLoop {
             fds.push(PollFd::new(&self.listener, PollFlags::IN));
         }
         let first = fds.len();
-        fds.extend(self.clients.iter().map(|client| {
-            let flags = match client.interest() {
-                Interest::Read => PollFlags::IN,
-                Interest::Write => PollFlags::OUT,
-            };
-            PollFd::new(&client.stream, flags)
-        }));
-        let deadlines = self.clients.iter().map(|client| client.deadline);
+        fds.extend(self.clients.iter().map(HttpConnection::poll_fd));
+        let deadlines = self.clients.iter().map(HttpConnection::deadline);
         let soonest = deadlines.chain(backoff_until).min();
         let time = soonest.map(|at| at.saturating_duration_since(now) + Duration::from_millis(1));
         let time = time.and_then(|time| Timespec::try_from(time).ok());
@@ -198,13 +187,10 @@ impl HttpLoop {
 }
 
 /// Renders a response, turning a panic into a 503.
-fn page(routes: &dyn Routes, path: &str) -> Option<HttpResponse> {
-    unwind::catch(|| routes.page(path)).unwrap_or_else(|_| {
-        Some(HttpResponse {
-            is_ok: false,
-            content_type: "text/plain; charset=utf-8",
-            body: "internal error: panic while rendering the response\n".into(),
-        })
+fn route(routes: &dyn Routes, path: &str) -> HttpResponse {
+    unwind::catch(|| routes.route(path)).unwrap_or_else(|_| {
+        let body = "internal error: panic while rendering the response\n";
+        HttpResponse::text(HttpResponse::UNAVAILABLE, body)
     })
 }
 

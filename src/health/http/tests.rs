@@ -4,30 +4,24 @@ use std::{
     time::Duration,
 };
 
-use super::{exchange::respond, *};
+use super::{connection::respond, *};
 
 struct TestRoutes;
 
 impl Routes for TestRoutes {
-    fn page(&self, path: &str) -> Option<HttpResponse> {
-        let (is_ok, body) = match path {
-            "/fine" => (true, "fine\n".to_owned()),
-            "/ill" => (false, "ill\n".to_owned()),
-            "/large" => (true, "x".repeat(4 << 20)),
+    fn route(&self, path: &str) -> HttpResponse {
+        match path {
+            "/fine" => HttpResponse::text(HttpResponse::OK, "fine\n"),
+            "/unavailable" => HttpResponse::text(HttpResponse::UNAVAILABLE, ""),
+            "/large" => HttpResponse::text(HttpResponse::OK, "x".repeat(4 << 20)),
             "/panics" => panic!("intentional panic"),
-            _ => return None,
-        };
-        let content_type = "text/plain";
-        Some(HttpResponse {
-            is_ok,
-            content_type,
-            body,
-        })
+            _ => HttpResponse::text(HttpResponse::NOT_FOUND, ""),
+        }
     }
 }
 
 fn status(request: &str) -> Option<String> {
-    let response = respond(request.as_bytes(), &|path| page(&TestRoutes, path))?;
+    let response = respond(request.as_bytes(), &|path| route(&TestRoutes, path))?;
     let text = String::from_utf8(response).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let length = head.split("Content-Length: ").nth(1).unwrap();
@@ -43,9 +37,9 @@ fn requests_get_expected_status_codes() {
     let long = format!("GET /fine HTTP/1.1\r\nX: {}", "y".repeat(9000));
     let table = [
         ("GET /fine HTTP/1.1\r\nHost: x\r\n\r\n", Some("200")),
-        ("GET /fine?a=/ill HTTP/1.0\n\n", Some("200")),
+        ("GET /fine?a=/unavailable HTTP/1.0\n\n", Some("200")),
         ("HEAD /fine HTTP/1.1\r\n\r\n", Some("200")),
-        ("GET /ill HTTP/1.1\r\n\r\n", Some("503")),
+        ("GET /unavailable HTTP/1.1\r\n\r\n", Some("503")),
         ("GET /panics HTTP/1.1\r\n\r\n", Some("503")),
         ("GET / HTTP/1.1\r\n\r\n", Some("404")),
         (
@@ -54,7 +48,9 @@ fn requests_get_expected_status_codes() {
         ),
         ("GET /fine HTTP/2\r\n\r\n", Some("400")),
         ("GET /a b HTTP/1.1\r\n\r\n", Some("400")),
-        ("\r\n\r\n", Some("400")),
+        // RFC 9112 allows empty lines before the request line.
+        ("\r\n\r\n", None),
+        ("GET /fine HTTP/1.1\r\nno colon\r\n\r\n", Some("400")),
         ("GET /fine HTTP/1.1\r\nHost: x\r\n", None),
         ("", None),
         (&long, Some("431")),
@@ -62,7 +58,7 @@ fn requests_get_expected_status_codes() {
     for (request, expected) in table {
         assert_eq!(status(request).as_deref(), expected, "{request:.60}");
     }
-    let junk = respond(b"\xff\xfe\n\n", &|path| page(&TestRoutes, path)).unwrap();
+    let junk = respond(b"\xff\xfe\n\n", &|path| route(&TestRoutes, path)).unwrap();
     assert!(junk.starts_with(b"HTTP/1.1 400"));
 }
 

@@ -13,7 +13,7 @@ use self::errors::ErrorCounters;
 pub(crate) use self::{
     dead_letters::{DeadLetterCounts, DeadLetterStats},
     errors::{ErrorAction, ErrorCount},
-    histogram::{BOUNDS, Bounds, DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
+    histogram::{DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
 use crate::runtime::clock;
 

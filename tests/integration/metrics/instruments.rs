@@ -380,7 +380,7 @@ fn gaps(peaks: &mut Peaks) {
         let known: &[&str] = if counted {
             &["streams.gaps", "streams.lost"]
         } else {
-            &["streams.gaps.untold"]
+            &["streams.gaps.unknown"]
         };
         peaks.wait_for_nonzero(&streams, known);
     }

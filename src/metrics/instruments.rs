@@ -1,0 +1,392 @@
+//! The metric definitions. A test checks that `docs/metrics.md` matches this table.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{
+    lane_stats::LaneState,
+    partition_status::PartitionStatus,
+    reader::{
+        BY_CONSUMER, BY_LANE, BY_PARTITION, Emitter, MS, Metric,
+        Reader::{Consumer, ConsumerHistogram, Custom, DeadLetters, Lane, QueueLane, Topic, Trims},
+    },
+    sample::InstrumentKind::{Counter, Gauge, Histogram},
+    snapshot::{ConsumerSnapshot, MetricsSnapshot},
+    trim_stats::TrimStats,
+};
+
+const BY_ERROR: &[&str] = &["topic", "consumer", "policy", "exception.type"];
+
+const MESSAGES: &str = "messages";
+const PARTITIONS: &str = "partitions";
+
+/// In the order in which they are visited.
+pub(super) static INSTRUMENTS: &[Metric] = &[
+    Metric::new(
+        (Counter, "streams.published", MESSAGES),
+        "Messages stored by any publishing method, excluding delayed messages that are not \
+         yet due.",
+        Custom(BY_PARTITION, |snapshot, out| {
+            for p in snapshot.topics.iter().map(|t| &t.published) {
+                for (partition, n) in p.stored.iter().enumerate() {
+                    out.number(&[&p.topic, &partition.to_string()], *n);
+                }
+            }
+        }),
+    ),
+    Metric::new(
+        (Counter, "streams.publish.refused", MESSAGES),
+        "Messages whose publish failed and that were definitely not stored.",
+        Topic(|t| Some(t.published.refused)),
+    ),
+    Metric::new(
+        (Counter, "streams.publish.unknown", MESSAGES),
+        "Messages that may or may not be stored because the reply was lost.",
+        Topic(|t| Some(t.published.unknown)),
+    ),
+    Metric::new(
+        (Counter, "streams.publish.repeated", MESSAGES),
+        "Duplicate publishes suppressed by a dedupe ID.",
+        Topic(|t| Some(t.published.repeated)),
+    ),
+    Metric::new(
+        (Gauge, "streams.buffer.queued", MESSAGES),
+        "Messages queued in a buffered publisher; absent after it is closed.",
+        Topic(|t| t.has_queue.then_some(t.published.queued)),
+    ),
+    Metric::new(
+        (Counter, "streams.buffer.dropped", MESSAGES),
+        "Messages dropped from a full publish buffer without being stored.",
+        Topic(|t| Some(t.published.dropped)),
+    ),
+    Metric::new(
+        (Counter, "streams.buffer.returned", MESSAGES),
+        "Unsent messages returned to the caller when a buffered publisher was closed.",
+        Topic(|t| Some(t.published.returned)),
+    ),
+    Metric::new(
+        (Counter, "streams.delayed.scheduled", MESSAGES),
+        "Messages scheduled for delayed delivery.",
+        Topic(|t| Some(t.published.scheduled)),
+    ),
+    Metric::new(
+        (Counter, "streams.delayed.moved", MESSAGES),
+        "Delayed messages that this process published when they became due.",
+        Topic(|t| Some(t.published.moved)),
+    ),
+    Metric::new(
+        (Counter, "streams.delayed.postponed", "attempts"),
+        "Failed attempts to publish a delayed message; the log gives the cause.",
+        Topic(|t| Some(t.published.postponed)),
+    ),
+    Metric::new(
+        (Counter, "streams.consumed", MESSAGES),
+        "Messages handled successfully.",
+        Lane(|l| Some(l.status.handled)),
+    ),
+    Metric::new(
+        (Counter, "streams.filtered", MESSAGES),
+        "Entries rejected by the consumer's filter.",
+        Consumer(|c| Some(c.filtered)),
+    ),
+    Metric::new(
+        (Counter, "streams.errors", "failures"),
+        "Failed handler calls and reads, by action taken and error type.",
+        Custom(BY_ERROR, |snapshot, out| {
+            for c in &snapshot.consumers {
+                for e in &c.errors {
+                    out.number(&[&c.topic, &c.name, e.action, e.type_name], e.count);
+                }
+            }
+        }),
+    ),
+    Metric::new(
+        (Counter, "streams.skipped", MESSAGES),
+        "Messages skipped after a failure.",
+        Lane(|l| Some(l.status.skipped)),
+    ),
+    Metric::new(
+        (Counter, "streams.dead", MESSAGES),
+        "Messages that became dead letters.",
+        Lane(|l| Some(l.status.dead_lettered)),
+    ),
+    Metric::new(
+        (Counter, "streams.dead.displaced", MESSAGES),
+        "Dead letters trimmed because their stream exceeded DeadLetters:MaxLen.",
+        Lane(|l| Some(l.status.dead_letters_trimmed)),
+    ),
+    Metric::new(
+        (Counter, "streams.payload.missing", "attempts"),
+        "Delivery attempts for which the external payload was missing.",
+        Lane(|l| Some(l.payload_missing)),
+    ),
+    Metric::new(
+        (Counter, "streams.acked", MESSAGES),
+        "Queues: messages acknowledged, regardless of the handler's result.",
+        QueueLane(|l| Some(l.acked)),
+    ),
+    Metric::new(
+        (Counter, "streams.retried", MESSAGES),
+        "Queues: messages scheduled for retry.",
+        QueueLane(|l| Some(l.status.retried)),
+    ),
+    Metric::new(
+        (Counter, "streams.late", MESSAGES),
+        "Queues: messages completed after another member claimed them, and therefore handled \
+         twice.",
+        QueueLane(|l| Some(l.status.late)),
+    ),
+    Metric::new(
+        (Gauge, "streams.unread", MESSAGES),
+        "Queues: messages not yet delivered to any member.",
+        QueueLane(|l| l.status.unread),
+    ),
+    Metric::new(
+        (Gauge, "streams.pending", MESSAGES),
+        "Queues: messages delivered but not acknowledged.",
+        QueueLane(|l| l.status.pending),
+    ),
+    Metric::new(
+        (Gauge, "streams.pending.oldest_idle_ms", MS),
+        "Queues: longest idle time among the first 100 pending messages.",
+        QueueLane(|l| l.status.oldest_idle.map(nanos)),
+    ),
+    Metric::new(
+        (Gauge, "streams.pending.max_deliveries", "deliveries"),
+        "Queues: highest delivery count among the first 100 pending messages.",
+        QueueLane(|l| l.status.max_deliveries),
+    ),
+    Metric::new(
+        (Gauge, "streams.lag.entries", "entries"),
+        "Unprocessed messages; for queues, undelivered messages.",
+        Lane(|l| l.status.lag_entries),
+    ),
+    Metric::new(
+        (Gauge, "streams.lag.ms", MS),
+        "Upper bound on the age of the oldest unprocessed message; for queues, the oldest \
+         undelivered one.",
+        Lane(|l| l.status.lag.map(nanos)),
+    ),
+    Metric::new(
+        (Gauge, "streams.sample.age_ms", MS),
+        "Time since lag, stream lengths and pending counts were sampled from Redis.",
+        Lane(|l| l.status.sample_age.map(nanos)),
+    ),
+    Metric::new(
+        (Gauge, "streams.stream.length", "entries"),
+        "Stream length of a partition consumed by this process.",
+        Custom(BY_PARTITION, stream_lengths),
+    ),
+    Metric::new(
+        (Counter, "streams.gaps", "gaps"),
+        "Gaps detected: occasions on which messages were removed before they were read.",
+        Lane(|l| Some(l.status.gaps)),
+    ),
+    Metric::new(
+        (Counter, "streams.gaps.unknown", "gaps"),
+        "Possible gaps for which the number of lost messages is unknown.",
+        Lane(|l| Some(l.status.unknown_gaps)),
+    ),
+    Metric::new(
+        (Gauge, "streams.missing", MESSAGES),
+        "Unread messages that were trimmed but are not yet counted as lost because the lane \
+         is behind.",
+        Lane(|l| Some(l.status.missing)),
+    ),
+    Metric::new(
+        (Counter, "streams.lost", MESSAGES),
+        "Messages known to be lost in gaps.",
+        Lane(|l| Some(l.status.lost)),
+    ),
+    Metric::new(
+        (Counter, "streams.connections", "connections"),
+        "Connections opened to read the partition.",
+        Lane(|l| Some(l.status.connects)),
+    ),
+    Metric::new(
+        (Counter, "streams.positions.flush_failures", "failures"),
+        "Failed periodic position commits.",
+        Consumer(|c| (!c.is_queue).then_some(c.flush_failures)),
+    ),
+    Metric::new(
+        (Histogram, "streams.batch.duration", MS),
+        "Handler time per batch: one batch call, or the messages of one read.",
+        ConsumerHistogram(|c| Some(&c.durations)),
+    ),
+    Metric::new(
+        (Histogram, "streams.batch.size", MESSAGES),
+        "Messages per handler batch.",
+        ConsumerHistogram(|c| Some(&c.sizes)),
+    ),
+    Metric::new(
+        (Histogram, "streams.backpressure.wait", MS),
+        "Time that handler calls waited because MaxInFlight was reached.",
+        ConsumerHistogram(|c| c.max_in_flight.map(|_| &c.permit_waits)),
+    ),
+    Metric::new(
+        (Gauge, "streams.in_flight", "calls"),
+        "Handler calls in progress.",
+        Consumer(|c| {
+            let calls = c.lanes.iter().filter_map(|l| l.status.handler_elapsed);
+            Some(calls.count() as u64)
+        }),
+    ),
+    Metric::new(
+        (Gauge, "streams.in_flight.max", "calls"),
+        "Maximum concurrent handler calls: MaxInFlight, or the number of lanes.",
+        Consumer(|c| Some(c.max_in_flight.map_or(c.live().count() as u64, u64::from))),
+    ),
+    Metric::new(
+        (Gauge, "streams.blocked", "status"),
+        "1 while the partition is blocked by a message that must not be skipped, else 0.",
+        Lane(|l| Some(u64::from(l.status.state == LaneState::Blocked))),
+    ),
+    Metric::new(
+        (Gauge, "streams.block.duration_ms", MS),
+        "Time for which the partition has been blocked, or 0.",
+        Lane(|l| match l.status.state {
+            LaneState::Blocked => Some(nanos(l.status.in_state)),
+            _ => Some(0),
+        }),
+    ),
+    Metric::new(
+        (Gauge, "streams.stopped", "status"),
+        "1 if the partition was stopped by its error policy or an ownership conflict, else 0.",
+        Lane(|l| Some(u64::from(l.status.state == LaneState::Stopped))),
+    ),
+    Metric::new(
+        (Gauge, "streams.paused", "status"),
+        "1 while the partition is paused, else 0.",
+        Lane(|l| Some(u64::from(l.status.state == LaneState::Paused))),
+    ),
+    Metric::new(
+        (Gauge, "streams.handler.busy_ms", MS),
+        "Duration of the current handler call, or 0.",
+        Lane(|l| Some(l.status.handler_elapsed.map_or(0, nanos))),
+    ),
+    Metric::new(
+        (Gauge, "streams.partitions.eligible", PARTITIONS),
+        "Partitions that this instance may lease.",
+        Consumer(|c| Some(c.eligible)),
+    ),
+    Metric::new(
+        (Gauge, "streams.partitions.leased", PARTITIONS),
+        "Partitions that this instance owns.",
+        Consumer(|c| Some(c.owned as u64)),
+    ),
+    Metric::new(
+        (Gauge, "streams.partitions.leased.max", PARTITIONS),
+        "The Instances:MaxPartitions limit; absent if unlimited.",
+        Consumer(|c| c.max_partitions.map(u64::from)),
+    ),
+    Metric::new(
+        (Gauge, "streams.partitions.unowned", PARTITIONS),
+        "Unassigned partitions; absent if there are none.",
+        Consumer(|c| (c.unowned > 0).then_some(c.unowned as u64)),
+    ),
+    Metric::new(
+        (Gauge, "streams.partitions.contested", PARTITIONS),
+        "Partitions with conflicting owners; absent if there are none.",
+        Consumer(|c| (c.contested > 0).then_some(c.contested as u64)),
+    ),
+    Metric::new(
+        (Counter, "streams.trimmed", MESSAGES),
+        "Messages trimmed by this process, excluding MaxLen trimming during publish.",
+        Trims(TrimStats::messages),
+    ),
+    Metric::new(
+        (Counter, "streams.trimmed.unread", MESSAGES),
+        "Unread messages trimmed because a consumer exceeded ClampReleaseThreshold.",
+        Custom(BY_PARTITION, |snapshot, out| {
+            for t in &snapshot.trimmed {
+                out.number(&[&t.topic, &t.partition.to_string()], t.unread);
+            }
+        }),
+    ),
+    Metric::new(
+        (Counter, "streams.trimmed.before.start", MESSAGES),
+        "Messages removed before a new consumer started from the beginning. Raise \
+         MaxLen to keep them.",
+        Custom(BY_LANE, |snapshot, out| {
+            for t in &snapshot.trimmed {
+                for (consumer, n) in &t.before_start {
+                    out.number(&[&t.topic, &t.partition.to_string(), consumer], *n);
+                }
+            }
+        }),
+    ),
+    Metric::new(
+        (Counter, "streams.trim.attempts", "attempts"),
+        "Trim attempts by this process, including those that deleted no messages.",
+        Trims(TrimStats::attempts),
+    ),
+    Metric::new(
+        (Counter, "streams.clamp.released", "releases"),
+        "Times that retention stopped protecting a consumer's unread messages \
+         (ClampReleaseThreshold).",
+        Custom(BY_LANE, |snapshot, out| {
+            for t in &snapshot.trimmed {
+                for (consumer, n) in &t.released {
+                    out.number(&[&t.topic, &t.partition.to_string(), consumer], *n);
+                }
+            }
+        }),
+    ),
+    Metric::new(
+        (Gauge, "streams.dead.length", MESSAGES),
+        "Length of a local consumer's dead-letter stream, including replayed entries.",
+        Consumer(|c| c.dead_letters),
+    ),
+    Metric::new(
+        (Counter, "streams.dead.replayed", MESSAGES),
+        "Dead letters replayed by this process.",
+        DeadLetters(|n| n.replayed.total()),
+    ),
+    Metric::new(
+        (Histogram, "streams.dead.replay.duration", MS),
+        "Time to replay one dead letter.",
+        Custom(BY_CONSUMER, |snapshot, out| {
+            for ((topic, consumer), n) in &snapshot.dead_letters {
+                out.histogram(&[topic, consumer], Some(&n.replayed));
+            }
+        }),
+    ),
+    Metric::new(
+        (Counter, "streams.dead.replay_failures", "attempts"),
+        "Replays that failed because of a Redis error, a malformed message or a missing \
+         payload.",
+        DeadLetters(|n| n.replay_failures),
+    ),
+    Metric::new(
+        (Counter, "streams.dead.deleted", MESSAGES),
+        "Dead letters deleted by this process through the admin API.",
+        DeadLetters(|n| n.deleted),
+    ),
+    Metric::new(
+        (Counter, "streams.dead.trimmed", MESSAGES),
+        "Dead letters deleted by this process because they exceeded \
+         DeadLetters:MaxAgeSeconds.",
+        DeadLetters(|n| n.trimmed),
+    ),
+];
+
+/// If several consumers read a stream, uses the newest sample.
+fn stream_lengths(snapshot: &MetricsSnapshot, out: &mut Emitter<'_>) {
+    let lanes = snapshot.consumers.iter().flat_map(ConsumerSnapshot::live);
+    let mut lengths = BTreeMap::new();
+    for p in lanes.map(|lane| &lane.status) {
+        if let Some(length) = p.stream_length
+            && p.partition != PartitionStatus::RETRIES
+        {
+            let sample = (p.sample_age.unwrap_or(Duration::MAX), length);
+            let newest = lengths.entry((&*p.topic, p.partition)).or_insert(sample);
+            *newest = sample.min(*newest);
+        }
+    }
+    for ((topic, partition), (_, length)) in lengths {
+        out.number(&[topic, &partition.to_string()], length);
+    }
+}
+
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,164 @@
+//! Turns a snapshot into the labeled samples of one metric.
+
+use smallvec::SmallVec;
+
+use super::{
+    lane_stats::{DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, SIZE_BOUNDS},
+    partition_status::PartitionStatus,
+    sample::{Instrument, InstrumentKind, Sample, Value},
+    snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
+    trim_stats::{TrimReason, TrimStats},
+};
+
+/// The unit of durations. Readers return nanoseconds, which the [`Emitter`] converts.
+pub(super) const MS: &str = "ms";
+
+/// An instrument and the source of its samples.
+pub(super) struct Metric {
+    pub(super) instrument: Instrument,
+    reader: Reader,
+}
+
+/// Reads one value per topic, consumer, lane and so on. `None` omits the series.
+#[derive(Clone, Copy)]
+pub(super) enum Reader {
+    Topic(fn(&TopicSnapshot) -> Option<u64>),
+    Consumer(fn(&ConsumerSnapshot) -> Option<u64>),
+    ConsumerHistogram(fn(&ConsumerSnapshot) -> Option<&HistogramSnapshot>),
+    Lane(fn(&LaneSnapshot) -> Option<u64>),
+    QueueLane(fn(&LaneSnapshot) -> Option<u64>),
+    DeadLetters(fn(&DeadLetterCounts) -> u64),
+    Trims(fn(&TrimStats, TrimReason) -> u64),
+    /// The label names, and a function that emits every series.
+    Custom(
+        &'static [&'static str],
+        fn(&MetricsSnapshot, &mut Emitter<'_>),
+    ),
+}
+
+pub(super) const BY_PARTITION: &[&str] = &["topic", "partition"];
+pub(super) const BY_CONSUMER: &[&str] = &["topic", "consumer"];
+pub(super) const BY_LANE: &[&str] = &["topic", "partition", "consumer"];
+
+impl Metric {
+    pub(super) const fn new(
+        (kind, name, unit): (InstrumentKind, &'static str, &'static str),
+        help: &'static str,
+        reader: Reader,
+    ) -> Self {
+        let labels: &[&str] = match reader {
+            Reader::Topic(_) => &["topic"],
+            Reader::Consumer(_) | Reader::ConsumerHistogram(_) | Reader::DeadLetters(_) => {
+                BY_CONSUMER
+            }
+            Reader::Lane(_) | Reader::QueueLane(_) => BY_LANE,
+            Reader::Trims(_) => &["topic", "partition", "reason"],
+            Reader::Custom(labels, _) => labels,
+        };
+        let instrument = Instrument {
+            name,
+            kind,
+            unit,
+            labels,
+            help,
+        };
+        Self { instrument, reader }
+    }
+
+    pub(super) fn read(&self, snapshot: &MetricsSnapshot, visitor: &mut dyn FnMut(&Sample<'_>)) {
+        let mut out = Emitter {
+            instrument: &self.instrument,
+            visitor,
+        };
+        match self.reader {
+            Reader::Topic(read) => {
+                for topic in &snapshot.topics {
+                    out.number(&[&topic.published.topic], read(topic));
+                }
+            }
+            Reader::Consumer(read) => {
+                for c in &snapshot.consumers {
+                    out.number(&[&c.topic, &c.name], read(c));
+                }
+            }
+            Reader::ConsumerHistogram(read) => {
+                for c in &snapshot.consumers {
+                    out.histogram(&[&c.topic, &c.name], read(c));
+                }
+            }
+            Reader::Lane(read) | Reader::QueueLane(read) => {
+                let all = matches!(self.reader, Reader::Lane(_));
+                for c in snapshot.consumers.iter().filter(|c| all || c.is_queue) {
+                    for lane in c.live() {
+                        let partition = match lane.status.partition {
+                            PartitionStatus::RETRIES => "retry".to_owned(),
+                            partition => partition.to_string(),
+                        };
+                        out.number(&[&c.topic, &partition, &c.name], read(lane));
+                    }
+                }
+            }
+            Reader::DeadLetters(read) => {
+                for ((topic, consumer), counts) in &snapshot.dead_letters {
+                    out.number(&[topic, consumer], read(counts));
+                }
+            }
+            Reader::Trims(read) => {
+                for t in &snapshot.trimmed {
+                    for reason in TrimReason::ALL {
+                        let labels = [&t.topic, &t.partition.to_string(), reason.as_str()];
+                        out.number(&labels, read(t, reason));
+                    }
+                }
+            }
+            Reader::Custom(_, read) => read(snapshot, &mut out),
+        }
+    }
+}
+
+/// Passes the samples of one instrument to a visitor. Label values are in the instrument's order.
+pub(super) struct Emitter<'a> {
+    instrument: &'a Instrument,
+    visitor: &'a mut dyn FnMut(&Sample<'_>),
+}
+
+impl Emitter<'_> {
+    pub(super) fn number(&mut self, labels: &[&str], n: impl Into<Option<u64>>) {
+        match (n.into(), self.instrument.kind) {
+            (None, _) => {}
+            (Some(n), InstrumentKind::Counter) => self.emit(labels, Value::Counter(n)),
+            (Some(n), _) => self.emit(labels, Value::Gauge(self.to_unit(n))),
+        }
+    }
+
+    pub(super) fn histogram(&mut self, labels: &[&str], histogram: Option<&HistogramSnapshot>) {
+        let Some(histogram) = histogram else { return };
+        let bounds = match self.instrument.unit {
+            MS => DURATION_BOUNDS,
+            _ => SIZE_BOUNDS,
+        };
+        let value = Value::Histogram {
+            bounds: &bounds.map(|bound| self.to_unit(bound)),
+            counts: &histogram.counts,
+            sum: self.to_unit(histogram.sum),
+            count: histogram.total(),
+        };
+        self.emit(labels, value);
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "samples are floating-point")]
+    fn to_unit(&self, n: u64) -> f64 {
+        n as f64 / if self.instrument.unit == MS { 1e6 } else { 1.0 }
+    }
+
+    fn emit(&mut self, labels: &[&str], value: Value<'_>) {
+        debug_assert_eq!(labels.len(), self.instrument.labels.len());
+        let names = self.instrument.labels.iter().copied();
+        let labels: SmallVec<[_; 4]> = names.zip(labels.iter().copied()).collect();
+        (self.visitor)(&Sample {
+            instrument: self.instrument,
+            labels: &labels,
+            value,
+        });
+    }
+}
