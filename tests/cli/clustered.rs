@@ -86,7 +86,7 @@ fn commands_are_routed_to_each_topics_node() {
                 0,
                 "",
             ),
-            (format!("consumers forget {topic} billing --yes"), 0, ""),
+            (format!("consumers delete {topic} billing --yes"), 0, ""),
             (format!("trim {topic} --max-len 1 --yes"), 0, ""),
         ] {
             let output = run(&cluster, &line).stdout(status);

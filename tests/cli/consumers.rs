@@ -55,10 +55,7 @@ fn ownership_matches_stored_leases() {
     let text = run(&server, &["ownership", "owned", "billing"]).stdout(0);
     let lines: Vec<_> = text.lines().collect();
     assert!(lines[0].starts_with("partition  owner"), "{text}");
-    assert!(
-        lines.len() == 5 && text.contains("1 instance(s): "),
-        "{text}"
-    );
+    assert!(lines.len() == 5 && text.contains("1 member(s): "), "{text}");
 
     // An unassigned partition gives exit status 1, as does having no instances.
     // The consumer restores deleted leases, so use a copy that has no running instance.
@@ -74,7 +71,7 @@ fn ownership_matches_stored_leases() {
     drop(consumer);
     let text = run(&server, &["ownership", "owned", "billing"]).stdout(1);
     assert!(
-        text.contains("unassigned") && text.contains("0 instance(s)"),
+        text.contains("unassigned") && text.contains("0 member(s)"),
         "{text}"
     );
     run(&server, &["ownership", "nowhere", "billing"]).stderr(1);
@@ -126,7 +123,7 @@ fn reset_requires_apply_and_confirmation() {
             line["length"],
             number(&server, &format!("XLEN re:s:{{moved}}:{p}"))
         );
-        assert_eq!(line["current"], *before[p]);
+        assert_eq!(line["position"], *before[p]);
         assert_eq!(
             (&line["target"], &line["direction"]),
             (&"0-0".into(), &"rewind".into())
@@ -136,7 +133,7 @@ fn reset_requires_apply_and_confirmation() {
             (&true.into(), &false.into())
         );
         assert_eq!(
-            (&line["oldest"], &line["newest"]),
+            (&line["first"], &line["tail"]),
             (&ends[p][0].clone().into(), &before[p].clone().into())
         );
     }

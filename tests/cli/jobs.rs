@@ -53,7 +53,10 @@ fn terminal_shows_progress_and_ctrl_c_aborts_prompt() {
     // The progress line is redrawn in place.
     for n in 0..3 {
         let line = terminal.read_until(" of 60 dead letters");
-        assert!(line.contains("\r\x1b[Kreplaying: "), "{n}: {line:?}");
+        assert!(
+            line.contains("replaying: ") && !line.contains('\n'),
+            "{n}: {line:?}"
+        );
     }
     interrupt(&child);
     let out = child.wait_with_output().unwrap();

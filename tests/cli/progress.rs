@@ -54,7 +54,7 @@ fn status_matches_stored_positions() {
         assert_eq!((&line["lag"], &line["pending"]), (&0.into(), &().into()));
         let lease = query(&server, &format!("HGET re:o:{{far}}:billing {p}")).text();
         assert!(
-            lease.starts_with(line["owner"].as_str().unwrap()),
+            lease.starts_with(line["owner"]["instance"].as_str().unwrap()),
             "{lease} {line}"
         );
     }
@@ -83,7 +83,7 @@ fn status_matches_stored_positions() {
     assert!(lines[0]["oldest"].is_null());
     let text = run(&server, &["status", "far", "billing"]).stdout(0);
     assert!(
-        text.contains("1 instance(s), lag 7, dead letters 0"),
+        text.contains("1 member(s), lag 7, dead letters 0"),
         "{text}"
     );
 
@@ -161,7 +161,7 @@ fn status_matches_consumer_group_state() {
     assert_eq!(lines[1]["position"], *group[delivered]);
     let text = run(&server, &["status", "work", "billing"]).stdout(0);
     assert!(
-        text.contains("awaiting retry 0") && text.contains("1 instance(s)"),
+        text.contains("retries 0") && text.contains("1 member(s)"),
         "{text}"
     );
     drop(consumer);
@@ -238,5 +238,64 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
     );
     assert_eq!(states(&status(&server, "t", 1)), ["unassigned"]);
     let ownership = run(&server, &["ownership", "t", "billing", "--json"]);
-    assert_eq!(ownership.object(1)["whole"], false);
+    assert_eq!(ownership.object(1)["fully_assigned"], false);
+}
+
+#[test]
+fn watch_scrolls_and_restores_the_terminal() {
+    let server = server();
+    topic(&server, "t", 200);
+    let id = "11111111-1111-1111-1111-111111111111";
+    query(&server, &format!("HSET re:o:{{t}}:c 199 {id}|zzz"));
+    let terminal = Terminal::new();
+    let mut child = program_for(&server, &["watch", "t", "c", "--every", "1h"])
+        .stdin(terminal.stdio())
+        .stdout(terminal.stdio())
+        .spawn()
+        .unwrap();
+    assert!(!terminal.read_until("quit").contains("zzz"));
+    terminal.send_keys("\x1b[Fq"); // End, then quit
+    let leave_alternate_screen = "\x1b[?1049l";
+    assert!(terminal.read_until(leave_alternate_screen).contains("zzz"));
+    assert!(matches!(child.wait().unwrap().code(), Some(0 | 1)));
+}
+
+#[test]
+fn status_endpoint_and_cli_agree() {
+    use std::{
+        io::{Read, Write},
+        net::TcpStream,
+    };
+
+    let server = server();
+    drop(seed_topic(&server, "t", 1, 5));
+    let settings = streamlane::Settings::default()
+        .connection_string(server.url())
+        .sample_interval(Duration::from_secs(1));
+    let streams = streamlane::Streams::open(settings).unwrap();
+    let _consumer = streams
+        .consumer("t")
+        .name("billing")
+        .messages(|_| noop)
+        .start()
+        .unwrap();
+    let http = streams.serve_http("127.0.0.1:0").unwrap();
+    let get = || -> Value {
+        let (mut socket, mut text) = (TcpStream::connect(http.addr()).unwrap(), String::new());
+        socket.write_all(b"GET /status HTTP/1.1\r\n\r\n").unwrap();
+        socket.read_to_string(&mut text).unwrap();
+        serde_json::from_str(text.split_once("\r\n\r\n").unwrap().1).unwrap()
+    };
+    let shared = "topic consumer partition lag oldest_age_ms pending position tail length";
+    let agree = || {
+        let (cli, http) = (&status(&server, "t", 0)[0], &get()["partitions"][0]);
+        shared
+            .split(' ')
+            .all(|key| cli.get(key).unwrap() == http.get(key).unwrap())
+    };
+    assert!(eventually(TIMEOUT, agree), "{}", get());
+    let cli = run(&server, &["ownership", "t", "billing", "--json"]).object(0);
+    for key in ["partitions", "members"] {
+        assert_eq!(cli[key], get()["ownership"][0][key]);
+    }
 }

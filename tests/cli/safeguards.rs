@@ -69,7 +69,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
         "reset t typo --to start --apply -y --force",
         "reset typo c --to start --apply -y --create",
         "topics alter typo --max-len 5 -y",
-        "consumers forget t typo -y",
+        "consumers delete t typo -y",
         "status t typo",
         "ownership t typo",
         "pending t typo",
@@ -115,9 +115,9 @@ fn discarding_unprocessed_messages_needs_force() {
             &[GROUP, PENDING],
             "reset t c --to end --pending drop --apply",
         ),
-        (&[GROUP, PENDING], "consumers forget t c"),
-        (&[DONE, RETRY], "consumers forget t c"),
-        (&[DONE, DUE_RETRY], "consumers forget t c"),
+        (&[GROUP, PENDING], "consumers delete t c"),
+        (&[DONE, RETRY], "consumers delete t c"),
+        (&[DONE, DUE_RETRY], "consumers delete t c"),
         (&[BEHIND], "topics alter t --max-len 1"),
         (&[GROUP, PENDING], "topics alter t --max-len 1"),
         (&[], "topics delete t"),
@@ -147,7 +147,7 @@ fn deleting_unreplayed_dead_letters_needs_force() {
     for line in [
         &format!("dead-letters delete lost billing {first} -y"),
         "dead-letters delete lost billing --all -y",
-        "consumers forget lost billing --dead-letters -y",
+        "consumers delete lost billing --dead-letters -y",
         "topics delete lost --dead-letters -y",
     ] {
         refused(&server, line, 2);

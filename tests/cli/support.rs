@@ -11,6 +11,7 @@ use rustix::{
     fs::OFlags,
     process::{Pid, Signal, kill_process},
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
+    termios::{Winsize, tcsetwinsize},
 };
 use serde_json::Value;
 use streamlane::{
@@ -21,7 +22,7 @@ use streamlane::{
 /// Builds a `streamlane` command with empty stdin.
 pub(crate) fn program(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamlane"));
-    command.args(args).stdin(Stdio::null());
+    command.env("TERM", "xterm").args(args).stdin(Stdio::null());
     command
 }
 
@@ -186,6 +187,13 @@ impl Terminal {
         let controller = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         grantpt(&controller).unwrap();
         unlockpt(&controller).unwrap();
+        let size = Winsize {
+            ws_row: 24,
+            ws_col: 80,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        };
+        tcsetwinsize(&controller, size).unwrap();
         let name = ptsname(&controller, Vec::new()).unwrap();
         let mut options = File::options();
         // Do not make it the controlling terminal of the test process.
@@ -202,12 +210,16 @@ impl Terminal {
         self.device.try_clone().unwrap().into()
     }
 
+    pub(crate) fn send_keys(&self, keys: &str) {
+        (&self.controller).write_all(keys.as_bytes()).unwrap();
+    }
+
     /// Reads output until it contains the given text or the terminal closes.
     pub(crate) fn read_until(&self, words: &str) -> String {
         let (mut seen, mut buf) = (String::new(), [0; 4096]);
         while !seen.contains(words) {
             match (&self.controller).read(&mut buf) {
-                Ok(n) if n > 0 => seen += str::from_utf8(&buf[..n]).unwrap(),
+                Ok(n) if n > 0 => seen += &String::from_utf8_lossy(&buf[..n]),
                 _ => break,
             }
         }

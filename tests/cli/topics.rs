@@ -60,7 +60,7 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
         assert_eq!(partition["length"], number(&server, &format!("XLEN {key}")));
         let stored = ids(&server, &key);
         assert_eq!(
-            partition["last"].as_str(),
+            partition["tail"].as_str(),
             stored.last().map(String::as_str)
         );
     }
@@ -339,4 +339,39 @@ fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
     );
     query(&server, "DEL re:o:{shared}:dotnet");
     run(&server, &["topics", "grow", "shared", "3"]).stdout(0);
+}
+
+#[test]
+fn pending_sorts_before_applying_the_limit() {
+    let server = server();
+    drop(seed_topic(&server, "t", 1, 1100));
+    query(&server, "XGROUP CREATE re:s:{t}:0 c 0");
+    query(&server, "XREADGROUP GROUP c m STREAMS re:s:{t}:0 >");
+    let last = ids(&server, "re:s:{t}:0").pop().unwrap();
+    query(
+        &server,
+        &format!("XCLAIM re:s:{{t}}:0 c m 0 {last} IDLE 9000000"),
+    );
+    for order in ["idle", "deliveries"] {
+        let args = ["pending", "t", "c", "--limit", "1", "--json", "--by", order];
+        assert_eq!(run(&server, &args).object(0)["id"], *last);
+    }
+}
+
+#[test]
+fn errors_name_flags_instead_of_library_options() {
+    let server = server();
+    drop(seed_topic(&server, "t", 1, 1));
+    for (command, flag) in [
+        ("topics alter t --trim none --max-len 5", "--trim"),
+        ("topics alter t --retention 5ms", "--retention"),
+        (
+            "topics alter t --clamp-release-threshold 2",
+            "--clamp-release-threshold",
+        ),
+        ("reset t typo --to start --apply -y", "--create"),
+    ] {
+        let error = run(&server, &command.split(' ').collect::<Vec<_>>()).err;
+        assert!(error.contains(flag) && !error.contains("::"), "{error}");
+    }
 }

@@ -10,8 +10,7 @@ use std::{
 
 /// Asserts that `promtool` accepts `input`. Skips the check if it is missing, unless `CI=true`.
 pub fn promtool(args: &[&str], input: &str) {
-    let program = env::var_os("PROMTOOL").unwrap_or_else(|| "promtool".into());
-    let child = Command::new(program)
+    let child = Command::new("promtool")
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

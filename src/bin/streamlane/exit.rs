@@ -14,11 +14,17 @@ Exit status:
   130 interrupted; partial results were printed";
 
 /// Library options that appear in error messages, and the flags that set them.
-const FLAGS: [(&str, &str); 5] = [
+const FLAGS: &[(&str, &str)] = &[
     ("`PendingPolicy::Keep`", "--pending keep"),
     ("`PendingPolicy::Drop`", "--pending drop"),
     ("`ReplayTo::EveryConsumerOfTheTopic`", "--to everyone"),
     ("`force`", "--force"),
+    ("or force the change", "or pass --force"),
+    ("or force it", "or pass --force"),
+    (" (Reset::force)", ""),
+    (" (Reset::create)", ""),
+    ("another trim mode", "another --trim mode"),
+    ("give the intended length limit", "pass --max-len"),
     ("increase the timeout", "increase --timeout"),
 ];
 

@@ -1,12 +1,14 @@
-//! Global options and connection setup.
+//! Global options and connection setup. `time` parses durations, timestamps and positions.
+
+pub(crate) mod time;
 
 use std::{path::PathBuf, time::Duration};
 
 use streamlane::{Settings, Streams, admin::Admin};
 
 use crate::{
+    args::time::parse_duration,
     exit::{CliError, Result},
-    time_args::parse_duration,
 };
 
 /// Caps the connect timeout regardless of `--timeout`.
@@ -83,4 +85,10 @@ impl GlobalArgs {
     pub(crate) fn admin(&self) -> Result<Admin> {
         Ok(self.open()?.admin())
     }
+}
+
+/// Parses `NAME=VALUE`.
+pub(crate) fn parse_header(text: &str) -> std::result::Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.into(), value.into()))
 }

@@ -1,13 +1,14 @@
-//! Parses and formats durations, timestamps and stream positions.
+//! Parses durations, timestamps and stream positions.
 
 use std::{
     str::FromStr,
     time::{Duration, SystemTime},
 };
 
-use crossbeam_channel::bounded;
-use jiff::Timestamp;
+use jiff::{Span, SpanRelativeTo, Timestamp};
 use streamlane::{StreamId, admin::ResetTo};
+
+use crate::clock::now;
 
 /// The value of `--from` or `--to`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,54 +64,16 @@ pub(crate) fn parse_time(text: &str) -> Result<SystemTime, String> {
         .map_err(|_| "expected an RFC 3339 timestamp (2026-01-31T08:00:00Z) or an age (90m)".into())
 }
 
-pub(crate) fn now() -> SystemTime {
-    SystemTime::try_from(Timestamp::now()).unwrap_or(SystemTime::UNIX_EPOCH)
-}
-
-pub(crate) fn sleep(time: Duration) {
-    let (_open, never) = bounded::<()>(0);
-    let _ = never.recv_timeout(time);
-}
-
-/// Parses an integer with a unit: 500ms, 10s, 5m, 2h, 7d.
+/// Parses a duration such as `500ms`, `1h30m` or `7d`. A day is 24 hours.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || "expected an integer with a unit, such as 500ms, 10s, 5m, 2h or 7d".to_owned();
-    let unit = text
-        .find(|c: char| !c.is_ascii_digit())
-        .ok_or_else(invalid)?;
-    let (number, unit) = text.split_at(unit);
-    let number: u64 = number.parse().map_err(|_| invalid())?;
-    let ms = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(invalid()),
-    };
-    let ms = number.checked_mul(ms).filter(|ms| *ms <= 366 * 86_400_000);
-    let ms = ms.ok_or("duration must be at most 366 days")?;
-    if ms == 0 {
-        return Err("duration must be greater than zero".into());
-    }
-    Ok(Duration::from_millis(ms))
-}
-
-/// Formats a time as RFC 3339 with milliseconds.
-pub(crate) fn format_time(time: SystemTime) -> String {
-    let time = Timestamp::try_from(time).unwrap_or(Timestamp::UNIX_EPOCH);
-    format!("{time:.3}")
-}
-
-/// Formats a duration using its two largest units.
-pub(crate) fn format_duration(d: Duration) -> String {
-    let s = d.as_secs();
-    match s {
-        0 => format!("{} ms", d.as_millis()),
-        1..60 => format!("{}.{} s", s, d.subsec_millis() / 100),
-        60..3600 => format!("{} m {:02} s", s / 60, s % 60),
-        3600..86_400 => format!("{} h {:02} m", s / 3600, s / 60 % 60),
-        _ => format!("{} d {:02} h", s / 86_400, s / 3600 % 24),
+    let duration = text
+        .parse::<Span>()
+        .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
+        .map_err(|_| "expected a number with a unit, such as 500ms, 10s, 5m, 1h30m or 7d")?;
+    match duration.as_millis() {
+        ..1 => Err("duration must be greater than zero (at least 1ms)".into()),
+        ms if ms > 366 * 86_400_000 => Err("duration must be at most 366 days".into()),
+        _ => Ok(duration.unsigned_abs()),
     }
 }
 
@@ -159,6 +122,8 @@ mod tests {
     fn durations_require_a_unit() {
         for (text, ms) in [
             ("1ms", 1),
+            ("1.5s", 1500),
+            ("1h30m", 5_400_000),
             ("10s", 10_000),
             ("5m", 300_000),
             ("2h", 7_200_000),
@@ -174,9 +139,9 @@ mod tests {
             "",
             "5",
             "s",
-            "1.5s",
+            "1us",
             "0s",
-            "5 s",
+            "1mo",
             "5S",
             "400d",
             "99999999999999999999s",
@@ -184,23 +149,5 @@ mod tests {
         ] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn formats_durations_and_timestamps() {
-        for (ms, text) in [
-            (0, "0 ms"),
-            (999, "999 ms"),
-            (1_500, "1.5 s"),
-            (61_000, "1 m 01 s"),
-            (3_660_000, "1 h 01 m"),
-            (90_000_000, "1 d 01 h"),
-        ] {
-            assert_eq!(format_duration(Duration::from_millis(ms)), text);
-        }
-        assert_eq!(
-            format_time(UNIX_EPOCH + Duration::from_millis(1_500)),
-            "1970-01-01T00:00:01.500Z"
-        );
     }
 }

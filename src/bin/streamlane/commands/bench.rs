@@ -2,26 +2,23 @@
 
 use std::{
     hash::{BuildHasher, RandomState},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
+use indicatif::ProgressBar;
 use serde::Serialize;
 use streamlane::{
     HandlerResult, Message, Publisher, Streams,
     config::TopicSettings,
-    outbox::Command,
     producer::Record,
     testing::{eventually, now_ns},
 };
 
 use crate::{
-    demo::{keys_of, text::with_commas},
+    args::GlobalArgs,
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, Table},
-    stderr::with_progress,
-    topic_lookup,
+    output::{Output, format::with_commas, progress, table::Table},
+    topic_keys,
 };
 
 const CONSUMER: &str = "bench";
@@ -35,9 +32,9 @@ const CONSUMER: &str = "bench";
 /// them, and deletes the topic. An interrupted run leaves keys containing
 /// `{bench-`.
 ///
-/// JSON output: one object with "messages", "size", "partitions", "single" and
-/// "batches" (each with "messages", "per_s", "p50_us", "p99_us"), and "handled"
-/// ("messages", "per_s").
+/// JSON output: one object with "messages", "size", "partitions", and "single",
+/// "batches" and "handled" (each with "messages", "per_s", and the publish
+/// latencies "p50_us" and "p99_us").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Bench {
@@ -63,27 +60,21 @@ struct BenchReport {
     messages: u32,
     size: u32,
     partitions: u32,
-    single: PublishRates,
-    batches: PublishRates,
-    handled: ConsumeRates,
+    single: Rates,
+    batches: Rates,
+    handled: Rates,
 }
 
 #[derive(Serialize)]
-struct PublishRates {
+struct Rates {
     messages: u64,
     per_s: u64,
-    p50_us: u64,
-    p99_us: u64,
-}
-
-#[derive(Serialize)]
-struct ConsumeRates {
-    messages: u64,
-    per_s: u64,
+    p50_us: Option<u64>,
+    p99_us: Option<u64>,
 }
 
 impl Bench {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let topic = format!("bench-{:016x}", RandomState::new().hash_one(0));
         let settings = global.settings()?.with_topic(
             &topic,
@@ -93,14 +84,26 @@ impl Bench {
         );
         let streams = Streams::open(settings)?;
         let report = self.measure(&streams, &topic);
-        let removed = remove(&streams, &topic, self.partitions, global.timeout);
+        let removed = topic_keys::delete(
+            &streams,
+            (&topic, CONSUMER),
+            self.partitions,
+            global.timeout,
+        );
         let report = report?;
-        let mut out = Output::new(global);
-        out.object(&report)?;
-        if !out.is_json() {
-            out.raw(table(&report).to_string().as_bytes())?;
-        }
-        out.flush()?;
+        let rows = [
+            ("published one at a time", &report.single),
+            ("published in batches", &report.batches),
+            ("handled", &report.handled),
+        ];
+        let micros = |us: Option<u64>| us.map_or(String::new(), |us| format!("{us} µs"));
+        let table = Table::new(&rows)
+            .left("", |(phase, _)| phase)
+            .right("messages", |(_, rates)| with_commas(rates.messages))
+            .right("messages/s", |(_, rates)| with_commas(rates.per_s))
+            .right("p50", |(_, rates)| micros(rates.p50_us))
+            .right("p99", |(_, rates)| micros(rates.p99_us));
+        out.show(&report, table)?;
         removed
             .map_err(|e| CliError::failed(format!("topic {topic} could not be removed: {e}")))?;
         Ok(Exit::Success)
@@ -108,31 +111,17 @@ impl Bench {
 
     fn measure(&self, streams: &Streams, topic: &str) -> Result<BenchReport> {
         let publisher = streams.publisher(topic)?;
-        let done = AtomicU64::new(0);
         let all = u64::from(self.messages);
         let singles = (all / 10).min(5_000);
-        let progress = || {
-            let done = done.load(Relaxed);
-            let (label, n) = if done < all {
-                ("published", done)
-            } else {
-                ("handled", done - all)
-            };
-            format!("{label} {} of {}", with_commas(n), with_commas(all))
-        };
-        with_progress(progress, || {
-            let single = self.publish(&publisher, singles, 1, &done)?;
-            let batches = self.publish(&publisher, all - singles, self.batch as usize, &done)?;
-            let handled = drain(streams, topic, all, &done)?;
-            Ok(BenchReport {
-                messages: self.messages,
-                size: self.size,
-                partitions: self.partitions,
-                single,
-                batches,
-                handled,
-            })
-        })?
+        let bar = progress::bar("published", all);
+        Ok(BenchReport {
+            messages: self.messages,
+            size: self.size,
+            partitions: self.partitions,
+            single: self.publish(&publisher, singles, 1, &bar)?,
+            batches: self.publish(&publisher, all - singles, self.batch as usize, &bar)?,
+            handled: drain(streams, topic, all)?,
+        })
     }
 
     fn publish(
@@ -140,8 +129,8 @@ impl Bench {
         publisher: &Publisher,
         n: u64,
         batch_size: usize,
-        done: &AtomicU64,
-    ) -> Result<PublishRates> {
+        bar: &ProgressBar,
+    ) -> Result<Rates> {
         let mut dedicated = publisher.dedicated();
         let body = vec![b'.'; self.size as usize];
         let keys: Vec<_> = (0..64).map(|k| format!("key-{k}")).collect();
@@ -163,28 +152,29 @@ impl Bench {
                 result?;
             }
             next += count as u64;
-            done.fetch_add(count as u64, Relaxed);
+            bar.inc(count as u64);
         }
         let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
         took.sort_unstable();
         let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)] / 1000;
-        Ok(PublishRates {
+        Ok(Rates {
             messages: n,
             per_s: rate(n, seconds),
-            p50_us: at(50),
-            p99_us: at(99),
+            p50_us: Some(at(50)),
+            p99_us: Some(at(99)),
         })
     }
 }
 
-fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<ConsumeRates> {
+fn drain(streams: &Streams, topic: &str, all: u64) -> Result<Rates> {
+    let bar = progress::bar("handled", all);
     let started = now_ns();
     let consumer = streams.consumer(topic).name(CONSUMER).batch_size(1000);
     let consumer = consumer.messages(|_| |_: &Message<'_>| -> HandlerResult { Ok(()) });
     let consumer = consumer.start()?;
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>();
     let finished = eventually(Duration::from_mins(5), || {
-        done.store(all + handled(), Relaxed);
+        bar.set_position(handled());
         handled() >= all
     });
     let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
@@ -195,25 +185,12 @@ fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<C
         )));
     }
     drop(consumer);
-    Ok(ConsumeRates {
+    Ok(Rates {
         messages: all,
         per_s: rate(all, seconds),
+        p50_us: None,
+        p99_us: None,
     })
-}
-
-fn remove(streams: &Streams, topic: &str, partitions: u32, timeout: Duration) -> Result<()> {
-    let keys = keys_of(topic_lookup::prefix(streams), topic, CONSUMER, partitions);
-    let unlink = keys.iter().fold(Command::new("UNLINK"), Command::key);
-    let listed = format!("{}topics", topic_lookup::prefix(streams));
-    let unlist = Command::new("ZREM").key(listed).arg(topic);
-    for reply in streams
-        .admin()
-        .session()?
-        .call_all(&[unlink, unlist], timeout)?
-    {
-        reply?;
-    }
-    Ok(())
 }
 
 #[expect(
@@ -223,35 +200,4 @@ fn remove(streams: &Streams, topic: &str, partitions: u32, timeout: Duration) ->
 )]
 fn rate(n: u64, seconds: f64) -> u64 {
     (n as f64 / seconds.max(1e-9)) as u64
-}
-
-fn table(f: &BenchReport) -> Table {
-    let us = |us: u64| format!("{us} µs");
-    let published = |label: &str, p: &PublishRates| {
-        let numbers = [p.messages, p.per_s].map(with_commas);
-        let [messages, per_s] = numbers;
-        vec![
-            label.to_owned(),
-            messages,
-            per_s,
-            us(p.p50_us),
-            us(p.p99_us),
-        ]
-    };
-    let handled = [f.handled.messages, f.handled.per_s].map(with_commas);
-    let [messages, per_s] = handled;
-    Table::rows(
-        &["", ">messages", ">messages/s", ">p50", ">p99"],
-        [
-            published("published one at a time", &f.single),
-            published("published in batches", &f.batches),
-            vec![
-                "handled".into(),
-                messages,
-                per_s,
-                String::new(),
-                String::new(),
-            ],
-        ],
-    )
 }

@@ -1,13 +1,10 @@
 //! `streamlane completions`: generates shell completion scripts.
 
-use std::io::{self, Write};
-
-use clap::CommandFactory;
 use clap_complete::Shell;
 
 use crate::{
-    Cli,
     exit::{Exit, Result},
+    output::Output,
 };
 
 /// Generate a shell completion script
@@ -23,10 +20,10 @@ pub(crate) struct Completions {
 }
 
 impl Completions {
-    pub(crate) fn run(&self) -> Result {
+    pub(super) fn run(&self, mut cli: clap::Command, out: &mut Output) -> Result {
         let mut text = Vec::new();
-        clap_complete::generate(self.shell, &mut Cli::command(), "streamlane", &mut text);
-        io::stdout().write_all(&text)?;
+        clap_complete::generate(self.shell, &mut cli, "streamlane", &mut text);
+        out.raw(&text)?;
         Ok(Exit::Success)
     }
 }

@@ -4,30 +4,27 @@ use serde_json::json;
 use streamlane::admin::{Admin, ConsumerInfo, ConsumerKind, DeleteConsumerReport};
 
 use crate::{
-    confirm,
+    args::GlobalArgs,
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, Table, escape, escape_lines},
-    status::{id, number},
-    stderr::{print_err, with_progress},
-    time_args::{format_duration, format_time},
+    output::{
+        Output,
+        format::{
+            escape_lines, format_count, format_duration, format_id, format_time, with_commas,
+        },
+        json, progress,
+        stderr::print_err,
+        table::Table,
+    },
 };
 
 /// List and delete the consumers of a topic
 ///
 ///   streamlane consumers list orders
 ///   streamlane consumers delete orders old-billing
-#[derive(Debug, clap::Args)]
-#[command(verbatim_doc_comment)]
-pub(crate) struct Consumers {
-    #[command(subcommand)]
-    command: ConsumersCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum ConsumersCommand {
+#[command(verbatim_doc_comment)]
+pub(crate) enum Consumers {
     List(List),
-    #[command(name = "delete", alias = "forget")]
     Delete(Delete),
 }
 
@@ -44,7 +41,7 @@ enum ConsumersCommand {
 /// "behind_ms", "lag", "pending", "last_seen", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct List {
+pub(crate) struct List {
     /// Topic name
     topic: String,
 
@@ -66,7 +63,7 @@ struct List {
 /// "scheduled_retries", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Delete {
+pub(crate) struct Delete {
     /// Topic name
     topic: String,
     /// Consumer name
@@ -80,47 +77,36 @@ struct Delete {
 }
 
 impl Consumers {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
-        let mut out = Output::new(global);
-        let end = match &self.command {
-            ConsumersCommand::List(list) => list.run(&admin, &mut out),
-            ConsumersCommand::Delete(delete) => delete.run(&admin, global, &mut out),
-        }?;
-        out.flush()?;
-        Ok(end)
+        match self {
+            Self::List(list) => list.run(&admin, out),
+            Self::Delete(delete) => delete.run(&admin, global, out),
+        }
     }
 }
 
 impl List {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let found = if self.all {
-            let progress = || "scanning keys".to_owned();
-            with_progress(progress, || admin.find_consumers(&self.topic))??
+            progress::with_spinner("scanning keys", || admin.find_consumers(&self.topic))?
         } else {
             admin.consumers(&self.topic)?
         };
         for c in &found {
-            out.object(&object(c))?;
+            out.object(&to_json(c))?;
         }
-        if !out.is_json() {
-            let head = [
-                "consumer",
-                "kind",
-                ">members",
-                "committed",
-                ">behind",
-                ">lag",
-                ">pending",
-                ">dead letters",
-                "last seen",
-            ];
-            out.raw(
-                Table::rows(&head, found.iter().map(row))
-                    .to_string()
-                    .as_bytes(),
-            )?;
-        }
+        let table = Table::new(&found)
+            .left("consumer", |c| &c.name)
+            .left("kind", |c| kind_name(c.kind))
+            .right("members", |c| c.members.len())
+            .left("committed", |c| format_id(c.committed))
+            .right("behind", |c| c.time_lag.map_or("?".into(), format_duration))
+            .right("lag", |c| format_count(c.lag))
+            .right("pending", |c| with_commas(c.pending))
+            .right("dead letters", |c| with_commas(c.dead_letters))
+            .left("last seen", |c| c.last_seen.map_or("?".into(), format_time));
+        out.line(table)?;
         Ok(Exit::Success)
     }
 }
@@ -133,34 +119,19 @@ fn kind_name(kind: ConsumerKind) -> &'static str {
     }
 }
 
-fn object(c: &ConsumerInfo) -> serde_json::Value {
-    let ms = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+fn to_json(c: &ConsumerInfo) -> serde_json::Value {
     json!({
         "consumer": c.name,
         "kind": kind_name(c.kind),
         "registered": c.registered,
         "members": c.members.len(),
-        "committed": c.committed.map(|id| id.to_string()),
-        "behind_ms": c.time_lag.map(ms),
+        "committed": json::id(c.committed),
+        "behind_ms": c.time_lag.map(json::millis),
         "lag": c.lag,
         "pending": c.pending,
         "last_seen": c.last_seen.map(format_time),
         "dead_letters": c.dead_letters,
     })
-}
-
-fn row(c: &ConsumerInfo) -> Vec<String> {
-    vec![
-        escape(c.name.as_bytes()),
-        kind_name(c.kind).into(),
-        c.members.len().to_string(),
-        id(c.committed),
-        c.time_lag.map_or("?".into(), format_duration),
-        number(c.lag),
-        c.pending.to_string(),
-        c.dead_letters.to_string(),
-        c.last_seen.map_or("?".into(), format_time),
-    ]
 }
 
 impl Delete {
@@ -175,9 +146,7 @@ impl Delete {
             delete = delete.force();
         }
         let preview = delete.preview()?;
-        let Self {
-            topic, consumer, ..
-        } = self;
+        let (topic, consumer) = (&self.topic, &self.consumer);
         if preview.is_empty() {
             print_err(format_args!(
                 "consumer {consumer} has no stored state on topic {topic}"
@@ -185,7 +154,6 @@ impl Delete {
             return Ok(Exit::CheckFailed);
         }
         out.line(escape_lines(&preview.to_string()))?;
-        out.flush()?;
         if !self.force && !preview.alive.is_empty() {
             return Err(CliError::failed(format!(
                 "consumer {consumer} is running; stop it first, or pass --force"
@@ -194,23 +162,19 @@ impl Delete {
         if !self.force && !preview.unprocessed.is_empty() {
             return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
-        confirm::require(
-            global,
-            &format!("This permanently deletes consumer {consumer} of topic {topic}."),
-        )?;
-        let done = delete.apply()?;
-        out.object(&report_json(&done))?;
-        out.line("deleted")?;
+        let action = format!("This permanently deletes consumer {consumer} of topic {topic}.");
+        out.confirm(global.yes, &action)?;
+        out.show(&report_json(&delete.apply()?), "deleted")?;
         Ok(Exit::Success)
     }
 }
 
-fn report_json(f: &DeleteConsumerReport) -> serde_json::Value {
+fn report_json(report: &DeleteConsumerReport) -> serde_json::Value {
     json!({
-        "keys": f.keys,
-        "groups": f.groups,
-        "pending": f.pending,
-        "scheduled_retries": f.scheduled_retries,
-        "dead_letters": f.dead_letters,
+        "keys": report.keys,
+        "groups": report.groups,
+        "pending": report.pending,
+        "scheduled_retries": report.scheduled_retries,
+        "dead_letters": report.dead_letters,
     })
 }

@@ -6,19 +6,22 @@ use serde::Serialize;
 use streamlane::{
     StreamId,
     admin::{
-        Admin, DeadLetter, DeadLetterReason, DeadLetters as Letters, ReplayResult, ReplaySummary,
-        ReplayTo,
+        Admin, DeadLetter, DeadLetterReason, DeadLetters as DeadLetterQuery, ReplayResult,
+        ReplaySummary, ReplayTo,
     },
 };
 
 use crate::{
-    confirm, entry,
+    args::{GlobalArgs, time::parse_time},
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    job::Job,
-    out::{Output, Table, escape, truncate},
-    text::{Bytes, insert},
-    time_args::{format_time, parse_time},
+    output::{
+        Output, entry,
+        format::{escape, format_time, truncate},
+        json,
+        progress::Job,
+        stderr::print_err,
+        table::Table,
+    },
 };
 
 const PAGE_LEN: usize = 500;
@@ -29,15 +32,9 @@ const PAGE_LEN: usize = 500;
 ///   streamlane dead-letters show orders billing 1726000000000-0
 ///   streamlane dead-letters replay orders billing --all --to everyone
 ///   streamlane dead-letters delete orders billing --all --until 30d --force
-#[derive(Debug, clap::Args)]
-#[command(verbatim_doc_comment)]
-pub(crate) struct DeadLetters {
-    #[command(subcommand)]
-    command: DeadLettersCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum DeadLettersCommand {
+#[command(verbatim_doc_comment)]
+pub(crate) enum DeadLetters {
     List(List),
     Show(Show),
     Replay(ReplayArgs),
@@ -64,20 +61,20 @@ impl ConsumerArgs {
         Err(CliError::no_consumer(topic, consumer))
     }
 
-    fn letters(&self, admin: &Admin, global: &GlobalArgs) -> Letters {
-        let letters = admin.dead_letters(&self.topic, &self.consumer);
-        letters.timeout(global.timeout)
+    fn query(&self, admin: &Admin, global: &GlobalArgs) -> DeadLetterQuery {
+        let query = admin.dead_letters(&self.topic, &self.consumer);
+        query.timeout(global.timeout)
     }
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, PartialEq, clap::Args)]
 struct FilterArgs {
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
 
     /// Filter by failure reason
-    #[arg(long, value_name = "REASON", value_parser = reason)]
+    #[arg(long, value_name = "REASON", value_parser = parse_reason)]
     reason: Option<DeadLetterReason>,
 
     /// Filter by partition
@@ -98,43 +95,66 @@ struct FilterArgs {
 }
 
 impl FilterArgs {
-    fn apply(&self, mut letters: Letters) -> Letters {
+    fn apply(&self, mut query: DeadLetterQuery) -> DeadLetterQuery {
         if let Some(message_type) = &self.message_type {
-            letters = letters.message_type(message_type.as_bytes());
+            query = query.message_type(message_type.as_bytes());
         }
         if let Some(reason) = self.reason {
-            letters = letters.reason(reason);
+            query = query.reason(reason);
         }
         if let Some(partition) = self.partition {
-            letters = letters.partition(partition);
+            query = query.partition(partition);
         }
         if let Some(since) = self.since {
-            letters = letters.since(since);
+            query = query.since(since);
         }
         if let Some(until) = self.until {
-            letters = letters.until(until);
+            query = query.until(until);
         }
         if self.unreplayed {
-            letters = letters.unreplayed();
+            query = query.unreplayed();
         }
-        letters
+        query
     }
+}
 
-    fn is_empty(&self) -> bool {
-        let Self {
-            message_type,
-            reason,
-            partition,
-            since,
-            until,
-            unreplayed,
-        } = self;
-        message_type.is_none()
-            && reason.is_none()
-            && partition.is_none()
-            && since.is_none()
-            && until.is_none()
-            && !unreplayed
+// The dead letters that `replay` or `delete` applies to.
+#[derive(Debug, clap::Args)]
+struct Selection {
+    #[command(flatten)]
+    source: ConsumerArgs,
+    /// Dead-letter IDs
+    #[arg(
+        value_name = "ID",
+        required_unless_present = "all",
+        conflicts_with = "all"
+    )]
+    ids: Vec<StreamId>,
+    /// Select all dead letters that match the filters
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    filter: FilterArgs,
+}
+
+impl Selection {
+    /// Returns the filtered query and the number of selected dead letters.
+    fn resolve(&self, admin: &Admin, global: &GlobalArgs) -> Result<(DeadLetterQuery, u64)> {
+        if !self.all && self.filter != FilterArgs::default() {
+            return Err(CliError::usage(
+                "filters require --all and cannot be combined with IDs",
+            ));
+        }
+        let query = self.filter.apply(self.source.query(admin, global));
+        let count = if self.all {
+            query.count()?
+        } else {
+            self.ids.len() as u64
+        };
+        if count == 0 {
+            self.source.check(admin)?;
+        }
+        Ok((query, count))
     }
 }
 
@@ -150,7 +170,7 @@ impl FilterArgs {
 /// or null).
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct List {
+pub(crate) struct List {
     #[command(flatten)]
     source: ConsumerArgs,
     #[command(flatten)]
@@ -170,7 +190,7 @@ struct List {
 ///   streamlane dead-letters show orders billing 1726000000000-0
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Show {
+pub(crate) struct Show {
     #[command(flatten)]
     source: ConsumerArgs,
     /// Dead-letter ID
@@ -192,21 +212,9 @@ struct Show {
     verbatim_doc_comment,
     override_usage = "streamlane dead-letters replay --to <DEST> <TOPIC> <CONSUMER> [ID]..."
 )]
-struct ReplayArgs {
+pub(crate) struct ReplayArgs {
     #[command(flatten)]
-    source: ConsumerArgs,
-    /// Dead-letter IDs
-    #[arg(
-        value_name = "ID",
-        required_unless_present = "all",
-        conflicts_with = "all"
-    )]
-    ids: Vec<StreamId>,
-    /// Select all dead letters that match the filters
-    #[arg(long)]
-    all: bool,
-    #[command(flatten)]
-    filter: FilterArgs,
+    selection: Selection,
 
     /// Recipients of the replayed messages
     #[arg(long, value_enum, value_name = "DEST")]
@@ -236,21 +244,9 @@ enum Recipient {
 /// JSON output: one object with "deleted".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Delete {
+pub(crate) struct Delete {
     #[command(flatten)]
-    source: ConsumerArgs,
-    /// Dead-letter IDs
-    #[arg(
-        value_name = "ID",
-        required_unless_present = "all",
-        conflicts_with = "all"
-    )]
-    ids: Vec<StreamId>,
-    /// Select all dead letters that match the filters
-    #[arg(long)]
-    all: bool,
-    #[command(flatten)]
-    filter: FilterArgs,
+    selection: Selection,
     /// Also delete dead letters that were never replayed
     #[arg(long)]
     force: bool,
@@ -266,25 +262,22 @@ struct ReplayCounts {
 }
 
 impl DeadLetters {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
-        let mut out = Output::new(global);
-        let end = match &self.command {
-            DeadLettersCommand::List(list) => list.run(&admin, global, &mut out),
-            DeadLettersCommand::Show(show) => show.run(&admin, global, &mut out),
-            DeadLettersCommand::Replay(replay) => replay.run(&admin, global, &mut out),
-            DeadLettersCommand::Delete(delete) => delete.run(&admin, global, &mut out),
-        }?;
-        out.flush()?;
-        Ok(end)
+        match self {
+            Self::List(list) => list.run(&admin, global, out),
+            Self::Show(show) => show.run(&admin, global, out),
+            Self::Replay(replay) => replay.run(&admin, global, out),
+            Self::Delete(delete) => delete.run(&admin, global, out),
+        }
     }
 }
 
 impl List {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let letters = self.filter.apply(self.source.letters(admin, global));
+        let query = self.filter.apply(self.source.query(admin, global));
         if self.count {
-            let count = letters.count()?;
+            let count = query.count()?;
             if count == 0 {
                 self.source.check(admin)?;
             }
@@ -293,37 +286,24 @@ impl List {
             return Ok(Exit::Success);
         }
         let (mut from, mut left) = (None, self.limit);
-        let head = [
-            ">partition",
-            "id",
-            "last failure",
-            "reason",
-            ">deliveries",
-            "type",
-            "key",
-            "error",
-            "replayed",
-        ];
-        let mut table = Table::new(&head);
+        let mut found = Vec::new();
         loop {
-            let page = letters.page(from, left.min(PAGE_LEN))?;
+            let page = query.page(from, left.min(PAGE_LEN))?;
             left -= page.letters.len().min(left);
             for letter in &page.letters {
-                out.object(&json(letter))?;
-                table.row(row(letter));
+                out.object(&to_json(letter))?;
             }
+            found.extend(page.letters.iter().map(row));
             from = page.next;
             if left == 0 || from.is_none() {
                 break;
             }
         }
         // Check the names only now: dead letters can outlive their topic and consumer.
-        if table.is_empty() {
+        if found.is_empty() {
             self.source.check(admin)?;
         }
-        if !out.is_json() {
-            out.raw(table.to_string().as_bytes())?;
-        }
+        out.line(table(&found))?;
         if from.is_some() {
             out.line(format_args!(
                 "output truncated; raise --limit, or pass --count for the total"
@@ -335,11 +315,11 @@ impl List {
 
 impl Show {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let Some(letter) = self.source.letters(admin, global).show(self.id)? else {
+        let Some(letter) = self.source.query(admin, global).show(self.id)? else {
             report_not_found(self.id);
             return Ok(Exit::CheckFailed);
         };
-        out.object(&json(&letter))?;
+        out.object(&to_json(&letter))?;
         for (name, value) in details(&letter) {
             out.line(format_args!("{name:14} {value}"))?;
         }
@@ -349,13 +329,10 @@ impl Show {
 
 impl ReplayArgs {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        reject_filters_with_ids(&self.ids, &self.filter)?;
         let job = Job::new()?;
-        let mut letters = self
-            .filter
-            .apply(self.source.letters(&job.watch(admin), global));
+        let (mut query, n) = self.selection.resolve(&job.attach(admin), global)?;
         if self.allow_missing_payload {
-            letters = letters.allow_missing_payload();
+            query = query.allow_missing_payload();
         }
         let (to, recipients) = match self.to {
             Recipient::Everyone => (
@@ -364,53 +341,43 @@ impl ReplayArgs {
             ),
             Recipient::Consumer => (ReplayTo::ThisConsumer, "to this consumer only"),
         };
-        let n = if self.all {
-            letters.count()?
-        } else {
-            self.ids.len() as u64
-        };
-        if n == 0 {
-            self.source.check(admin)?;
-        }
-        let ConsumerArgs { topic, consumer } = &self.source;
-        confirm::require(
-            global,
-            &format!(
-                "This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}."
-            ),
-        )?;
+        let ConsumerArgs { topic, consumer } = &self.selection.source;
+        let action =
+            format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
+        out.confirm(global.yes, &action)?;
         let done = job.run("replaying", (n, "dead letters"), || {
-            if self.all {
-                letters.replay_all(to, self.rate).map(ReplayCounts::from)
+            if self.selection.all {
+                query.replay_all(to, self.rate).map(ReplayCounts::from)
             } else {
-                self.replay_each(&letters, to, &job)
+                self.replay_each(&query, to, &job)
             }
         })?;
-        out.show(&done, |d| {
-            format!(
-                "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
+        let text = format!(
+            "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
                  found {}",
-                d.replayed, d.already_replayed, d.malformed, d.payload_missing, d.not_found
-            )
-        })?;
+            done.replayed,
+            done.already_replayed,
+            done.malformed,
+            done.payload_missing,
+            done.not_found
+        );
+        out.show(&done, text)?;
         let succeeded = done.malformed + done.payload_missing + done.not_found == 0;
-        Ok(job.end(Exit::success_if(succeeded)))
+        Ok(job.exit_status(Exit::success_if(succeeded)))
     }
-}
 
-impl ReplayArgs {
     fn replay_each(
         &self,
-        letters: &Letters,
+        query: &DeadLetterQuery,
         to: ReplayTo,
         job: &Job,
     ) -> streamlane::Result<ReplayCounts> {
         let mut done = ReplayCounts::default();
-        for (n, id) in (0..).zip(&self.ids) {
+        for (n, id) in (0..).zip(&self.selection.ids) {
             if !job.report_progress(n) {
                 break;
             }
-            match letters.replay(*id, to)? {
+            match query.replay(*id, to)? {
                 ReplayResult::Replayed(_) => done.replayed += 1,
                 ReplayResult::AlreadyReplayed(_) => done.already_replayed += 1,
                 ReplayResult::Malformed => done.malformed += 1,
@@ -439,47 +406,33 @@ impl From<ReplaySummary> for ReplayCounts {
 
 impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        reject_filters_with_ids(&self.ids, &self.filter)?;
         let job = Job::new()?;
-        let letters = self
-            .filter
-            .apply(self.source.letters(&job.watch(admin), global));
-        let n = if self.all {
-            letters.count()?
-        } else {
-            self.ids.len() as u64
-        };
-        if n == 0 {
-            self.source.check(admin)?;
-        }
+        let (query, n) = self.selection.resolve(&job.attach(admin), global)?;
         if !self.force {
-            self.refuse_unreplayed(&letters)?;
+            self.refuse_unreplayed(&query)?;
         }
-        let ConsumerArgs { topic, consumer } = &self.source;
-        confirm::require(
-            global,
-            &format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}."),
-        )?;
-        let deleted = if self.all {
-            job.run("deleting", (n, "dead letters"), || letters.delete_all())?
+        let ConsumerArgs { topic, consumer } = &self.selection.source;
+        let action =
+            format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}.");
+        out.confirm(global.yes, &action)?;
+        let deleted = if self.selection.all {
+            job.run("deleting", (n, "dead letters"), || query.delete_all())?
         } else {
-            self.delete_each(&letters)?
+            self.delete_each(&query)?
         };
         out.object(&serde_json::json!({ "deleted": deleted }))?;
         out.line(format_args!("deleted {deleted}"))?;
-        Ok(job.end(Exit::success_if(self.all || deleted == n)))
+        Ok(job.exit_status(Exit::success_if(self.selection.all || deleted == n)))
     }
-}
 
-impl Delete {
-    fn refuse_unreplayed(&self, letters: &Letters) -> Result<()> {
-        let mut count = if self.all {
-            letters.clone().unreplayed().count()?
+    fn refuse_unreplayed(&self, query: &DeadLetterQuery) -> Result<()> {
+        let mut count = if self.selection.all {
+            query.clone().unreplayed().count()?
         } else {
             0
         };
-        for id in &self.ids {
-            count += u64::from(letters.show(*id)?.is_some_and(|l| l.replayed.is_none()));
+        for id in &self.selection.ids {
+            count += u64::from(query.show(*id)?.is_some_and(|l| l.replayed.is_none()));
         }
         if count == 0 {
             return Ok(());
@@ -490,10 +443,10 @@ impl Delete {
     }
 
     /// Deletes the IDs individually, so that missing ones can be reported.
-    fn delete_each(&self, letters: &Letters) -> streamlane::Result<u64> {
+    fn delete_each(&self, query: &DeadLetterQuery) -> streamlane::Result<u64> {
         let mut deleted = 0;
-        for id in &self.ids {
-            match letters.delete(&[*id])? {
+        for id in &self.selection.ids {
+            match query.delete(&[*id])? {
                 0 => report_not_found(*id),
                 n => deleted += n,
             }
@@ -503,22 +456,26 @@ impl Delete {
 }
 
 fn report_not_found(id: StreamId) {
-    crate::stderr::print_err(format_args!("dead letter {id} not found"));
+    print_err(format_args!("dead letter {id} not found"));
 }
 
-/// Filters do not apply to explicit IDs, so reject the combination instead of ignoring them.
-fn reject_filters_with_ids(ids: &[StreamId], filter: &FilterArgs) -> Result<()> {
-    if ids.is_empty() || filter.is_empty() {
-        return Ok(());
-    }
-    Err(CliError::usage(
-        "filters require --all and cannot be combined with IDs",
-    ))
+fn table(rows: &[[String; 9]]) -> Table<'_, [String; 9]> {
+    Table::new(rows)
+        .right("partition", |row| &row[0])
+        .left("id", |row| &row[1])
+        .left("last failure", |row| &row[2])
+        .left("reason", |row| &row[3])
+        .right("deliveries", |row| &row[4])
+        .left("type", |row| &row[5])
+        .left("key", |row| &row[6])
+        .left("error", |row| &row[7])
+        .left("replayed", |row| &row[8])
 }
 
-fn row(letter: &DeadLetter) -> Vec<String> {
+/// Extracts the cells, so that a long list does not keep every body in memory.
+fn row(letter: &DeadLetter) -> [String; 9] {
     let text = |bytes: Option<&[u8]>| bytes.map_or(String::new(), |b| truncate(&escape(b), 24));
-    vec![
+    [
         letter.partition.to_string(),
         letter.id.to_string(),
         format_time(letter.last_failure),
@@ -526,7 +483,7 @@ fn row(letter: &DeadLetter) -> Vec<String> {
         letter.deliveries.to_string(),
         text(letter.message_type()),
         text(letter.key()),
-        truncate(&escape(letter.error.as_bytes()), 60),
+        truncate(&escape(&letter.error), 60),
         letter.replayed.map_or(String::new(), |r| r.id.to_string()),
     ]
 }
@@ -546,7 +503,7 @@ fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {
             "reason",
             letter.reason.map_or("?", DeadLetterReason::as_str).into(),
         ),
-        ("error", escape(letter.error.as_bytes())),
+        ("error", escape(&letter.error)),
         ("type", text(letter.message_type())),
         ("key", text(letter.key())),
         ("headers", headers(letter)),
@@ -578,7 +535,7 @@ fn headers(letter: &DeadLetter) -> String {
     headers.join("; ")
 }
 
-fn json(letter: &DeadLetter) -> serde_json::Value {
+fn to_json(letter: &DeadLetter) -> serde_json::Value {
     let mut object = serde_json::json!({
         "id": letter.id.to_string(),
         "topic": letter.topic,
@@ -596,17 +553,13 @@ fn json(letter: &DeadLetter) -> serde_json::Value {
         "payload": entry::payload(letter.payload()),
         "headers": entry::headers_json(letter.headers()),
     });
-    for (name, value) in [
-        ("type", letter.message_type()),
-        ("key", letter.key()),
-        ("body", letter.body()),
-    ] {
-        insert(&mut object, name, value.map(Bytes));
-    }
+    json::insert(&mut object, "type", letter.message_type());
+    json::insert(&mut object, "key", letter.key());
+    json::insert(&mut object, "body", letter.body());
     object
 }
 
-fn reason(text: &str) -> std::result::Result<DeadLetterReason, String> {
+fn parse_reason(text: &str) -> std::result::Result<DeadLetterReason, String> {
     use DeadLetterReason::{Deliveries, Handler, Malformed, PayloadMissing, Retries};
     let all = [Retries, Deliveries, Handler, Malformed, PayloadMissing];
     let found = all.into_iter().find(|r| r.as_str() == text);

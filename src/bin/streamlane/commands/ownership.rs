@@ -1,12 +1,12 @@
 //! `streamlane ownership`: shows the partition assignment.
 
-use serde::Serialize;
+use serde_json::{Value, json};
 use streamlane::consumer::Member;
 
 use crate::{
+    args::GlobalArgs,
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, Table, escape},
+    output::{Output, format::escape, json, table::Table},
 };
 
 /// Show which instance owns each partition of a consumer
@@ -29,87 +29,43 @@ pub(crate) struct Ownership {
     consumer: String,
 }
 
-#[derive(Serialize)]
-struct OwnershipJson {
-    topic: String,
-    consumer: String,
-    fully_assigned: bool,
-    partitions: Vec<Partition>,
-    members: Vec<Instance>,
-}
-
-#[derive(Serialize)]
-struct Partition {
-    partition: usize,
-    owner: Option<Instance>,
-}
-
-#[derive(Serialize)]
-#[expect(clippy::struct_field_names, reason = "these are the JSON field names")]
-struct Instance {
-    instance: String,
-    pod: String,
-    epoch: String,
-}
-
-impl From<&Member> for Instance {
-    fn from(m: &Member) -> Self {
-        Self {
-            instance: m.instance.clone(),
-            pod: m.pod.clone(),
-            epoch: m.epoch.clone(),
-        }
-    }
-}
-
 impl Ownership {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let map = global.admin()?.ownership(&self.topic, &self.consumer)?;
         let owned = map.owners.iter().flatten().count();
         let orphaned = map.orphaned();
         let healthy = is_healthy(owned, map.owners.len(), map.members.len()) && orphaned.is_empty();
-        let report = OwnershipJson {
-            topic: self.topic.clone(),
-            consumer: self.consumer.clone(),
-            fully_assigned: map.is_fully_assigned() && owned > 0,
-            partitions: (map.owners.iter().enumerate())
-                .map(|(partition, owner)| Partition {
-                    partition,
-                    owner: owner.as_ref().map(Instance::from),
-                })
-                .collect(),
-            members: map.members.iter().map(Instance::from).collect(),
-        };
-        let mut out = Output::new(global);
-        out.object(&report)?;
-        if !out.is_json() {
-            if map.owners.is_empty() {
-                return Err(CliError::no_topic(&self.topic));
-            }
-            let rows: Vec<_> = report.partitions.iter().map(row).collect();
-            out.raw(
-                Table::rows(&[">partition", "owner", "instance", "epoch"], rows)
-                    .to_string()
-                    .as_bytes(),
-            )?;
-            let names: Vec<_> = map
-                .members
-                .iter()
-                .map(|m| crate::out::escape(m.to_string().as_bytes()))
-                .collect();
-            let colon = if names.is_empty() { "" } else { ": " };
-            out.line(format_args!(
-                "{} instance(s){colon}{}",
-                names.len(),
-                names.join(", ")
-            ))?;
-            if !orphaned.is_empty() {
-                out.line(format_args!(
-                    "partitions {orphaned:?} are leased to a process that is gone"
-                ))?;
-            }
+        if map.owners.is_empty() && !out.is_json() {
+            return Err(CliError::no_topic(&self.topic));
         }
-        out.flush()?;
+        let owners: Vec<_> = map.owners.iter().map(Option::as_ref).enumerate().collect();
+        let partitions = owners
+            .iter()
+            .map(|(p, owner)| json!({ "partition": p, "owner": owner.map(json::member) }));
+        out.object(&json!({
+            "topic": self.topic,
+            "consumer": self.consumer,
+            "fully_assigned": map.is_fully_assigned() && owned > 0,
+            "partitions": partitions.collect::<Value>(),
+            "members": map.members.iter().map(json::member).collect::<Value>(),
+        }))?;
+        let table = Table::new(&owners)
+            .right("partition", |(partition, _)| partition)
+            .left("owner", |(_, m)| {
+                m.map_or("unassigned".into(), Member::to_string)
+            })
+            .left("instance", |(_, m)| m.map_or("", |m| &m.instance))
+            .left("epoch", |(_, m)| m.map_or("", |m| &m.epoch));
+        out.line(table)?;
+        let names: Vec<_> = map.members.iter().map(Member::to_string).collect();
+        let colon = if names.is_empty() { "" } else { ": " };
+        let (count, names) = (names.len(), escape(names.join(", ")));
+        out.line(format_args!("{count} member(s){colon}{names}"))?;
+        if !orphaned.is_empty() {
+            out.line(format_args!(
+                "partitions {orphaned:?} are leased to a process that is gone"
+            ))?;
+        }
         Ok(Exit::success_if(healthy))
     }
 }
@@ -117,24 +73,6 @@ impl Ownership {
 fn is_healthy(owned: usize, partitions: usize, members: usize) -> bool {
     let all_or_none = owned == partitions || owned == 0;
     all_or_none && partitions > 0 && owned + members > 0
-}
-
-fn row(p: &Partition) -> Vec<String> {
-    let of = |f: fn(&Instance) -> &String| {
-        p.owner
-            .as_ref()
-            .map_or(String::new(), |o| escape(f(o).as_bytes()))
-    };
-    let pod = match &p.owner {
-        None => "unassigned".into(),
-        Some(_) => of(|o| &o.pod),
-    };
-    vec![
-        p.partition.to_string(),
-        pod,
-        of(|o| &o.instance),
-        of(|o| &o.epoch),
-    ]
 }
 
 #[cfg(test)]

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use serde_json::json;
 use streamlane::{
-    admin::{PendingMessage, PendingOrder, PendingPage},
+    admin::{PendingMessage, PendingOrder},
     health::PartitionStatus,
 };
 
 use crate::{
+    args::{GlobalArgs, time::parse_duration},
     exit::{Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, Table, escape},
-    time_args::{format_duration, parse_duration},
+    output::{Output, format::format_duration, json, stderr::print_err, table::Table},
 };
 
 const PAGE_LEN: usize = 1000;
@@ -53,7 +52,7 @@ pub(crate) struct Pending {
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
 
-    /// Sort order
+    /// Sort order, applied before --limit
     #[arg(long, value_enum, value_name = "ORDER", default_value = "id")]
     by: SortBy,
 }
@@ -69,10 +68,10 @@ enum SortBy {
 }
 
 impl Pending {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
         let Some(group) = admin.group(&self.topic, &self.consumer)? else {
-            crate::stderr::print_err(format_args!(
+            print_err(format_args!(
                 "topic {} has no consumer group {}",
                 self.topic, self.consumer
             ));
@@ -90,68 +89,53 @@ impl Pending {
         if let Some(idle) = self.min_idle {
             pending = pending.min_idle(idle);
         }
-        let mut found: Option<PendingPage> = None;
-        let mut from = None;
-        loop {
-            let fetched = found.as_ref().map_or(0, |f| f.messages.len());
-            let page = pending.page(from, (self.limit - fetched).clamp(1, PAGE_LEN))?;
-            from = page.next;
-            match &mut found {
-                Some(found) => found.messages.extend(page.messages),
-                None => found = Some(page),
-            }
-            let fetched = found.as_ref().map_or(0, |f| f.messages.len());
-            if from.is_none() || fetched >= self.limit {
-                break;
-            }
-        }
-        let mut page = found.unwrap_or_else(|| unreachable!("the loop reads at least one page"));
-        page.sort_by(match self.by {
+        let order = match self.by {
             SortBy::Id => PendingOrder::Id,
             SortBy::Idle => PendingOrder::Idle,
             SortBy::Deliveries => PendingOrder::Deliveries,
-        });
-        let mut out = Output::new(global);
+        };
+        // Redis lists by partition and ID, so the top entries can be on any page.
+        let mut page = pending.page(None, PAGE_LEN)?;
+        let mut is_truncated = false;
+        loop {
+            page.sort_by(order);
+            is_truncated |= page.messages.len() > self.limit;
+            page.messages.truncate(self.limit);
+            if page.next.is_none() {
+                break;
+            }
+            let next = pending.page(page.next, PAGE_LEN)?;
+            page.messages.extend(next.messages);
+            page.next = next.next;
+        }
         for m in &page.messages {
             out.object(&json!({
                 "partition": if m.partition == PartitionStatus::RETRIES { json!("retry") } else { json!(m.partition) },
                 "id": m.id.to_string(),
                 "member": m.member,
-                "idle_ms": u64::try_from(m.idle.as_millis()).unwrap_or(u64::MAX),
+                "idle_ms": json::millis(m.idle),
                 "deliveries": m.deliveries,
             }))?;
         }
-        if !out.is_json() {
-            let rows = page.messages.iter().map(row);
-            let table = Table::rows(
-                &[">partition", "id", "member", ">idle", ">deliveries"],
-                rows,
-            );
-            out.raw(table.to_string().as_bytes())?;
-            if from.is_some() {
-                out.line("output truncated; raise --limit to see more")?;
-            }
-            let scheduled = group.scheduled_retries;
-            out.line(format_args!(
-                "{} pending, {scheduled} scheduled retries",
-                group.pending()
-            ))?;
+        let table = Table::new(&page.messages)
+            .right("partition", partition_name)
+            .left("id", |m| m.id)
+            .left("member", |m| &m.member)
+            .right("idle", |m| format_duration(m.idle))
+            .right("deliveries", |m| m.deliveries);
+        out.line(table)?;
+        if is_truncated {
+            out.line("output truncated; raise --limit to see more")?;
         }
-        out.flush()?;
+        let (total, retries) = (group.pending(), group.scheduled_retries);
+        out.line(format_args!("{total} pending, {retries} scheduled retries"))?;
         Ok(Exit::Success)
     }
 }
 
-fn row(m: &PendingMessage) -> Vec<String> {
-    let partition = match m.partition {
+fn partition_name(message: &PendingMessage) -> String {
+    match message.partition {
         PartitionStatus::RETRIES => "retry".into(),
-        p => p.to_string(),
-    };
-    vec![
-        partition,
-        m.id.to_string(),
-        escape(m.member.as_bytes()),
-        format_duration(m.idle),
-        m.deliveries.to_string(),
-    ]
+        partition => partition.to_string(),
+    }
 }

@@ -2,21 +2,21 @@
 
 use std::{
     io::{self, BufRead, Read},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-use serde::Serialize;
+use serde_json::json;
 use streamlane::{Publisher, producer::Record};
 
 use crate::{
-    demo::text::with_commas,
+    args::{GlobalArgs, parse_header, time::parse_duration},
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, escape},
-    stderr::with_progress,
-    time_args::{format_time, parse_duration},
-    topic_lookup,
+    output::{
+        Output,
+        format::{escape, format_time, truncate},
+        progress,
+    },
+    topic_keys,
 };
 
 /// Lines published per round trip.
@@ -81,22 +81,10 @@ pub(crate) struct Publish {
     create: bool,
 }
 
-#[derive(Serialize)]
-struct PublishedJson {
-    id: String,
-}
-
-#[derive(Serialize)]
-struct ScheduledJson {
-    delayed: String,
-    due: String,
-}
-
 impl Publish {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let streams = global.open()?;
-        if !self.create
-            && topic_lookup::partitions(&streams, &self.topic, global.timeout)?.is_none()
+        if !self.create && topic_keys::partitions(&streams, &self.topic, global.timeout)?.is_none()
         {
             let error = CliError::no_topic(&self.topic);
             return Err(CliError::NotFound(format!(
@@ -104,15 +92,12 @@ impl Publish {
             )));
         }
         let publisher = streams.publisher(&self.topic)?;
-        let mut out = Output::new(global);
-        let end = if self.lines || self.keyed {
-            self.publish_lines(&publisher, &mut out)?
+        if self.lines || self.keyed {
+            self.publish_lines(&publisher, out)?;
         } else {
-            self.publish_one(&publisher, &mut out)?;
-            Exit::Success
-        };
-        out.flush()?;
-        Ok(end)
+            self.publish_one(&publisher, out)?;
+        }
+        Ok(Exit::Success)
     }
 
     fn publish_one(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
@@ -128,7 +113,7 @@ impl Publish {
             let id = published
                 .pop()
                 .ok_or_else(|| CliError::failed("no reply"))??;
-            return out.show(&PublishedJson { id: id.to_string() }, |s| s.id.clone());
+            return out.show(&json!({ "id": id.to_string() }), id);
         };
         let mut builder = publisher.message(&*self.message_type, &body);
         if let Some(key) = &self.key {
@@ -144,12 +129,9 @@ impl Publish {
             builder = builder.partition(partition);
         }
         let delayed = builder.deliver_after(delay).publish()?;
-        let due: SystemTime = delayed.due();
-        let scheduled = ScheduledJson {
-            delayed: delayed.to_string(),
-            due: format_time(due),
-        };
-        out.show(&scheduled, |w| format!("{}  due {}", w.delayed, w.due))
+        let due = format_time(delayed.due());
+        let object = json!({ "delayed": delayed.to_string(), "due": due });
+        out.show(&object, format_args!("{delayed}  due {due}"))
     }
 
     fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
@@ -169,35 +151,33 @@ impl Publish {
         }
     }
 
-    fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result {
-        let (published, mut line) = (AtomicU64::new(0), 0);
+    fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
+        let (published, mut line) = (progress::counter("published"), 0);
         let mut input = io::stdin().lock();
-        let progress = || format!("published {}", with_commas(published.load(Relaxed)));
-        with_progress(progress, || -> Result {
-            loop {
-                let lines = chunk(&mut input)?;
-                if lines.is_empty() {
-                    return Ok(Exit::Success);
-                }
-                let messages = (line + 1..)
-                    .zip(&lines)
-                    .map(|(n, text)| self.parse_line(n, text));
-                let messages = messages.collect::<Result<Vec<_>>>()?;
-                for result in publisher.publish_batch(&messages) {
-                    line += 1;
-                    let id = result.map_err(|e| {
-                        CliError::failed(format!(
-                            "line {line}: {e}; {} earlier lines were published, and lines up \
-                             to {} may also have been published",
-                            published.load(Relaxed),
-                            line + lines.len() as u64 - 1,
-                        ))
-                    })?;
-                    published.fetch_add(1, Relaxed);
-                    out.show(&PublishedJson { id: id.to_string() }, |s| s.id.clone())?;
-                }
+
+        loop {
+            let lines = read_lines(&mut input)?;
+            if lines.is_empty() {
+                return Ok(());
             }
-        })?
+            let messages = (line + 1..)
+                .zip(&lines)
+                .map(|(n, text)| self.parse_line(n, text));
+            let messages = messages.collect::<Result<Vec<_>>>()?;
+            for result in publisher.publish_batch(&messages) {
+                line += 1;
+                let id = result.map_err(|e| {
+                    CliError::failed(format!(
+                        "line {line}: {e}; {} earlier lines were published, and lines up \
+                             to {} may also have been published",
+                        published.position(),
+                        line + lines.len() as u64 - 1,
+                    ))
+                })?;
+                published.inc(1);
+                out.show(&json!({ "id": id.to_string() }), id)?;
+            }
+        }
     }
 
     fn parse_line<'a>(&'a self, n: u64, line: &'a [u8]) -> Result<Record<'a>> {
@@ -206,7 +186,7 @@ impl Publish {
             return Ok(self.message(line, key.as_bytes()));
         }
         let Some(tab) = line.iter().position(|b| *b == b'\t') else {
-            let text = crate::out::truncate(&escape(line), 40);
+            let text = truncate(&escape(line), 40);
             return Err(CliError::usage(format!(
                 "line {n} has no tab after its key: {text}"
             )));
@@ -216,7 +196,7 @@ impl Publish {
 }
 
 /// Reads the next batch of lines without their line endings. Empty at end of input.
-fn chunk(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
+fn read_lines(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     while lines.len() < BATCH_LINES {
         let mut line = Vec::new();
@@ -233,12 +213,6 @@ fn chunk(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
     Ok(lines)
 }
 
-/// Parses `NAME=VALUE`.
-pub(crate) fn parse_header(text: &str) -> std::result::Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok((name.into(), value.into()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -246,13 +220,13 @@ mod tests {
     #[test]
     fn only_line_endings_are_stripped() {
         let mut input = &b"a\n\n b \r\nlast"[..];
-        let lines = chunk(&mut input).unwrap();
+        let lines = read_lines(&mut input).unwrap();
         assert_eq!(lines, [&b"a"[..], b"", b" b ", b"last"]);
-        assert!(chunk(&mut input).unwrap().is_empty());
+        assert!(read_lines(&mut input).unwrap().is_empty());
         let many = "x\n".repeat(BATCH_LINES + 1);
         let mut input = many.as_bytes();
-        assert_eq!(chunk(&mut input).unwrap().len(), BATCH_LINES);
-        assert_eq!(chunk(&mut input).unwrap().len(), 1);
+        assert_eq!(read_lines(&mut input).unwrap().len(), BATCH_LINES);
+        assert_eq!(read_lines(&mut input).unwrap().len(), 1);
         assert_eq!(parse_header("a=b=c"), Ok(("a".into(), "b=c".into())));
         assert!(parse_header("a").is_err());
     }

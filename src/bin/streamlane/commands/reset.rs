@@ -1,19 +1,20 @@
 //! `streamlane reset`: resets the positions of a consumer.
 
-use serde::Serialize;
+use serde_json::{Value, json};
 use streamlane::{
     admin::{Admin, PartitionPreview, PendingPolicy, ResetDirection, ResetPreview},
     config::StartFrom,
 };
 
 use crate::{
-    confirm,
+    args::{GlobalArgs, time::PositionArg},
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    job::Job,
-    out::{Output, escape},
-    stderr::with_progress,
-    time_args::PositionArg,
+    output::{
+        Output,
+        format::{escape, escape_lines},
+        json,
+        progress::{self, Job},
+    },
 };
 
 /// Reset the positions of a consumer
@@ -25,12 +26,12 @@ use crate::{
 ///   streamlane reset orders billing --to 2026-01-31T08:00:00Z --apply
 ///   streamlane reset orders billing --to end --partition 3 --apply --force
 ///
-/// Resetting a running consumer requires --force. A consumer group with
-/// unacknowledged messages requires --pending.
+/// Resetting a running consumer or skipping messages requires --force. A
+/// consumer group with unacknowledged messages requires --pending.
 ///
-/// JSON output: one line per partition with "partition", "current", "assumed",
-/// "target", "direction" (none, rewind or skip), "entries", "exact", "oldest",
-/// "newest", "length", "trimmed_away", "pending", "owner", "applied".
+/// JSON output: one line per partition with "partition", "position", "assumed",
+/// "target", "direction" (none, rewind or skip), "entries", "exact", "first",
+/// "tail", "length", "trimmed_away", "pending", "owner", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Reset {
@@ -82,68 +83,46 @@ enum WhenMissing {
     Now,
 }
 
-#[derive(Serialize)]
-struct ResetJson {
-    partition: u32,
-    current: Option<String>,
-    assumed: Option<String>,
-    target: String,
-    direction: &'static str,
-    entries: u64,
-    exact: bool,
-    oldest: Option<String>,
-    newest: Option<String>,
-    length: u64,
-    trimmed_away: bool,
-    pending: Option<u64>,
-    owner: Option<String>,
-    applied: bool,
-}
-
-impl ResetJson {
-    fn of(p: &PartitionPreview, applied: bool) -> Self {
-        let text = |id: Option<streamlane::StreamId>| id.map(|id| id.to_string());
-        Self {
-            partition: p.partition,
-            current: text(p.current),
-            assumed: text(p.assumed),
-            target: p.target.to_string(),
-            direction: match p.direction {
-                ResetDirection::Rewind => "rewind",
-                ResetDirection::Skip => "skip",
-                _ => "none",
-            },
-            entries: p.entries,
-            exact: p.exact,
-            oldest: text(p.oldest),
-            newest: text(p.newest),
-            length: p.length,
-            trimmed_away: p.trimmed_away,
-            pending: p.pending,
-            owner: p.owner.clone(),
-            applied,
-        }
-    }
+fn to_json(p: &PartitionPreview, applied: bool) -> Value {
+    json!({
+        "partition": p.partition,
+        "position": json::id(p.current),
+        "assumed": json::id(p.assumed),
+        "target": p.target.to_string(),
+        "direction": match p.direction {
+            ResetDirection::Rewind => "rewind",
+            ResetDirection::Skip => "skip",
+            _ => "none",
+        },
+        "entries": p.entries,
+        "exact": p.exact,
+        "first": json::id(p.oldest),
+        "tail": json::id(p.newest),
+        "length": p.length,
+        "trimmed_away": p.trimmed_away,
+        "pending": p.pending,
+        "owner": p.owner,
+        "applied": applied,
+    })
 }
 
 impl Reset {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let reset = self.build(&job.watch(&global.admin()?), global);
-        let preview = with_progress(|| "counting".to_owned(), || reset.preview())??;
-        let mut out = Output::new(global);
-        out.line(crate::out::escape_lines(&preview.to_string()))?;
+        let reset = self.build(&job.attach(&global.admin()?), global);
+        let preview = progress::with_spinner("counting", || reset.preview())?;
+        out.line(escape_lines(&preview.to_string()))?;
         let mut moved = Vec::new();
         if self.apply {
             self.require_no_owners(&preview)?;
             if !self.force && !self.create && preview.total_to_skip() > 0 {
-                out.flush()?;
                 return Err(CliError::needs_force(format_args!(
                     "{} unprocessed messages",
                     preview.total_to_skip()
                 )));
             }
-            confirm::require(global, &prompt(&preview))?;
+            let action = prompt(&preview);
+            out.confirm(global.yes, &action)?;
             let all = preview.partitions.len() as u64;
             moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
             for (partition, target) in &moved {
@@ -154,10 +133,9 @@ impl Reset {
         }
         for p in &preview.partitions {
             let applied = moved.iter().any(|(partition, _)| *partition == p.partition);
-            out.object(&ResetJson::of(p, applied))?;
+            out.object(&to_json(p, applied))?;
         }
-        out.flush()?;
-        Ok(job.end(Exit::Success))
+        Ok(job.exit_status(Exit::Success))
     }
 
     /// Fails before the confirmation prompt if the reset would be rejected anyway.
@@ -169,7 +147,7 @@ impl Reset {
         Err(CliError::failed(format!(
             "consumer {} is running; stop it and retry after its leases expire, or pass \
              --force",
-            escape(preview.consumer.as_bytes())
+            escape(&preview.consumer)
         )))
     }
 

@@ -1,20 +1,20 @@
 //! `streamlane status`: shows consumer progress.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use serde::Serialize;
-use streamlane::{
-    StreamId,
-    admin::{Admin, ConsumerProgress, PartitionProgress, ProgressState},
-};
+use serde_json::{Value, json};
+use streamlane::admin::{Admin, ConsumerProgress, PartitionProgress, ProgressState};
 
+use super::topics;
 use crate::{
-    demo::text::with_commas,
+    args::GlobalArgs,
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, Table, escape},
-    time_args::{format_duration, format_time},
-    topics,
+    output::{
+        Output,
+        format::{escape, format_count, format_duration, format_id, format_time, with_commas},
+        json,
+        table::Table,
+    },
 };
 
 /// Show the state, lag and owner of each partition of a consumer
@@ -42,7 +42,8 @@ use crate::{
 /// JSON output: one line per partition with "topic", "consumer", "partition",
 /// "state", "lag" (entries, or null if unknown), "lag_above" (a lower bound if
 /// counting stopped early), "pending" (groups only), "oldest" (the oldest
-/// unprocessed ID), "position", "tail", "length", "owner", "at" (server time).
+/// unprocessed ID), "oldest_age_ms", "position", "tail", "length", "owner" (as
+/// for `ownership`), "at" (server time).
 ///
 /// The state is `retrying` instead of `caught up` while retries are waiting. The
 /// JSON fields "retries" and "dead_letters" are totals for the whole consumer.
@@ -55,54 +56,30 @@ pub(crate) struct Status {
     consumer: Option<String>,
 }
 
-#[derive(Serialize)]
-pub(crate) struct StatusJson<'a> {
-    topic: &'a str,
-    consumer: &'a str,
-    partition: u32,
-    state: &'static str,
-    lag: Option<u64>,
-    lag_above: Option<u64>,
-    pending: Option<u64>,
-    retries: u64,
-    dead_letters: u64,
-    oldest: Option<String>,
-    position: Option<String>,
-    tail: Option<String>,
-    length: u64,
-    owner: Option<String>,
-    at: String,
-}
-
-impl<'a> StatusJson<'a> {
-    fn of(progress: &'a ConsumerProgress, p: &PartitionProgress) -> Self {
-        Self {
-            topic: &progress.topic,
-            consumer: &progress.consumer,
-            partition: p.partition,
-            state: state_name(p.state),
-            lag: p.lag,
-            lag_above: p.lag_above,
-            pending: p.pending,
-            retries: progress.retries,
-            dead_letters: progress.dead_letters,
-            oldest: p.oldest.map(|id| id.to_string()),
-            position: p.position.map(|id| id.to_string()),
-            tail: p.tail.map(|id| id.to_string()),
-            length: p.length,
-            owner: p
-                .owner
-                .as_ref()
-                .map(|o| format!("{}|{}", o.instance, o.pod)),
-            at: format_time(progress.at),
-        }
-    }
+fn to_json(progress: &ConsumerProgress, p: &PartitionProgress) -> Value {
+    json!({
+        "topic": progress.topic,
+        "consumer": progress.consumer,
+        "partition": p.partition,
+        "state": state_name(p.state),
+        "lag": p.lag,
+        "lag_above": p.lag_above,
+        "pending": p.pending,
+        "retries": progress.retries,
+        "dead_letters": progress.dead_letters,
+        "oldest": json::id(p.oldest),
+        "oldest_age_ms": oldest_age(p, progress.at).map(json::millis),
+        "position": json::id(p.position),
+        "tail": json::id(p.tail),
+        "length": p.length,
+        "owner": p.owner.as_ref().map(json::member),
+        "at": format_time(progress.at),
+    })
 }
 
 impl Status {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
-        let mut out = Output::new(global);
         let mut healthy = true;
         let topics = match &self.topic {
             Some(topic) => vec![topic.clone()],
@@ -120,19 +97,18 @@ impl Status {
                 None => consumers(&admin, &topic)?,
             };
             if consumers.is_empty() {
-                out.line(format_args!("{}: no consumers", escape(topic.as_bytes())))?;
+                out.line(format_args!("{}: no consumers", escape(&topic)))?;
             }
             for consumer in consumers {
                 let progress = admin.progress(&topic, &consumer)?;
                 if self.consumer.is_none() {
-                    let names = [&topic, &consumer].map(|name| escape(name.as_bytes()));
+                    let names = [&topic, &consumer].map(escape);
                     out.line(names.join(" / "))?;
                 }
-                show(&mut out, &progress)?;
+                show(out, &progress)?;
                 healthy &= is_healthy(&progress);
             }
         }
-        out.flush()?;
         Ok(Exit::success_if(healthy))
     }
 }
@@ -143,7 +119,7 @@ fn consumers(admin: &Admin, topic: &str) -> Result<Vec<String>> {
     Ok(found.consumers.into_iter().map(|c| c.name).collect())
 }
 
-pub(crate) fn is_healthy(progress: &ConsumerProgress) -> bool {
+pub(super) fn is_healthy(progress: &ConsumerProgress) -> bool {
     !progress.partitions.is_empty()
         && !progress
             .partitions
@@ -152,29 +128,25 @@ pub(crate) fn is_healthy(progress: &ConsumerProgress) -> bool {
 }
 
 /// Prints a table with a summary line, or one JSON object per partition.
-pub(crate) fn show(out: &mut Output, progress: &ConsumerProgress) -> Result<()> {
+pub(super) fn show(out: &mut Output, progress: &ConsumerProgress) -> Result<()> {
     for p in &progress.partitions {
-        out.object(&StatusJson::of(progress, p))?;
-    }
-    if out.is_json() {
-        return Ok(());
+        out.object(&to_json(progress, p))?;
     }
     if progress.partitions.is_empty() {
         return out.line(format_args!("topic {:?} does not exist", progress.topic));
     }
-    let head = [
-        ">partition",
-        "state",
-        ">lag",
-        ">pending",
-        ">oldest age",
-        "position",
-        "tail",
-        ">length",
-        "owner",
-    ];
-    let rows = progress.partitions.iter().map(|p| row(p, progress.at));
-    out.raw(Table::rows(&head, rows).to_string().as_bytes())?;
+    let age = |p| oldest_age(p, progress.at).map_or(String::new(), format_duration);
+    let table = Table::new(&progress.partitions)
+        .right("partition", |p| p.partition)
+        .left("state", |p| state_name(p.state))
+        .right("lag", lag)
+        .right("pending", |p| p.pending.map_or(String::new(), with_commas))
+        .right("oldest age", age)
+        .left("position", |p| format_id(p.position))
+        .left("tail", |p| format_id(p.tail))
+        .right("length", |p| with_commas(p.length))
+        .left("owner", owner);
+    out.line(table)?;
     if is_unknown_consumer(progress) {
         return out.line(CliError::no_consumer(&progress.topic, &progress.consumer));
     }
@@ -188,7 +160,7 @@ fn is_unknown_consumer(progress: &ConsumerProgress) -> bool {
     other_state == 0 && progress.partitions.iter().all(is_blank)
 }
 
-pub(crate) fn state_name(state: ProgressState) -> &'static str {
+pub(super) fn state_name(state: ProgressState) -> &'static str {
     match state {
         ProgressState::NoStream => "no stream",
         ProgressState::Ahead => "ahead",
@@ -203,7 +175,7 @@ pub(crate) fn state_name(state: ProgressState) -> &'static str {
 }
 
 /// Formats the totals of all partitions.
-pub(crate) fn summary(progress: &ConsumerProgress) -> String {
+pub(super) fn summary(progress: &ConsumerProgress) -> String {
     let known = progress
         .partitions
         .iter()
@@ -212,7 +184,7 @@ pub(crate) fn summary(progress: &ConsumerProgress) -> String {
     let unknown = progress.partitions.iter().any(|p| p.lag.is_none());
     let least = if unknown { "at least " } else { "" };
     let mut text = format!(
-        "{} instance(s), lag {least}{}, dead letters {}",
+        "{} member(s), lag {least}{}, dead letters {}",
         progress.members.len(),
         with_commas(known),
         with_commas(progress.dead_letters)
@@ -220,7 +192,7 @@ pub(crate) fn summary(progress: &ConsumerProgress) -> String {
     if progress.is_group {
         let pending: u64 = progress.partitions.iter().filter_map(|p| p.pending).sum();
         let more = format!(
-            ", pending {}, awaiting retry {}",
+            ", pending {}, retries {}",
             with_commas(pending),
             with_commas(progress.retries)
         );
@@ -229,42 +201,26 @@ pub(crate) fn summary(progress: &ConsumerProgress) -> String {
     text
 }
 
-pub(crate) fn owner(p: &PartitionProgress) -> String {
+pub(super) fn owner(p: &PartitionProgress) -> String {
     p.owner
         .as_ref()
-        .map_or(String::new(), |o| escape(o.to_string().as_bytes()))
+        .map_or(String::new(), |o| escape(o.to_string()))
 }
 
 /// Formats the lag as an exact value, a lower bound or `?`.
-pub(crate) fn lag(p: &PartitionProgress) -> String {
+pub(super) fn lag(p: &PartitionProgress) -> String {
     match (p.lag, p.lag_above) {
         (None, Some(n)) => format!(">{}", with_commas(n)),
-        (lag, _) => number(lag),
+        (lag, _) => format_count(lag),
     }
 }
 
-pub(crate) fn number(n: Option<u64>) -> String {
-    n.map_or("?".into(), with_commas)
-}
-
-pub(crate) fn id(id: Option<StreamId>) -> String {
-    id.map_or("-".into(), |id| id.to_string())
-}
-
-fn row(p: &PartitionProgress, now: SystemTime) -> Vec<String> {
-    let age = |id: StreamId| now.duration_since(id.timestamp()).unwrap_or_default();
-    vec![
-        p.partition.to_string(),
-        state_name(p.state).into(),
-        lag(p),
-        p.pending.map_or(String::new(), with_commas),
-        p.oldest
-            .map_or(String::new(), |id| format_duration(age(id))),
-        id(p.position),
-        id(p.tail),
-        with_commas(p.length),
-        owner(p),
-    ]
+fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Duration> {
+    match (p.oldest, p.state) {
+        (Some(id), _) => Some(now.duration_since(id.timestamp()).unwrap_or_default()),
+        (None, ProgressState::CaughtUp) => Some(Duration::ZERO),
+        (None, _) => None,
+    }
 }
 
 #[cfg(test)]

@@ -5,13 +5,10 @@ use std::time::Duration;
 use streamlane::admin::{Admin, ResetTo, StoredEntry, Tail as TailReader};
 
 use crate::{
-    entry,
+    args::{GlobalArgs, parse_header, time::PositionArg},
+    clock::sleep,
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::Output,
-    publish::parse_header,
-    stderr::print_err,
-    time_args::{PositionArg, sleep},
+    output::{Output, entry, stderr::print_err},
 };
 
 /// The `BLOCK` timeout of each read.
@@ -75,32 +72,30 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.without_payloads();
-        let mut out = Output::new(global);
         if self.follow {
-            out = out.unbuffered();
+            out.disable_buffering();
         }
         let mut left = self.lines.unwrap_or(usize::MAX);
-        let mut follow = admin.tail(&self.topic, self.from.map_or(ResetTo::End, ResetTo::from))?;
+        let mut reader = admin.tail(&self.topic, self.from.map_or(ResetTo::End, ResetTo::from))?;
         if let Some(partition) = self.partition
-            && follow.position(partition).is_none()
+            && reader.position(partition).is_none()
         {
             let message = format!("topic {:?} has no partition {partition}", self.topic);
             return Err(CliError::NotFound(message));
         }
         if self.from.is_none() {
-            self.recent(&admin, &follow, &mut out)?;
+            self.recent(&admin, &reader, out)?;
             left = usize::MAX;
         }
         if self.from.is_some() && !self.follow {
-            self.read_to_end(&admin, &mut follow, &mut left, &mut out)?;
+            self.read_to_end(&admin, &mut reader, &mut left, out)?;
         }
         while self.follow && left > 0 {
-            let entries = self.with_retry(|| follow.next(WAIT))?;
-            self.show(&admin, entries, &mut left, &mut out)?;
+            let entries = self.with_retry(|| reader.next(WAIT))?;
+            self.show(&admin, entries, &mut left, out)?;
         }
-        out.flush()?;
         Ok(Exit::Success)
     }
 
@@ -118,7 +113,7 @@ impl Tail {
     }
 
     /// Prints the newest entries before the tail position.
-    fn recent(&self, admin: &Admin, follow: &TailReader, out: &mut Output) -> Result<()> {
+    fn recent(&self, admin: &Admin, reader: &TailReader, out: &mut Output) -> Result<()> {
         let wanted = self.lines.unwrap_or(10);
         let mut recent = admin.recent(
             &self.topic,
@@ -128,7 +123,7 @@ impl Tail {
                 wanted
             },
         )?;
-        recent.retain(|e| Some(e.id) <= follow.position(e.partition) && self.matches(e));
+        recent.retain(|e| Some(e.id) <= reader.position(e.partition) && self.matches(e));
         recent.truncate(wanted);
         recent.reverse();
         self.show(admin, recent, &mut usize::MAX.clone(), out)
@@ -138,16 +133,13 @@ impl Tail {
     fn read_to_end(
         &self,
         admin: &Admin,
-        follow: &mut TailReader,
+        reader: &mut TailReader,
         left: &mut usize,
         out: &mut Output,
     ) -> Result<()> {
         let ends = admin.tail(&self.topic, ResetTo::End)?;
         while *left > 0 {
-            let mut entries = follow.next(Duration::ZERO)?;
-            if entries.is_empty() {
-                break;
-            }
+            let mut entries = reader.next(Duration::ZERO)?;
             entries.retain(|e| Some(e.id) <= ends.position(e.partition));
             if entries.is_empty() {
                 break;
@@ -172,7 +164,7 @@ impl Tail {
             let page = self.with_retry(|| admin.fetch_payloads(&mut entries))?;
             for entry in entries.drain(..page) {
                 if self.raw {
-                    entry::body(&entry, out)?;
+                    out.raw(entry::raw_body(&entry))?;
                     out.raw(b"\n")?;
                 } else if out.is_json() {
                     out.object(&entry::to_json(&entry))?;

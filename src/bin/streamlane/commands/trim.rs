@@ -6,14 +6,14 @@ use serde_json::json;
 use streamlane::admin::{PartitionTrim, TrimTo};
 
 use crate::{
-    confirm,
-    demo::text::with_commas,
+    args::{GlobalArgs, time::parse_duration},
     exit::{Exit, Result},
-    global_args::GlobalArgs,
-    job::Job,
-    out::{Output, escape},
-    stderr::with_progress,
-    time_args::parse_duration,
+    output::{
+        Output,
+        format::{escape, with_commas},
+        json,
+        progress::{self, Job},
+    },
 };
 
 /// Delete the oldest messages of a topic
@@ -56,14 +56,14 @@ pub(crate) struct Trim {
 }
 
 impl Trim {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let to = match (self.older_than, self.max_len) {
             (Some(age), _) => TrimTo::Age(age),
             (None, n) => TrimTo::Length(n.unwrap_or(u64::MAX)),
         };
         let job = Job::new()?;
         let mut trim = job
-            .watch(&global.admin()?)
+            .attach(&global.admin()?)
             .trim(&self.topic, to)
             .timeout(global.timeout);
         if let Some(partition) = self.partition {
@@ -72,12 +72,10 @@ impl Trim {
         if self.force {
             trim = trim.force();
         }
-        let mut out = Output::new(global);
-        let preview = with_progress(|| "counting".to_owned(), || trim.preview())??;
+        let preview = progress::with_spinner("counting", || trim.preview())?;
         for p in &preview {
-            out.line(escape(p.to_string().as_bytes()))?;
+            out.line(escape(p.to_string()))?;
         }
-        out.flush()?;
         let all: u64 = preview.iter().map(|p| p.trimmed).sum();
         let least = if preview.iter().all(|p| p.exact) {
             ""
@@ -89,32 +87,29 @@ impl Trim {
         } else {
             ""
         };
-        confirm::require(
-            global,
-            &format!(
-                "This permanently deletes {least}{} messages of topic {}{suffix}.",
-                with_commas(all),
-                self.topic
-            ),
-        )?;
+        let action = format!(
+            "This permanently deletes {least}{} messages of topic {}{suffix}.",
+            with_commas(all),
+            self.topic
+        );
+        out.confirm(global.yes, &action)?;
         let done = job.run("deleting", (all, "messages"), || trim.apply())?;
         for p in &done {
-            out.object(&object(p))?;
+            out.object(&to_json(p))?;
         }
         let all = done.iter().map(|p| p.trimmed).sum();
         out.line(format_args!("{} messages were deleted", with_commas(all)))?;
-        out.flush()?;
-        Ok(job.end(Exit::Success))
+        Ok(job.exit_status(Exit::Success))
     }
 }
 
-fn object(p: &PartitionTrim) -> serde_json::Value {
+fn to_json(p: &PartitionTrim) -> serde_json::Value {
     json!({
         "partition": p.partition,
         "length": p.length,
         "trimmed": p.trimmed,
         "exact": p.exact,
-        "committed": p.committed.map(|id| id.to_string()),
+        "committed": json::id(p.committed),
         "held_by": p.held_by,
     })
 }

@@ -2,10 +2,7 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
-use crate::{
-    exit::{CliError, Result},
-    global_args::GlobalArgs,
-};
+use crate::exit::{CliError, Result};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Consent {
@@ -29,9 +26,9 @@ fn means_yes(answer: &str) -> bool {
 }
 
 /// Describes an action in one sentence and returns `Ok` if the user confirms it.
-pub(crate) fn require(global: &GlobalArgs, action: &str) -> Result<()> {
+pub(super) fn require(yes: bool, action: &str) -> Result<()> {
     let mut err = io::stderr().lock();
-    match consent(global.yes, io::stdin().is_terminal()) {
+    match consent(yes, io::stdin().is_terminal()) {
         Consent::Given => return Ok(()),
         Consent::Missing => {
             return Err(CliError::Unconfirmed(format!(

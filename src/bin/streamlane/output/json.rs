@@ -1,29 +1,29 @@
-//! Encodes byte strings as JSON.
+//! The JSON representation of values that several commands print.
 
-use std::fmt::Write;
+use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use streamlane::{StreamId, consumer::Member};
 
-/// Bytes that are usually UTF-8.
-#[derive(Clone, Copy)]
-pub(crate) struct Bytes<'a>(pub(crate) &'a [u8]);
+pub(crate) fn id(id: Option<StreamId>) -> Option<String> {
+    id.map(|id| id.to_string())
+}
+
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn member(member: &Member) -> Value {
+    json!({ "instance": member.instance, "pod": member.pod, "epoch": member.epoch })
+}
 
 /// Inserts UTF-8 bytes as a string under `name`, other bytes as hex under `<name>_hex`, and `None`
 /// as null.
-pub(crate) fn insert(object: &mut Value, name: &str, bytes: Option<Bytes<'_>>) {
-    match bytes.map(|Bytes(b)| (str::from_utf8(b), b)) {
-        None => object[name] = Value::Null,
-        Some((Ok(text), _)) => object[name] = text.into(),
-        Some((Err(_), bytes)) => object[format!("{name}_hex")] = hex(bytes).into(),
+pub(crate) fn insert(object: &mut Value, name: &str, bytes: Option<&[u8]>) {
+    match bytes.map(str::from_utf8).transpose() {
+        Ok(text) => object[name] = text.into(),
+        Err(_) => object[format!("{name}_hex")] = bytes.map(hex::encode).into(),
     }
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len() * 2);
-    for b in bytes {
-        let _ = write!(out, "{b:02x}");
-    }
-    out
 }
 
 #[cfg(test)]
@@ -33,8 +33,8 @@ mod tests {
     #[test]
     fn invalid_utf8_is_hex_encoded() {
         let mut object = serde_json::json!({});
-        insert(&mut object, "key", Some(Bytes("grün".as_bytes())));
-        insert(&mut object, "body", Some(Bytes(&[0, 0xff])));
+        insert(&mut object, "key", Some("grün".as_bytes()));
+        insert(&mut object, "body", Some(&[0, 0xff]));
         insert(&mut object, "type", None);
         assert_eq!(
             object,

@@ -4,25 +4,60 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
+use indicatif::{ProgressBar, ProgressStyle};
 use signal_hook::{consts::SIGINT, flag};
 use streamlane::admin::Admin;
 
+use super::stderr::BARS;
 use crate::{
-    demo::text::with_commas,
     exit::{CliError, Exit, Result},
-    stderr::{print_err, with_progress},
+    output::{format::with_commas, stderr::print_err},
 };
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Shows `bar` until it is finished or its last clone is dropped.
+fn show(bar: ProgressBar, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("templates are valid");
+    let bar = BARS.add(bar.with_style(style));
+    if !bar.is_hidden() {
+        bar.enable_steady_tick(REDRAW_INTERVAL);
+    }
+    bar
+}
+
+fn show_bar(bar: ProgressBar, action: &str, total: u64, unit: &str) -> ProgressBar {
+    bar.set_length(total);
+    let template = format!("{{bar:20}} {action}: {{human_pos}} of {{human_len}} {unit} {{msg}}");
+    show(bar, &template)
+}
+
+/// Shows progress towards a known number of messages.
+pub(crate) fn bar(action: &str, messages: u64) -> ProgressBar {
+    show_bar(ProgressBar::hidden(), action, messages, "messages")
+}
+
+/// Shows a count that has no known total.
+pub(crate) fn counter(action: &str) -> ProgressBar {
+    show(ProgressBar::hidden(), &format!("{action} {{human_pos}}"))
+}
+
+pub(crate) fn with_spinner<T>(action: &str, work: impl FnOnce() -> T) -> T {
+    let _spinner = show(ProgressBar::hidden(), &format!("{{spinner}} {action}"));
+    work()
+}
 
 /// A cancellable operation. Before the first change, Ctrl-C exits immediately. Afterwards, the
 /// first Ctrl-C cancels the operation so that it can report partial results, and a second one
 /// exits.
 #[derive(Clone)]
 pub(crate) struct Job {
-    done: Arc<AtomicU64>,
+    bar: ProgressBar,
     is_interrupted: Arc<AtomicBool>,
     exit_on_sigint: Arc<AtomicBool>,
 }
@@ -30,7 +65,7 @@ pub(crate) struct Job {
 impl Job {
     pub(crate) fn new() -> io::Result<Self> {
         let job = Self {
-            done: Arc::default(),
+            bar: ProgressBar::hidden(),
             is_interrupted: Arc::default(),
             exit_on_sigint: Arc::new(AtomicBool::new(true)),
         };
@@ -42,14 +77,14 @@ impl Job {
     }
 
     /// Returns an `Admin` that reports its progress to this job.
-    pub(crate) fn watch(&self, admin: &Admin) -> Admin {
+    pub(crate) fn attach(&self, admin: &Admin) -> Admin {
         let job = self.clone();
         admin.on_progress(move |done| job.report_progress(done))
     }
 
     /// Records progress. Returns `false` if the job was interrupted.
     pub(crate) fn report_progress(&self, done: u64) -> bool {
-        self.done.store(done, Relaxed);
+        self.bar.set_position(done);
         let is_interrupted = self.is_interrupted.load(Relaxed);
         self.exit_on_sigint.store(is_interrupted, Relaxed);
         !is_interrupted
@@ -62,21 +97,21 @@ impl Job {
         (total, unit): (u64, &str),
         work: impl FnOnce() -> streamlane::Result<T>,
     ) -> Result<T> {
-        let so_far = || {
-            let done = self.done.load(Relaxed);
-            format!("{} of {} {unit}", with_commas(done), with_commas(total))
-        };
-        let result = with_progress(|| format!("{action}: {}", so_far()), work)?;
-        result.map_err(|e| match self.done.load(Relaxed) {
+        let bar = show_bar(self.bar.clone(), action, total, unit);
+        let result = work();
+        let completed = bar.position();
+        bar.finish_and_clear();
+        let [done, total] = [completed, total].map(with_commas);
+        result.map_err(|e| match completed {
             0 => e.into(),
-            _ => CliError::failed(format!("{e}; completed {}", so_far())),
+            _ => CliError::failed(format!("{e}; completed {done} of {total} {unit}")),
         })
     }
 
     /// Overrides the exit status if the job was interrupted.
-    pub(crate) fn end(&self, end: Exit) -> Exit {
+    pub(crate) fn exit_status(&self, exit: Exit) -> Exit {
         if !self.is_interrupted.load(Relaxed) {
-            return end;
+            return exit;
         }
         print_err(format_args!("interrupted: the operation is incomplete"));
         Exit::Interrupted

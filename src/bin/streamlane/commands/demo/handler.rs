@@ -1,15 +1,16 @@
 //! The demo's handler, which records every message it receives.
 
 use crossbeam_channel::Sender;
+use indicatif::ProgressBar;
 use streamlane::{HandlerResult, Message, StreamId, handler::MessageHandler, testing::now_ns};
 
-use super::plan::{MessageTag, PARTITIONS, Workload};
+use super::workload::{BATCH, MessageTag, PARTITIONS, Workload};
 
 /// The record of one handler call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HandlerCall {
     pub(crate) id: StreamId,
-    pub(crate) name: MessageTag,
+    pub(crate) tag: MessageTag,
     pub(crate) sent_ns: u64,
     pub(crate) at_ns: u64,
 }
@@ -23,15 +24,22 @@ pub(crate) struct RecordingHandler {
     partition: u32,
     log: Log,
     to: Sender<(u32, Log)>,
+    bar: ProgressBar,
 }
 
 impl RecordingHandler {
     /// Preallocates twice the expected size to avoid reallocating during the measurement.
-    pub(crate) fn new(partition: u32, plan: Workload, to: Sender<(u32, Log)>) -> Self {
+    pub(super) fn new(
+        partition: u32,
+        workload: Workload,
+        to: Sender<(u32, Log)>,
+        bar: ProgressBar,
+    ) -> Self {
         Self {
             partition,
-            log: Vec::with_capacity(2 * plan.messages / PARTITIONS as usize),
+            log: Vec::with_capacity(2 * workload.messages / PARTITIONS as usize),
             to,
+            bar,
         }
     }
 }
@@ -39,14 +47,17 @@ impl RecordingHandler {
 impl MessageHandler for RecordingHandler {
     fn handle(&mut self, m: &Message<'_>) -> HandlerResult {
         let at_ns = now_ns();
-        let (name, sent_ns) =
+        let (tag, sent_ns) =
             MessageTag::read(m.key().as_bytes(), m.body()).unwrap_or((MessageTag::UNKNOWN, at_ns));
         self.log.push(HandlerCall {
             id: m.id(),
-            name,
+            tag,
             sent_ns,
             at_ns,
         });
+        if self.log.len().is_multiple_of(BATCH) {
+            self.bar.inc(BATCH as u64);
+        }
         Ok(())
     }
 }

@@ -1,34 +1,40 @@
 //! `streamlane demo`: publishes and consumes messages, measures performance and verifies delivery.
+//!
+//! `workload` defines the messages, `publish` and `handler` record them, `verify` compares the
+//! records, and `report` and `text` present the result.
 
-mod handle;
-mod plan;
+mod handler;
 mod publish;
 mod report;
 mod server;
-pub(crate) mod text;
+mod text;
 mod verify;
+mod workload;
 
 use std::{
-    error::Error,
     hash::{BuildHasher, RandomState},
-    io::{self, Write},
-    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 use crossbeam_channel::{Receiver, unbounded};
-use streamlane::{Consumer, Settings, Streams, config::TopicSettings, testing::now_ns};
+use streamlane::{
+    Consumer, Settings, Streams,
+    config::TopicSettings,
+    testing::{PrivateServer, now_ns},
+};
 
-pub(crate) use self::text::with_commas;
 use self::{
-    handle::{Log, RecordingHandler},
-    plan::{PARTITIONS, Phase, Workload},
+    handler::{Log, RecordingHandler},
     publish::Publishers,
     report::{DemoReport, PhaseReport, PositionCheck},
-    server::Server,
     verify::{InjectedFault, verify},
+    workload::{PARTITIONS, Phase, Workload},
 };
-use crate::stderr::{print_err, with_progress};
+use crate::{
+    exit::{CliError, Exit, Result},
+    output::{Output, progress, stderr::print_err},
+    topic_keys,
+};
 
 const CONSUMER: &str = "demo";
 /// How long to wait for the consumer after publishing ends.
@@ -72,68 +78,59 @@ pub(crate) struct Demo {
     #[arg(long, requires = "url")]
     keep: bool,
 
-    /// Print the results as one JSON object
-    #[arg(long)]
-    json: bool,
-
     /// Inject a fault into the recorded history to test the verifier
     #[arg(long, hide = true, value_name = "FAULT")]
     break_it: Option<InjectedFault>,
 }
 
 impl Demo {
-    /// Returns whether verification passed.
-    pub(crate) fn run(&self) -> Result<bool, Box<dyn Error>> {
-        let server = Server::open(self.url.as_deref())?;
+    pub(super) fn run(&self, out: &mut Output) -> Result {
+        let temporary;
+        let url = if let Some(url) = &self.url {
+            url.clone()
+        } else {
+            // Snapshots avoid the persistence warning. The run ends before the first one.
+            temporary = PrivateServer::builder().config("save 3600 1").start()?;
+            temporary.url()
+        };
         let topic = format!("demo-{:016x}", RandomState::new().hash_one(0));
-        let report = self.measure(&server, &topic);
-        let deleted = if server.is_private() || self.keep {
+        let limits = TopicSettings::default()
+            .partitions(PARTITIONS)
+            .max_len(self.messages.into());
+        let settings = Settings::default().connection_string(url);
+        let streams = Streams::open(settings.with_topic(&topic, limits))?;
+        let report = self.measure(&streams, &topic);
+        let deleted = if self.url.is_none() || self.keep {
             Ok(())
         } else {
-            server.delete(&topic, &keys_of("re:", &topic, CONSUMER, PARTITIONS))
+            topic_keys::delete(&streams, (&topic, CONSUMER), PARTITIONS, server::TIMEOUT)
         };
         let report = report?;
-        let mut out = io::stdout().lock();
-        if self.json {
-            writeln!(out, "{}", serde_json::to_string(&report)?)?;
-        } else {
-            write!(out, "{report}")?;
-        }
-        deleted.map_err(|e| format!("topic {topic} could not be deleted: {e}"))?;
-        Ok(report.ok)
+        out.show(&report, report.to_string().trim_end())?;
+        deleted
+            .map_err(|e| CliError::failed(format!("topic {topic} could not be deleted: {e}")))?;
+        Ok(Exit::success_if(report.ok))
     }
 
-    fn measure(&self, server: &Server, topic: &str) -> Result<DemoReport, Box<dyn Error>> {
+    fn measure(&self, streams: &Streams, topic: &str) -> Result<DemoReport> {
         let started_ns = now_ns();
         let messages = self.messages as usize;
-        let plan = Workload {
+        let workload = Workload {
             messages,
             singles: messages.min(self.blocking as usize),
         };
-        let settings = Settings::default()
-            .connection_string(server.url())
-            .with_topic(
-                topic,
-                TopicSettings::default()
-                    .partitions(PARTITIONS)
-                    .max_len(messages as u64),
-            );
-        let streams = Streams::open(settings)?;
-        let mut report = DemoReport::new(server.describe()?, topic.to_owned(), plan);
-        let (consumer, logs) = consume(&streams, topic, plan)?;
-        let mut publishers = Publishers::new(&streams.publisher(topic)?, plan);
+        let server = server::describe(streams, self.url.is_none())?;
+        let published = progress::bar("published", self.messages.into());
+        let mut report = DemoReport::new(server, topic.to_owned(), workload);
+        let (consumer, logs) = consume(streams, topic, workload)?;
+        let mut publishers = Publishers::new(&streams.publisher(topic)?, workload);
 
-        let published = AtomicU64::new(0);
-        let progress = || progress(plan, &published, &consumer);
-        let timings = with_progress(progress, || -> io::Result<_> {
-            let single = publishers.run(plan, Phase::Single, &published)?;
-            let batches = publishers.run(plan, Phase::Batches, &published)?;
-            // Continue after an error: verification reports any missing messages.
-            if let Err(e) = consumer.drain(DRAIN_TIMEOUT) {
-                print_err(format_args!("error: {e}"));
-            }
-            Ok([(Phase::Single, single), (Phase::Batches, batches)])
-        })??;
+        let single = publishers.run(workload, Phase::Single, &published)?;
+        let batches = publishers.run(workload, Phase::Batches, &published)?;
+        // Continue after an error: verification reports any missing messages.
+        if let Err(e) = consumer.drain(DRAIN_TIMEOUT) {
+            print_err(format_args!("error: {e}"));
+        }
         drop(consumer);
         for error in publishers.sent.iter().filter_map(|s| s.error.as_ref()) {
             print_err(format_args!("error: {error}"));
@@ -143,12 +140,12 @@ impl Demo {
         if let Some(fault) = self.break_it {
             fault.apply(&mut logs);
         }
-        for (phase, timing) in timings {
+        for (phase, timing) in [(Phase::Single, single), (Phase::Batches, batches)] {
             report
                 .phases
-                .extend(PhaseReport::of(plan, phase, timing, &logs));
+                .extend(PhaseReport::of(workload, phase, timing, &logs));
         }
-        let stored = server.positions(&positions_key(topic), PARTITIONS);
+        let stored = server::positions(streams, &format!("re:p:{{{topic}}}:{CONSUMER}"));
         let stored = stored.unwrap_or_else(|e| {
             print_err(format_args!("error: failed to read stored positions: {e}"));
             vec![None; PARTITIONS as usize]
@@ -168,14 +165,17 @@ impl Demo {
 fn consume(
     streams: &Streams,
     topic: &str,
-    plan: Workload,
+    workload: Workload,
 ) -> streamlane::Result<(Consumer, Receiver<(u32, Log)>)> {
     let (to, logs) = unbounded();
+    let bar = progress::bar("handled", workload.messages as u64);
     let consumer = streams
         .consumer(topic)
         .name(CONSUMER)
-        .batch_size(plan::BATCH as u32)
-        .messages(move |partition| RecordingHandler::new(partition, plan, to.clone()))
+        .batch_size(workload::BATCH as u32)
+        .messages(move |partition| {
+            RecordingHandler::new(partition, workload, to.clone(), bar.clone())
+        })
         .start()?;
     Ok((consumer, logs))
 }
@@ -186,35 +186,4 @@ fn by_partition(logs: &Receiver<(u32, Log)>) -> Vec<Log> {
         sorted[partition as usize].extend(log);
     }
     sorted
-}
-
-fn progress(plan: Workload, published: &AtomicU64, consumer: &Consumer) -> String {
-    let published = published.load(Ordering::Relaxed) as usize;
-    let handled: u64 = consumer.partitions().iter().map(|p| p.handled).sum();
-    let phase = match published {
-        n if n < plan.singles => "one at a time",
-        n if n < plan.messages => "in batches",
-        _ => "draining",
-    };
-    let percent = handled * 100 / plan.messages as u64;
-    format!(
-        "{percent:3}%  published {:>10}  handled {:>10}  {phase}",
-        with_commas(published as u64),
-        with_commas(handled)
-    )
-}
-
-fn positions_key(topic: &str) -> String {
-    format!("re:p:{{{topic}}}:{CONSUMER}")
-}
-
-/// Returns the keys of a topic that has one ordered consumer.
-pub(crate) fn keys_of(prefix: &str, topic: &str, consumer: &str, partitions: u32) -> Vec<String> {
-    let mut keys: Vec<_> = ["m", "c", "dl", "di"]
-        .map(|kind| format!("{prefix}{kind}:{{{topic}}}"))
-        .into();
-    keys.extend(["p", "o", "e"].map(|kind| format!("{prefix}{kind}:{{{topic}}}:{consumer}")));
-    keys.push(format!("{prefix}p:{{{topic}}}:{consumer}:meta"));
-    keys.extend((0..partitions).map(|p| format!("{prefix}s:{{{topic}}}:{p}")));
-    keys
 }

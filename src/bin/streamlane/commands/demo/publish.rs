@@ -2,17 +2,17 @@
 
 use std::{
     io,
-    sync::atomic::{AtomicU64, Ordering},
     thread::{self, ScopedJoinHandle},
 };
 
+use indicatif::ProgressBar;
 use streamlane::{
     Error, Publisher, Result, StreamId,
     producer::{DedicatedPublisher, Record},
     testing::now_ns,
 };
 
-use super::plan::{
+use super::workload::{
     BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,
 };
 
@@ -45,8 +45,8 @@ pub(crate) struct Publishers {
 }
 
 impl Publishers {
-    pub(crate) fn new(publisher: &Publisher, plan: Workload) -> Self {
-        let capacity = plan.messages.div_ceil(PUBLISHERS);
+    pub(super) fn new(publisher: &Publisher, workload: Workload) -> Self {
+        let capacity = workload.messages.div_ceil(PUBLISHERS);
         let sent = |_| Sent {
             ids: Vec::with_capacity(capacity),
             error: None,
@@ -59,14 +59,15 @@ impl Publishers {
     }
 
     /// Runs one phase with a thread per publisher, counting messages in `published`.
-    pub(crate) fn run(
+    pub(super) fn run(
         &mut self,
-        plan: Workload,
+        workload: Workload,
         phase: Phase,
-        published: &AtomicU64,
+        published: &ProgressBar,
     ) -> io::Result<Timing> {
         let keys = &self.keys[..];
-        let before = published.load(Ordering::Relaxed);
+        published.set_message(phase.name());
+        let before = published.position();
         let started_ns = now_ns();
         let calls = thread::scope(|scope| {
             let threads: Vec<_> = (self.dedicated.iter_mut().zip(&mut self.sent).enumerate())
@@ -82,7 +83,7 @@ impl Publishers {
                     thread::Builder::new()
                         .name(format!("publisher{number}"))
                         .spawn_scoped(scope, move || {
-                            worker.publish(plan, phase);
+                            worker.publish(workload, phase);
                             worker.calls
                         })
                 })
@@ -95,7 +96,7 @@ impl Publishers {
         Ok(Timing {
             started_ns,
             ended_ns: now_ns(),
-            published: published.load(Ordering::Relaxed) - before,
+            published: published.position() - before,
             calls: calls.concat(),
         })
     }
@@ -107,12 +108,12 @@ struct PublishWorker<'a> {
     sent: &'a mut Sent,
     keys: &'a [String],
     calls: Vec<u64>,
-    published: &'a AtomicU64,
+    published: &'a ProgressBar,
 }
 
 impl PublishWorker<'_> {
-    fn publish(&mut self, plan: Workload, phase: Phase) {
-        let part = plan.part(self.number, phase);
+    fn publish(&mut self, workload: Workload, phase: Phase) {
+        let part = workload.part(self.number, phase);
         let size = match phase {
             Phase::Single => 1,
             Phase::Batches => BATCH,
@@ -133,12 +134,12 @@ impl PublishWorker<'_> {
                 let key = &self.keys[MessageTag::of(self.number, from).key as usize];
                 results.push(self.publisher.publish(key, MESSAGE_TYPE, bodies[0]));
             } else {
-                let outgoing: Vec<_> = (names.zip(&bodies))
+                let records: Vec<_> = (names.zip(&bodies))
                     .map(|(n, body)| {
                         Record::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
                     })
                     .collect();
-                self.publisher.publish_batch_into(&outgoing, &mut results);
+                self.publisher.publish_batch_into(&records, &mut results);
             }
             let took = now_ns() - stamp;
             self.record(results.drain(..));
@@ -158,6 +159,6 @@ impl PublishWorker<'_> {
             });
             self.sent.ids.push(id);
         }
-        self.published.fetch_add(published, Ordering::Relaxed);
+        self.published.inc(published);
     }
 }

@@ -4,10 +4,10 @@ use serde::Serialize;
 use streamlane::StreamId;
 
 use super::{
-    handle::{HandlerCall, Log},
-    plan::{BODY_BYTES, KEYS, MessageTag, PARTITIONS, PUBLISHERS, Phase, Workload},
+    handler::{HandlerCall, Log},
     publish::Timing,
     verify::Verification,
+    workload::{BODY_BYTES, KEYS, MessageTag, PARTITIONS, PUBLISHERS, Phase, Workload},
 };
 
 #[derive(Debug, Serialize)]
@@ -65,7 +65,7 @@ pub(crate) struct PositionCheck {
 
 impl PositionCheck {
     /// A partition with no handled messages is expected at `0-0`.
-    pub(crate) fn of(partition: usize, log: &Log, stored: Option<String>) -> Self {
+    pub(super) fn of(partition: usize, log: &Log, stored: Option<String>) -> Self {
         let last = log.last().map_or(StreamId::MIN, |h| h.id).to_string();
         Self {
             partition,
@@ -79,12 +79,12 @@ impl PositionCheck {
 
 impl DemoReport {
     /// Creates a report with empty results.
-    pub(crate) fn new(server: String, topic: String, plan: Workload) -> Self {
+    pub(super) fn new(server: String, topic: String, workload: Workload) -> Self {
         Self {
             ok: false,
             server,
             topic,
-            messages: plan.messages,
+            messages: workload.messages,
             body_bytes: BODY_BYTES,
             keys: KEYS,
             publishers: PUBLISHERS,
@@ -99,9 +99,14 @@ impl DemoReport {
 
 impl PhaseReport {
     /// Returns `None` if the phase had no messages.
-    pub(crate) fn of(plan: Workload, phase: Phase, timing: Timing, logs: &[Log]) -> Option<Self> {
+    pub(super) fn of(
+        workload: Workload,
+        phase: Phase,
+        timing: Timing,
+        logs: &[Log],
+    ) -> Option<Self> {
         let of_phase =
-            |h: &&HandlerCall| h.name != MessageTag::UNKNOWN && plan.phase(h.name) == phase;
+            |h: &&HandlerCall| h.tag != MessageTag::UNKNOWN && workload.phase(h.tag) == phase;
         let handled: Vec<_> = logs.iter().flatten().filter(of_phase).collect();
         if timing.published == 0 && handled.is_empty() {
             return None;

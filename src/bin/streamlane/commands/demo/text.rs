@@ -6,10 +6,11 @@ use std::{
 };
 
 use super::{
-    plan::{BATCH, Phase},
     report::{DemoReport, Quantiles},
     verify::Verification,
+    workload::{BATCH, Phase},
 };
+use crate::output::format::with_commas;
 
 impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -23,90 +24,84 @@ impl fmt::Display for DemoReport {
         writeln!(f, "{threads} publishing threads, {lanes} lanes")?;
         writeln!(f, "server: {}", self.server)?;
         writeln!(f, "topic:  {}", self.topic)?;
-        self.rates(f)?;
-        self.latencies(f)?;
-        self.stored(f)?;
-        self.verification(f)
+        write_rates(self, f)?;
+        write_latencies(self, f)?;
+        write_stored(self, f)?;
+        write_verification(self, f)
     }
 }
 
-impl DemoReport {
-    fn rates(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        head(f, "", ["messages", "published/s", "handled/s"])?;
-        for p in &self.phases {
-            let name = match p.phase {
-                Phase::Single => "one at a time",
-                Phase::Batches => "in batches",
-            };
-            let numbers = [p.messages, p.published_per_s, p.handled_per_s].map(with_commas);
-            row(f, name, numbers)?;
-        }
-        Ok(())
+fn write_rates(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
+    head(f, "", ["messages", "published/s", "handled/s"])?;
+    for p in &report.phases {
+        let numbers = [p.messages, p.published_per_s, p.handled_per_s].map(with_commas);
+        row(f, p.phase.name(), numbers)?;
     }
+    Ok(())
+}
 
-    fn latencies(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        head(f, "latency", ["p50", "p99", "p99.9"])?;
-        for p in &self.phases {
-            let (call, end_to_end) = match p.phase {
-                Phase::Single => ("publish, one at a time".into(), "end to end, one at a time"),
-                Phase::Batches => (
-                    format!("publish, a batch of {BATCH}"),
-                    "end to end, batches *",
-                ),
-            };
-            let times = |q: &Quantiles| [q.p50_ns, q.p99_ns, q.p99_9_ns].map(time);
-            row(f, &call, times(&p.publish))?;
-            row(f, end_to_end, times(&p.end_to_end))?;
-        }
-        if self.phases.iter().any(|p| p.phase == Phase::Batches) {
-            writeln!(f, "  * includes queueing behind earlier messages")?;
-        }
-        Ok(())
-    }
-
-    fn stored(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (handled, last, stored) = ("handled", "last handled", "stored position");
-        writeln!(f, "\npartition  {handled:>10}   {last:22}{stored}")?;
-        for p in &self.positions {
-            let (partition, handled) = (p.partition, with_commas(p.handled as u64));
-            let last = &p.last_handled;
-            let stored = p.stored.as_deref().unwrap_or("none");
-            let mark = if p.matches { "" } else { "  mismatch" };
-            writeln!(f, "{partition:>9}  {handled:>10}   {last:22}{stored}{mark}")?;
-        }
-        Ok(())
-    }
-
-    fn verification(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let Verification {
-            lost,
-            duplicated,
-            reordered,
-            unexpected,
-            unpublished,
-            ..
-        } = self.verdict;
-        let [published, handled] =
-            [self.verdict.published, self.verdict.handled].map(|n| with_commas(n as u64));
-        writeln!(
-            f,
-            "\npublished {published}, handled {handled}, compared id by id:"
-        )?;
-        write!(
-            f,
-            "lost {lost}, duplicated {duplicated}, reordered {reordered}, "
-        )?;
-        writeln!(f, "unexpected {unexpected}, unpublished {unpublished}")?;
-        for example in &self.verdict.examples {
-            writeln!(f, "  {example}")?;
-        }
-        let verdict = if self.ok {
-            "OK: each message was handled exactly once, in order per key"
-        } else {
-            "FAILED"
+fn write_latencies(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
+    head(f, "latency", ["p50", "p99", "p99.9"])?;
+    for p in &report.phases {
+        let (call, end_to_end) = match p.phase {
+            Phase::Single => ("publish, one at a time".into(), "end to end, one at a time"),
+            Phase::Batches => (
+                format!("publish, a batch of {BATCH}"),
+                "end to end, batches *",
+            ),
         };
-        writeln!(f, "{verdict} ({:.1} s)", self.seconds)
+        let times = |q: &Quantiles| [q.p50_ns, q.p99_ns, q.p99_9_ns].map(time);
+        row(f, &call, times(&p.publish))?;
+        row(f, end_to_end, times(&p.end_to_end))?;
     }
+    if report.phases.iter().any(|p| p.phase == Phase::Batches) {
+        writeln!(f, "  * includes queueing behind earlier messages")?;
+    }
+    Ok(())
+}
+
+fn write_stored(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
+    let (handled, last, stored) = ("handled", "last handled", "stored position");
+    writeln!(f, "\npartition  {handled:>10}   {last:22}{stored}")?;
+    for p in &report.positions {
+        let (partition, handled) = (p.partition, with_commas(p.handled as u64));
+        let last = &p.last_handled;
+        let stored = p.stored.as_deref().unwrap_or("none");
+        let mark = if p.matches { "" } else { "  mismatch" };
+        writeln!(f, "{partition:>9}  {handled:>10}   {last:22}{stored}{mark}")?;
+    }
+    Ok(())
+}
+
+fn write_verification(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
+    let Verification {
+        lost,
+        duplicated,
+        reordered,
+        unexpected,
+        unpublished,
+        ..
+    } = report.verdict;
+    let [published, handled] =
+        [report.verdict.published, report.verdict.handled].map(|n| with_commas(n as u64));
+    writeln!(
+        f,
+        "\npublished {published}, handled {handled}, compared id by id:"
+    )?;
+    write!(
+        f,
+        "lost {lost}, duplicated {duplicated}, reordered {reordered}, "
+    )?;
+    writeln!(f, "unexpected {unexpected}, unpublished {unpublished}")?;
+    for example in &report.verdict.examples {
+        writeln!(f, "  {example}")?;
+    }
+    let verdict = if report.ok {
+        "OK: each message was handled exactly once, in order per key"
+    } else {
+        "FAILED"
+    };
+    writeln!(f, "{verdict} ({:.1} s)", report.seconds)
 }
 
 fn head(f: &mut Formatter<'_>, label: &str, [a, b, c]: [&str; 3]) -> fmt::Result {
@@ -119,19 +114,6 @@ fn row(f: &mut Formatter<'_>, label: &str, [a, b, c]: [String; 3]) -> fmt::Resul
 
 fn time(ns: u64) -> String {
     format!("{:.1?}", Duration::from_nanos(ns))
-}
-
-/// Formats a number with thousands separators.
-pub(crate) fn with_commas(n: u64) -> String {
-    let digits = n.to_string();
-    let mut out = String::with_capacity(digits.len() * 4 / 3);
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use serde::Serialize;
 use streamlane::StreamId;
 
 use super::{
-    handle::Log,
-    plan::{KEYS, MessageTag},
+    handler::Log,
+    workload::{KEYS, MessageTag},
 };
 
 /// The number of examples reported per kind of violation.
@@ -34,7 +34,7 @@ pub(crate) struct Verification {
 
 impl Verification {
     /// Whether every message was published, and handled exactly once, in order per key.
-    pub(crate) fn is_clean(&self) -> bool {
+    pub(super) fn is_clean(&self) -> bool {
         let faults = [
             self.lost,
             self.duplicated,
@@ -48,7 +48,7 @@ impl Verification {
 
 /// Compares the IDs of each publisher ([`StreamId::MIN`] for a failure) with the handler log of
 /// each partition.
-pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
+pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
     let mut seen: Vec<Vec<bool>> = sent.iter().map(|ids| vec![false; ids.len()]).collect();
     // The partition and last handled sequence number of each key.
     let mut latest: Vec<Option<(usize, u32)>> = vec![None; KEYS];
@@ -72,18 +72,18 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
     };
     for (partition, log) in logs.iter().enumerate() {
         for h in log {
-            let (publisher, index) = h.name.origin();
+            let (publisher, index) = h.tag.origin();
             let id = sent.get(publisher).and_then(|ids| ids.get(index));
             if id.is_none_or(|id| *id != h.id && *id != StreamId::MIN) {
-                report(unexpected, "unexpected", h.id, h.name);
+                report(unexpected, "unexpected", h.id, h.tag);
             } else if std::mem::replace(&mut seen[publisher][index], true) {
-                report(duplicated, "duplicated", h.id, h.name);
+                report(duplicated, "duplicated", h.id, h.tag);
             } else {
-                let latest = &mut latest[h.name.key as usize];
-                if latest.is_some_and(|(p, seq)| p != partition || seq > h.name.seq) {
-                    report(reordered, "reordered", h.id, h.name);
+                let latest = &mut latest[h.tag.key as usize];
+                if latest.is_some_and(|(p, seq)| p != partition || seq > h.tag.seq) {
+                    report(reordered, "reordered", h.id, h.tag);
                 } else {
-                    *latest = Some((partition, h.name.seq));
+                    *latest = Some((partition, h.tag.seq));
                 }
             }
         }
@@ -116,7 +116,7 @@ pub(crate) enum InjectedFault {
 
 impl InjectedFault {
     /// Injects the fault into the first non-empty log.
-    pub(crate) fn apply(self, logs: &mut [Log]) {
+    pub(super) fn apply(self, logs: &mut [Log]) {
         let Some(log) = logs.iter_mut().find(|log| !log.is_empty()) else {
             return;
         };
@@ -125,10 +125,7 @@ impl InjectedFault {
             Self::Lose => drop(log.remove(0)),
             Self::Double => log.push(first),
             Self::Reorder => {
-                let next = log
-                    .iter()
-                    .skip(1)
-                    .position(|h| h.name.key == first.name.key);
+                let next = log.iter().skip(1).position(|h| h.tag.key == first.tag.key);
                 log.swap(0, next.map_or(0, |i| i + 1));
             }
             Self::Forge => log[0].id = first.id.next(),
@@ -139,7 +136,7 @@ impl InjectedFault {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::demo::{handle::HandlerCall, plan::PUBLISHERS};
+    use crate::commands::demo::{handler::HandlerCall, workload::PUBLISHERS};
 
     /// Builds a correct history with three messages per key on two partitions.
     fn clean() -> (Vec<Vec<StreamId>>, Vec<Log>) {
@@ -148,14 +145,14 @@ mod tests {
         let mut logs = vec![Log::new(); 2];
         for index in 0..each {
             for (publisher, ids) in sent.iter_mut().enumerate() {
-                let (id, name) = (
+                let (id, tag) = (
                     StreamId::new(1 + index as u64, publisher as u64),
                     MessageTag::of(publisher, index),
                 );
                 ids.push(id);
-                logs[usize::from(name.key >= 500)].push(HandlerCall {
+                logs[usize::from(tag.key >= 500)].push(HandlerCall {
                     id,
-                    name,
+                    tag,
                     sent_ns: 0,
                     at_ns: 0,
                 });
@@ -228,7 +225,7 @@ mod tests {
     #[test]
     fn unknown_messages_count_as_unexpected() {
         let (sent, mut logs) = clean();
-        for name in [
+        for tag in [
             MessageTag::UNKNOWN,
             MessageTag { key: 0, seq: 3 },
             MessageTag {
@@ -237,7 +234,7 @@ mod tests {
             },
         ] {
             let like = logs[0][0];
-            logs[0].push(HandlerCall { name, ..like });
+            logs[0].push(HandlerCall { tag, ..like });
         }
         assert_eq!(faults(&check(&sent, &logs)), [0, 0, 0, 3, 0]);
     }

@@ -31,7 +31,7 @@ impl MessageTag {
 
     /// Returns a publisher's `index`-th message. Publishers cycle through disjoint keys, so each
     /// key has one publishing thread.
-    pub(crate) fn of(publisher: usize, index: usize) -> Self {
+    pub(super) fn of(publisher: usize, index: usize) -> Self {
         Self {
             key: (index % KEYS_PER_PUBLISHER * PUBLISHERS + publisher) as u32,
             seq: (index / KEYS_PER_PUBLISHER) as u32,
@@ -39,7 +39,7 @@ impl MessageTag {
     }
 
     /// Returns the publisher and the index. The inverse of [`of`](Self::of).
-    pub(crate) fn origin(self) -> (usize, usize) {
+    pub(super) fn origin(self) -> (usize, usize) {
         let (key, seq) = (self.key as usize, self.seq as usize);
         (
             key % PUBLISHERS,
@@ -48,7 +48,7 @@ impl MessageTag {
     }
 
     /// Parses the output of [`write_body`] and [`key_text`].
-    pub(crate) fn read(key: &[u8], body: &[u8]) -> Option<(Self, u64)> {
+    pub(super) fn read(key: &[u8], body: &[u8]) -> Option<(Self, u64)> {
         let key = str::from_utf8(key.strip_prefix(b"key-")?).ok()?;
         let key = key.parse().ok().filter(|k| (*k as usize) < KEYS)?;
         let (seq, rest) = body.split_first_chunk()?;
@@ -58,13 +58,13 @@ impl MessageTag {
     }
 }
 
-pub(crate) fn key_text(key: usize) -> String {
+pub(super) fn key_text(key: usize) -> String {
     format!("key-{key:03}")
 }
 
 /// Writes the sequence number and send time. The rest of the body is padding.
-pub(crate) fn write_body(body: &mut [u8; BODY_BYTES], name: MessageTag, sent_ns: u64) {
-    body[..4].copy_from_slice(&name.seq.to_le_bytes());
+pub(super) fn write_body(body: &mut [u8; BODY_BYTES], tag: MessageTag, sent_ns: u64) {
+    body[..4].copy_from_slice(&tag.seq.to_le_bytes());
     body[4..12].copy_from_slice(&sent_ns.to_le_bytes());
 }
 
@@ -79,6 +79,15 @@ pub(crate) enum Phase {
     Batches,
 }
 
+impl Phase {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Single => "one at a time",
+            Self::Batches => "in batches",
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Workload {
     pub(crate) messages: usize,
@@ -88,7 +97,7 @@ pub(crate) struct Workload {
 
 impl Workload {
     /// The indices a publisher sends in a phase.
-    pub(crate) fn part(&self, publisher: usize, phase: Phase) -> Range<usize> {
+    pub(super) fn part(&self, publisher: usize, phase: Phase) -> Range<usize> {
         let singles = share(self.singles, publisher);
         match phase {
             Phase::Single => 0..singles,
@@ -96,8 +105,8 @@ impl Workload {
         }
     }
 
-    pub(crate) fn phase(&self, name: MessageTag) -> Phase {
-        let (publisher, index) = name.origin();
+    pub(super) fn phase(&self, tag: MessageTag) -> Phase {
+        let (publisher, index) = tag.origin();
         if index < share(self.singles, publisher) {
             Phase::Single
         } else {
@@ -117,30 +126,30 @@ mod tests {
 
     #[test]
     fn message_tags_are_unique_and_round_trip() {
-        let plan = Workload {
+        let workload = Workload {
             messages: 4321,
             singles: 1235,
         };
         let mut seen = std::collections::HashSet::new();
         for publisher in 0..PUBLISHERS {
             for phase in [Phase::Single, Phase::Batches] {
-                for index in plan.part(publisher, phase) {
-                    let name = MessageTag::of(publisher, index);
-                    assert_eq!(name.origin(), (publisher, index));
-                    assert_eq!(plan.phase(name), phase);
-                    assert!(seen.insert((name.key, name.seq)));
+                for index in workload.part(publisher, phase) {
+                    let tag = MessageTag::of(publisher, index);
+                    assert_eq!(tag.origin(), (publisher, index));
+                    assert_eq!(workload.phase(tag), phase);
+                    assert!(seen.insert((tag.key, tag.seq)));
                     let mut body = [b'.'; BODY_BYTES];
-                    write_body(&mut body, name, 77 << 40);
-                    let key = key_text(name.key as usize);
+                    write_body(&mut body, tag, 77 << 40);
+                    let key = key_text(tag.key as usize);
                     assert_eq!(
                         MessageTag::read(key.as_bytes(), &body),
-                        Some((name, 77 << 40)),
+                        Some((tag, 77 << 40)),
                         "{key}"
                     );
                 }
             }
         }
-        assert_eq!(seen.len(), plan.messages);
+        assert_eq!(seen.len(), workload.messages);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use streamlane::{ErrorKind, admin::Session, outbox::Command};
 
-use super::facts::{CheckScope, try_call};
+use super::scope::{CheckScope, try_call};
 use crate::exit::Result;
 
 /// A workload that needs a particular set of permissions.
@@ -15,7 +15,7 @@ pub(crate) enum AclRole {
 }
 
 impl AclRole {
-    pub(crate) fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Publish => "publishing",
             Self::Consume => "ordered consumers",

@@ -5,11 +5,11 @@ use std::time::Duration;
 use streamlane::health::KnownServerBug;
 
 use super::{
-    CheckStatus, Finding,
     acl::{Access, AclRole, Permission},
-    facts::{ClockSkew, Latency, ServerFacts, TopicFacts},
+    finding::{CheckStatus, Finding},
+    probe::{ClockSkew, Latency, ServerFacts, TopicFacts},
 };
-use crate::time_args::format_duration;
+use crate::output::format::format_duration;
 
 /// Latency above this is a warning, never an error: the acceptable value depends on the
 /// application.
@@ -29,7 +29,7 @@ enum Family {
     Valkey,
 }
 
-pub(crate) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
+pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![version(facts), role(facts)];
     all.extend(persistence(facts));
     all.extend(memory(facts));
@@ -47,22 +47,6 @@ pub(crate) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     all
 }
 
-fn finding(check: &'static str, status: CheckStatus, message: impl Into<String>) -> Finding {
-    Finding {
-        check,
-        status,
-        message: message.into(),
-        fix: None,
-    }
-}
-
-impl Finding {
-    fn with_fix(mut self, fix: impl Into<String>) -> Self {
-        self.fix = Some(fix.into());
-        self
-    }
-}
-
 fn parse(text: &str) -> Option<Version> {
     let mut numbers = text.split(['.', '-']).map(str::parse::<u32>);
     let mut next = || numbers.next()?.ok();
@@ -76,15 +60,17 @@ fn version(facts: &ServerFacts) -> Finding {
     let redis = || Some((Family::Redis, "Redis", facts.info("redis_version")?));
     let Some((family, name, text)) = valkey.or_else(redis) else {
         let reason = "INFO is not permitted";
-        return finding("version", CheckStatus::Unknown, reason)
+        return CheckStatus::Unknown
+            .finding("version", reason)
             .with_fix("grant +info, or run this as an administrator");
     };
     let Some(version) = parse(text) else {
-        return finding("version", CheckStatus::Unknown, format!("{name} {text}"));
+        return CheckStatus::Unknown.finding("version", format!("{name} {text}"));
     };
     if family == Family::Redis && version < (7, 0, 0) {
         let message = format!("{name} {text} is too old");
-        return finding("version", CheckStatus::Error, message)
+        return CheckStatus::Error
+            .finding("version", message)
             .with_fix("upgrade to Redis 7.0 or later, or to Valkey");
     }
     if family == Family::Redis
@@ -92,9 +78,9 @@ fn version(facts: &ServerFacts) -> Finding {
     {
         let message = format!("{name} {text}: {}; {}", bug.description, bug.workaround);
         let fix = format!("upgrade to {} or later", bug.fixed_in);
-        return finding("version", CheckStatus::Error, message).with_fix(fix);
+        return CheckStatus::Error.finding("version", message).with_fix(fix);
     }
-    finding("version", CheckStatus::Ok, format!("{name} {text}"))
+    CheckStatus::Ok.finding("version", format!("{name} {text}"))
 }
 
 fn role(facts: &ServerFacts) -> Finding {
@@ -103,25 +89,14 @@ fn role(facts: &ServerFacts) -> Finding {
         _ => "",
     };
     match facts.info("role") {
-        Some("slave") => finding(
-            "role",
-            CheckStatus::Error,
-            "the server is a read-only replica",
-        )
-        .with_fix("connect to the primary, or to a hostname that follows failovers"),
+        Some("slave") => CheckStatus::Error
+            .finding("role", "the server is a read-only replica")
+            .with_fix("connect to the primary, or to a hostname that follows failovers"),
         Some("master") => {
             let n = facts.number("connected_slaves").unwrap_or(0);
-            finding(
-                "role",
-                CheckStatus::Ok,
-                format!("a primary with {n} replica(s){part}"),
-            )
+            CheckStatus::Ok.finding("role", format!("a primary with {n} replica(s){part}"))
         }
-        _ => finding(
-            "role",
-            CheckStatus::Unknown,
-            "the server does not report its role",
-        ),
+        _ => CheckStatus::Unknown.finding("role", "the server does not report its role"),
     }
 }
 
@@ -136,29 +111,30 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
         (Some(true), _) if facts.config("appendfsync") == Some("no") => {
             let message =
                 "AOF is enabled, but fsync is left to the operating system (appendfsync no)";
-            finding("persistence", CheckStatus::Warn, message).with_fix("appendfsync everysec")
+            CheckStatus::Warn
+                .finding("persistence", message)
+                .with_fix("appendfsync everysec")
         }
-        (Some(true), _) => finding(
-            "persistence",
-            CheckStatus::Ok,
-            "AOF is enabled (appendonly yes)",
-        ),
+        (Some(true), _) => {
+            CheckStatus::Ok.finding("persistence", "AOF is enabled (appendonly yes)")
+        }
         (Some(false), Some(true)) => {
             let message =
                 "only RDB snapshots are enabled: a crash loses all writes since the last snapshot";
-            finding("persistence", CheckStatus::Warn, message).with_fix("appendonly yes")
+            CheckStatus::Warn
+                .finding("persistence", message)
+                .with_fix("appendonly yes")
         }
         (Some(false), Some(false)) => {
             let message =
                 "persistence is disabled: a restart loses all messages, positions and leases";
-            finding("persistence", CheckStatus::Error, message).with_fix("appendonly yes")
+            CheckStatus::Error
+                .finding("persistence", message)
+                .with_fix("appendonly yes")
         }
-        _ => finding(
-            "persistence",
-            CheckStatus::Unknown,
-            "CONFIG GET is not permitted",
-        )
-        .with_fix("grant +config|get"),
+        _ => CheckStatus::Unknown
+            .finding("persistence", "CONFIG GET is not permitted")
+            .with_fix("grant +config|get"),
     });
     for (field, message) in [
         ("rdb_last_bgsave_status", "the last snapshot failed"),
@@ -168,7 +144,8 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
         if facts.info(field).is_some_and(|status| status != "ok") {
             let message = format!("{message}: the server may reject all writes (MISCONF)");
             found.push(
-                finding("disk", CheckStatus::Error, message)
+                CheckStatus::Error
+                    .finding("disk", message)
                     .with_fix("check the server log, free disk space and directory permissions"),
             );
         }
@@ -189,12 +166,12 @@ fn memory(facts: &ServerFacts) -> Vec<Finding> {
                 mb(used),
                 mb(limit)
             );
-            finding("memory", CheckStatus::Error, message)
+            CheckStatus::Error
+                .finding("memory", message)
                 .with_fix("raise maxmemory, or lower MaxLen of topics")
         }
-        (Some(used), Some(limit)) if limit > 0 => finding(
+        (Some(used), Some(limit)) if limit > 0 => CheckStatus::Ok.finding(
             "memory",
-            CheckStatus::Ok,
             format!("{} MB of {} MB are in use", mb(used), mb(limit)),
         ),
         (Some(used), Some(_)) => {
@@ -203,29 +180,21 @@ fn memory(facts: &ServerFacts) -> Vec<Finding> {
                  server",
                 mb(used)
             );
-            finding("memory", CheckStatus::Warn, message)
+            CheckStatus::Warn
+                .finding("memory", message)
                 .with_fix("set maxmemory below the machine's available memory")
         }
-        _ => finding(
-            "memory",
-            CheckStatus::Unknown,
-            "the server does not report its memory usage",
-        ),
+        _ => CheckStatus::Unknown.finding("memory", "the server does not report its memory usage"),
     });
     let policy = facts
         .config("maxmemory-policy")
         .or_else(|| facts.info("maxmemory_policy"));
     found.push(match policy {
-        None => finding(
-            "eviction",
-            CheckStatus::Unknown,
-            "the server does not report its eviction policy",
-        ),
-        Some("noeviction") => finding(
-            "eviction",
-            CheckStatus::Ok,
-            "eviction is disabled (noeviction)",
-        ),
+        None => CheckStatus::Unknown
+            .finding("eviction", "the server does not report its eviction policy"),
+        Some("noeviction") => {
+            CheckStatus::Ok.finding("eviction", "eviction is disabled (noeviction)")
+        }
         Some(policy) => {
             // Volatile policies evict only keys with a TTL, which excludes streams and positions.
             let victims = if policy.starts_with("allkeys") {
@@ -244,7 +213,9 @@ fn memory(facts: &ServerFacts) -> Vec<Finding> {
             } else {
                 CheckStatus::Warn
             };
-            finding("eviction", status, message).with_fix("maxmemory-policy noeviction")
+            status
+                .finding("eviction", message)
+                .with_fix("maxmemory-policy noeviction")
         }
     });
     found
@@ -257,17 +228,22 @@ fn connections(facts: &ServerFacts) -> Vec<Finding> {
     if let (Some(now), Some(max)) = (facts.number("connected_clients"), max) {
         let message = format!("{now} of {max} connections are in use");
         found.push(if now * 10 >= max * 8 {
-            finding("connections", CheckStatus::Error, message)
+            CheckStatus::Error
+                .finding("connections", message)
                 .with_fix("raise maxclients: each consumed partition uses one connection")
         } else {
-            finding("connections", CheckStatus::Ok, message)
+            CheckStatus::Ok.finding("connections", message)
         });
     }
     if let Some(seconds) = facts.config("timeout").filter(|t| *t != "0") {
         let message = format!(
             "the server closes connections that are idle for {seconds} s, forcing reconnects"
         );
-        found.push(finding("idle", CheckStatus::Warn, message).with_fix("timeout 0"));
+        found.push(
+            CheckStatus::Warn
+                .finding("idle", message)
+                .with_fix("timeout 0"),
+        );
     }
     found
 }
@@ -299,37 +275,31 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 AclRole::Publish | AclRole::Consume => CheckStatus::Error,
                 AclRole::Queue | AclRole::Operate => CheckStatus::Warn,
             };
-            found.push(finding("acl", status, message).with_fix(format!(
+            found.push(status.finding("acl", message).with_fix(format!(
                 "ACL SETUSER {user} {} and allow the topic keys, if the user needs this role",
                 commands.join(" ")
             )));
         } else if of_role().all(|r| r.access == Access::Unknown) {
-            found.push(finding(
+            found.push(CheckStatus::Unknown.finding(
                 "acl",
-                CheckStatus::Unknown,
                 format!("cannot determine the permissions of {user} for {name}"),
             ));
         } else {
-            found.push(finding(
-                "acl",
-                CheckStatus::Ok,
-                format!("{user} has the permissions for {name}"),
-            ));
+            found.push(
+                CheckStatus::Ok.finding("acl", format!("{user} has the permissions for {name}")),
+            );
         }
     }
     found
 }
 
 fn clock(clock: Option<ClockSkew>) -> Finding {
-    let Some(ClockSkew {
-        ahead_ms,
-        error_ms: within_ms,
-    }) = clock
-    else {
-        return finding("clock", CheckStatus::Unknown, "TIME is not permitted")
+    let Some(ClockSkew { ahead_ms, error_ms }) = clock else {
+        return CheckStatus::Unknown
+            .finding("clock", "TIME is not permitted")
             .with_fix("grant +time");
     };
-    let skew = ahead_ms.unsigned_abs().saturating_sub(within_ms);
+    let skew = ahead_ms.unsigned_abs().saturating_sub(error_ms);
     let (offset, direction) = (
         format_duration(Duration::from_millis(ahead_ms.unsigned_abs())),
         if ahead_ms < 0 { "behind" } else { "ahead of" },
@@ -338,31 +308,22 @@ fn clock(clock: Option<ClockSkew>) -> Finding {
     let fix =
         "synchronize both clocks with NTP: timestamps, ages and delays use the server's clock";
     match skew {
-        SKEW_ERROR_MS.. => finding("clock", CheckStatus::Error, message).with_fix(fix),
-        SKEW_WARNING_MS.. => finding("clock", CheckStatus::Warn, message).with_fix(fix),
-        _ => finding("clock", CheckStatus::Ok, "clock skew is below one second"),
+        SKEW_ERROR_MS.. => CheckStatus::Error.finding("clock", message).with_fix(fix),
+        SKEW_WARNING_MS.. => CheckStatus::Warn.finding("clock", message).with_fix(fix),
+        _ => CheckStatus::Ok.finding("clock", "clock skew is below one second"),
     }
 }
 
 fn latency(check: &'static str, message: &str, slow: Duration, found: Option<Latency>) -> Finding {
-    let Some(Latency {
-        p50,
-        p99,
-        max: most,
-    }) = found
-    else {
-        return finding(
-            check,
-            CheckStatus::Unknown,
-            "the server rejected the probe command",
-        );
+    let Some(Latency { p50, p99, max }) = found else {
+        return CheckStatus::Unknown.finding(check, "the server rejected the probe command");
     };
-    let message = format!("{message} {p50:.1?} (p50), {p99:.1?} (p99), {most:.1?} (max)");
+    let message = format!("{message} {p50:.1?} (p50), {p99:.1?} (p99), {max:.1?} (max)");
     let fix = "check SLOWLOG, the load on the server's host, and the network";
     if p99 >= slow {
-        finding(check, CheckStatus::Warn, message).with_fix(fix)
+        CheckStatus::Warn.finding(check, message).with_fix(fix)
     } else {
-        finding(check, CheckStatus::Ok, message)
+        CheckStatus::Ok.finding(check, message)
     }
 }
 
@@ -370,7 +331,8 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
     if topic.partitions == 0 {
         let message = format!("topic {:?} does not exist", topic.name);
         return vec![
-            finding("topic", CheckStatus::Error, message)
+            CheckStatus::Error
+                .finding("topic", message)
                 .with_fix("check the topic name and --prefix"),
         ];
     }
@@ -379,16 +341,18 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
             "{}: {} partition(s), no expiring keys",
             topic.name, topic.partitions
         );
-        return vec![finding("topic", CheckStatus::Ok, message)];
+        return vec![CheckStatus::Ok.finding("topic", message)];
     }
     let expiring = topic.expiring.iter().map(|(key, left)| {
         let message = format!(
             "{key} expires in {}: its data will be lost",
             format_duration(*left)
         );
-        finding("topic", CheckStatus::Error, message).with_fix(format!(
-            "PERSIST {key}, and find the client that set the TTL"
-        ))
+        CheckStatus::Error
+            .finding("topic", message)
+            .with_fix(format!(
+                "PERSIST {key}, and find the client that set the TTL"
+            ))
     });
     expiring.collect()
 }

@@ -1,22 +1,27 @@
 //! `streamlane doctor`: checks a server's configuration and health.
+//!
+//! `probe` and `acl` query the server, and `checks` turns the replies into findings.
 
 mod acl;
 mod checks;
-mod facts;
-
-use std::fmt::Write;
+mod finding;
+mod probe;
+mod scope;
 
 use serde::Serialize;
 
 use self::{
     checks::run_checks,
-    facts::{CheckScope, ServerFacts},
+    finding::{CheckStatus, Finding},
+    probe::ServerFacts,
+    scope::CheckScope,
 };
+use super::topics;
 use crate::{
+    args::GlobalArgs,
     exit::{Exit, Result},
-    global_args::GlobalArgs,
-    out::{Output, escape},
-    topic_lookup, topics,
+    output::{Output, progress},
+    topic_keys,
 };
 
 /// Check the server's configuration and suggest fixes
@@ -45,25 +50,6 @@ pub(crate) struct Doctor {
     user: Option<String>,
 }
 
-/// The result of one check.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct Finding {
-    check: &'static str,
-    status: CheckStatus,
-    message: String,
-    fix: Option<String>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum CheckStatus {
-    Ok,
-    Warn,
-    Error,
-    /// The check could not be performed.
-    Unknown,
-}
-
 #[derive(Serialize)]
 struct NodeFinding<'a> {
     server: &'a str,
@@ -71,28 +57,8 @@ struct NodeFinding<'a> {
     finding: Finding,
 }
 
-impl Finding {
-    fn text(&self) -> String {
-        let status = match self.status {
-            CheckStatus::Ok => "ok",
-            CheckStatus::Warn => "warn",
-            CheckStatus::Error => "error",
-            CheckStatus::Unknown => "unknown",
-        };
-        let mut text = format!(
-            "{status:7} {:12} {}",
-            self.check,
-            escape(self.message.as_bytes())
-        );
-        if let Some(fix) = &self.fix {
-            let _ = write!(text, "\n{:21}-> {}", "", escape(fix.as_bytes()));
-        }
-        text
-    }
-}
-
 impl Doctor {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let streams = global.open()?;
         let admin = streams.admin();
         let mut topics = self.topics.clone();
@@ -101,23 +67,23 @@ impl Doctor {
             topics = topics::all(&admin).unwrap_or_default();
         }
         let mut scope = CheckScope {
-            prefix: topic_lookup::prefix(&streams),
+            prefix: topic_keys::prefix(&streams),
             topics: &topics,
             user: self.user.as_deref(),
             timeout: global.timeout,
         };
-        let mut out = Output::new(global);
         let mut sessions = admin.sessions()?;
         let (several, mut errors) = (sessions.len() > 1, 0);
         for session in &mut sessions {
             if several {
                 out.line(format!("{}:", session.endpoint()))?;
             }
-            let facts = ServerFacts::gather(session, &scope)?;
+            let gather = || ServerFacts::gather(session, &scope);
+            let facts = progress::with_spinner("checking the server", gather)?;
             for finding in run_checks(&facts) {
                 errors += usize::from(finding.status == CheckStatus::Error);
-                let server = session.endpoint();
-                out.show(&NodeFinding { server, finding }, |f| f.finding.text())?;
+                let (server, text) = (session.endpoint(), finding.text());
+                out.show(&NodeFinding { server, finding }, text)?;
             }
             // Topic checks are routed by key, so run them only once.
             scope.topics = &[];
@@ -126,7 +92,6 @@ impl Doctor {
             0 => "No errors found".to_owned(),
             n => format!("{n} error(s) found"),
         })?;
-        out.flush()?;
         Ok(Exit::success_if(errors == 0))
     }
 }

@@ -6,14 +6,17 @@ use std::{
 };
 
 use streamlane::{
-    ErrorKind,
     admin::Session,
     outbox::{Command, Reply},
     testing::now_ns,
 };
 
-use super::{acl, acl::Permission};
-use crate::{exit::Result, stderr::with_progress, time_args::now};
+use super::{
+    acl,
+    acl::Permission,
+    scope::{CheckScope, try_call},
+};
+use crate::{clock::now, exit::Result};
 
 /// Sample counts for `PING` and for blocking reads.
 const PINGS: usize = 300;
@@ -21,14 +24,6 @@ const WAITS: usize = 20;
 
 /// The `BLOCK` timeout of the blocking read.
 const WAIT: Duration = Duration::from_millis(20);
-
-pub(crate) struct CheckScope<'a> {
-    pub(crate) prefix: &'a str,
-    pub(crate) topics: &'a [String],
-    /// The user whose ACL permissions are checked. Defaults to the connected user.
-    pub(crate) user: Option<&'a str>,
-    pub(crate) timeout: Duration,
-}
 
 #[derive(Default, Debug)]
 pub(crate) struct ServerFacts {
@@ -71,57 +66,39 @@ pub(crate) struct TopicFacts {
 }
 
 impl ServerFacts {
-    pub(crate) fn gather(session: &mut Session, scope: &CheckScope<'_>) -> Result<Self> {
+    pub(super) fn gather(session: &mut Session, scope: &CheckScope<'_>) -> Result<Self> {
         let timeout = scope.timeout;
-        let facts = with_progress(
-            || "checking the server".to_owned(),
-            || -> Result<Self> {
-                let info = try_call(session, &Command::new("INFO").arg("everything"), timeout)?;
-                let info = info.as_ref().and_then(Reply::text).unwrap_or_default();
-                let config = Command::new("CONFIG").arg("GET").arg("*");
-                let config = try_call(session, &config, timeout)?;
-                let user = try_call(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
-                let user = user.as_ref().and_then(Reply::text);
-                let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
-                let user = scope.user.map(str::to_owned).or(user);
-                Ok(Self {
-                    info: info_fields(&String::from_utf8_lossy(info)),
-                    config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
-                    permissions: acl::check(session, scope, user.as_deref())?,
-                    user,
-                    clock: clock(session, timeout)?,
-                    ping: ping(session, timeout)?,
-                    wait: wait(session, scope)?,
-                    topics: topics(session, scope)?,
-                })
-            },
-        )??;
-        Ok(facts)
+
+        let info = try_call(session, &Command::new("INFO").arg("everything"), timeout)?;
+        let info = info.as_ref().and_then(Reply::text).unwrap_or_default();
+        let config = Command::new("CONFIG").arg("GET").arg("*");
+        let config = try_call(session, &config, timeout)?;
+        let user = try_call(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
+        let user = user.as_ref().and_then(Reply::text);
+        let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
+        let user = scope.user.map(str::to_owned).or(user);
+        Ok(Self {
+            info: info_fields(&String::from_utf8_lossy(info)),
+            config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
+            permissions: acl::check(session, scope, user.as_deref())?,
+            user,
+            clock: clock(session, timeout)?,
+            ping: ping(session, timeout)?,
+            wait: wait(session, scope)?,
+            topics: topics(session, scope)?,
+        })
     }
 
-    pub(crate) fn number(&self, field: &str) -> Option<u64> {
+    pub(super) fn number(&self, field: &str) -> Option<u64> {
         self.info.get(field)?.parse().ok()
     }
 
-    pub(crate) fn info(&self, field: &str) -> Option<&str> {
+    pub(super) fn info(&self, field: &str) -> Option<&str> {
         self.info.get(field).map(String::as_str)
     }
 
-    pub(crate) fn config(&self, field: &str) -> Option<&str> {
+    pub(super) fn config(&self, field: &str) -> Option<&str> {
         self.config.get(field).map(String::as_str)
-    }
-}
-
-/// Runs a command, mapping an error reply to `None`.
-pub(super) fn try_call(
-    session: &mut Session,
-    command: &Command,
-    timeout: Duration,
-) -> Result<Option<Reply>> {
-    match session.call(command, timeout) {
-        Ok(reply) => Ok(Some(reply)),
-        Err(e) if e.kind() == ErrorKind::Server => Ok(None),
-        Err(e) => Err(e.into()),
     }
 }
 

@@ -9,12 +9,13 @@ use streamlane::{
 };
 
 use crate::{
-    confirm,
+    args::{GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::Output,
-    stderr::with_progress,
-    time_args::parse_duration,
+    output::{
+        Output,
+        format::{escape_lines, with_commas},
+        progress,
+    },
 };
 
 /// Change how many messages a topic keeps, and for how long
@@ -22,29 +23,30 @@ use crate::{
 ///   streamlane topics alter orders --max-len 50000
 ///   streamlane topics alter orders --retention 7d --dry-run
 ///
-/// Shows what the new limits would delete and asks for confirmation. Without a
-/// limit, shows the current ones. Running services follow within TopicRefreshMs.
-/// A service that starts with a larger explicit setting raises the limit again.
+/// Shows what the new limits would delete and prompts for confirmation. Without
+/// options, shows the current limits. Running services apply the change within
+/// TopicRefreshMs. A service that starts with a larger explicit setting raises
+/// the limit again.
 ///
-/// With --json an object: "topic", "before" and "after" (each with "max_len",
-/// "trim", "retention_seconds", "clamp_release_threshold"), "deleted",
-/// "unprocessed", "exact", "applied".
+/// JSON output: one object with "topic", "before" and "after" (each with
+/// "max_len", "trim", "retention_seconds", "clamp_release_threshold"),
+/// "deleted", "unprocessed", "exact", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Alter {
-    /// The topic
+    /// Topic name
     topic: String,
     /// Messages to keep per partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
     /// How publishers trim
     #[arg(long, value_enum, value_name = "MODE", ignore_case = true)]
-    trim: Option<Mode>,
+    trim: Option<TrimMode>,
     /// Age limit, such as 7d, or `none`; enforced by services that set BackgroundTrimIntervalSeconds
-    #[arg(long, value_name = "TIME", value_parser = age_limit)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_age_limit)]
     retention: Option<AgeLimit>,
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
-    #[arg(long, value_name = "FRACTION")]
+    #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
     clamp_release_threshold: Option<f64>,
     /// Only show the preview
     #[arg(long)]
@@ -55,7 +57,7 @@ pub(crate) struct Alter {
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Mode {
+enum TrimMode {
     Approx,
     Exact,
     None,
@@ -64,19 +66,23 @@ enum Mode {
 #[derive(Clone, Copy, Debug)]
 struct AgeLimit(Option<Duration>);
 
-fn age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
-    (text != "none")
-        .then(|| parse_duration(text))
-        .transpose()
-        .map(AgeLimit)
+fn parse_age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
+    match (text != "none").then(|| parse_duration(text)).transpose()? {
+        Some(age) if age.subsec_nanos() > 0 => Err("expected whole seconds".into()),
+        age => Ok(AgeLimit(age)),
+    }
+}
+
+fn parse_fraction(text: &str) -> std::result::Result<f64, &'static str> {
+    let fraction = text.parse().ok().filter(|n| *n > 0.0 && *n <= 1.0);
+    fraction.ok_or("expected a number above 0 and at most 1")
 }
 
 impl Alter {
-    pub(crate) fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+    pub(super) fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let alter = self.build(admin).timeout(global.timeout);
-        let preview = with_progress(|| "counting".to_owned(), || alter.preview())??;
-        out.line(&preview)?;
-        out.flush()?;
+        let preview = progress::with_spinner("counting", || alter.preview())?;
+        out.line(escape_lines(&preview.to_string()))?;
         let has_changes = self.max_len.is_some()
             || self.trim.is_some()
             || self.retention.is_some()
@@ -89,14 +95,13 @@ impl Alter {
                     preview.unprocessed
                 )));
             }
-            confirm::require(
-                global,
-                &format!(
-                    "This changes the retention of topic {} and deletes {} messages.",
-                    self.topic, preview.deleted
-                ),
-            )?;
-            with_progress(|| "trimming".to_owned(), || alter.apply())??;
+            let action = format!(
+                "This changes the retention of topic {} and deletes {} messages.",
+                self.topic,
+                with_commas(preview.deleted)
+            );
+            out.confirm(global.yes, &action)?;
+            progress::with_spinner("trimming", || alter.apply())?;
         }
         out.object(&json!({
             "topic": self.topic,
@@ -122,9 +127,9 @@ impl Alter {
         }
         if let Some(mode) = self.trim {
             alter = alter.trim(match mode {
-                Mode::Approx => Trim::Approx,
-                Mode::Exact => Trim::Exact,
-                Mode::None => Trim::None,
+                TrimMode::Approx => Trim::Approx,
+                TrimMode::Exact => Trim::Exact,
+                TrimMode::None => Trim::None,
             });
         }
         if let Some(AgeLimit(age)) = self.retention {

@@ -1,6 +1,6 @@
 //! `streamlane topics`: manages topics.
 
-use std::fmt::Write;
+mod alter;
 
 use serde_json::json;
 use streamlane::{
@@ -8,22 +8,23 @@ use streamlane::{
     config::TopicSettings,
 };
 
+use self::alter::Alter;
 use crate::{
-    alter::Alter,
-    confirm,
-    demo::text::with_commas,
+    args::GlobalArgs,
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    job::Job,
-    out::{Output, Table, escape, escape_lines},
-    status::id,
-    stderr::{print_err, with_progress},
-    time_args::format_time,
+    output::{
+        Output,
+        format::{escape, escape_lines, format_count, format_id, format_time, with_commas},
+        json,
+        progress::{self, Job},
+        stderr::print_err,
+        table::Table,
+    },
 };
 
 const PAGE_LEN: usize = 1000;
 
-/// List, describe, create, grow and delete topics
+/// List, describe, create, alter, grow and delete topics
 ///
 ///   streamlane topics list
 ///   streamlane topics describe orders
@@ -31,15 +32,9 @@ const PAGE_LEN: usize = 1000;
 ///   streamlane topics alter orders --max-len 50000
 ///   streamlane topics grow orders 16
 ///   streamlane topics delete orders
-#[derive(Debug, clap::Args)]
-#[command(verbatim_doc_comment)]
-pub(crate) struct Topics {
-    #[command(subcommand)]
-    command: TopicsCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum TopicsCommand {
+#[command(verbatim_doc_comment)]
+pub(crate) enum Topics {
     List(List),
     Describe(Describe),
     Create(Create),
@@ -58,7 +53,7 @@ enum TopicsCommand {
 /// JSON output: one line per topic with "topic".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct List {}
+pub(crate) struct List {}
 
 /// Show the partitions and consumers of a topic
 ///
@@ -70,10 +65,10 @@ struct List {}
 /// "co_located", "created", "partitioner", "max_len", "delayed", "entries",
 /// "memory", "consumers" (each with "name", "is_group", "registered"),
 /// "partitions" (each with "partition", "key", "exists", "length", "first",
-/// "last", "added", "groups", "memory").
+/// "tail", "added", "groups", "memory").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Describe {
+pub(crate) struct Describe {
     /// Topic name
     topic: String,
 }
@@ -87,7 +82,7 @@ struct Describe {
 /// JSON output: one object with "topic", "created".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Create {
+pub(crate) struct Create {
     /// Topic name
     topic: String,
     /// Number of partitions
@@ -108,7 +103,7 @@ struct Create {
 /// JSON output: one object with "topic", "before", "partitions".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Grow {
+pub(crate) struct Grow {
     /// Topic name
     topic: String,
     /// New total number of partitions
@@ -127,7 +122,7 @@ struct Grow {
 /// "keys", and the lists "deleted" and "kept" (objects with "kind" and "keys").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Delete {
+pub(crate) struct Delete {
     /// Topic name
     topic: String,
     /// Also delete the dead letters of all consumers
@@ -147,34 +142,23 @@ struct Delete {
 /// JSON output: one line per newly registered topic with "topic".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Adopt {}
+pub(crate) struct Adopt {}
 
 impl Topics {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
-        let mut out = Output::new(global);
-        let end = match &self.command {
-            TopicsCommand::List(_) => {
-                for topic in all(&admin)? {
-                    name(&mut out, &topic)?;
-                }
-                Ok(Exit::Success)
+        match self {
+            Self::List(_) => print_names(&all(&admin)?, out),
+            Self::Describe(describe) => describe.run(&admin, out),
+            Self::Create(create) => create.run(&admin, out),
+            Self::Alter(alter) => alter.run(&admin, global, out),
+            Self::Grow(grow) => grow.run(&admin, out),
+            Self::Delete(delete) => delete.run(&admin, global, out),
+            Self::Adopt(_) => {
+                let found = progress::with_spinner("scanning keys", || admin.adopt());
+                print_names(&found?, out)
             }
-            TopicsCommand::Describe(describe) => describe.run(&admin, &mut out),
-            TopicsCommand::Create(create) => create.run(&admin, &mut out),
-            TopicsCommand::Alter(alter) => alter.run(&admin, global, &mut out),
-            TopicsCommand::Grow(grow) => grow.run(&admin, &mut out),
-            TopicsCommand::Delete(delete) => delete.run(&admin, global, &mut out),
-            TopicsCommand::Adopt(_) => {
-                let found = with_progress(|| "scanning keys".to_owned(), || admin.adopt())?;
-                for topic in found? {
-                    name(&mut out, &topic)?;
-                }
-                Ok(Exit::Success)
-            }
-        }?;
-        out.flush()?;
-        Ok(end)
+        }
     }
 }
 
@@ -191,9 +175,11 @@ pub(crate) fn all(admin: &Admin) -> Result<Vec<String>> {
     }
 }
 
-fn name(out: &mut Output, topic: &str) -> Result<()> {
-    out.object(&json!({ "topic": topic }))?;
-    out.line(escape(topic.as_bytes()))
+fn print_names(topics: &[String], out: &mut Output) -> Result {
+    for topic in topics {
+        out.show(&json!({ "topic": topic }), escape(topic))?;
+    }
+    Ok(Exit::Success)
 }
 
 impl Describe {
@@ -202,10 +188,8 @@ impl Describe {
             print_err(format_args!("topic {:?} does not exist", self.topic));
             return Ok(Exit::CheckFailed);
         };
-        out.object(&object(&topic))?;
-        if !out.is_json() {
-            out.raw(text(&topic).as_bytes())?;
-        }
+        out.object(&to_json(&topic))?;
+        print_description(&topic, out)?;
         Ok(Exit::Success)
     }
 }
@@ -234,20 +218,6 @@ impl Grow {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let before = admin.grow(&self.topic, self.partitions)?;
         let now = self.partitions;
-        // With --verbose, the library has already logged this warning.
-        if log::max_level() < log::Level::Warn {
-            // The topic has grown, so a failed lookup must not fail the command.
-            let members = admin.foreign_members(&self.topic);
-            let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
-            if !members.is_empty() {
-                print_err(format_args!(
-                    "warning: RedisEvents services do not read new partitions until they restart \
-                     (event=grow_with_foreign_members topic={} members={}); restart them with Partitions set to {now}",
-                    self.topic,
-                    escape(members.as_bytes())
-                ));
-            }
-        }
         out.object(&json!({ "topic": self.topic, "before": before, "partitions": now }))?;
         out.line(format_args!("partitions: {before} -> {now}"))?;
         Ok(Exit::Success)
@@ -257,7 +227,7 @@ impl Grow {
 impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let delete = job.watch(admin).delete(&self.topic);
+        let delete = job.attach(admin).delete(&self.topic);
         let mut delete = delete.timeout(global.timeout);
         if self.dead_letters {
             delete = delete.dead_letters();
@@ -265,32 +235,27 @@ impl Delete {
         if self.force {
             delete = delete.force();
         }
-        let progress = || "scanning keys".to_owned();
-        let preview = with_progress(progress, || delete.preview())??;
+        let preview = progress::with_spinner("scanning keys", || delete.preview())?;
         if preview.partitions == 0 && preview.keys() == 0 {
             print_err(format_args!("topic {:?} does not exist", self.topic));
             return Ok(Exit::CheckFailed);
         }
         out.line(escape_lines(&preview.to_string()))?;
         if !self.force && !preview.alive.is_empty() {
-            out.flush()?;
             return Err(CliError::failed(format!(
                 "topic {} is in use; stop its consumers, or pass --force",
                 self.topic
             )));
         }
-        out.flush()?;
         if !self.force && !preview.unprocessed.is_empty() {
             return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
-        confirm::require(
-            global,
-            &format!(
-                "This permanently deletes topic {} with {} entries.",
-                self.topic,
-                with_commas(preview.entries)
-            ),
-        )?;
+        let action = format!(
+            "This permanently deletes topic {} with {} entries.",
+            self.topic,
+            with_commas(preview.entries)
+        );
+        out.confirm(global.yes, &action)?;
         let keys = job.run("deleting", (preview.keys(), "keys"), || delete.apply())?;
         let kinds = |all: &[(String, u64)]| -> Vec<_> {
             let kind = |(kind, n): &(String, u64)| json!({ "kind": kind, "keys": n });
@@ -306,20 +271,19 @@ impl Delete {
             "kept": kinds(&preview.kept),
         }))?;
         out.line(format_args!("{keys} keys were deleted"))?;
-        Ok(job.end(Exit::Success))
+        Ok(job.exit_status(Exit::Success))
     }
 }
 
-fn object(t: &TopicDescription) -> serde_json::Value {
-    let text = |id: Option<streamlane::StreamId>| id.map(|id| id.to_string());
+fn to_json(t: &TopicDescription) -> serde_json::Value {
     let partition = |p: &streamlane::admin::PartitionDescription| {
         json!({
             "partition": p.partition,
             "key": p.key,
             "exists": p.exists,
             "length": p.length,
-            "first": text(p.first),
-            "last": text(p.last),
+            "first": json::id(p.first),
+            "tail": json::id(p.last),
             "added": p.added,
             "groups": p.groups,
             "memory": p.memory,
@@ -342,74 +306,42 @@ fn object(t: &TopicDescription) -> serde_json::Value {
     })
 }
 
-fn text(t: &TopicDescription) -> String {
-    let unknown = || "?".to_owned();
-    let mut lines = format!(
-        "{}: {} partitions, {} entries, {} bytes of memory, {} delayed\n",
-        escape(t.topic.as_bytes()),
+fn print_description(t: &TopicDescription, out: &mut Output) -> Result<()> {
+    let note = |applies, text| if applies { text } else { "" };
+    out.line(format_args!(
+        "{}: {} partitions, {} entries, {} bytes of memory, {} delayed",
+        escape(&t.topic),
         t.partitions.len(),
         with_commas(t.entries()),
-        t.memory().map_or_else(unknown, with_commas),
-        with_commas(t.delayed),
-    );
-    let _ = writeln!(
-        lines,
+        format_count(t.memory()),
+        with_commas(t.delayed)
+    ))?;
+    out.line(format_args!(
         "created {}, max length {}, partitioner {}{}{}",
-        t.created.map_or_else(unknown, format_time),
-        t.max_len.map_or_else(unknown, with_commas),
-        t.partitioner.as_deref().unwrap_or("xxh3"),
-        if t.has_metadata {
-            ""
-        } else {
-            ", metadata missing"
-        },
-        if t.listed {
-            ""
-        } else {
-            ", not registered (run `topics adopt`)"
-        },
-    );
+        t.created.map_or("?".into(), format_time),
+        format_count(t.max_len),
+        escape(t.partitioner.as_deref().unwrap_or("xxh3")),
+        note(!t.has_metadata, ", metadata missing"),
+        note(!t.listed, ", not registered (run `topics adopt`)")
+    ))?;
     let consumers: Vec<_> = (t.consumers.iter())
-        .map(|c| {
-            format!(
-                "{}{}",
-                escape(c.name.as_bytes()),
-                if c.is_group { " (group)" } else { "" }
-            )
-        })
+        .map(|c| escape(&c.name) + note(c.is_group, " (group)"))
         .collect();
-    let _ = writeln!(
-        lines,
-        "consumers: {}",
-        if consumers.is_empty() {
-            "none".into()
-        } else {
-            consumers.join(", ")
-        }
-    );
-    let rows = t.partitions.iter().map(|p| {
-        vec![
-            p.partition.to_string(),
+    let none = note(consumers.is_empty(), "none");
+    out.line(format_args!("consumers: {}{none}", consumers.join(", ")))?;
+    let table = Table::new(&t.partitions)
+        .right("partition", |p| p.partition)
+        .right("length", |p| {
             if p.exists {
                 with_commas(p.length)
             } else {
                 "no stream".into()
-            },
-            with_commas(p.added),
-            id(p.first),
-            id(p.last),
-            p.groups.to_string(),
-            p.memory.map_or_else(unknown, with_commas),
-        ]
-    });
-    let head = [
-        ">partition",
-        ">length",
-        ">added",
-        "first",
-        "last",
-        ">groups",
-        ">memory",
-    ];
-    lines + &Table::rows(&head, rows).to_string()
+            }
+        })
+        .right("added", |p| with_commas(p.added))
+        .left("first", |p| format_id(p.first))
+        .left("tail", |p| format_id(p.last))
+        .right("groups", |p| p.groups)
+        .right("memory", |p| format_count(p.memory));
+    out.line(table)
 }

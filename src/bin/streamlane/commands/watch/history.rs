@@ -17,7 +17,7 @@ pub(crate) struct Rates {
 
 impl Rates {
     /// Returns the latest processing rate per second.
-    pub(crate) fn latest(&self) -> Option<f64> {
+    pub(super) fn latest(&self) -> Option<f64> {
         *self.processed.back()?
     }
 }
@@ -38,7 +38,7 @@ struct PartitionHistory {
 
 impl History {
     /// Records a sample, unless it has the same timestamp as the previous one.
-    pub(crate) fn record(&mut self, sample: &ConsumerProgress) {
+    pub(super) fn record(&mut self, sample: &ConsumerProgress) {
         let since = self.at.and_then(|at| sample.at.duration_since(at).ok());
         if since.is_some_and(|since| since.is_zero()) {
             return;
@@ -63,7 +63,7 @@ impl History {
         }
     }
 
-    pub(crate) fn rates(&self) -> Vec<Rates> {
+    pub(super) fn rates(&self) -> Vec<Rates> {
         self.partitions.iter().map(|p| p.rates.clone()).collect()
     }
 }

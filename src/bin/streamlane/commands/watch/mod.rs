@@ -1,24 +1,30 @@
-//! `streamlane watch`: a live view of consumer progress.
+//! `streamlane watch`: a live view of consumer progress. `history` computes the rates, and `view`
+//! draws the screen and handles keys.
 
 mod history;
-mod terminal;
 mod view;
 
-use std::time::Duration;
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
-use streamlane::admin::{Admin, ConsumerProgress};
+use ratatui::crossterm::event;
+use streamlane::{
+    admin::{Admin, ConsumerProgress},
+    testing::now_ns,
+};
 
 use self::{
     history::History,
-    terminal::Terminal,
-    view::{Screen, view},
+    view::{Screen, View},
 };
+use super::status;
 use crate::{
+    args::{GlobalArgs, time::parse_duration},
+    clock::{now, sleep},
     exit::{CliError, Exit, Result},
-    global_args::GlobalArgs,
-    out::Output,
-    status,
-    time_args::{now, parse_duration, sleep},
+    output::{Output, format::format_time, stderr::print_err},
 };
 
 /// Show a live view of a consumer's progress
@@ -26,6 +32,9 @@ use crate::{
 ///   streamlane watch orders billing
 ///
 /// Shows the state, lag and rate of each partition. Press q or Ctrl-C to quit.
+/// Scroll with the arrow keys, j, k, Page Up, Page Down, Home and End. If the
+/// partitions do not fit, those that need attention are listed first.
+///
 /// See `streamlane help status` for the states. Without a terminal, or with
 /// --json, it repeatedly prints the output of `status`.
 ///
@@ -54,72 +63,81 @@ struct LastSample {
 }
 
 impl Watch {
-    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
-        let streams = global.open()?;
-        let admin = streams.admin();
-        let endpoint = admin.session()?.endpoint().to_owned();
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        let admin = global.admin()?;
         let mut sample = LastSample {
             progress: admin.progress(&self.topic, &self.consumer)?,
             error: None,
         };
-        let mut history = History::default();
-        if !global.json
-            && let Some(mut terminal) = Terminal::open()?
-        {
-            for _ in 0..self.times.unwrap_or(u64::MAX) {
-                history.record(&sample.progress);
-                let (width, height) = terminal.size();
-                let screen = Screen {
-                    endpoint: &endpoint,
-                    progress: &sample.progress,
-                    rates: &history.rates(),
-                    error: sample.error.as_deref(),
-                };
-                terminal.draw(&view(&screen, width, height))?;
-                if terminal.wait_for_quit(self.every)? {
-                    break;
-                }
-                self.refresh(&admin, &mut sample);
-            }
-            drop(terminal);
-            return Ok(Exit::success_if(status::is_healthy(&sample.progress)));
+        if !global.json && io::stdin().is_terminal() && io::stdout().is_terminal() {
+            let endpoint = admin.session()?.endpoint().to_owned();
+            let result = self.run_full_screen(&admin, &endpoint, &mut sample);
+            ratatui::restore();
+            result?;
+        } else {
+            self.run_plain(&admin, &mut sample, out)?;
         }
-        self.run_plain(global, &admin, sample)
+        Ok(Exit::success_if(status::is_healthy(&sample.progress)))
     }
 
-    fn run_plain(&self, global: &GlobalArgs, admin: &Admin, mut sample: LastSample) -> Result {
-        let mut out = Output::new(global);
+    fn run_full_screen(
+        &self,
+        admin: &Admin,
+        endpoint: &str,
+        sample: &mut LastSample,
+    ) -> io::Result<()> {
+        let mut terminal = ratatui::try_init()?;
+        let (mut history, mut view) = (History::default(), View::default());
+        for _ in 0..self.times.unwrap_or(u64::MAX) {
+            history.record(&sample.progress);
+            let screen = Screen {
+                endpoint,
+                progress: &sample.progress,
+                rates: &history.rates(),
+                error: sample.error.as_deref(),
+            };
+            let refresh_ns = now_ns() + self.every.as_nanos() as u64;
+            // Redraw after each key press or resize, without querying Redis.
+            loop {
+                terminal.draw(|frame| view.draw(&screen, frame))?;
+                if !event::poll(Duration::from_nanos(refresh_ns.saturating_sub(now_ns())))? {
+                    break;
+                }
+                let key = event::read()?.as_key_press_event();
+                if key.is_some_and(|key| view.handle_key(key).is_break()) {
+                    return Ok(());
+                }
+            }
+            self.refresh(admin, sample);
+        }
+        Ok(())
+    }
+
+    fn run_plain(&self, admin: &Admin, sample: &mut LastSample, out: &mut Output) -> Result<()> {
         for n in 0..self.times.unwrap_or(u64::MAX) {
             if n > 0 {
                 sleep(self.every);
-                self.refresh(admin, &mut sample);
+                self.refresh(admin, sample);
                 out.line("")?;
             }
             if let Some(error) = &sample.error {
-                crate::stderr::print_err(format_args!(
-                    "{}: {error}",
-                    crate::time_args::format_time(now())
-                ));
+                print_err(format_args!("{}: {error}", format_time(now())));
             } else {
-                status::show(&mut out, &sample.progress)?;
+                status::show(out, &sample.progress)?;
                 out.flush()?;
             }
         }
-        if let Some(error) = sample.error {
-            return Err(CliError::failed(error));
-        }
-        Ok(Exit::success_if(status::is_healthy(&sample.progress)))
+        sample
+            .error
+            .take()
+            .map(CliError::failed)
+            .map_or(Ok(()), Err)
     }
 
     /// Fetches a new sample, keeping the previous one on error.
     fn refresh(&self, admin: &Admin, sample: &mut LastSample) {
         match admin.progress(&self.topic, &self.consumer) {
-            Ok(progress) => {
-                *sample = LastSample {
-                    progress,
-                    error: None,
-                }
-            }
+            Ok(progress) => (sample.progress, sample.error) = (progress, None),
             Err(e) => sample.error = Some(e.to_string()),
         }
     }

@@ -1,14 +1,23 @@
-//! Renders the live view as a pure function of the sample and the screen size.
+//! Draws the live view and tracks its scroll position.
 
+use std::ops::ControlFlow;
+
+use ratatui::{
+    Frame,
+    crossterm::event::{KeyCode, KeyEvent, KeyModifiers},
+    layout::{
+        Constraint::{self, Fill, Length},
+        Layout,
+    },
+    style::Stylize,
+    text::{Line, Text},
+    widgets::{Row, Table},
+};
 use streamlane::admin::{ConsumerProgress, PartitionProgress, ProgressState};
 
 use super::history::Rates;
-use crate::{
-    demo::text::with_commas,
-    out::{escape, truncate},
-    status::{id, lag, number, owner, state_name, summary},
-    time_args::format_time,
-};
+use crate::commands::status::{lag, owner, state_name, summary};
+use crate::output::format::{escape, format_count, format_id, format_time, truncate, with_commas};
 
 pub(crate) struct Screen<'a> {
     pub(crate) endpoint: &'a str,
@@ -19,151 +28,114 @@ pub(crate) struct Screen<'a> {
     pub(crate) error: Option<&'a str>,
 }
 
-/// The number of header and footer lines.
-const RESERVED_LINES: usize = 6;
+/// The screen width from which the position and tail columns are shown.
+const WIDE: u16 = 128;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Column {
-    Partition,
-    State,
-    Lag,
-    Pending,
-    Rate,
-    Spark,
-    Position,
-    Tail,
-    Owner,
+/// The scroll state.
+#[derive(Default)]
+pub(super) struct View {
+    /// The first visible row. `draw` clamps it to the table.
+    offset: usize,
+    page_rows: usize,
 }
 
-impl Column {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Partition => "part",
-            Self::State => "state",
-            Self::Lag => "lag",
-            Self::Pending => "pending",
-            Self::Rate => "rate/s",
-            Self::Spark => "rate history",
-            Self::Position => "position",
-            Self::Tail => "tail",
-            Self::Owner => "owner",
+impl View {
+    /// Scrolls, or returns `Break` for a quit key.
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> ControlFlow<()> {
+        let control = key.modifiers.contains(KeyModifiers::CONTROL);
+        self.offset = match key.code {
+            KeyCode::Char('q' | 'Q') => return ControlFlow::Break(()),
+            KeyCode::Char('c' | 'd') if control => return ControlFlow::Break(()),
+            KeyCode::Up | KeyCode::Char('k') => self.offset.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => self.offset.saturating_add(1),
+            KeyCode::PageUp => self.offset.saturating_sub(self.page_rows),
+            KeyCode::PageDown => self.offset.saturating_add(self.page_rows),
+            KeyCode::Home => 0,
+            KeyCode::End => usize::MAX,
+            _ => self.offset,
+        };
+        ControlFlow::Continue(())
+    }
+
+    pub(super) fn draw(&mut self, screen: &Screen<'_>, frame: &mut Frame<'_>) {
+        let progress = screen.progress;
+        let [top, body, bottom] =
+            Layout::vertical([Length(4), Fill(1), Length(1)]).areas(frame.area());
+        let server = format!("{}  {}", screen.endpoint, format_time(progress.at));
+        let title = escape(format!("{} / {}  ", progress.topic, progress.consumer));
+        let error = screen.error.map_or(String::new(), |e| format!("! {e}"));
+        let error = truncate(&escape(error), top.width.into());
+        let header = [
+            title.bold(),
+            summary(progress).into(),
+            total_rates(screen).into(),
+            error.red(),
+        ];
+        frame.render_widget(Line::from(server).right_aligned(), top);
+        frame.render_widget(Text::from_iter(header), top);
+
+        let mut rows: Vec<_> = progress.partitions.iter().collect();
+        let total = rows.len();
+        self.page_rows = usize::from(body.height.saturating_sub(1)).min(total);
+        self.offset = self.offset.min(total - self.page_rows);
+        let end = self.offset + self.page_rows;
+        let mut footer = "Press q or Ctrl-C to quit".to_owned();
+        if self.page_rows < total {
+            rows.sort_by_key(|p| urgency(p.state));
+            let urgent = rows.iter().filter(|p| p.state.needs_attention()).count();
+            let first = self.offset + 1;
+            footer = format!(
+                "Rows {first}-{end} of {total}, {urgent} need attention. ↑↓ scroll, q quit"
+            );
         }
-    }
-
-    fn is_number(self) -> bool {
-        matches!(
-            self,
-            Self::Partition | Self::Lag | Self::Pending | Self::Rate
-        )
-    }
-}
-
-/// Renders the screen, clipped to `width` and `height`.
-pub(crate) fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<String> {
-    let all = screen.progress;
-    let mut lines = vec![
-        justify(
-            &format!(
-                "{} / {}",
-                escape(all.topic.as_bytes()),
-                escape(all.consumer.as_bytes())
-            ),
-            &format!("{}  {}", screen.endpoint, format_time(all.at)),
-            width,
-        ),
-        summary(all),
-        total_rates(screen),
-        screen.error.map_or(String::new(), |reason| {
-            format!("! {}", escape(reason.as_bytes()))
-        }),
-    ];
-    let columns = columns(width, all.is_group);
-    lines.push(row(&columns, |c| c.name().to_owned()));
-    let max_rows = height.saturating_sub(RESERVED_LINES);
-    let (chosen, left_out) = choose(&all.partitions, max_rows);
-    for p in chosen {
-        let rates = screen.rates.get(p.partition as usize);
-        let spark = columns.iter().find(|(c, _)| *c == Column::Spark);
-        let spark = spark.map_or(0, |(_, width)| *width);
-        lines.push(row(&columns, |c| cell(c, p, rates, spark)));
-    }
-    if all.partitions.is_empty() {
-        lines.push("topic does not exist".to_owned());
-    }
-    if let Some(left_out) = left_out {
-        lines.push(left_out);
-    }
-    while lines.len() + 1 < height {
-        lines.push(String::new());
-    }
-    lines.push("Press q or Ctrl-C to quit".to_owned());
-    lines.truncate(height);
-    let fitting = lines.iter().map(|line| truncate(line.trim_end(), width));
-    fitting.collect()
-}
-
-/// Returns the columns and their widths. Position and tail appear only on wide screens.
-fn columns(width: usize, is_group: bool) -> Vec<(Column, usize)> {
-    let mut columns = vec![
-        (Column::Partition, 5),
-        (Column::State, 10),
-        (Column::Lag, 10),
-        (Column::Rate, 8),
-        (Column::Spark, 12),
-        (Column::Owner, 13),
-    ];
-    if is_group {
-        columns.insert(3, (Column::Pending, 9));
-    }
-    let mut left = width.saturating_sub(columns.iter().map(|(_, w)| w + 2).sum());
-    let before_owner = |columns: &Vec<_>| columns.len() - 1;
-    for column in [Column::Position, Column::Tail] {
-        if left >= 24 + 2 {
-            columns.insert(before_owner(&columns), (column, 22));
-            left -= 24;
-        }
-    }
-    let (spark, more) = (left / 2, left - left / 2);
-    for (column, width) in &mut columns {
-        match column {
-            Column::Spark => *width += spark.min(48),
-            Column::Owner => *width += more + spark.saturating_sub(48),
-            _ => {}
-        }
-    }
-    columns
-}
-
-fn row(columns: &[(Column, usize)], text: impl Fn(Column) -> String) -> String {
-    let cells = columns.iter().map(|(column, width)| {
-        let text = truncate(&text(*column), *width);
-        let fill = " ".repeat(width - text.chars().count());
-        if column.is_number() {
-            fill + &text
+        if rows.is_empty() {
+            frame.render_widget("topic does not exist", body);
         } else {
-            text + &fill
+            frame.render_widget(table(screen, &rows[self.offset..end], body.width), body);
         }
-    });
-    cells.collect::<Vec<_>>().join("  ")
-}
-
-fn cell(column: Column, p: &PartitionProgress, rates: Option<&Rates>, width: usize) -> String {
-    match column {
-        Column::Partition => p.partition.to_string(),
-        Column::State => state_name(p.state).into(),
-        Column::Lag => lag(p),
-        Column::Pending => number(p.pending),
-        Column::Rate => rates
-            .and_then(Rates::latest)
-            .map_or("?".into(), format_rate),
-        Column::Spark => rates.map_or(String::new(), |rates| sparkline(rates, width)),
-        Column::Position => id(p.position),
-        Column::Tail => id(p.tail),
-        Column::Owner => owner(p),
+        frame.render_widget(footer, bottom);
     }
 }
+
+fn table(screen: &Screen<'_>, partitions: &[&PartitionProgress], width: u16) -> Table<'static> {
+    let (mut header, mut widths) = (Vec::new(), Vec::<Constraint>::new());
+    let mut rows = vec![Vec::new(); partitions.len()];
+    let mut column = |name: &str, width, align: fn(_) -> Line<'static>, cell: &CellFn<'_>| {
+        header.push(align(Line::from(name.to_owned())));
+        widths.push(width);
+        for (row, p) in rows.iter_mut().zip(partitions) {
+            row.push(align(Line::from(cell(p))));
+        }
+    };
+    let (left, right) = (Line::left_aligned, Line::right_aligned);
+    let rates = |p: &PartitionProgress| screen.rates.get(p.partition as usize);
+    let samples = 12 + (width.saturating_sub(WIDE) / 2).min(48);
+    column("partition", Length(9), right, &|p| p.partition.to_string());
+    column("state", Length(10), left, &|p| state_name(p.state).into());
+    column("lag", Length(11), right, &|p| truncate(&lag(p), 11));
+    if screen.progress.is_group {
+        column("pending", Length(9), right, &|p| {
+            truncate(&format_count(p.pending), 9)
+        });
+    }
+    column("rate/s", Length(9), right, &|p| {
+        let latest = rates(p).and_then(Rates::latest);
+        latest.map_or("?".into(), format_rate)
+    });
+    column("rate history", Length(samples), left, &|p| {
+        rates(p).map_or(String::new(), |rates| sparkline(rates, samples.into()))
+    });
+    if width >= WIDE {
+        column("position", Length(22), left, &|p| format_id(p.position));
+        column("tail", Length(22), left, &|p| format_id(p.tail));
+    }
+    column("owner", Fill(1), left, &owner);
+    Table::new(rows.into_iter().map(Row::new), widths).header(Row::new(header).bold())
+}
+
+type CellFn<'a> = dyn Fn(&PartitionProgress) -> String + 'a;
 
 /// Draws the latest rates, scaled to their maximum.
 fn sparkline(rates: &Rates, width: usize) -> String {
@@ -194,32 +166,6 @@ fn format_rate(rate: f64) -> String {
     }
 }
 
-/// Selects the partitions that fit, preferring unhealthy and then lagging ones, and summarizes the
-/// rest.
-fn choose(all: &[PartitionProgress], max_rows: usize) -> (Vec<&PartitionProgress>, Option<String>) {
-    if all.len() <= max_rows {
-        return (all.iter().collect(), None);
-    }
-    let mut chosen: Vec<_> = all.iter().collect();
-    chosen.sort_by_key(|p| (urgency(p.state), p.partition));
-    let left_out = chosen.split_off(max_rows.saturating_sub(1));
-    chosen.sort_by_key(|p| p.partition);
-    let unhealthy = left_out
-        .iter()
-        .filter(|p| p.state.needs_attention())
-        .count();
-    let behind = left_out
-        .iter()
-        .filter(|p| p.state == ProgressState::Behind)
-        .count();
-    let text = format!(
-        "... and {} more: {unhealthy} need attention, {behind} behind, {} others",
-        left_out.len(),
-        left_out.len() - unhealthy - behind
-    );
-    (chosen, Some(text))
-}
-
 fn urgency(state: ProgressState) -> u8 {
     match state {
         state if state.needs_attention() => 0,
@@ -240,14 +186,6 @@ fn total_rates(screen: &Screen<'_>) -> String {
     };
     let (added, processed) = (sum(|r| r.added), sum(Rates::latest));
     format!("published {added}/s, processed {processed}/s")
-}
-
-fn justify(left: &str, right: &str, width: usize) -> String {
-    let taken = left.chars().count() + right.chars().count();
-    format!(
-        "{left}{}{right}",
-        " ".repeat(width.saturating_sub(taken).max(2))
-    )
 }
 
 #[cfg(test)]

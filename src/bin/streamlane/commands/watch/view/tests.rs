@@ -1,9 +1,10 @@
 use std::{env, fs, path::Path, time::Duration};
 
+use ratatui::{Terminal, backend::TestBackend};
 use streamlane::{StreamId, consumer::Member};
 
 use super::*;
-use crate::watch::history::History;
+use crate::commands::watch::history::History;
 
 const START_MS: u64 = 1_769_846_400_000;
 
@@ -80,6 +81,57 @@ fn screen<'a>(all: &'a ConsumerProgress, rates: &'a [Rates], error: Option<&'a s
     }
 }
 
+fn render(view: &mut View, screen: &Screen<'_>, width: usize, height: usize) -> Vec<String> {
+    let (width, height) = (width as u16, height as u16);
+    let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+    let frame = terminal.draw(|frame| view.draw(screen, frame)).unwrap();
+    let line = |y| {
+        (0..width)
+            .map(|x| frame.buffer[(x, y)].symbol())
+            .collect::<String>()
+    };
+    (0..height).map(|y| line(y).trim_end().to_owned()).collect()
+}
+
+fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<String> {
+    render(&mut View::default(), screen, width, height)
+}
+
+#[test]
+fn keys_scroll_within_the_table_and_quit() {
+    use KeyCode::{Char, Down, End, Home, PageDown, PageUp, Up};
+    let (mut all, rates) = watched(100, false, 1);
+    for p in &mut all.partitions {
+        p.state = ProgressState::CaughtUp;
+    }
+    let (screen, mut view) = (screen(&all, &rates, None), View::default());
+    for (key, first) in [
+        (Up, 0),
+        (Down, 1),
+        (Char('j'), 2),
+        (PageDown, 20),
+        (Char('c'), 20),
+        (Home, 0),
+        (End, 82),
+        (Down, 82),
+        (Char('k'), 81),
+        (PageUp, 63),
+    ] {
+        assert!(view.handle_key(key.into()).is_continue());
+        let lines = render(&mut view, &screen, 80, 24);
+        assert_eq!(lines[5][..9].trim().parse(), Ok(first), "{key}");
+        assert!(lines[23].starts_with(&format!("Rows {}-{} of 100", first + 1, first + 18)));
+    }
+    let enlarged = render(&mut view, &screen, 80, 200);
+    assert_eq!(enlarged[5][..9].trim(), "0");
+    for key in [
+        Char('q').into(),
+        KeyEvent::new(Char('c'), KeyModifiers::CONTROL),
+    ] {
+        assert!(view.handle_key(key).is_break());
+    }
+}
+
 /// Compares a rendered screen with its golden file.
 #[track_caller]
 fn golden(name: &str, lines: &[String], width: usize, height: usize) {
@@ -139,7 +191,7 @@ fn renders_work_queue_during_outage() {
 }
 
 #[test]
-fn healthy_partitions_are_omitted_when_rows_overflow() {
+fn unhealthy_partitions_come_first_when_rows_overflow() {
     let (all, rates) = watched(100, true, 100);
     let lines = view(&screen(&all, &rates, None), 200, 50);
     golden("watch-queue-200x50.txt", &lines, 200, 50);

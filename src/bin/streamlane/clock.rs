@@ -1,0 +1,15 @@
+//! The wall clock and sleeping.
+
+use std::time::{Duration, SystemTime};
+
+use crossbeam_channel::bounded;
+use jiff::Timestamp;
+
+pub(crate) fn now() -> SystemTime {
+    SystemTime::try_from(Timestamp::now()).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+pub(crate) fn sleep(time: Duration) {
+    let (_open, never) = bounded::<()>(0);
+    let _ = never.recv_timeout(time);
+}

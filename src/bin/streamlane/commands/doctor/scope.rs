@@ -1,0 +1,32 @@
+//! The scope of a run, and the call helper that all probes share.
+
+use std::time::Duration;
+
+use streamlane::{
+    ErrorKind,
+    admin::Session,
+    outbox::{Command, Reply},
+};
+
+use crate::exit::Result;
+
+pub(crate) struct CheckScope<'a> {
+    pub(crate) prefix: &'a str,
+    pub(crate) topics: &'a [String],
+    /// The user whose ACL permissions are checked. Defaults to the connected user.
+    pub(crate) user: Option<&'a str>,
+    pub(crate) timeout: Duration,
+}
+
+/// Runs a command, mapping an error reply to `None`.
+pub(super) fn try_call(
+    session: &mut Session,
+    command: &Command,
+    timeout: Duration,
+) -> Result<Option<Reply>> {
+    match session.call(command, timeout) {
+        Ok(reply) => Ok(Some(reply)),
+        Err(e) if e.kind() == ErrorKind::Server => Ok(None),
+        Err(e) => Err(e.into()),
+    }
+}
