@@ -9,8 +9,7 @@ use super::{
 use crate::{
     config::{Settings, TopicSettings, Trim},
     error::{Error, ErrorKind, Result},
-    net::Connection,
-    resp::ShortReplyReader,
+    net::{Connection, ShortReplyReader},
     retention::{RetentionPolicy, server_ms},
     runtime::{Deadline, log},
     topic::{RetentionLimits, RetentionRecord},

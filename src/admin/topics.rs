@@ -336,7 +336,7 @@ impl AdminContext {
         cmd: &redis::Cmd,
         deadline: Deadline,
     ) -> Result<Value> {
-        if c.serves(&self.target) {
+        if self.target.is_served_by(c.address()) {
             c.call(cmd, deadline.remaining())
         } else {
             self.connect_to_registry(deadline)?

@@ -4,9 +4,9 @@ use std::{fmt, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::Connection,
+    net::{Connection, ElidingReader},
     resp,
-    resp::{Cursor, ElidingReader, Head, ParseError, Span},
+    resp::{Cursor, Head, ParseError, Span},
     scripts::STREAM_INFO,
     wire::StreamId,
 };

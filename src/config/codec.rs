@@ -7,7 +7,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::secret::{ConnectionString, MASK, Secret};
+use super::{
+    secret::{MASK, Secret},
+    url::ConnectionString,
+};
 use crate::runtime::{clock, clock::IsoTimestamp};
 
 /// The value type and limits of a setting.

@@ -15,6 +15,7 @@ mod secret;
 pub(crate) mod show;
 mod source;
 mod topic;
+mod url;
 
 #[cfg(test)]
 pub(crate) use self::show::settings_table;
@@ -22,6 +23,7 @@ pub(crate) use self::{
     codec::{Named, is_list, is_secret},
     key::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
     root::Settings,
+    url::{Address, ConnectOptions},
 };
 pub use self::{
     consumer::{
@@ -29,6 +31,7 @@ pub use self::{
         ReadMode, StartFrom,
     },
     producer::ProducerSettings,
-    secret::{ConnectionString, Secret},
+    secret::Secret,
     topic::{TopicSettings, Trim},
+    url::ConnectionString,
 };

@@ -7,8 +7,9 @@ use super::{
     consumer::ConsumerSettings,
     key::{Section, SettingOrigin},
     producer::ProducerSettings,
-    secret::{ConnectionString, Secret},
+    secret::{Secret, SecretBytes},
     topic::TopicSettings,
+    url::{ConnectOptions, ConnectionString},
 };
 use crate::error::{Error, Result};
 
@@ -100,6 +101,23 @@ section! {
 }
 
 impl Settings {
+    /// Parses the connection string. `Username`, `Password` and `Database` override its values.
+    pub(crate) fn connect_options(&self) -> Result<ConnectOptions> {
+        let Some(text) = &self.connection_string else {
+            return Err(Error::config(
+                "Streams:ConnectionString: no server is configured; use redis://host:6379 or \
+                 host:port,password=…",
+            ));
+        };
+        let mut options = ConnectOptions::parse(text.reveal())?;
+        options.username = self.username.clone().or(options.username);
+        options.db = self.database.unwrap_or(options.db);
+        if let Some(password) = &self.password {
+            options.password = Some(SecretBytes::new(password.reveal().as_bytes()));
+        }
+        Ok(options)
+    }
+
     /// Adds or replaces a topic's settings.
     #[must_use]
     pub fn with_topic(mut self, name: impl Into<String>, topic: TopicSettings) -> Self {

@@ -20,7 +20,7 @@ static NAMES: PerProcess<Mutex<BTreeSet<String>>> = PerProcess::new();
 impl NameGuard {
     pub(super) fn acquire(context: &Context, topic: &str, consumer: &str) -> Result<Self> {
         let (target, keys, instance) = (&context.target, &context.keys, context.instance);
-        let (endpoint, db, prefix) = (target.endpoint(), target.db(), keys.prefix());
+        let (endpoint, db, prefix) = (target.endpoint(), target.options().db, keys.prefix());
         let name = format!("{endpoint}/{db} {prefix} {{{topic}}} {consumer} {instance}");
         let names = NAMES.get_or_init(Mutex::default);
         if names.lock().insert(name.clone()) {

@@ -30,9 +30,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     message::{ArenaPool, Filter},
     metrics::ConsumerCounters,
-    net::Connection,
+    net::{Connection, ShortReplyReader},
     position::PositionTable,
-    resp::ShortReplyReader,
     runtime::{Deadline, log},
     topic::{
         ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,

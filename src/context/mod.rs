@@ -50,7 +50,10 @@ pub(crate) struct Context {
 impl Context {
     /// Validates the settings and checks the server.
     pub(crate) fn open(mut settings: Settings) -> Result<Self> {
-        let (warnings, target) = match (settings.check(), target_of(&settings)) {
+        let (warnings, target) = match (
+            settings.check(),
+            settings.connect_options().map(Target::new),
+        ) {
             (Ok(warnings), Ok(target)) => (warnings, target),
             (Err(e), Ok(_)) | (Ok(_), Err(e)) => return Err(e),
             (Err(e), Err(address)) => {
@@ -58,7 +61,7 @@ impl Context {
                 return Err(e.with_message(both));
             }
         };
-        settings.apply_connect_timeout(target.connect_timeout());
+        settings.apply_connect_timeout(target.options().connect_timeout);
         let lookup = |name: &str| env_var(&settings, name);
         let (keys, pod) = (Keys::with_prefix(&settings.key_prefix)?, pod_name(lookup));
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
@@ -102,7 +105,7 @@ impl Context {
             context.settings.summary()
         );
 
-        if context.target.wait_for_server() {
+        if context.target.options().wait_for_server {
             match context.dial(&context.target, "streams", Duration::MAX) {
                 Ok(mut c) => durability_check::check_server(&mut c),
                 Err(e) if e.is_retryable() => {
@@ -178,7 +181,8 @@ impl Context {
                 Ok(done) => return Ok(done),
                 Err(e) => e,
             };
-            let should_wait = self.target.wait_for_server() || e.server_error_kind().is_some();
+            let should_wait =
+                self.target.options().wait_for_server || e.server_error_kind().is_some();
             if !(e.is_retryable() && should_wait) || clock::now() >= until {
                 return Err(e);
             }
@@ -194,26 +198,6 @@ impl Context {
             }
         }
     }
-}
-
-fn target_of(settings: &Settings) -> Result<Target> {
-    let Some(text) = &settings.connection_string else {
-        return Err(Error::config(
-            "Streams:ConnectionString: no server is configured; use redis://host:6379 or \
-             host:port,password=…",
-        ));
-    };
-    let mut target = Target::parse(text.reveal())?;
-    if let Some(name) = &settings.username {
-        target = target.with_username(name);
-    }
-    if let Some(password) = &settings.password {
-        target = target.with_password(crate::net::SecretBytes::new(password.reveal().as_bytes()));
-    }
-    if let Some(db) = settings.database {
-        target = target.with_db(db);
-    }
-    Ok(target)
 }
 
 /// Reads an environment variable. The `PodName` setting overrides `POD_NAME`.

@@ -17,9 +17,8 @@ use super::{
 use crate::{
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Result},
-    net::{Connection, ConnectionPool, Interrupt, Target, Worker},
+    net::{Connection, ConnectionPool, Interrupt, ShortReplyReader, Target, Worker},
     resp,
-    resp::ShortReplyReader,
     runtime::{Deadline, LogThrottle, log},
     topic::{
         GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry, count_streams,

@@ -18,9 +18,8 @@ use super::{
 use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::{PublishCounter, PublishCountsByTopic},
-    net::{Connection, ConnectionPool},
+    net::{Connection, ConnectionPool, ShortReplyReader},
     resp,
-    resp::ShortReplyReader,
     runtime::{Deadline, LogThrottle, clock, jittered, log},
     scripts::{PUBLISH_DUE, RELEASE_LOCK, with_eval_fallback},
     topic::{MAX_PARTITIONS, StreamKeys, TopicRef},

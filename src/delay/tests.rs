@@ -379,10 +379,8 @@ fn items_stay_queued_without_xadd_permission() {
     w.add("1", -2, &item(0, b"one"));
     w.command(&["ACL", "SETUSER", "poor", "on", ">x", "~*", "+@all", "-xadd"]);
     let path = w.server.socket_path();
-    let target = Target::parse(&format!("unix://{}", path.display())).unwrap();
-    let target = target
-        .with_username("poor")
-        .with_password(crate::net::SecretBytes::new(*b"x"));
+    let target = Target::parse(&format!("unix://poor:x@{}", path.display())).unwrap();
+
     let connection = Connection::dial(&target, "test", None, LONG).unwrap();
     let mut w = Fixture { connection, ..w };
     let refused = match w.run(1, None) {

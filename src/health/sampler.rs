@@ -14,10 +14,10 @@ use crate::{
     consumer::is_group_missing,
     error::{Error, ErrorKind, Result},
     metrics::LaneStats,
-    net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
+    net::{Connection, ConnectionPool, ElidingReader, Interrupt, STOP, Target, Worker},
     position::Position,
     resp,
-    resp::{Cursor, ElidingReader, Head},
+    resp::{Cursor, Head},
     runtime::{LogThrottle, clock, log},
     wire::client_name,
 };

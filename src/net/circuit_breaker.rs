@@ -6,6 +6,7 @@
 
 use std::{
     collections::HashMap,
+    hash::BuildHasher,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -13,8 +14,9 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use super::{interrupt::Interrupt, target::Target};
+use super::interrupt::Interrupt;
 use crate::{
+    config::{Address, ConnectOptions},
     error::{Error, ErrorKind, ServerErrorKind},
     runtime::{LogThrottle, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
 };
@@ -44,7 +46,7 @@ struct ServerOutage {
     since: Instant,
     since_wall: SystemTime,
     failures: u64,
-    last: String,
+    last_error: String,
     /// The class and code of the server's error reply, if any.
     server_error: Option<(ServerErrorKind, Box<str>)>,
     /// Whether the outage was logged, in which case the recovery is logged too.
@@ -108,12 +110,12 @@ impl DialLimiter {
             since: started_at,
             since_wall: clock::wall(),
             failures: 0,
-            last: String::new(),
+            last_error: String::new(),
             server_error: None,
             logged: false,
         });
         down.failures += 1;
-        reason.clone_into(&mut down.last);
+        reason.clone_into(&mut down.last_error);
         true
     }
 
@@ -126,16 +128,16 @@ impl DialLimiter {
 }
 
 /// Keyed by endpoint and credentials hash.
-type Breakers = HashMap<(String, u64), Arc<CircuitBreaker>>;
+type Breakers = HashMap<(Address, u64), Arc<CircuitBreaker>>;
 
 /// The process-wide circuit breaker for one endpoint.
 #[derive(Debug)]
-pub(crate) struct CircuitBreaker {
-    name: Box<str>,
+pub(super) struct CircuitBreaker {
+    endpoint: Box<str>,
     state: Mutex<BreakerState>,
     attempts: AtomicU64,
     /// Number of times the server was seen to become a replica.
-    pub(super) demotions: AtomicU64,
+    demotions: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -149,34 +151,31 @@ struct BreakerState {
 }
 
 impl CircuitBreaker {
-    /// Returns the breaker for the target's endpoint and credentials, so that one rejected login
+    /// Returns the breaker for an address and credentials, so that one rejected login
     /// does not delay others.
     ///
     /// Breakers outlive connections because their state matters most during an outage. An unused
     /// one can be evicted a minute after its last attempt.
-    pub(crate) fn of(target: &Target) -> Arc<Self> {
+    pub(super) fn of(address: &Address, options: &ConnectOptions) -> Arc<Self> {
         static BREAKERS: PerProcess<Mutex<Breakers>> = PerProcess::new();
-        let name = (target.endpoint().to_owned(), target.login_hash());
-        let mut gates = BREAKERS.get_or_init(Mutex::default).lock();
-        if let Some(breaker) = gates.get(&name) {
+        let mut breakers = BREAKERS.get_or_init(Mutex::default).lock();
+        // A keyed hash identifies the credentials without retaining them.
+        let login = breakers.hasher().hash_one(options.credentials());
+        let key = (address.clone(), login);
+        if let Some(breaker) = breakers.get(&key) {
             return Arc::clone(breaker);
         }
         let now = clock::now();
-        gates.retain(|_, breaker| {
-            Arc::strong_count(breaker) > 1
-                || now
-                    .saturating_duration_since(breaker.state.lock().last_attempt)
-                    .as_secs()
-                    < 60
-        });
-        let breaker = Arc::new(Self::new(target.endpoint(), now));
-        gates.insert(name, Arc::clone(&breaker));
+        let is_recent = |b: &Self| now < b.state.lock().last_attempt + Duration::from_mins(1);
+        breakers.retain(|_, breaker| Arc::strong_count(breaker) > 1 || is_recent(breaker));
+        let breaker = Arc::new(Self::new(&address.to_string(), now));
+        breakers.insert(key, Arc::clone(&breaker));
         breaker
     }
 
-    fn new(name: &str, now: Instant) -> Self {
+    fn new(endpoint: &str, now: Instant) -> Self {
         Self {
-            name: name.into(),
+            endpoint: endpoint.into(),
             state: Mutex::new(BreakerState {
                 limiter: DialLimiter::new(now),
                 waiting: Vec::new(),
@@ -190,12 +189,26 @@ impl CircuitBreaker {
     }
 
     #[cfg(test)]
-    pub(crate) fn attempts(&self) -> u64 {
+    pub(super) fn attempts(&self) -> u64 {
         self.attempts.load(Ordering::Relaxed)
     }
 
+    pub(super) fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
+
+    #[inline]
+    pub(super) fn demotions(&self) -> u64 {
+        self.demotions.load(Ordering::Relaxed)
+    }
+
+    /// Counts one demotion, however many connections that were opened at count `seen` report it.
+    pub(super) fn on_demotion(&self, seen: u64) {
+        self.demotions.fetch_max(seen + 1, Ordering::Relaxed);
+    }
+
     /// Describes the current outage, if any.
-    pub(crate) fn outage(&self) -> Option<String> {
+    pub(super) fn outage(&self) -> Option<String> {
         let (now, state) = (clock::now(), self.state.lock());
         let Some(down) = &state.limiter.down else {
             let (at, reason) = state.last_timeout.as_ref()?;
@@ -205,25 +218,25 @@ impl CircuitBreaker {
         let seconds = now.saturating_duration_since(down.since).as_secs_f64();
         Some(format!(
             "{} has been unreachable for {seconds:.1} s: {}",
-            self.name, down.last
+            self.endpoint, down.last_error
         ))
     }
 
     /// Records a lost connection, so that other attempts wait for the next one.
-    pub(crate) fn on_connection_lost(&self) {
+    pub(super) fn on_connection_lost(&self) {
         self.state.lock().limiter.on_connection_lost();
     }
 
-    /// Like [`Self::on_connection_lost`], but also marks the server as [`down`](Self::down). Publishers have
+    /// Like [`Self::on_connection_lost`], but also marks the server as down. Publishers have
     /// no other way to detect a hung server.
-    pub(crate) fn on_timeout(&self, reason: String) {
+    pub(super) fn on_timeout(&self, reason: String) {
         let mut state = self.state.lock();
         state.limiter.on_connection_lost();
         state.last_timeout = Some((clock::now(), reason));
     }
 
-    /// Records that a call reported as [`unanswered`](Self::unanswered) got a late reply.
-    pub(super) fn answered(&self) {
+    /// Records that a call reported to [`Self::on_timeout`] got a late reply.
+    pub(super) fn on_late_reply(&self) {
         self.state.lock().last_timeout = None;
     }
 
@@ -237,17 +250,17 @@ impl CircuitBreaker {
     ///
     /// Fails with [`ErrorKind::Stopped`] if interrupted, or at `deadline` with an
     /// [`ErrorKind::Connect`] that describes the outage.
-    pub(crate) fn acquire(
+    pub(super) fn acquire(
         &self,
         interrupt: &Arc<Interrupt>,
         deadline: Instant,
     ) -> Result<DialPermit<'_>, Error> {
         let started_at = clock::now();
-        let mut waits = false;
+        let mut is_waiting = false;
         let result = loop {
             let seen = interrupt.wakes();
             if interrupt.is_aborted() {
-                break Err(stopped(&self.name));
+                break Err(stopped(&self.endpoint));
             }
             let now = clock::now();
             let mut state = self.state.lock();
@@ -268,12 +281,12 @@ impl CircuitBreaker {
             };
             if !state.waiting.iter().any(|w| Arc::ptr_eq(w, interrupt)) {
                 state.waiting.push(Arc::clone(interrupt));
-                waits = true;
+                is_waiting = true;
             }
             drop(state);
             interrupt.wait(seen, next.min(deadline));
         };
-        if waits {
+        if is_waiting {
             let mut state = self.state.lock();
             state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));
         }
@@ -290,9 +303,9 @@ impl CircuitBreaker {
                 now.saturating_duration_since(down.since).as_secs_f64(),
                 clock::IsoTimestamp(down.since_wall),
                 down.failures,
-                down.last
-                    .strip_prefix(&format!("connect at {}: ", self.name))
-                    .unwrap_or(&down.last),
+                down.last_error
+                    .strip_prefix(&format!("connect at {}: ", self.endpoint))
+                    .unwrap_or(&down.last_error),
             ),
             None => format!(
                 "waited {waited} ms for another connection attempt that is still in progress"
@@ -303,7 +316,7 @@ impl CircuitBreaker {
             .as_ref()
             .and_then(|down| down.server_error.clone());
         Error::new(ErrorKind::Connect, "connect", message)
-            .with_endpoint(&*self.name)
+            .with_endpoint(&*self.endpoint)
             .with_server(server_error)
     }
 }
@@ -322,7 +335,7 @@ pub(super) fn stopped(endpoint: &str) -> Error {
 /// failure.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct DialPermit<'a> {
+pub(super) struct DialPermit<'a> {
     breaker: &'a CircuitBreaker,
     started_at: Instant,
     reported: bool,
@@ -330,7 +343,7 @@ pub(crate) struct DialPermit<'a> {
 
 impl DialPermit<'_> {
     /// Records a success and releases all waiters.
-    pub(crate) fn succeeded(mut self) {
+    pub(super) fn succeeded(mut self) {
         self.reported = true;
         let now = clock::now();
         let (ended_outage, waiting) = {
@@ -344,7 +357,7 @@ impl DialPermit<'_> {
             log::warn!(
                 "server is reachable again (event=server_reconnected server={} \
                  downtime_s={:.1} failed_attempts={})",
-                self.breaker.name,
+                self.breaker.endpoint,
                 now.saturating_duration_since(down.since).as_secs_f64(),
                 down.failures
             );
@@ -352,13 +365,13 @@ impl DialPermit<'_> {
     }
 
     /// Records a failure. Logs an error at most every 30 s, and at debug level otherwise.
-    pub(crate) fn failed(mut self, error: &Error) {
+    pub(super) fn failed(mut self, error: &Error) {
         self.reported = true;
         self.fail(&error.to_string(), error.server_details());
     }
 
     /// Records that the attempt was cancelled, for example on shutdown.
-    pub(crate) fn abandoned(mut self) {
+    pub(super) fn abandoned(mut self) {
         self.reported = true;
         let waiting = {
             let mut state = self.breaker.state.lock();
@@ -370,7 +383,7 @@ impl DialPermit<'_> {
 
     fn fail(&self, reason: &str, server_error: Option<(ServerErrorKind, Box<str>)>) {
         let now = clock::now();
-        let line = {
+        let permit = {
             let mut state = self.breaker.state.lock();
             if !state
                 .limiter
@@ -379,22 +392,22 @@ impl DialPermit<'_> {
                 return;
             }
             // The throttle is not reset on recovery, so a flapping server cannot flood the log.
-            let line = state.log.permit();
+            let permit = state.log.permit();
             if let Some(down) = &mut state.limiter.down {
-                down.logged |= line.is_some();
+                down.logged |= permit.is_some();
                 down.server_error = server_error;
             }
-            line
+            permit
         };
-        match line {
+        match permit {
             None => log::debug!("connection failed: {reason}"),
             Some(0) => log::error!(
                 "connection failed, retrying at most once per second: {reason} \
              (event=connect_failed)"
             ),
-            Some(more) => log::error!(
+            Some(suppressed) => log::error!(
                 "connection failed: {reason} (event=connect_failed){}",
-                Suppressed(more)
+                Suppressed(suppressed)
             ),
         }
     }
@@ -403,13 +416,9 @@ impl DialPermit<'_> {
 impl Drop for DialPermit<'_> {
     fn drop(&mut self) {
         if !self.reported {
-            self.fail(
-                &format!(
-                    "connect at {}: the attempt did not complete",
-                    self.breaker.name
-                ),
-                None,
-            );
+            let endpoint = self.breaker.endpoint();
+            let reason = format!("connect at {endpoint}: the attempt did not complete");
+            self.fail(&reason, None);
         }
     }
 }
@@ -605,14 +614,17 @@ mod tests {
 
     #[test]
     fn breaker_is_shared_per_endpoint_and_user() {
-        let breaker = |url| CircuitBreaker::of(&Target::parse(url).unwrap());
-        let a = breaker("redis://gate.invalid:7000/1");
-        assert!(Arc::ptr_eq(&a, &breaker("redis://gate.invalid:7000/2")));
+        let breaker = |url| {
+            let options = ConnectOptions::parse(url).unwrap();
+            CircuitBreaker::of(&options.addresses[0], &options)
+        };
+        let a = breaker("redis://breaker.invalid:7000/1");
+        assert!(Arc::ptr_eq(&a, &breaker("redis://breaker.invalid:7000/2")));
         assert!(!Arc::ptr_eq(
             &a,
-            &breaker("redis://bob:x@gate.invalid:7000")
+            &breaker("redis://bob:x@breaker.invalid:7000")
         ));
-        assert!(!Arc::ptr_eq(&a, &breaker("redis://gate.invalid:7001")));
+        assert!(!Arc::ptr_eq(&a, &breaker("redis://breaker.invalid:7001")));
     }
     #[test]
     fn request_timeout_marks_server_down_until_reconnect() {

@@ -7,17 +7,17 @@ use super::{
     reply_reader::{ReplyReader, error_text},
     server_bugs,
     socket::Socket,
-    target::Target,
 };
 use crate::{
-    error::{Error, ErrorKind, ServerErrorKind},
+    config::{Address, ConnectOptions},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
     resp,
     resp::{Cursor, Head},
     runtime::{clock, log},
 };
 
 /// Longer client names are truncated.
-const MAX_NAME: usize = 256;
+const MAX_CLIENT_NAME_LEN: usize = 256;
 
 /// Server properties from the `HELLO` reply.
 #[derive(Debug, Default)]
@@ -45,7 +45,8 @@ pub(super) enum RequiredRole {
 pub(super) struct Handshake<'a> {
     pub(super) socket: &'a Socket,
     pub(super) replies: &'a mut ReplyReader,
-    pub(super) target: &'a Target,
+    pub(super) address: &'a Address,
+    pub(super) options: &'a ConnectOptions,
     pub(super) required_role: RequiredRole,
     pub(super) deadline: Instant,
     /// The original timeout, for error messages.
@@ -57,37 +58,26 @@ impl Handshake<'_> {
     ///
     /// Fails with [`ErrorKind::Config`] if the database does not exist, [`ErrorKind::Protocol`] if
     /// the peer is not a Redis server, and otherwise [`ErrorKind::Connect`].
-    pub(super) fn run(mut self, client_name: &str) -> Result<HelloReply, Error> {
+    pub(super) fn run(mut self, client_name: &str) -> Result<HelloReply> {
         let mut common = Vec::new();
-        if self.target.db() != 0 {
-            resp::command(&mut common, 2);
-            resp::arg(&mut common, b"SELECT");
-            resp::arg_number(&mut common, self.target.db().into());
+        let (db, name) = (self.options.db, sanitized(client_name));
+        if db != 0 {
+            resp::encode_command(&mut common, &[b"SELECT", db.to_string().as_bytes()]);
         }
-        resp::encode_command(
-            &mut common,
-            &[b"CLIENT", b"SETNAME", sanitized(client_name).as_bytes()],
-        );
+        resp::encode_command(&mut common, &[b"CLIENT", b"SETNAME", name.as_bytes()]);
         // Of these commands, only `PING` reports `LOADING`.
         resp::encode_command(&mut common, &[b"PING"]);
 
-        let mut hello = Vec::new();
-        match self.target.credentials() {
-            Some((user, password)) => resp::encode_command(
-                &mut hello,
-                &[b"HELLO", b"2", b"AUTH", user.as_bytes(), password],
-            ),
-            None => resp::encode_command(&mut hello, &[b"HELLO", b"2"]),
+        let mut hello: Vec<&[u8]> = vec![b"HELLO", b"2"];
+        if let Some((user, password)) = self.options.credentials() {
+            hello.extend([b"AUTH", user.as_bytes(), password]);
         }
-        hello.extend_from_slice(&common);
-        self.send(&hello);
-        let server = match self.hello()? {
-            Some(server) => {
-                self.select()?;
-                server
-            }
+        self.send(&hello, &common);
+        let server = match self.read_hello()? {
+            Some(server) => server,
             None => self.without_hello(&common)?,
         };
+        self.read_select()?;
         if let Some(version) = server.version.as_deref()
             && server_bugs::is_unsupported(version)
         {
@@ -110,65 +100,56 @@ impl Handshake<'_> {
     }
 
     /// Falls back to `AUTH` for servers without `HELLO`.
-    fn without_hello(&mut self, common: &[u8]) -> Result<HelloReply, Error> {
-        let commands_sent = if self.target.db() == 0 { 2 } else { 3 };
+    fn without_hello(&mut self, common: &[u8]) -> Result<HelloReply> {
+        let commands_sent = if self.options.db == 0 { 2 } else { 3 };
         for _ in 0..commands_sent {
-            self.reply("HELLO")?;
+            self.read_reply("HELLO")?;
         }
-        let mut auth = Vec::new();
-        if let Some((user, password)) = self.target.credentials() {
-            if self.target.username().is_some() {
-                resp::encode_command(&mut auth, &[b"AUTH", user.as_bytes(), password]);
-            } else {
-                resp::encode_command(&mut auth, &[b"AUTH", password]);
-            }
+        let mut auth: Vec<&[u8]> = Vec::new();
+        if let Some((_, password)) = self.options.credentials() {
+            auth.push(b"AUTH");
+            auth.extend(self.options.username.as_deref().map(str::as_bytes));
+            auth.push(password);
         }
-        let logs_in = !auth.is_empty();
-        auth.extend_from_slice(common);
-        self.send(&auth);
-        if logs_in {
-            let reply = self.reply("AUTH")?;
+        self.send(&auth, common);
+        if !auth.is_empty() {
+            let reply = self.read_reply("AUTH")?;
             if let Some(text) = error_text(&reply) {
                 return Err(self.rejection_error("AUTH", text));
             }
         }
-        self.select()?;
         Ok(HelloReply::default())
     }
 
     /// Returns `None` if the `AUTH` fallback is needed.
-    fn hello(&mut self) -> Result<Option<HelloReply>, Error> {
-        let reply = self.reply("HELLO")?;
+    fn read_hello(&mut self) -> Result<Option<HelloReply>> {
+        let reply = self.read_reply("HELLO")?;
         if let Some(text) = error_text(&reply) {
-            return match ServerErrorKind::classify(text) {
-                ServerErrorKind::UnknownCommand | ServerErrorKind::NoPermission => Ok(None),
+            let needs_fallback = match ServerErrorKind::classify(text) {
+                ServerErrorKind::UnknownCommand | ServerErrorKind::NoPermission => true,
                 // An old server or a proxy that requires `AUTH` first.
-                ServerErrorKind::Auth
-                    if text.starts_with(b"NOAUTH") && self.target.credentials().is_some() =>
-                {
-                    Ok(None)
+                ServerErrorKind::Auth => {
+                    text.starts_with(b"NOAUTH") && self.options.credentials().is_some()
                 }
-                ServerErrorKind::Other
-                    if text.starts_with(b"ERR") || text.starts_with(b"NOPROTO") =>
-                {
-                    Ok(None)
-                }
-                _ => Err(self.rejection_error("HELLO", text)),
+                ServerErrorKind::Other => text.starts_with(b"ERR") || text.starts_with(b"NOPROTO"),
+                _ => false,
             };
+            if needs_fallback {
+                return Ok(None);
+            }
+            return Err(self.rejection_error("HELLO", text));
         }
-        match parse_hello(&reply) {
-            Ok(server) => Ok(Some(server)),
-            Err(_) => Err(self.not_redis_error(&reply)),
-        }
+        let server = parse_hello(&reply).ok_or_else(|| self.not_redis_error(&reply))?;
+        Ok(Some(server))
     }
 
-    fn select(&mut self) -> Result<(), Error> {
-        let db = self.target.db();
+    fn read_select(&mut self) -> Result<()> {
+        let db = self.options.db;
         if db == 0 {
             return Ok(());
         }
         let step = format!("SELECT {db}");
-        let reply = self.reply(&step)?;
+        let reply = self.read_reply(&step)?;
         let Some(text) = error_text(&reply) else {
             return Ok(());
         };
@@ -184,21 +165,21 @@ impl Handshake<'_> {
     }
 
     /// The client name is only a diagnostic, so a rejection is not an error.
-    fn check_setname(&mut self) -> Result<(), Error> {
-        let reply = self.reply("CLIENT SETNAME")?;
+    fn check_setname(&mut self) -> Result<()> {
+        let reply = self.read_reply("CLIENT SETNAME")?;
         if let Some(text) = error_text(&reply) {
             log::debug!(
                 "CLIENT SETNAME failed: {1} (server={0})",
-                self.target.endpoint(),
+                self.address,
                 String::from_utf8_lossy(text)
             );
         }
         Ok(())
     }
 
-    fn check_ping(&mut self) -> Result<(), Error> {
+    fn check_ping(&mut self) -> Result<()> {
         let fatal_codes: [&[u8]; 3] = [b"LOADING", b"MASTERDOWN", b"NOAUTH"];
-        let reply = self.reply("PING")?;
+        let reply = self.read_reply("PING")?;
         match error_text(&reply) {
             // Other `PING` errors, such as `NOPERM` or a full disk, do not prevent reads.
             Some(text) if fatal_codes.iter().any(|code| text.starts_with(code)) => {
@@ -210,16 +191,21 @@ impl Handshake<'_> {
         }
     }
 
-    fn send(&self, bytes: &[u8]) {
+    /// Sends the `login` command, unless it is empty, followed by the encoded commands in `common`.
+    fn send(&self, login: &[&[u8]], common: &[u8]) {
+        let mut bytes = Vec::new();
+        if !login.is_empty() {
+            resp::encode_command(&mut bytes, login);
+        }
+        bytes.extend_from_slice(common);
         // Ignore write errors: a server sends an error reply before disconnecting, which is more
         // informative.
-        let left = self.deadline.saturating_duration_since(clock::now());
-        let _ = self.socket.send_all(bytes, left);
+        let _ = self.socket.send_all(&bytes, clock::until(self.deadline));
     }
 
-    fn reply(&mut self, step: &str) -> Result<Vec<u8>, Error> {
+    fn read_reply(&mut self, step: &str) -> Result<Vec<u8>> {
         match self.replies.next(self.socket, self.deadline) {
-            Ok(range) => Ok(self.replies[range].to_vec()),
+            Ok(reply) => Ok(reply.to_vec()),
             Err(e) => Err(self.io_error(step, e)),
         }
     }
@@ -255,7 +241,7 @@ impl Handshake<'_> {
         let e = Error::server("connect", text.as_bytes()).with_kind(ErrorKind::Connect);
         let hint = match e.server_error_kind() {
             _ if text.contains("max number of clients") => ": the `maxclients` limit is reached",
-            Some(ServerErrorKind::Auth) if self.target.credentials().is_none() => {
+            Some(ServerErrorKind::Auth) if self.options.credentials().is_none() => {
                 ": a password is required but none is configured"
             }
             Some(ServerErrorKind::Auth) => ": wrong user name or password",
@@ -269,7 +255,7 @@ impl Handshake<'_> {
     fn without_secrets(&self, text: &[u8]) -> String {
         let text = String::from_utf8_lossy(text);
         let text = text.split(", with args").next().unwrap_or_default();
-        match self.target.credentials() {
+        match self.options.credentials() {
             Some((_, password)) if !password.is_empty() => {
                 text.replace(&*String::from_utf8_lossy(password), "***")
             }
@@ -299,41 +285,36 @@ fn is_tls(received: &[u8]) -> bool {
 }
 
 /// Parses a `HELLO` reply in array or map form.
-fn parse_hello(reply: &[u8]) -> Result<HelloReply, resp::ParseError> {
+fn parse_hello(reply: &[u8]) -> Option<HelloReply> {
     let mut cursor = Cursor::new(reply, 0);
-    let pairs = match cursor.head()? {
+    let pairs = match cursor.head().ok()? {
         Head::Array(n) => n / 2,
         Head::Map(n) => n,
-        _ => return Err(resp::ParseError::Invalid("not an array or map")),
+        _ => return None,
     };
     let mut server = HelloReply::default();
     for _ in 0..pairs {
-        let name = cursor
-            .text()?
-            .ok_or(resp::ParseError::Invalid("a nil field name"))?;
+        let name = cursor.text().ok()??;
         let value = match name.of(reply) {
             b"version" => &mut server.version,
             b"role" => &mut server.role,
             b"mode" => &mut server.mode,
             _ => {
-                cursor.skip()?;
+                cursor.skip().ok()?;
                 continue;
             }
         };
-        let text = cursor.text()?;
+        let text = cursor.text().ok()?;
         *value = text.map(|t| String::from_utf8_lossy(t.of(reply)).into());
     }
-    if server.version.is_none() {
-        return Err(resp::ParseError::Invalid("no version"));
-    }
-    Ok(server)
+    server.version.is_some().then_some(server)
 }
 
 /// Replaces characters that `CLIENT SETNAME` or monitoring tools cannot handle.
 fn sanitized(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
     let name = name.chars().map(|c| if plain(c) { c } else { '-' });
-    name.take(MAX_NAME).collect()
+    name.take(MAX_CLIENT_NAME_LEN).collect()
 }
 
 #[cfg(test)]
@@ -349,9 +330,9 @@ mod tests {
 
     /// Runs a handshake against a peer that replies with `first` and `second`, then disconnects.
     /// Returns the result and the bytes the client sent.
-    fn run_handshake(url: &str, first: &str, second: &str) -> (Result<HelloReply, Error>, String) {
+    fn run_handshake(url: &str, first: &str, second: &str) -> (Result<HelloReply>, String) {
         let (ours, theirs) = Socket::pair();
-        let target = Target::parse(url).unwrap();
+        let options = ConnectOptions::parse(url).unwrap();
         thread::scope(|s| {
             let peer = s.spawn(|| {
                 let mut sent = Vec::new();
@@ -370,15 +351,16 @@ mod tests {
                 theirs.shutdown();
                 String::from_utf8(sent).unwrap()
             });
-            let shake = Handshake {
+            let handshake = Handshake {
                 required_role: RequiredRole::Primary,
                 socket: &ours,
                 replies: &mut ReplyReader::default(),
-                target: &target,
+                address: &options.addresses[0],
+                options: &options,
                 deadline: clock::now() + LONG,
                 timeout: LONG,
             };
-            let result = shake.run("my name é");
+            let result = handshake.run("my name é");
             ours.shutdown();
             (result, peer.join().unwrap())
         })
@@ -551,6 +533,6 @@ mod tests {
     #[test]
     fn client_name_is_sanitized() {
         assert_eq!(sanitized("streams:a b:pod-1_ü"), "streams:a-b:pod-1_-");
-        assert_eq!(sanitized(&"x".repeat(300)).len(), MAX_NAME);
+        assert_eq!(sanitized(&"x".repeat(300)).len(), MAX_CLIENT_NAME_LEN);
     }
 }

@@ -70,7 +70,7 @@ impl Interrupt {
         self.woken.notify_all();
     }
 
-    /// Replaces the socket that [`Self::cut`] shuts down. A dropped socket is detached
+    /// Replaces the socket that [`Self::abort`] shuts down. A dropped socket is detached
     /// automatically.
     pub(crate) fn attach(&self, socket: &Arc<Socket>) {
         let mut state = self.state.lock();
@@ -82,7 +82,7 @@ impl Interrupt {
 
     /// Sleeps for up to `time`. Returns `true` as soon as any bit in `wake_on` is set.
     pub(crate) fn sleep(&self, time: Duration, wake_on: u32) -> bool {
-        let until = super::after(time);
+        let until = clock::after(time);
         let mut state = self.state.lock();
         loop {
             if self.bits() & wake_on != 0 {
@@ -114,7 +114,7 @@ impl Interrupt {
     }
 
     /// Returns whether blocking operations must abort, because of [`STOP`] or an uncleared
-    /// [`Self::cut`].
+    /// [`Self::abort`].
     pub(crate) fn is_aborted(&self) -> bool {
         let state = self.state.lock();
         self.is_aborted_locked(&state)

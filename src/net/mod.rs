@@ -1,39 +1,37 @@
-//! Sockets, RESP and connections. Independent of topics and streams.
+//! Connections to Redis. Independent of topics and streams.
 //!
-//! Every blocking operation has a deadline and can be aborted by an [`Interrupt`]. A [`Target`]
-//! holds the address and credentials. [`Connection::dial`] waits at the endpoint's circuit breaker,
-//! resolves the host name, connects a [`Socket`] and runs the [`handshake`].
+//! Every blocking operation has a deadline and can be aborted by an [`Interrupt`].
+//!
+//! - Connecting, in the order of [`Target::connect`]: `routing` chooses the server,
+//!   `circuit_breaker` limits attempts, `resolver` and `transport` open a `socket`, and `handshake`
+//!   authenticates. `server_bugs` lists version-specific workarounds.
+//! - Requests: `connection` sends commands, and `pool` caches connections.
+//! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
+//!   `short_reply_reader` reads scalars and `eliding_reader` discards long strings.
+//! - Threads: `interrupt` signals a blocked thread, and `worker` runs a background thread.
 
 mod circuit_breaker;
 mod connection;
+mod eliding_reader;
 mod handshake;
 mod interrupt;
 mod pool;
 mod reply_reader;
 mod resolver;
+mod routing;
 mod server_bugs;
+mod short_reply_reader;
 mod socket;
-mod target;
-mod topology;
+mod transport;
 mod worker;
-
-use std::time::{Duration, Instant};
 
 pub use self::server_bugs::KnownServerBug;
 pub(crate) use self::{
-    circuit_breaker::CircuitBreaker,
     connection::{Connection, Duplex},
+    eliding_reader::ElidingReader,
     interrupt::{Interrupt, STOP},
     pool::{ConnectionPool, LazyConnection},
-    target::{SecretBytes, Target},
-    topology::{RedirectState, is_redirect},
+    routing::{RedirectState, Target, is_redirect},
+    short_reply_reader::ShortReplyReader,
     worker::{Worker, supervise},
 };
-use crate::runtime::clock;
-
-/// Returns the instant `time` from now, or a year from now on overflow.
-pub(crate) fn after(time: Duration) -> Instant {
-    let now = clock::now();
-    now.checked_add(time)
-        .unwrap_or_else(|| now + Duration::from_hours(365 * 24))
-}

@@ -1,8 +1,8 @@
 //! Connections that are opened on demand and replaced after a failure.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use super::{connection::Connection, interrupt::Interrupt, target::Target};
+use super::{connection::Connection, interrupt::Interrupt, routing::Target};
 use crate::error::{Error, Result};
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
@@ -51,6 +51,7 @@ impl LazyConnection {
 }
 
 /// One cached connection per server, for use by one thread.
+#[derive(Debug)]
 pub(crate) struct ConnectionPool {
     client_name: Box<str>,
     interrupt: Arc<Interrupt>,
@@ -89,11 +90,15 @@ impl ConnectionPool {
 
     fn find_or_connect(&mut self, target: &Target, timeout: Duration) -> Result<usize> {
         self.open.retain_mut(|c| c.check_idle().is_ok());
-        if let Some(at) = self.open.iter().position(|c| c.serves(target)) {
+        if let Some(at) = self
+            .open
+            .iter()
+            .position(|c| target.is_served_by(c.address()))
+        {
             return Ok(at);
         }
         let interrupt = Some(&self.interrupt);
-        let c = Connection::dial(target, &self.client_name, interrupt, timeout)?;
+        let c = target.connect(&self.client_name, interrupt, timeout)?;
         self.open.push(c);
         Ok(self.open.len() - 1)
     }
@@ -136,11 +141,5 @@ impl ConnectionPool {
             items = rest;
         }
         result
-    }
-}
-
-impl fmt::Debug for ConnectionPool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(&self.open).finish()
     }
 }

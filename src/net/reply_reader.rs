@@ -1,84 +1,58 @@
 //! Reads complete replies from a socket under a single deadline.
 
-use std::{
-    io,
-    ops::{Index, Range},
-    time::Instant,
-};
+use std::{io, time::Instant};
 
 use super::socket::Socket;
-use crate::resp::{Cursor, ParseError};
+use crate::resp::{Cursor, Head, ParseError, ReadBuffer};
 
 const MIN_BUFFER_BYTES: usize = 8 * 1024;
 /// Larger buffers are freed once empty.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct ReplyReader {
-    buf: Vec<u8>,
-    unread: Range<usize>,
-}
+pub(super) struct ReplyReader(ReadBuffer);
 
 impl ReplyReader {
-    /// Reads the next reply and returns its range in the buffer, valid until the next call.
+    /// Reads the next reply of any size and type.
     ///
     /// Fails like [`Socket::recv_until`], or with `InvalidData` for invalid RESP. The connection is
     /// unusable after an error.
-    pub(super) fn next(&mut self, socket: &Socket, deadline: Instant) -> io::Result<Range<usize>> {
-        self.reset_if_empty();
+    pub(super) fn next(&mut self, socket: &Socket, deadline: Instant) -> io::Result<&[u8]> {
+        let buffer = &mut self.0;
+        if buffer.is_empty() && buffer.capacity() > MAX_RETAINED_BYTES {
+            *buffer = ReadBuffer::default();
+        }
         let mut needed = 1;
         loop {
-            if self.unread.len() >= needed {
-                let mut cursor = Cursor::new(&self.buf[self.unread.clone()], 0);
-                match cursor.skip() {
-                    Ok(()) => {
-                        let end = self.unread.start + cursor.at();
-                        let reply = self.unread.start..end;
-                        self.unread.start = end;
-                        return Ok(reply);
-                    }
-                    Err(ParseError::Incomplete(upto)) => needed = upto,
-                    Err(ParseError::Invalid(reason)) => {
-                        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-                    }
+            while buffer.unread().len() < needed {
+                if buffer.spare().is_empty() {
+                    // Grow by doubling, because the length announced by the peer is untrusted.
+                    buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
+                }
+                let n = socket.recv_until(buffer.spare(), deadline)?;
+                buffer.advance(n);
+            }
+            let mut cursor = Cursor::new(buffer.unread(), 0);
+            match cursor.skip().map(|()| cursor.at()) {
+                Ok(len) => return Ok(buffer.consume(len)),
+                Err(ParseError::Incomplete(len)) => needed = len,
+                Err(ParseError::Invalid(reason)) => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
                 }
             }
-            if self.unread.end == self.buf.len() {
-                // Grow by doubling, because the length announced by the peer is untrusted.
-                self.buf
-                    .resize((self.buf.len() * 2).max(MIN_BUFFER_BYTES), 0);
-            }
-            self.unread.end += socket.recv_until(&mut self.buf[self.unread.end..], deadline)?;
         }
     }
 
     /// Returns the bytes received after the last reply.
     pub(super) fn unread(&self) -> &[u8] {
-        &self.buf[self.unread.clone()]
-    }
-
-    fn reset_if_empty(&mut self) {
-        if self.unread.is_empty() {
-            self.unread = 0..0;
-            if self.buf.len() > MAX_RETAINED_BYTES {
-                self.buf = Vec::new();
-            }
-        }
-    }
-}
-
-impl Index<Range<usize>> for ReplyReader {
-    type Output = [u8];
-
-    fn index(&self, range: Range<usize>) -> &[u8] {
-        &self.buf[range]
+        self.0.unread()
     }
 }
 
 /// Returns the message of a RESP2 or RESP3 error reply.
 pub(super) fn error_text(reply: &[u8]) -> Option<&[u8]> {
     match Cursor::new(reply, 0).head() {
-        Ok(crate::resp::Head::Error(text)) => Some(text.of(reply)),
+        Ok(Head::Error(text)) => Some(text.of(reply)),
         _ => None,
     }
 }
@@ -110,8 +84,8 @@ mod tests {
                 });
                 let mut replies = ReplyReader::default();
                 for want in ["+OK\r\n", "*2\r\n:1\r\n$2\r\nab\r\n", &big, "-ERR no\r\n"] {
-                    let range = replies.next(&ours, deadline()).unwrap();
-                    assert_eq!(&replies[range], want.as_bytes());
+                    let reply = replies.next(&ours, deadline()).unwrap();
+                    assert_eq!(reply, want.as_bytes());
                 }
                 assert!(replies.unread().is_empty());
             });
@@ -124,7 +98,8 @@ mod tests {
         let time = Duration::from_millis(100);
         thread::scope(|s| {
             let reader = s.spawn(|| {
-                let r = ReplyReader::default().next(&ours, clock::now() + time);
+                let mut replies = ReplyReader::default();
+                let r = replies.next(&ours, clock::now() + time);
                 ours.shutdown();
                 r.unwrap_err().kind()
             });

@@ -2,7 +2,6 @@
 //! the socket down.
 
 use std::{
-    fmt::Write as _,
     io,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
@@ -13,18 +12,9 @@ use rustix::{
     io::Errno,
     net::RecvFlags,
 };
-use socket2::{Domain, SockAddr, TcpKeepalive, Type};
+use socket2::SockAddr;
 
-use super::interrupt::Interrupt;
-use crate::runtime::{clock, fork::Process, os};
-
-/// How often a pending connect checks for interruption.
-const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for checking that the host of a stalled connection is alive.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_COUNT: u32 = 3;
+use crate::runtime::{Deadline, clock, fork::Process, os};
 
 /// A connected stream socket. Reading and writing take `&self`: one thread may read while another
 /// writes, and any thread may shut it down.
@@ -33,7 +23,7 @@ pub(crate) struct Socket {
     inner: socket2::Socket,
     /// Cached `SO_RCVTIMEO` in microseconds, or 0 if unset.
     read_timeout: AtomicU64,
-    shut: AtomicBool,
+    shut_down: AtomicBool,
     process: Process,
 }
 
@@ -45,111 +35,61 @@ pub(crate) struct SendError {
 }
 
 impl Socket {
-    /// Connects to the first address that accepts. The remaining time is split evenly, so that an
-    /// unresponsive address cannot use it all.
-    pub(crate) fn connect(
-        addresses: &[SockAddr],
-        deadline: Instant,
-        interrupt: &Interrupt,
-    ) -> io::Result<Self> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "there is no address to connect to");
-        let mut failures = String::new();
-        for (tried, address) in addresses.iter().enumerate() {
-            let now = clock::now();
-            let share = deadline.saturating_duration_since(now) / (addresses.len() - tried) as u32;
-            match Self::connect_one(address, now + share, interrupt) {
-                Ok(socket) => return Ok(socket),
-                Err(e) if interrupt.is_aborted() => return Err(e),
-                Err(e) => {
-                    let comma = if failures.is_empty() { "" } else { ", " };
-                    let _ = write!(failures, "{comma}{}: {e}", format_address(address));
-                    last = e;
-                }
-            }
-        }
-        if addresses.len() > 1 {
-            return Err(io::Error::new(last.kind(), failures));
-        }
-        Err(last)
-    }
-
-    fn connect_one(
-        address: &SockAddr,
-        deadline: Instant,
-        interrupt: &Interrupt,
-    ) -> io::Result<Self> {
-        let inner = socket2::Socket::new(address.domain(), Type::STREAM, None)?;
-        inner.set_nonblocking(true)?;
-        let is = |e: &io::Error, errno: Errno| e.raw_os_error() == Some(errno.raw_os_error());
-        loop {
-            match inner.connect(address) {
-                Ok(()) => break,
-                // The connect continues asynchronously after `EINTR`.
-                Err(e) if is(&e, Errno::INPROGRESS) || is(&e, Errno::INTR) => {
-                    await_connected(&inner, deadline, interrupt)?;
-                    break;
-                }
-                // The Unix listener's backlog is full, so the connect must be retried.
-                Err(e) if is(&e, Errno::AGAIN) => {
-                    if clock::now() >= deadline || interrupt.is_aborted() {
-                        return Err(e);
-                    }
-                    interrupt.pause(Duration::from_millis(10));
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        inner.set_nonblocking(false)?;
-        if address.domain() != Domain::UNIX {
-            // Reject a TCP self-connect, where the ephemeral port equals the closed target port. It
-            // would also prevent the server from rebinding.
-            if inner.local_addr()?.as_socket() == inner.peer_addr()?.as_socket() {
-                return Err(io::ErrorKind::ConnectionRefused.into());
-            }
-            inner.set_tcp_nodelay(true)?;
-            let keepalive = TcpKeepalive::new()
-                .with_time(KEEPALIVE_IDLE)
-                .with_interval(KEEPALIVE_INTERVAL)
-                .with_retries(KEEPALIVE_COUNT);
-            inner.set_tcp_keepalive(&keepalive)?;
-        }
-        os::configure_socket(&inner, address.domain())?;
-        Ok(Self::new(inner))
-    }
-
-    fn new(inner: socket2::Socket) -> Self {
+    pub(super) fn new(inner: socket2::Socket) -> Self {
         Self {
             inner,
             read_timeout: AtomicU64::new(0),
-            shut: AtomicBool::new(false),
+            shut_down: AtomicBool::new(false),
             process: Process::default(),
         }
     }
 
     #[cfg(test)]
+    pub(super) fn inner(&self) -> &socket2::Socket {
+        &self.inner
+    }
+
+    #[cfg(test)]
     pub(crate) fn pair() -> (Self, Self) {
-        let (a, b) = socket2::Socket::pair(Domain::UNIX, Type::STREAM, None).unwrap();
-        (Self::new(a), Self::new(b))
+        let (a, b) = std::os::unix::net::UnixStream::pair().unwrap();
+        (Self::new(a.into()), Self::new(b.into()))
     }
 
     /// Reads into the non-empty `buf`, blocking for up to `timeout`. Takes one system call if the
     /// timeout is unchanged.
     ///
-    /// Fails with `UnexpectedEof` when the peer, or [`Self::shutdown`], has closed the connection,
-    /// and with `TimedOut`. Fails with `Interrupted` after a signal, because only the caller knows the deadline.
+    /// Fails with `UnexpectedEof` if either side closed the connection, or with `TimedOut`. Fails with
+    /// `Interrupted` after a signal, because only the caller knows the deadline.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
         self.set_read_timeout(timeout)?;
         map_read_result(self.recv_with(buf, RecvFlags::empty()))
     }
 
-    /// Like [`Self::recv`], but busy-polls for up to `spin` first, trading CPU time for latency.
-    pub(crate) fn recv_spin(
+    /// Reads once. After a signal, waits only for the time left until `by`.
+    #[inline]
+    pub(super) fn recv_by(
         &self,
         buf: &mut [u8],
         spin: Duration,
         timeout: Duration,
+        by: Deadline,
     ) -> io::Result<usize> {
-        let until = super::after(spin.min(timeout));
+        let got = if spin.is_zero() {
+            self.recv(buf, timeout)
+        } else {
+            self.recv_spin(buf, spin, timeout)
+        };
+        match got {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {
+                self.recv_until(buf, clock::after(by.remaining()))
+            }
+            got => got,
+        }
+    }
+
+    /// Like [`Self::recv`], but busy-polls for up to `spin` first, trading CPU time for latency.
+    fn recv_spin(&self, buf: &mut [u8], spin: Duration, timeout: Duration) -> io::Result<usize> {
+        let until = clock::after(spin.min(timeout));
         loop {
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
                 Err(Errno::AGAIN | Errno::INTR) if clock::now() < until => std::hint::spin_loop(),
@@ -208,7 +148,7 @@ impl Socket {
                 }
                 Err(Errno::INTR) => continue,
                 Err(Errno::AGAIN) => {
-                    let deadline = *deadline.get_or_insert_with(|| super::after(timeout));
+                    let deadline = *deadline.get_or_insert_with(|| clock::after(timeout));
                     match self.poll_until(PollFlags::OUT, deadline) {
                         Ok(()) => continue,
                         Err(e) => e,
@@ -226,7 +166,7 @@ impl Socket {
         if self.process.is_forked() {
             return; // The parent still uses the connection.
         }
-        self.shut.store(true, Ordering::Release);
+        self.shut_down.store(true, Ordering::Release);
         // Fails only if the peer has already disconnected.
         let _ = self.inner.shutdown(std::net::Shutdown::Both);
     }
@@ -240,7 +180,7 @@ impl Socket {
 
     /// Returns whether this process shut the socket down.
     pub(crate) fn is_shut_down(&self) -> bool {
-        self.shut.load(Ordering::Acquire)
+        self.shut_down.load(Ordering::Acquire)
     }
 
     /// Costs a system call only when the value changes.
@@ -255,26 +195,18 @@ impl Socket {
         Ok(())
     }
 
-    /// Disables the TCP user timeout if the peer's host still accepts connections. Returns whether it does.
-    ///
-    /// Linux also applies that timeout to a live peer whose receive buffer is full, such as a stopped server.
-    pub(super) fn suspend_user_timeout(&self) -> bool {
-        let probe =
-            |peer| Self::connect_one(&peer, super::after(PROBE_TIMEOUT), &Interrupt::default());
-        let is_alive = self.inner.peer_addr().and_then(probe).is_ok();
-        if is_alive {
-            os::enable_user_timeout(&self.inner, false);
-        }
-        is_alive
+    pub(super) fn peer_addr(&self) -> io::Result<SockAddr> {
+        self.inner.peer_addr()
     }
 
-    pub(super) fn restore_user_timeout(&self) {
-        os::enable_user_timeout(&self.inner, true);
+    /// Turns the TCP user timeout on or off.
+    pub(super) fn enable_user_timeout(&self, enable: bool) {
+        os::enable_user_timeout(&self.inner, enable);
     }
 
     fn poll_until(&self, flags: PollFlags, deadline: Instant) -> io::Result<()> {
         loop {
-            let left = deadline.saturating_duration_since(clock::now());
+            let left = clock::until(deadline);
             if poll_for(&self.inner, flags, left)? {
                 return Ok(());
             }
@@ -295,39 +227,16 @@ fn map_read_result(read: Result<usize, Errno>) -> io::Result<usize> {
 }
 
 /// Returns whether the socket became ready within `time`. Returns `false` on `EINTR`.
-fn poll_for(socket: &socket2::Socket, flags: PollFlags, time: Duration) -> io::Result<bool> {
+pub(super) fn poll_for(
+    socket: &socket2::Socket,
+    flags: PollFlags,
+    time: Duration,
+) -> io::Result<bool> {
     let time = Timespec::try_from(time).ok();
     match poll(&mut [PollFd::new(socket, flags)], time.as_ref()) {
         Ok(n) => Ok(n > 0),
         Err(Errno::INTR) => Ok(false),
         Err(e) => Err(e.into()),
-    }
-}
-
-fn await_connected(
-    socket: &socket2::Socket,
-    deadline: Instant,
-    interrupt: &Interrupt,
-) -> io::Result<()> {
-    loop {
-        if interrupt.is_aborted() {
-            return Err(io::Error::other("interrupted"));
-        }
-        let left = deadline.saturating_duration_since(clock::now());
-        if poll_for(socket, PollFlags::OUT, left.min(INTERRUPT_POLL_INTERVAL))? {
-            return socket.take_error()?.map_or(Ok(()), Err);
-        }
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-    }
-}
-
-fn format_address(address: &SockAddr) -> String {
-    match (address.as_socket(), address.as_pathname()) {
-        (Some(ip), _) => ip.to_string(),
-        (_, Some(path)) => path.display().to_string(),
-        _ => "?".to_owned(),
     }
 }
 
@@ -340,92 +249,17 @@ mod tests {
     };
 
     use super::*;
-    use crate::net::interrupt::STOP;
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);
 
     fn connected() -> (Socket, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().into();
-        let ours = Socket::connect(&[address], clock::now() + LONG, &Interrupt::default());
-        (ours.unwrap(), listener.accept().unwrap().0)
-    }
-
-    /// Returns the address of a closed port.
-    fn dead_address() -> SockAddr {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().into()
-    }
-
-    #[test]
-    fn nodelay_and_keepalive_are_enabled() {
-        let (s, _peer) = connected();
-        assert!(s.inner.tcp_nodelay().unwrap());
-        assert!(s.inner.keepalive().unwrap());
-        assert_eq!(s.inner.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
-        assert_eq!(
-            s.inner.tcp_keepalive_interval().unwrap(),
-            KEEPALIVE_INTERVAL
-        );
-        assert_eq!(s.inner.tcp_keepalive_retries().unwrap(), KEEPALIVE_COUNT);
-        #[cfg(target_os = "linux")]
-        assert_eq!(
-            s.inner.tcp_user_timeout().unwrap(),
-            Some(Duration::from_secs(20))
-        );
-        assert!(!s.inner.nonblocking().unwrap());
-    }
-
-    #[test]
-    fn all_addresses_are_tried_and_reported() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let good = listener.local_addr().unwrap().into();
-        let (bad, worse) = (dead_address(), SockAddr::unix("/nonexistent/sock").unwrap());
-        let go =
-            |all: &[SockAddr]| Socket::connect(all, clock::now() + LONG, &Interrupt::default());
-        go(&[bad.clone(), worse.clone(), good]).unwrap();
-        let e = go(&[bad.clone(), worse]).unwrap_err().to_string();
-        assert!(
-            e.contains(&format_address(&bad)) && e.contains("/nonexistent/sock: "),
-            "{e}"
-        );
-        assert_eq!(
-            go(&[bad]).unwrap_err().kind(),
-            io::ErrorKind::ConnectionRefused
-        );
-        assert_eq!(go(&[]).unwrap_err().kind(), io::ErrorKind::NotFound);
-    }
-
-    #[test]
-    fn hanging_connect_returns_on_deadline_or_stop() {
-        // A full Unix listen backlog simulates an unresponsive network.
-        let dir = tempfile::tempdir().unwrap();
-        let address = SockAddr::unix(dir.path().join("s")).unwrap();
-        let listener = socket2::Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
-        listener.bind(&address).unwrap();
-        listener.listen(0).unwrap();
-        let dial = |time, i: &Interrupt| {
-            Socket::connect(std::slice::from_ref(&address), clock::now() + time, i)
-        };
-        let idle = Interrupt::default();
-        let mut held = Vec::new();
-        let refused = loop {
-            match dial(SHORT, &idle) {
-                Ok(s) => held.push(s),
-                Err(e) => break e,
-            }
-        };
-        assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
-
-        let interrupt = Interrupt::default();
-        let started = clock::now();
-        thread::scope(|s| {
-            let dialler = s.spawn(|| dial(LONG, &interrupt));
-            interrupt.set(STOP);
-            dialler.join().unwrap().unwrap_err();
-        });
-        assert!(started.elapsed() < LONG);
+        let ours = TcpStream::connect(listener.local_addr().unwrap())
+            .unwrap()
+            .into();
+        os::configure_socket(&ours, socket2::Domain::IPV4).unwrap();
+        (Socket::new(ours), listener.accept().unwrap().0)
     }
 
     #[test]

@@ -19,7 +19,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs `work` until it returns. After a panic, logs it and restarts `work` unless [`STOP`] is set.
 ///
-/// The first argument identifies the thread in the log.
+/// `context` identifies the thread in the log.
 pub(crate) fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
     let mut log_throttle = LogThrottle::default();
     while let Err(reason) = unwind::catch(&mut work) {
@@ -35,6 +35,7 @@ pub(crate) fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut w
 }
 
 /// A lazily started thread. Dropping this stops and joins it.
+#[derive(Debug)]
 pub(crate) struct Worker {
     interrupt: Arc<Interrupt>,
     grace: Duration,
@@ -42,6 +43,7 @@ pub(crate) struct Worker {
     thread: Mutex<Option<WorkerThread>>,
 }
 
+#[derive(Debug)]
 struct WorkerThread {
     handle: JoinHandle<()>,
     /// Disconnects when the thread exits.
@@ -61,8 +63,8 @@ impl Worker {
 
     /// Starts the thread if necessary and returns whether it was already running.
     ///
-    /// The work must return on [`STOP`]. The second argument describes, for the log, the
-    /// consequence of failing to spawn.
+    /// The work must return on [`STOP`]. `consequence` describes, for the log, the
+    /// effect of failing to spawn.
     pub(crate) fn start<W>(
         &self,
         name: &str,
@@ -110,15 +112,6 @@ impl Drop for Worker {
             self.interrupt.abort(STOP);
         }
         let _ = handle.join(); // Panics were already caught and logged.
-    }
-}
-
-impl fmt::Debug for Worker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let runs = self.thread.lock().is_some();
-        f.debug_struct("Background")
-            .field("runs", &runs)
-            .finish_non_exhaustive()
     }
 }
 

@@ -92,6 +92,13 @@ pub(crate) fn parse_timestamp(text: &str) -> Result<SystemTime, String> {
         .map_err(|e| e.to_string())
 }
 
+/// Returns the instant `time` from now, or a year from now on overflow.
+pub(crate) fn after(time: Duration) -> Instant {
+    let now = now();
+    now.checked_add(time)
+        .unwrap_or_else(|| now + Duration::from_hours(365 * 24))
+}
+
 /// Returns the time left until `instant`, or zero if it has passed.
 pub(crate) fn until(instant: Instant) -> Duration {
     instant.saturating_duration_since(now())

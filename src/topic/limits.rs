@@ -16,9 +16,8 @@ use super::create::TopicRef;
 use crate::{
     config::{Section, TopicSettings, Trim},
     error::{Error, Result, ServerErrorKind},
-    net::Connection,
+    net::{Connection, ShortReplyReader},
     resp,
-    resp::ShortReplyReader,
     runtime::{Deadline, LogThrottle, log},
     scripts::{RAISE_LIMITS, with_eval_fallback},
     wire::{Keys, topic::field},

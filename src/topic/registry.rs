@@ -56,7 +56,7 @@ impl TopicRegistry {
     ) -> Result<bool> {
         let mut cmd = redis::cmd("ZADD");
         cmd.arg(&self.key).arg(0).arg(topic);
-        let same_node = c.serves(&self.server);
+        let same_node = self.server.is_served_by(c.address());
         let result = if same_node {
             c.call(&cmd, deadline.remaining())
         } else {

@@ -8,9 +8,8 @@ use super::{group_recovery::GroupCheckpoint, in_flight::InFlight, shared::GroupC
 use crate::{
     consumer::ordered::{Gap, GapCause},
     error::{Error, ErrorKind, Result},
-    net::Connection,
+    net::{Connection, ShortReplyReader},
     resp,
-    resp::ShortReplyReader,
     runtime::clock,
     scripts::{CHECKPOINT, EvalMode, with_eval_fallback},
     wire::StreamId,

@@ -24,8 +24,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     message::{ArenaPool, MessageContext},
     metrics::{ConsumerCounters, ErrorAction, LaneState, LaneStats, TrimCounters, count},
-    net::{Interrupt, STOP, Target},
-    resp::ShortReplyReader,
+    net::{Interrupt, STOP, ShortReplyReader, Target},
     runtime::{IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
 };
 

@@ -18,9 +18,8 @@ use crate::{
     config::ConsumerSettings,
     error::{Error, ErrorKind, Result},
     metrics::ConsumerCounters,
-    net::{Connection, Interrupt, LazyConnection, Target},
+    net::{Connection, Interrupt, LazyConnection, ShortReplyReader, Target},
     position::{Position, PositionTable},
-    resp::ShortReplyReader,
     runtime::{LogThrottle, Suppressed, clock, log},
 };
 

@@ -12,8 +12,9 @@ use crate::{
     config::{Persist, PositionAhead},
     consumer::lane::{Lane, Tracker},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    net::ElidingReader,
     resp,
-    resp::{Cursor, ElidingReader, Head},
+    resp::{Cursor, Head},
     runtime::{LogThrottle, Suppressed, SuppressedLosses, clock, log, unwind},
     wire::StreamId,
 };

@@ -1,50 +1,58 @@
 //! Long waits on a connection whose server is paused or slow.
 
-use std::{io, mem, time::Duration};
+use std::{io, mem, sync::Arc, time::Duration};
 
-use super::Connection;
-use crate::{net::socket::SendError, runtime::Deadline};
+use crate::{
+    config::Address,
+    net::{
+        circuit_breaker::CircuitBreaker,
+        server_bugs,
+        socket::{SendError, Socket},
+        transport,
+    },
+    runtime::Deadline,
+};
 
-/// Shorter than both the TCP user timeout and the time for which the gate reports an unanswered call.
+/// Shorter than both the TCP user timeout and the circuit breaker's timeout penalty.
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Returns false to stop waiting.
-type Callback = Box<dyn Fn(&Connection) -> bool + Send + Sync>;
+pub(super) type Callback = Box<dyn Fn(&Address) -> bool + Send + Sync>;
 
 pub(super) struct StallHook {
     interval: Duration,
     callback: Callback,
-}
-
-impl Connection {
-    /// Calls `callback` at least once per `interval` while `send` or `recv` is blocked. The wait ends with a timeout
-    /// if it returns false.
-    pub(crate) fn on_stall(&mut self, interval: Duration, callback: Callback) {
-        let interval = interval.min(MAX_INTERVAL);
-        self.stall_hook = Some(StallHook { interval, callback });
-    }
-
-    /// Works around Valkey 9, which after `CLIENT PAUSE` runs only the first 16 KiB of a pipeline until more input
-    /// arrives. An empty line has no reply. Other servers do not get one, because a proxy might reject it.
-    fn resume_pipeline(&self) {
-        let major = |version: &str| version.split('.').next()?.parse::<u32>().ok();
-        if self.server_version().and_then(major) >= Some(9) {
-            // The next read reports a broken connection.
-            let _ = self.socket.send_all(b"\n", Duration::ZERO);
-        }
-    }
+    address: Address,
+    breaker: Arc<CircuitBreaker>,
+    needs_wakeup: bool,
 }
 
 impl StallHook {
+    pub(super) fn new(
+        interval: Duration,
+        callback: Callback,
+        address: Address,
+        breaker: Arc<CircuitBreaker>,
+        server_version: Option<&str>,
+    ) -> Self {
+        Self {
+            interval: interval.min(MAX_INTERVAL),
+            callback,
+            address,
+            breaker,
+            needs_wakeup: server_version.is_some_and(server_bugs::stalls_after_pause),
+        }
+    }
+
     pub(super) fn send(
         &self,
-        c: &Connection,
+        socket: &Socket,
         bytes: &[u8],
         timeout: Duration,
     ) -> Result<(), SendError> {
         let mut written = 0;
-        let sent = self.retry(c, Deadline::after(timeout), |wait| {
-            c.socket.send_all(&bytes[written..], wait).map_err(|e| {
+        let sent = self.retry(socket, Deadline::after(timeout), |wait| {
+            socket.send_all(&bytes[written..], wait).map_err(|e| {
                 written += e.written;
                 e.source
             })
@@ -52,19 +60,21 @@ impl StallHook {
         sent.map_err(|source| SendError { written, source })
     }
 
-    pub(super) fn recv(&self, c: &Connection, buf: &mut [u8], by: Deadline) -> io::Result<usize> {
+    pub(super) fn recv(&self, socket: &Socket, buf: &mut [u8], by: Deadline) -> io::Result<usize> {
         let mut is_retry = false;
-        self.retry(c, by, |wait| {
-            if mem::replace(&mut is_retry, true) {
-                c.resume_pipeline();
+        self.retry(socket, by, |wait| {
+            if mem::replace(&mut is_retry, true) && self.needs_wakeup {
+                // An empty line has no reply. Other servers do not get one, because a proxy might
+                // reject it. If the write fails, the read reports the broken connection.
+                let _ = socket.send_all(b"\n", Duration::ZERO);
             }
-            c.read(buf, Duration::ZERO, wait, Deadline::after(wait))
+            socket.recv_by(buf, Duration::ZERO, wait, Deadline::after(wait))
         })
     }
 
     fn retry<T>(
         &self,
-        c: &Connection,
+        socket: &Socket,
         by: Deadline,
         mut attempt: impl FnMut(Duration) -> io::Result<T>,
     ) -> io::Result<T> {
@@ -76,22 +86,25 @@ impl StallHook {
             let result = attempt(by.io_timeout().min(self.interval));
             if !result.as_ref().is_err_and(is_stall)
                 || by.remaining().is_zero()
-                || !(self.callback)(c)
+                || !(self.callback)(&self.address)
             {
                 if suspended {
-                    c.socket.restore_user_timeout();
+                    socket.enable_user_timeout(true);
                 }
                 if result.is_ok() && !stalled.is_zero() {
-                    c.breaker.answered();
+                    self.breaker.on_late_reply();
                 }
                 return result;
             }
             stalled += self.interval;
             let ms = stalled.as_millis();
-            c.breaker
-                .on_timeout(format!("{} has not replied for {ms} ms", c.endpoint));
-            if !suspended && stalled >= MAX_INTERVAL {
-                suspended = c.socket.suspend_user_timeout();
+            self.breaker
+                .on_timeout(format!("{} has not replied for {ms} ms", self.address));
+            // Linux also applies the user timeout to a live peer whose receive buffer is full, such as
+            // a stopped server.
+            if !suspended && stalled >= MAX_INTERVAL && transport::is_peer_alive(socket) {
+                socket.enable_user_timeout(false);
+                suspended = true;
             }
         }
     }

@@ -8,14 +8,15 @@ use std::{
     thread,
 };
 
-use redis::{ConnectionLike, cmd};
+use redis::cmd;
 
-use super::*;
+use super::{error_context::key_of, *};
 use crate::{
+    config::Settings,
     error::ServerErrorKind,
     net::{
+        Target,
         interrupt::{Interrupt, STOP},
-        target::SecretBytes,
     },
 };
 
@@ -24,12 +25,16 @@ const SHORT: Duration = Duration::from_millis(200);
 const GREETING: &[u8] =
     b"*4\r\n$7\r\nversion\r\n$5\r\n7.0.0\r\n$4\r\nrole\r\n$6\r\nmaster\r\n+OK\r\n+PONG\r\n";
 
-fn dial(target: &Target) -> Result<Connection, Error> {
-    Connection::dial(target, "test", None, LONG)
+fn dial(target: &Target) -> Result<Connection> {
+    target.connect("test", None, LONG)
+}
+
+fn breaker(target: &Target) -> Arc<CircuitBreaker> {
+    CircuitBreaker::of(&target.options().addresses[0], target.options())
 }
 
 fn attempts(target: &Target) -> u64 {
-    CircuitBreaker::of(target).attempts()
+    breaker(target).attempts()
 }
 
 /// Sleeps briefly between polls.
@@ -169,18 +174,19 @@ fn silence(mut peer: TcpStream) {
 fn special_character_passwords_work_and_database_is_selected() {
     let server = TestServer::start(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
     let encoded = server.target("?db=5&pass=p%40s%23s%2F%2525%2B%3A%3D%3F%26x");
-    let plain = server
-        .target("")
-        .with_password(SecretBytes::new(*b"p@s#s/%25+:=?&x"));
+    let plain = Settings::default()
+        .connection_string(encoded.endpoint())
+        .password("p@s#s/%25+:=?&x");
+    let dial_with = |settings: &Settings| dial(&Target::new(settings.connect_options().unwrap()));
     let mut con = dial(&encoded).unwrap();
     assert!(con.server_version().unwrap().starts_with("7.0."));
-    assert_eq!(con.get_db(), 5);
+
     con.call(cmd("SET").arg("k").arg("v"), LONG).unwrap();
     let name = con.call(cmd("CLIENT").arg("GETNAME"), LONG).unwrap();
     assert_eq!(name, Value::BulkString(b"test".to_vec()));
-    let mut other = dial(&plain).unwrap();
+    let mut other = dial_with(&plain).unwrap();
     assert_eq!(other.call(&cmd("DBSIZE"), LONG).unwrap(), Value::Int(0));
-    let mut named = dial(&plain.clone().with_username("default").with_db(5)).unwrap();
+    let mut named = dial_with(&plain.clone().username("default").database(5)).unwrap();
     assert_eq!(named.call(&cmd("DBSIZE"), LONG).unwrap(), Value::Int(1));
 
     let e = dial(&server.target("?pass=wr0ng")).unwrap_err();
@@ -191,7 +197,7 @@ fn special_character_passwords_work_and_database_is_selected() {
     assert!(e.endpoint().unwrap().ends_with("/s") && !e.to_string().contains("wr0ng"));
     let e = dial(&server.target("")).unwrap_err();
     assert!(e.message().contains("password is required"), "{e}");
-    let e = dial(&plain.with_db(99)).unwrap_err();
+    let e = dial_with(&plain.database(99)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
     assert!(e.message().contains("no database 99"), "{e}");
 }
@@ -202,7 +208,7 @@ fn handshake_tolerates_denied_optional_commands() {
         "--user", "bob", "on", ">pw", "~*", "&*", "+@all", "-client", "-ping",
     ]);
     let target = server.target("?user=bob&pass=pw&db=3");
-    let mut con = Connection::dial(&target, "ein Name mit Lücken", None, LONG).unwrap();
+    let mut con = target.connect("ein Name mit Lücken", None, LONG).unwrap();
     let user = con.call(cmd("ACL").arg("WHOAMI"), LONG).unwrap();
     assert_eq!(user, Value::BulkString(b"bob".to_vec()));
     let e = con.call(cmd("CLIENT").arg("ID"), LONG).unwrap_err();
@@ -248,42 +254,6 @@ fn error_reply_keeps_connection_and_names_command() {
 }
 
 #[test]
-fn redis_crate_commands_and_transactions_work() {
-    let server = TestServer::start(&[]);
-    let mut con = dial(&server.target("")).unwrap();
-    con.set_call_timeout(SHORT);
-    assert!(con.check_connection() && con.is_open());
-    let both = redis::pipe()
-        .atomic()
-        .incr("n", 2)
-        .get("n")
-        .query::<(i64, i64)>(&mut con);
-    assert_eq!(both.unwrap(), (2, 2));
-    let e = redis::cmd("LPUSH")
-        .arg("n")
-        .arg(1)
-        .exec(&mut con)
-        .unwrap_err();
-    assert_eq!(e.code(), Some("WRONGTYPE"));
-    let e = redis::pipe()
-        .atomic()
-        .cmd("NOSUCH")
-        .exec(&mut con)
-        .unwrap_err();
-    assert!(e.to_string().contains("unknown command"), "{e}");
-    let e = redis::cmd("BLPOP")
-        .arg("nothing")
-        .arg(0)
-        .exec(&mut con)
-        .unwrap_err();
-    assert!(
-        e.is_timeout() && e.to_string().contains("within 200 ms"),
-        "{e}"
-    );
-    assert!(!con.is_open() && !con.check_connection());
-}
-
-#[test]
 fn frozen_server_times_out_and_late_reply_is_discarded() {
     let server = TestServer::start(&[]);
     let target = server.target("");
@@ -301,7 +271,7 @@ fn frozen_server_times_out_and_late_reply_is_discarded() {
     assert!(e.is_retryable() && e.key() == Some("a"));
     assert!(e.to_string().contains(": no reply within 200 ms"), "{e}");
 
-    let e = Connection::dial(&target, "test", None, SHORT).unwrap_err();
+    let e = target.connect("test", None, SHORT).unwrap_err();
     assert_eq!(
         (e.kind(), e.message()),
         (ErrorKind::Connect, "no reply to HELLO within 200 ms")
@@ -388,7 +358,7 @@ fn reconnect_attempts_are_shared_during_outage() {
 fn handshake_with_silent_peer_honours_timeout_and_stop() {
     let target = stub(vec![Box::new(silence), Box::new(silence)]);
     let started = clock::now();
-    let e = Connection::dial(&target, "test", None, SHORT).unwrap_err();
+    let e = target.connect("test", None, SHORT).unwrap_err();
     assert_eq!(
         (e.kind(), e.message()),
         (ErrorKind::Connect, "no reply to HELLO within 200 ms")
@@ -397,7 +367,7 @@ fn handshake_with_silent_peer_honours_timeout_and_stop() {
 
     let interrupt = Arc::new(Interrupt::default());
     thread::scope(|s| {
-        let dialler = s.spawn(|| Connection::dial(&target, "test", Some(&interrupt), LONG));
+        let dialler = s.spawn(|| target.connect("test", Some(&interrupt), LONG));
         while attempts(&target) < 2 {
             assert!(started.elapsed() < LONG);
             sleep_briefly();
@@ -420,7 +390,7 @@ fn interrupt_aborts_call_without_tripping_circuit_breaker() {
         silence(peer);
     })]);
     let interrupt = Arc::new(Interrupt::default());
-    let mut con = Connection::dial(&target, "test", Some(&interrupt), LONG).unwrap();
+    let mut con = target.connect("test", Some(&interrupt), LONG).unwrap();
     thread::scope(|s| {
         let caller = s.spawn(|| con.call(&cmd("INFO"), LONG).unwrap_err());
         while asked.load(Ordering::SeqCst) == 0 {
@@ -433,7 +403,7 @@ fn interrupt_aborts_call_without_tripping_circuit_breaker() {
             ("connection closed by this process", Outcome::Unknown)
         );
     });
-    assert!(con.is_broken() && CircuitBreaker::of(&target).is_healthy());
+    assert!(con.is_broken() && breaker(&target).is_healthy());
 }
 
 #[test]
@@ -464,12 +434,12 @@ fn incomplete_reply_has_unknown_outcome() {
     ] {
         let target = stub(vec![script]);
         let mut con = dial(&target).unwrap();
-        assert!(CircuitBreaker::of(&target).is_healthy());
+        assert!(breaker(&target).is_healthy());
         let started = clock::now();
         let e = con.call(cmd("INCR").arg("n"), SHORT).unwrap_err();
         assert_eq!((e.kind(), e.outcome()), (kind, Outcome::Unknown), "{e}");
         assert!(con.is_broken() && started.elapsed() < LONG);
-        assert!(!CircuitBreaker::of(&target).is_healthy());
+        assert!(!breaker(&target).is_healthy());
         let e = con.call(&cmd("PING"), SHORT).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
@@ -592,13 +562,13 @@ fn first_key_is_extracted_from_commands() {
 fn zero_timeout_does_not_trip_circuit_breaker() {
     let server = TestServer::start(&[]);
     let target = server.target("");
-    let e = Connection::dial(&target, "test", None, Duration::ZERO).unwrap_err();
+    let e = target.connect("test", None, Duration::ZERO).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Connect, Outcome::NotApplied)
     );
     assert!(
-        CircuitBreaker::of(&target).outage().is_none(),
+        breaker(&target).outage().is_none(),
         "the server should not be marked as down"
     );
     dial(&target).unwrap();

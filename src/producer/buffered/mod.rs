@@ -27,8 +27,8 @@ use crate::{
     config::ProducerSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
-    net::{STOP, after},
-    runtime::{fork, log, thread::spawn},
+    net::STOP,
+    runtime::{clock, fork, log, thread::spawn},
 };
 
 /// Extra time `close` waits for the sender after interrupting it.
@@ -275,7 +275,7 @@ impl BufferedPublisher {
             return report;
         }
         let shared = self.shared();
-        let until = after(timeout);
+        let until = clock::after(timeout);
         let number = shared.accounting.lock().flush();
         shared.notifier.wake();
         let mut accounting = shared.accounting.lock();

@@ -10,6 +10,7 @@ use super::{
     shared::SharedQueue,
 };
 use crate::{
+    config::Address,
     error::{Error, ErrorKind, Outcome, ServerErrorKind::Auth},
     metrics::PublishCounter,
     net::{Connection, STOP},
@@ -424,11 +425,11 @@ fn preserve_order(results: &mut [SendResult], routes: &[u32], has_later_write: &
 fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
     let (interval, config) = (config.timeout, Arc::clone(config));
     let quiet = Mutex::new(LogThrottle::default());
-    let report = move |c: &Connection| {
-        if !c.serves(&config.target) {
+    let report = move |endpoint: &Address| {
+        if !config.target.is_served_by(endpoint) {
             return false;
         }
-        let endpoint = c.endpoint();
+
         config
             .counts
             .record_failure(format_args!("no reply from {endpoint}"));

@@ -20,9 +20,9 @@ use crate::{
     config::ProducerSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
-    net::{CircuitBreaker, Interrupt, after},
+    net::Interrupt,
     producer::{config::PublishConfig, message::Record},
-    runtime::{LogThrottle, fork::Condvar, log},
+    runtime::{LogThrottle, clock, fork::Condvar, log},
     wire::StreamId,
 };
 
@@ -238,7 +238,7 @@ impl SharedQueue {
     /// progress.
     pub(super) fn reason(&self, retry_error: Option<Error>) -> Option<Error> {
         retry_error.or_else(|| {
-            let down = CircuitBreaker::of(&self.config.target).outage()?;
+            let down = self.config.target.outage()?;
             Some(self.add_context(Error::new(ErrorKind::Connect, "publish", down)))
         })
     }
@@ -277,7 +277,7 @@ impl SharedQueue {
 
     /// Waits for the sender to exit. Returns `false` on timeout.
     pub(super) fn wait_for_exit(&self, time: Duration) -> bool {
-        let until = after(time);
+        let until = clock::after(time);
         let mut accounting = self.accounting.lock();
         while !accounting.ended {
             if self

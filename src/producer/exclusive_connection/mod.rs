@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Interrupt, RedirectState, is_redirect},
-    resp::{Head, ShortReplyReader},
+    net::{Connection, Interrupt, RedirectState, ShortReplyReader, is_redirect},
+    resp::Head,
     runtime::{Deadline, clock},
     scripts::{EvalMode, with_eval_fallback},
     wire::StreamId,

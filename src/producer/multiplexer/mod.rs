@@ -34,7 +34,8 @@ use self::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    resp::{Head, ShortReplyReader},
+    net::ShortReplyReader,
+    resp::Head,
     runtime::{
         Deadline, clock, sync,
         sync::{AtomicU32, Mutex, MutexGuard, Ordering},

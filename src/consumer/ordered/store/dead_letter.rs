@@ -9,10 +9,9 @@ use super::{
 use crate::{
     consumer::{lane::StoredDeadLetter, ordered::commit_scripts::PositionCommit},
     error::{Error, ErrorKind, Result},
-    net::Connection,
+    net::{Connection, ShortReplyReader},
     position::Position,
     resp,
-    resp::ShortReplyReader,
     scripts::{DEAD_LETTER_AND_COMMIT, EvalMode, with_eval_fallback},
     wire::{DeadLetterMetadata, MAX_FIELDS},
 };

@@ -5,9 +5,8 @@ use super::*;
 use crate::{
     assignment::AssignmentConfig,
     consumer::ordered::commit_scripts::PositionCommit,
-    net::Target,
+    net::{ShortReplyReader, Target},
     position::Position,
-    resp::ShortReplyReader,
     testing::{PrivateServer, Reply, Stub, StubResponse},
     wire::{DeadLetterMetadata, DeadLetterReason, LeaseHolder, ParsedDeadLetter},
 };

@@ -7,10 +7,9 @@ use super::PositionStore;
 use crate::{
     consumer::ordered::{commit_scripts::PositionCommit, resets::StoredMarker},
     error::{Error, ErrorKind, Result, ServerErrorKind},
-    net::Connection,
+    net::{Connection, ShortReplyReader},
     position::Position,
     resp,
-    resp::ShortReplyReader,
     runtime::{clock, clock::IsoTimestamp, log},
     scripts::{COMMIT_POSITIONS, EvalMode, SET_POSITION, with_eval_fallback},
     wire::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker, StreamId},

@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use super::{Cursor, Head, ParseError, Span};
+use super::connection::Connection;
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::Connection,
+    resp::{Head, ParseError, ReadBuffer, Span},
     runtime::Deadline,
 };
 
 #[derive(Debug)]
 pub(crate) struct ShortReplyReader {
-    bytes: Vec<u8>,
-    filled: usize,
-    at: usize,
+    buffer: ReadBuffer,
     /// How long to busy-poll before blocking.
     spin: Duration,
 }
@@ -23,10 +21,10 @@ const BUFFER_BYTES: usize = 16 * 1024;
 
 impl Default for ShortReplyReader {
     fn default() -> Self {
+        let mut buffer = ReadBuffer::default();
+        buffer.grow_to(BUFFER_BYTES);
         Self {
-            bytes: vec![0; BUFFER_BYTES],
-            filled: 0,
-            at: 0,
+            buffer,
             spin: Duration::ZERO,
         }
     }
@@ -39,13 +37,12 @@ impl ShortReplyReader {
 
     /// Discards buffered data. Call before using a new connection.
     pub(crate) fn clear(&mut self) {
-        self.filled = 0;
-        self.at = 0;
+        self.buffer.clear();
     }
 
     /// Returns whether all received bytes have been consumed.
     pub(crate) fn is_drained(&self) -> bool {
-        self.at == self.filled
+        self.buffer.is_empty()
     }
 
     /// Reads the next reply, which must not be an aggregate. An error reply is returned as
@@ -93,36 +90,25 @@ impl ShortReplyReader {
     /// Like [`take`](Self::take), but also accepts aggregate headers.
     #[inline]
     fn take_head(&mut self) -> Result<Option<Head>> {
-        let mut c = Cursor::new(&self.bytes[..self.filled], self.at);
-        match c.head() {
-            Ok(head) => {
-                self.at = c.at();
-                Ok(Some(head))
-            }
+        match self.buffer.consume_head() {
+            Ok(head) => Ok(Some(head)),
             Err(ParseError::Invalid(reason)) => Err(protocol_error(reason)),
             Err(ParseError::Incomplete(_)) => Ok(None),
         }
     }
 
-    /// Returns the free space to read into. Call [`filled`](Self::filled) with the number of bytes
+    /// Returns the free space to read into. Call [`Self::advance`] with the number of bytes
     /// read.
     #[inline]
     pub(crate) fn spare(&mut self) -> Result<&mut [u8]> {
-        if self.is_drained() {
-            self.clear();
-        } else if self.at > 0 {
-            self.bytes.copy_within(self.at..self.filled, 0);
-            self.filled -= self.at;
-            self.at = 0;
+        match self.buffer.spare() {
+            [] => Err(protocol_error("a value too long for the receive buffer")),
+            spare => Ok(spare),
         }
-        if self.filled == self.bytes.len() {
-            return Err(protocol_error("a value too long for the receive buffer"));
-        }
-        Ok(&mut self.bytes[self.filled..])
     }
 
     pub(crate) fn advance(&mut self, n: usize) {
-        self.filled += n;
+        self.buffer.advance(n);
     }
 
     /// Returns the contents of the most recent reply.
@@ -135,7 +121,7 @@ impl ShortReplyReader {
     }
 
     pub(crate) fn text(&self, span: Span) -> &[u8] {
-        span.of(&self.bytes)
+        self.buffer.get(span)
     }
 
     /// Sends `commands`, reads `n` replies and calls `each` for the successful ones.
@@ -200,12 +186,10 @@ impl ShortReplyReader {
     }
 }
 
-fn protocol_error(reason: &'static str) -> Error {
-    Error::new(
-        ErrorKind::Protocol,
-        "receive",
-        format!("the reply has {reason}"),
-    )
+#[cold]
+pub(super) fn protocol_error(reason: &str) -> Error {
+    let message = format!("the reply has {reason}");
+    Error::new(ErrorKind::Protocol, "receive", message)
 }
 
 #[cfg(test)]
@@ -229,7 +213,7 @@ mod tests {
         })
         .unwrap();
         let target = Target::parse(&stub.url()).unwrap();
-        let connection = Connection::dial(&target, "inbox", None, LONG).unwrap();
+        let connection = target.connect("test", None, LONG).unwrap();
         (stub, connection)
     }
 

@@ -1,17 +1,11 @@
-//! Parses URLs and connection strings. Errors name the invalid part but never quote the input,
-//! which may contain a password.
+//! Parses and masks URLs and connection strings. Errors name the invalid part but never quote the
+//! input, which may contain a password.
 
-use std::{
-    fmt,
-    hash::{BuildHasher, RandomState},
-    iter,
-    net::Ipv6Addr,
-    path::{Path, PathBuf},
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{fmt, net::Ipv6Addr, sync::Arc, time::Duration};
 
-use super::topology::Topology;
+use percent_encoding::percent_decode_str;
+
+use super::secret::{MASK, SecretBytes};
 use crate::{
     error::{Error, Result},
     runtime::{log, os::MAX_SOCKET_PATH},
@@ -43,61 +37,130 @@ const IGNORED_OPTIONS: [&str; 19] = [
 const ENCODING_HINT: &str = "percent-encode these characters in a URL's user name or password: % as %25, @ as %40, : as \
  %3A, / as %2F, ? as %3F, # as %23";
 
-/// Bytes that are redacted in `Debug` output.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct SecretBytes(Box<[u8]>);
+/// A server address: a URL (`redis://user:password@host:6379/0`) or
+/// `host:port,password=...,connectTimeout=1500`.
+///
+/// `Display` and `Debug` mask any passwords.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct ConnectionString(String);
 
-impl SecretBytes {
-    pub(crate) fn new(bytes: impl Into<Box<[u8]>>) -> Self {
-        Self(bytes.into())
-    }
-
-    /// Returns the secret. Never log it.
-    pub(crate) fn reveal(&self) -> &[u8] {
+impl ConnectionString {
+    /// Returns the full string, including any password. Do not log it.
+    pub fn reveal(&self) -> &str {
         &self.0
     }
 }
 
-impl fmt::Debug for SecretBytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
+impl<T: Into<String>> From<T> for ConnectionString {
+    fn from(text: T) -> Self {
+        Self(text.into())
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Address {
-    Tcp { host: Box<str>, port: u16 },
-    Unix(PathBuf),
+impl fmt::Display for ConnectionString {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&masked(&self.0))
+    }
 }
 
-impl Address {
-    pub(super) fn endpoint(&self) -> String {
+impl fmt::Debug for ConnectionString {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", masked(&self.0))
+    }
+}
+
+/// Masks passwords, masking extra text if their extent is ambiguous.
+fn masked(text: &str) -> String {
+    mask_pairs(&mask_authority(text))
+}
+
+/// Masks a URL's userinfo, except for the user name.
+fn mask_authority(text: &str) -> String {
+    let Some(start) = text.find("://").map(|i| i + 3) else {
+        return text.into();
+    };
+    // Use the last `@`, because a password may contain an unescaped `@` or `/`.
+    let Some(end) = text.rfind('@').filter(|end| *end >= start) else {
+        return text.into();
+    };
+    let login = &text[start..end];
+    if split_after_password(login).is_some() {
+        // The `@` may be part of a password parameter after the host.
+        return format!("{}{MASK}{}", &text[..start], next_pair(&text[end..]));
+    }
+    let user = login.split_once(':').map_or("", |(user, _)| user);
+    let colon = if user.is_empty() { "" } else { ":" };
+    format!("{}{user}{colon}{MASK}{}", &text[..start], &text[end..])
+}
+
+/// Masks the values of `password=` and the like.
+fn mask_pairs(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((before, value)) = split_after_password(rest) {
+        out.push_str(before);
+        out.push_str(MASK);
+        rest = next_pair(value);
+    }
+    out + rest
+}
+
+/// Splits after the `=` of the first parameter with a password-like name.
+fn split_after_password(text: &str) -> Option<(&str, &str)> {
+    text.match_indices('=').find_map(|(i, _)| {
+        let name = text[..i].rsplit([',', '&', '?', ';']).next()?;
+        let name = name.to_ascii_lowercase();
+        ["pass", "pwd", "secret", "token"]
+            .iter()
+            .any(|word| name.contains(word))
+            .then(|| text.split_at(i + 1))
+    })
+}
+
+/// Returns `text` from the separator before the next `name=`. Other separators may be part of the
+/// password.
+fn next_pair(text: &str) -> &str {
+    let is_name = |s: &str| !s.is_empty() && s.bytes().all(|b| b.is_ascii_alphanumeric());
+    text.match_indices([',', '&', ';'])
+        .find(|(i, _)| {
+            text[i + 1..]
+                .split_once('=')
+                .is_some_and(|(name, _)| is_name(name.trim()))
+        })
+        .map_or("", |(i, _)| &text[i..])
+}
+
+/// The address of one server. Displays as `127.0.0.1:6379`, `[::1]:6379` or `/run/redis.sock`.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Address {
+    Tcp { host: Arc<str>, port: u16 },
+    Unix(Arc<str>),
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
-            Self::Tcp { host, port } => format!("{host}:{port}"),
-            Self::Unix(path) => path.display().to_string(),
+            Self::Tcp { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Self::Tcp { host, port } => write!(f, "{host}:{port}"),
+            Self::Unix(path) => f.write_str(path),
         }
     }
 }
 
-/// A server address with credentials and a database number.
-#[derive(Clone, Debug)]
-pub(crate) struct Target {
-    address: Address,
-    endpoint: Box<str>,
-    /// Fallback addresses: other cluster nodes or replicas.
-    fallbacks: Arc<[Address]>,
-    topology: Arc<Topology>,
-    /// The hash slot that selects the node in a cluster.
-    slot: u16,
-    username: Option<Box<str>>,
-    password: Option<SecretBytes>,
-    db: u32,
-    wait_for_server: bool,
-    connect_timeout: Option<Duration>,
+/// A parsed [`ConnectionString`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectOptions {
+    /// Not empty after parsing.
+    pub(crate) addresses: Vec<Address>,
+    pub(crate) username: Option<String>,
+    pub(crate) password: Option<SecretBytes>,
+    pub(crate) db: u32,
+    /// Whether startup waits for an unreachable server (`abortConnect=false`).
+    pub(crate) wait_for_server: bool,
+    pub(crate) connect_timeout: Option<Duration>,
 }
 
-impl Target {
+impl ConnectOptions {
     /// Parses a `redis://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
     /// string such as `host:6379,password=…,defaultDatabase=2`.
     ///
@@ -108,35 +171,25 @@ impl Target {
     /// Returns `ErrorKind::Config`, naming the invalid part.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let text = text.trim();
+        let mut options = Self::default();
         match text.split_once("://") {
             // A `://` inside an option value does not make the whole string a URL.
-            Some((scheme, rest)) if !scheme.contains([',', '=']) => Self::parse_url(scheme, rest),
-            _ => Self::parse_options(text),
+            Some((scheme, rest)) if !scheme.contains([',', '=']) => options.parse_url(scheme, rest),
+            _ => options.parse_options(text),
+        }?;
+        Ok(options)
+    }
+
+    /// Returns the user name and password to authenticate with, if either is set.
+    pub(crate) fn credentials(&self) -> Option<(&str, &[u8])> {
+        if self.username.is_none() && self.password.is_none() {
+            return None;
         }
+        let password = self.password.as_ref().map_or(&b""[..], SecretBytes::reveal);
+        Some((self.username.as_deref().unwrap_or("default"), password))
     }
 
-    fn new(address: Address, fallbacks: Vec<Address>) -> Self {
-        Self {
-            endpoint: address.endpoint().into(),
-            address,
-            fallbacks: fallbacks.into(),
-            topology: Arc::default(),
-            slot: 0,
-            username: None,
-            password: None,
-            db: 0,
-            wait_for_server: false,
-            connect_timeout: None,
-        }
-    }
-
-    fn from_hosts(hosts: &[&str]) -> Result<Self> {
-        let (first, fallbacks) = hosts.split_first().unwrap_or((&"", &[]));
-        let fallbacks: Result<_> = fallbacks.iter().copied().map(host_and_port).collect();
-        Ok(Self::new(host_and_port(first)?, fallbacks?))
-    }
-
-    fn parse_url(scheme: &str, rest: &str) -> Result<Self> {
+    fn parse_url(&mut self, scheme: &str, rest: &str) -> Result<()> {
         let unix = match scheme.to_ascii_lowercase().as_str() {
             "redis" | "valkey" => false,
             "unix" | "redis+unix" | "valkey+unix" => true,
@@ -153,39 +206,37 @@ impl Target {
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let stray = [Some(path), query, fragment];
         if fragment.is_some() || stray.iter().flatten().any(|part| part.contains('@')) {
-            return Err(invalid_with_encoding_hint(
-                "user name or password",
-                "is not encoded",
-            ));
+            return Err(badly_encoded("user name or password", "is not encoded"));
         }
         let (login, host) = match authority.rsplit_once('@') {
             Some((login, host)) => (Some(login), host),
             None => (None, authority),
         };
-        let mut target = if unix {
+        self.addresses = if unix {
             if !host.is_empty() {
                 return Err(invalid(
                     "host",
                     "must be empty for a socket path: three slashes, as in unix:///run/redis.sock",
                 ));
             }
-            Self::new(socket_path(&decoded("path", path)?)?, Vec::new())
+            vec![parse_socket_path(&decode("path", path)?)?]
         } else {
-            Self::from_hosts(&host.split(',').collect::<Vec<_>>())?
+            host.split(',').map(parse_host).collect::<Result<_>>()?
         };
         if let Some(login) = login {
-            target.parse_userinfo(login)?;
+            self.parse_userinfo(login)?;
         }
         if !unix {
-            target.db = match path.trim_matches('/') {
+            self.db = match path.trim_matches('/') {
                 "" => 0,
-                db => database("path", db)?,
+                db => parse_database("path", db)?,
             };
         }
-        for (name, value) in pairs(query.unwrap_or_default(), '&') {
-            target.apply_parameter(name, value)?;
+        for pair in query.unwrap_or("").split('&').filter(|p| !p.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            self.apply_parameter(name, value)?;
         }
-        Ok(target)
+        Ok(())
     }
 
     /// Parses `user:password`, `:password` or `user:`.
@@ -197,10 +248,10 @@ impl Target {
             ));
         };
         if !user.is_empty() {
-            self.username = Some(text("user name", user)?);
+            self.username = Some(decode_utf8("user name", user)?);
         }
         if !password.is_empty() || self.username.is_some() {
-            self.password = Some(SecretBytes::new(decoded("password", password)?));
+            self.password = Some(SecretBytes::new(decode("password", password)?));
         }
         Ok(())
     }
@@ -208,7 +259,7 @@ impl Target {
     fn apply_parameter(&mut self, name: &str, value: &str) -> Result<()> {
         match name {
             "db" => {
-                let db = database("parameter db", value)?;
+                let db = parse_database("parameter db", value)?;
                 if self.db != 0 && self.db != db {
                     return Err(invalid(
                         "parameter db",
@@ -217,9 +268,9 @@ impl Target {
                 }
                 self.db = db;
             }
-            "user" => self.username = Some(text("parameter user", value)?),
+            "user" => self.username = Some(decode_utf8("parameter user", value)?),
             "pass" | "password" => {
-                self.password = Some(SecretBytes::new(decoded("parameter pass", value)?));
+                self.password = Some(SecretBytes::new(decode("parameter pass", value)?));
             }
             // The client chooses the protocol version itself.
             "protocol" => {}
@@ -233,7 +284,7 @@ impl Target {
         Ok(())
     }
 
-    fn parse_options(text: &str) -> Result<Self> {
+    fn parse_options(&mut self, text: &str) -> Result<()> {
         let mut addresses = Vec::new();
         let mut options = Vec::new();
         for part in text.split(',').map(str::trim).filter(|p| !p.is_empty()) {
@@ -249,14 +300,18 @@ impl Target {
                 Some((name, value)) => options.push((name.trim(), value.trim())),
             }
         }
-        let mut target = match *addresses {
-            [one] if one.starts_with('/') => Self::new(socket_path(one.as_bytes())?, Vec::new()),
-            _ => Self::from_hosts(&addresses)?,
+        self.addresses = match *addresses {
+            [] => return Err(invalid("host", "is missing")),
+            [path] if path.starts_with('/') => vec![parse_socket_path(path.as_bytes())?],
+            _ => addresses
+                .into_iter()
+                .map(parse_host)
+                .collect::<Result<_>>()?,
         };
         for (name, value) in options {
-            target.apply_option(name, value)?;
+            self.apply_option(name, value)?;
         }
-        Ok(target)
+        Ok(())
     }
 
     fn apply_option(&mut self, name: &str, value: &str) -> Result<()> {
@@ -264,12 +319,12 @@ impl Target {
             "password" if value.is_empty() => self.password = None,
             "password" => self.password = Some(SecretBytes::new(value.as_bytes())),
             "user" => self.username = (!value.is_empty()).then(|| value.into()),
-            "defaultdatabase" => self.db = database("option defaultDatabase", value)?,
-            "ssl" if boolean("option ssl", value)? => return Err(no_tls("the option ssl")),
+            "defaultdatabase" => self.db = parse_database("option defaultDatabase", value)?,
+            "ssl" if parse_bool("option ssl", value)? => return Err(no_tls("the option ssl")),
             "ssl" => {}
-            "abortconnect" => self.wait_for_server = !boolean("option abortConnect", value)?,
+            "abortconnect" => self.wait_for_server = !parse_bool("option abortConnect", value)?,
             "connecttimeout" => {
-                self.connect_timeout = Some(millis("option connectTimeout", value)?);
+                self.connect_timeout = Some(parse_millis("option connectTimeout", value)?);
             }
             known if IGNORED_OPTIONS.contains(&known) => {}
             // Do not log the name: it could be the tail of a password that contains a comma.
@@ -280,107 +335,6 @@ impl Target {
             ),
         }
         Ok(())
-    }
-
-    /// `127.0.0.1:6379`, `[::1]:6379` or `/run/redis.sock`.
-    pub(crate) fn endpoint(&self) -> &str {
-        &self.endpoint
-    }
-
-    pub(super) fn address(&self) -> &Address {
-        &self.address
-    }
-
-    pub(super) fn fallbacks(&self) -> &[Address] {
-        &self.fallbacks
-    }
-
-    /// Returns all configured addresses.
-    pub(super) fn addresses(&self) -> impl Iterator<Item = &Address> {
-        iter::once(&self.address).chain(&*self.fallbacks)
-    }
-
-    pub(super) fn topology(&self) -> &Arc<Topology> {
-        &self.topology
-    }
-
-    pub(super) fn slot(&self) -> u16 {
-        self.slot
-    }
-
-    /// Returns a copy that routes to the owner of `slot` in a cluster.
-    #[must_use]
-    pub(crate) fn for_slot(&self, slot: u16) -> Arc<Self> {
-        let mut target = self.clone();
-        target.slot = slot;
-        Arc::new(target)
-    }
-
-    /// Returns a copy for one specific address, with the same credentials.
-    pub(super) fn with_address(&self, address: Address) -> Self {
-        Self {
-            endpoint: address.endpoint().into(),
-            address,
-            fallbacks: Arc::new([]),
-            ..self.clone()
-        }
-    }
-
-    pub(crate) fn db(&self) -> u32 {
-        self.db
-    }
-
-    pub(crate) fn username(&self) -> Option<&str> {
-        self.username.as_deref()
-    }
-
-    /// Identifies the credentials without retaining them.
-    pub(crate) fn login_hash(&self) -> u64 {
-        static KEYED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        KEYED.hash_one(self.credentials())
-    }
-
-    pub(crate) fn credentials(&self) -> Option<(&str, &[u8])> {
-        if self.username.is_none() && self.password.is_none() {
-            return None;
-        }
-        let password = self.password.as_ref().map_or(&b""[..], SecretBytes::reveal);
-        Some((self.username().unwrap_or("default"), password))
-    }
-
-    /// Returns whether startup waits for an unreachable server (`abortConnect=false`).
-    pub(crate) fn wait_for_server(&self) -> bool {
-        self.wait_for_server
-    }
-
-    /// The `connectTimeout` of a connection string.
-    pub(crate) fn connect_timeout(&self) -> Option<Duration> {
-        self.connect_timeout
-    }
-
-    #[must_use]
-    pub(crate) fn with_username(mut self, username: &str) -> Self {
-        self.username = Some(username.into());
-        self
-    }
-
-    /// Replaces the password, without percent-decoding it.
-    #[must_use]
-    pub(crate) fn with_password(mut self, password: SecretBytes) -> Self {
-        self.password = Some(password);
-        self
-    }
-
-    #[must_use]
-    pub(crate) fn with_db(mut self, db: u32) -> Self {
-        self.db = db;
-        self
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (database {})", self.endpoint, self.db)
     }
 }
 
@@ -396,7 +350,7 @@ fn no_tls(description: &str) -> Error {
 }
 
 /// Like [`invalid`], with a hint about percent-encoding.
-fn invalid_with_encoding_hint(part: &str, reason: &str) -> Error {
+fn badly_encoded(part: &str, reason: &str) -> Error {
     invalid(part, &format!("{reason}; {ENCODING_HINT}"))
 }
 
@@ -407,12 +361,7 @@ fn split_optional(text: &str, at: char) -> (&str, Option<&str>) {
     }
 }
 
-fn pairs(text: &str, between: char) -> impl Iterator<Item = (&str, &str)> {
-    let parts = text.split(between).filter(|p| !p.is_empty());
-    parts.map(|p| p.split_once('=').unwrap_or((p, "")))
-}
-
-fn host_and_port(text: &str) -> Result<Address> {
+fn parse_host(text: &str) -> Result<Address> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
         let Some((host, rest)) = rest.split_once(']') else {
             return Err(invalid("host", "has a [ without its ]"));
@@ -435,22 +384,11 @@ fn host_and_port(text: &str) -> Result<Address> {
     }
     let known = |c: char| c.is_alphanumeric() || "-._:".contains(c);
     if !host.chars().all(known) {
-        return Err(invalid_with_encoding_hint(
-            "host",
-            "contains an invalid character",
-        ));
+        return Err(badly_encoded("host", "contains an invalid character"));
     }
-    let port = match port {
-        None => DEFAULT_PORT,
-        Some(port) => match port.parse() {
-            Ok(port) if port != 0 => port,
-            _ => {
-                return Err(invalid_with_encoding_hint(
-                    "port",
-                    "must be a number from 1 to 65535",
-                ));
-            }
-        },
+    let port = port.map_or(Ok(DEFAULT_PORT), str::parse);
+    let Ok(port @ 1..) = port else {
+        return Err(badly_encoded("port", "must be a number from 1 to 65535"));
     };
     Ok(Address::Tcp {
         host: host.into(),
@@ -458,7 +396,7 @@ fn host_and_port(text: &str) -> Result<Address> {
     })
 }
 
-fn socket_path(path: &[u8]) -> Result<Address> {
+fn parse_socket_path(path: &[u8]) -> Result<Address> {
     if !path.starts_with(b"/") || path.len() < 2 {
         return Err(invalid("path", "is missing"));
     }
@@ -469,17 +407,17 @@ fn socket_path(path: &[u8]) -> Result<Address> {
         ));
     }
     match std::str::from_utf8(path) {
-        Ok(path) if !path.contains('\0') => Ok(Address::Unix(Path::new(path).to_owned())),
+        Ok(path) if !path.contains('\0') => Ok(Address::Unix(path.into())),
         _ => Err(invalid("path", "must be UTF-8 without NUL bytes")),
     }
 }
 
-fn database(part: &str, text: &str) -> Result<u32> {
+fn parse_database(part: &str, text: &str) -> Result<u32> {
     text.parse()
         .map_err(|_| invalid(part, "must be a database number (0 or greater)"))
 }
 
-fn boolean(part: &str, text: &str) -> Result<bool> {
+fn parse_bool(part: &str, text: &str) -> Result<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" | "yes" => Ok(true),
         "false" | "0" | "no" => Ok(false),
@@ -487,47 +425,40 @@ fn boolean(part: &str, text: &str) -> Result<bool> {
     }
 }
 
-fn millis(part: &str, text: &str) -> Result<Duration> {
+fn parse_millis(part: &str, text: &str) -> Result<Duration> {
     match text.parse::<u32>() {
         Ok(ms) if ms > 0 => Ok(Duration::from_millis(ms.into())),
         _ => Err(invalid(part, "must be a number of milliseconds above 0")),
     }
 }
 
-fn text(part: &str, encoded: &str) -> Result<Box<str>> {
-    String::from_utf8(decoded(part, encoded)?)
-        .map(Into::into)
-        .map_err(|_| invalid(part, "is not UTF-8"))
+fn decode_utf8(part: &str, encoded: &str) -> Result<String> {
+    String::from_utf8(decode(part, encoded)?).map_err(|_| invalid(part, "is not UTF-8"))
 }
 
 /// Percent-decodes a URL component. Unlike in form data, `+` is not a space.
-fn decoded(part: &str, encoded: &str) -> Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(encoded.len());
-    let mut bytes = encoded.bytes();
-    while let Some(b) = bytes.next() {
-        if b != b'%' {
-            out.push(b);
-            continue;
-        }
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
-        let (Some(high), Some(low)) = (digit(), digit()) else {
-            return Err(invalid_with_encoding_hint(
-                part,
-                "has a % that is not followed by two hex digits",
-            ));
-        };
-        out.push((high * 16 + low) as u8);
+fn decode(part: &str, encoded: &str) -> Result<Vec<u8>> {
+    // `percent_decode_str` keeps an invalid escape as it is, which would hide a mistyped password.
+    let is_escape = |s: &str| s.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+    if !encoded.split('%').skip(1).all(is_escape) {
+        let reason = "has a % that is not followed by two hex digits";
+        return Err(badly_encoded(part, reason));
     }
-    Ok(out)
+    Ok(percent_decode_str(encoded).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::error::ErrorKind;
+    use proptest::prelude::*;
 
-    fn parsed(text: &str) -> Target {
-        Target::parse(text).unwrap()
+    use super::*;
+    use crate::{
+        config::{Secret, Settings},
+        error::ErrorKind,
+    };
+
+    fn parsed(text: &str) -> ConnectOptions {
+        ConnectOptions::parse(text).unwrap()
     }
 
     #[test]
@@ -561,7 +492,11 @@ mod tests {
             ("unix://bob:pw@/r?db=1", "/r", 1, Some(("bob", "pw"))),
         ] {
             let t = parsed(url);
-            assert_eq!((t.endpoint(), t.db()), (endpoint, db), "{url}");
+            assert_eq!(
+                (&*t.addresses[0].to_string(), t.db),
+                (endpoint, db),
+                "{url}"
+            );
             let login = login.map(|(user, password)| (user, password.as_bytes()));
             assert_eq!(t.credentials(), login, "{url}");
         }
@@ -573,20 +508,23 @@ mod tests {
             "[::1]:7000, password=p=%25:@x, USER=bob,defaultDatabase=5,ssl=False,abortConnect=false,\
              connectTimeout=1500,syncTimeout=800,name=billing,keepAlive=60,$CLIENT=x",
         );
-        assert_eq!((t.endpoint(), t.db()), ("[::1]:7000", 5));
+        assert_eq!((&*t.addresses[0].to_string(), t.db), ("[::1]:7000", 5));
         assert_eq!(t.credentials(), Some(("bob", &b"p=%25:@x"[..])));
-        assert!(t.wait_for_server());
-        assert_eq!(t.connect_timeout(), Some(Duration::from_millis(1500)));
+        assert!(t.wait_for_server);
+        assert_eq!(t.connect_timeout, Some(Duration::from_millis(1500)));
 
         let t = parsed("redis");
         assert_eq!(
-            (t.endpoint(), t.db(), t.wait_for_server()),
+            (&*t.addresses[0].to_string(), t.db, t.wait_for_server),
             ("redis:6379", 0, false)
         );
-        assert_eq!((t.connect_timeout(), t.credentials()), (None, None));
-        assert_eq!(parsed("/run/r.sock,password=a").endpoint(), "/run/r.sock");
-        assert_eq!(parsed("::1").endpoint(), "[::1]:6379");
-        assert_eq!(parsed("h,name=a://b").endpoint(), "h:6379");
+        assert_eq!((t.connect_timeout, t.credentials()), (None, None));
+        assert_eq!(
+            parsed("/run/r.sock,password=a").addresses[0].to_string(),
+            "/run/r.sock"
+        );
+        assert_eq!(parsed("::1").addresses[0].to_string(), "[::1]:6379");
+        assert_eq!(parsed("h,name=a://b").addresses[0].to_string(), "h:6379");
     }
 
     #[test]
@@ -596,9 +534,9 @@ mod tests {
             "a:1, b,[::1]:3,user=bob,password=x",
         ] {
             let t = parsed(text);
-            let fallbacks: Vec<_> = t.fallbacks().iter().map(Address::endpoint).collect();
+            let fallbacks: Vec<_> = t.addresses[1..].iter().map(Address::to_string).collect();
             assert_eq!(
-                (t.endpoint(), &*fallbacks.join(" ")),
+                (&*t.addresses[0].to_string(), &*fallbacks.join(" ")),
                 ("a:1", "b:6379 [::1]:3")
             );
             assert_eq!(t.credentials(), Some(("bob", &b"x"[..])));
@@ -607,12 +545,15 @@ mod tests {
 
     #[test]
     fn explicit_settings_override_url() {
-        let t = parsed("redis://a:b@h/1")
-            .with_username("bob")
-            .with_password(SecretBytes::new(*b"p@s#s/%25+:=?&x"))
-            .with_db(7);
+        let t = Settings::default()
+            .connection_string("redis://a:b@h/1")
+            .username("bob")
+            .password("p@s#s/%25+:=?&x")
+            .database(7)
+            .connect_options()
+            .unwrap();
         assert_eq!(t.credentials(), Some(("bob", &b"p@s#s/%25+:=?&x"[..])));
-        assert_eq!(t.db(), 7);
+        assert_eq!(t.db, 7);
     }
 
     #[test]
@@ -659,7 +600,7 @@ mod tests {
             ("h,abortConnect=s3cret", "abortConnect must be"),
             ("h,connectTimeout=0", "connectTimeout must be"),
         ] {
-            let e = Target::parse(input).unwrap_err();
+            let e = ConnectOptions::parse(input).unwrap_err();
             let text = format!("{e} {e:?}");
             assert!(text.contains(expected), "{input}: {text}");
             assert!(!text.contains("s3cret"), "{input}: {text}");
@@ -667,20 +608,58 @@ mod tests {
         }
         let long = format!("unix:///{}", "x".repeat(MAX_SOCKET_PATH));
         assert!(
-            Target::parse(&long)
+            ConnectOptions::parse(&long)
                 .unwrap_err()
                 .message()
                 .contains(&MAX_SOCKET_PATH.to_string())
         );
-        let e = Target::parse("redis://:a#b@h").unwrap_err();
+        let e = ConnectOptions::parse("redis://:a#b@h").unwrap_err();
         assert!(e.message().contains("# as %23"), "{e}");
     }
 
     #[test]
     fn secrets_are_not_shown() {
         let t = parsed("redis://bob:s3cret@h/2");
-        assert_eq!(t.to_string(), "h:6379 (database 2)");
+
         assert!(!format!("{t:?}").contains("s3cret"));
         assert!(format!("{t:?}").contains("***"));
+    }
+
+    #[test]
+    fn only_passwords_are_masked() {
+        for (text, shown) in [
+            ("redis://h:6379/2", "redis://h:6379/2"),
+            ("redis://user:pw@h:1/0", "redis://user:***@h:1/0"),
+            ("redis://:pw@h", "redis://***@h"),
+            ("redis://pw@h", "redis://***@h"),
+            ("redis://u:p@w/x@h", "redis://u:***@h"),
+            ("redis://h?password=pw&db=1", "redis://h?password=***&db=1"),
+            ("h:6379,ssl=true", "h:6379,ssl=true"),
+            ("h:1,Password = p,w,ssl=true", "h:1,Password =***,ssl=true"),
+            ("h:1,password=p@w", "h:1,password=***"),
+            ("", ""),
+        ] {
+            assert_eq!(ConnectionString::from(text).to_string(), shown, "{text}");
+        }
+        assert_eq!(format!("{:?} {0}", Secret::from("pw")), "*** ***");
+    }
+
+    proptest! {
+        #[test]
+        fn a_password_is_never_shown(pw in "[A-Z@:/?#!. ]{1,12}", user in "[a-z]{0,4}") {
+            for text in [
+                format!("redis://{user}:{pw}Q@h:6379/0"),
+                format!("redis://{}Q@h", pw.replace(':', "")),
+                format!("h:6379,user={user},password={pw}Q,ssl=true"),
+                format!("h:6379,ssl=true,Password={pw}Q"),
+                format!("redis://h:6379/?password={pw}Q&x=1"),
+            ] {
+                let c = ConnectionString::from(&*text);
+                let shown = format!("{c} {c:?}");
+                prop_assert!(!shown.contains('Q'), "{text} is shown as {shown}");
+                let unclear = text.contains("?password") && text.contains('@');
+                prop_assert!(unclear || shown.contains("@h") || shown.contains("h:6379"));
+            }
+        }
     }
 }

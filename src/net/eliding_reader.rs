@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Cursor, Head, ParseError};
+use super::{connection::Connection, short_reply_reader::protocol_error};
 use crate::{
-    error::{Error, ErrorKind, Result},
-    net::Connection,
+    error::Result,
+    resp::{Cursor, ParseError, ReadBuffer},
     runtime::Deadline,
 };
 
@@ -17,9 +17,7 @@ const BUFFER_BYTES: usize = 8 * 1024;
 /// A reusable reply reader that discards long strings.
 #[derive(Debug, Default)]
 pub(crate) struct ElidingReader {
-    bytes: Vec<u8>,
-    at: usize,
-    filled: usize,
+    buffer: ReadBuffer,
     /// The reply so far, without its long strings.
     kept: Vec<u8>,
 }
@@ -48,14 +46,13 @@ impl ElidingReader {
         mut take: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
         let deadline = Deadline::after(timeout);
-        self.bytes.resize(BUFFER_BYTES, 0);
-        (self.at, self.filled) = (0, 0);
+        self.buffer.clear();
         connection.send(commands, timeout)?;
         for i in 0..n {
             self.next(|buf| connection.recv(buf, Duration::ZERO, deadline.reply_timeout()?))?;
             take(i, &self.kept);
         }
-        if self.at < self.filled {
+        if !self.buffer.is_empty() {
             return Err(protocol_error("unexpected trailing data"));
         }
         Ok(())
@@ -63,19 +60,17 @@ impl ElidingReader {
 
     /// Receives one whole reply into `kept`.
     fn next(&mut self, mut recv: impl FnMut(&mut [u8]) -> Result<usize>) -> Result<()> {
+        self.buffer.grow_to(BUFFER_BYTES);
         self.kept.clear();
         let mut left = 1usize;
         while left > 0 {
             left -= 1;
             let line = loop {
-                let buffered = &self.bytes[self.at..self.filled];
-                match buffered.windows(2).position(|w| w == b"\r\n") {
-                    Some(end) => break self.at..self.at + end + 2,
+                match self.buffer.unread().windows(2).position(|w| w == b"\r\n") {
+                    Some(end) => break self.buffer.consume(end + 2),
                     None => self.receive(&mut recv)?,
                 }
             };
-            self.at = line.end;
-            let line = &self.bytes[line];
             match parse_header(line)? {
                 LineHeader::Values(n) => {
                     left = left.saturating_add(n);
@@ -83,22 +78,20 @@ impl ElidingReader {
                 }
                 LineHeader::Text(n) if n <= MAX_STRING_BYTES => {
                     self.kept.extend_from_slice(line);
-                    while self.filled - self.at < n + 2 {
+                    while self.buffer.unread().len() < n + 2 {
                         self.receive(&mut recv)?;
                     }
-                    let text = self.at..self.at + n + 2;
-                    self.at = text.end;
-                    self.kept.extend_from_slice(&self.bytes[text]);
+                    self.kept.extend_from_slice(self.buffer.consume(n + 2));
                 }
                 LineHeader::Text(n) => {
                     self.kept.extend_from_slice(b"$0\r\n\r\n");
                     let mut n = n.saturating_add(2);
-                    while n > self.filled - self.at {
-                        n -= self.filled - self.at;
-                        self.at = self.filled;
+                    while n > self.buffer.unread().len() {
+                        n -= self.buffer.unread().len();
+                        self.buffer.clear();
                         self.receive(&mut recv)?;
                     }
-                    self.at += n;
+                    self.buffer.consume(n);
                 }
             }
         }
@@ -107,12 +100,11 @@ impl ElidingReader {
 
     /// Compacts the buffer and reads once.
     fn receive(&mut self, recv: &mut impl FnMut(&mut [u8]) -> Result<usize>) -> Result<()> {
-        self.bytes.copy_within(self.at..self.filled, 0);
-        (self.at, self.filled) = (0, self.filled - self.at);
-        if self.filled == self.bytes.len() {
-            return Err(protocol_error("a line that is too long"));
-        }
-        self.filled += recv(&mut self.bytes[self.filled..])?;
+        let n = match self.buffer.spare() {
+            [] => return Err(protocol_error("a line that is too long")),
+            spare => recv(spare)?,
+        };
+        self.buffer.advance(n);
         Ok(())
     }
 }
@@ -129,23 +121,11 @@ fn parse_header(line: &[u8]) -> Result<LineHeader> {
             None => Err(protocol_error("an invalid length")),
         };
     }
-    let more = match Cursor::new(line, 0).head() {
-        Ok(Head::Array(n)) => n,
-        Ok(Head::Map(n)) => n.saturating_mul(2),
-        // Pushes and attributes precede the actual value.
-        Ok(Head::Push(n)) => n.saturating_add(1),
-        Ok(Head::Attribute(n)) => n.saturating_mul(2).saturating_add(1),
-        Ok(Head::Text(_) | Head::Error(_) | Head::Nil | Head::Scalar(_)) => 0,
-        Err(ParseError::Invalid(reason)) => return Err(protocol_error(reason)),
-        Err(ParseError::Incomplete(_)) => return Err(protocol_error("an unfinished line")),
-    };
-    Ok(LineHeader::Values(more))
-}
-
-#[cold]
-fn protocol_error(reason: &'static str) -> Error {
-    let description = format!("the reply has {reason}");
-    Error::new(ErrorKind::Protocol, "receive", description)
+    match Cursor::new(line, 0).head() {
+        Ok(head) => Ok(LineHeader::Values(head.following_values())),
+        Err(ParseError::Invalid(reason)) => Err(protocol_error(reason)),
+        Err(ParseError::Incomplete(_)) => Err(protocol_error("an unfinished line")),
+    }
 }
 
 #[cfg(test)]
@@ -153,13 +133,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::error::{Error, ErrorKind};
 
     /// Parses `n` replies from fragmented input. Returns them and the buffer memory used.
     fn read_all(bytes: &[u8], chunk: usize, n: usize) -> Result<(Vec<String>, usize)> {
-        let mut reader = ElidingReader {
-            bytes: vec![0; BUFFER_BYTES],
-            ..ElidingReader::default()
-        };
+        let mut reader = ElidingReader::default();
         let (mut rest, mut replies) = (bytes, Vec::new());
         for _ in 0..n {
             reader.next(|buf| {
@@ -174,10 +152,10 @@ mod tests {
             replies.push(String::from_utf8_lossy(&reader.kept).into_owned());
         }
         assert!(
-            rest.is_empty() && reader.at == reader.filled,
+            rest.is_empty() && reader.buffer.is_empty(),
             "all input should be consumed"
         );
-        Ok((replies, reader.bytes.len() + reader.kept.capacity()))
+        Ok((replies, reader.buffer.capacity() + reader.kept.capacity()))
     }
 
     #[test]
@@ -215,7 +193,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), chunk in 1..9usize) {
-            let mut reader = ElidingReader { bytes: vec![0; BUFFER_BYTES], ..ElidingReader::default() };
+            let mut reader = ElidingReader::default();
             let mut rest = &bytes[..];
             let _ = reader.next(|buf| {
                 let n = chunk.min(rest.len()).min(buf.len());

@@ -1,0 +1,102 @@
+//! Opens a connection to one server: circuit breaker, transport, then handshake.
+
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+use super::{Connection, ErrorListener};
+use crate::{
+    config::{Address, ConnectOptions},
+    error::{Error, ErrorKind, Result},
+    net::{
+        circuit_breaker::{self, CircuitBreaker},
+        handshake::{Handshake, RequiredRole},
+        interrupt::Interrupt,
+        reply_reader::ReplyReader,
+        transport,
+    },
+    runtime::{clock, fork::Process},
+};
+
+/// The timeout divided by this is reserved for connecting after waiting at the circuit breaker.
+const DIAL_RESERVE_DIVISOR: u32 = 4;
+
+/// The parameters of a connection attempt that are the same for every server.
+pub(in crate::net) struct Connector<'a> {
+    pub(in crate::net) options: &'a ConnectOptions,
+    pub(in crate::net) client_name: &'a str,
+    pub(in crate::net) interrupt: &'a Arc<Interrupt>,
+    pub(in crate::net) listener: Arc<dyn ErrorListener>,
+}
+
+impl Connector<'_> {
+    pub(in crate::net) fn is_down(&self, address: &Address) -> bool {
+        CircuitBreaker::of(address, self.options).outage().is_some()
+    }
+
+    /// Connects to exactly this server. `timeout` covers all steps.
+    pub(in crate::net) fn connect(
+        &self,
+        address: &Address,
+        required_role: RequiredRole,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        let breaker = CircuitBreaker::of(address, self.options);
+        let deadline = clock::after(timeout);
+        let reserve = (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1));
+        let interrupt = self.interrupt;
+        let permit = breaker.acquire(interrupt, clock::after(timeout.saturating_sub(reserve)))?;
+        if clock::now() >= deadline {
+            // No attempt was made, so do not count a failure.
+            permit.abandoned();
+            let description = "timed out before the connection attempt started";
+            let e = Error::new(ErrorKind::Connect, "connect", description);
+            return Err(e.with_endpoint(breaker.endpoint()));
+        }
+        let demotions = breaker.demotions();
+        let result = transport::connect(address, interrupt, deadline, timeout).and_then(|socket| {
+            let socket = Arc::new(socket);
+            // Attach before the handshake, so that a silent server cannot delay shutdown.
+            interrupt.attach(&socket);
+            let mut replies = ReplyReader::default();
+            let handshake = Handshake {
+                socket: &socket,
+                replies: &mut replies,
+                address,
+                options: self.options,
+                required_role,
+                deadline,
+                timeout,
+            };
+            Ok(Connection {
+                server: handshake.run(self.client_name)?,
+                socket,
+                address: address.clone(),
+                breaker: Arc::clone(&breaker),
+                listener: Arc::clone(&self.listener),
+                process: Process::default(),
+                out: Vec::new(),
+                replies,
+                broken: AtomicBool::new(false),
+                demotions,
+                stall_hook: None,
+            })
+        });
+        match result {
+            Ok(connection) => {
+                permit.succeeded();
+                Ok(connection)
+            }
+            Err(_) if interrupt.is_aborted() => {
+                permit.abandoned();
+                Err(circuit_breaker::stopped(breaker.endpoint()))
+            }
+            Err(e) => {
+                let e = e.with_endpoint(breaker.endpoint());
+                permit.failed(&e);
+                Err(e)
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Concurrent reading and writing, for the publisher's multiplexer.
+
+use std::{
+    io::{
+        self,
+        ErrorKind::{Interrupted, TimedOut},
+    },
+    sync::{OnceLock, atomic::Ordering},
+    time::Duration,
+};
+
+use super::Connection;
+use crate::error::{Error, Result};
+
+/// A connection that one thread can write to while another reads.
+///
+/// The owner must coordinate the threads, match replies to requests and determine outcomes.
+#[derive(Debug)]
+pub(crate) struct Duplex {
+    connection: Connection,
+    /// The first failure, which all later operations return.
+    failure: OnceLock<Error>,
+}
+
+impl Duplex {
+    pub(crate) fn new(connection: Connection) -> Self {
+        Self {
+            connection,
+            failure: OnceLock::new(),
+        }
+    }
+
+    /// Like [`Connection::send`], but an error includes the number of bytes written.
+    pub(crate) fn send(
+        &self,
+        bytes: &[u8],
+        timeout: Duration,
+    ) -> std::result::Result<(), (usize, Error)> {
+        self.check_open().map_err(|e| (0, e))?;
+        let sent = self.connection.socket.send_all(bytes, timeout);
+        sent.map_err(|e| (e.written, self.fail(e.source, timeout)))
+    }
+
+    /// Like [`Connection::recv`], but returns `None` on timeout.
+    /// A signal also returns `None`.
+    pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
+        self.check_open()?;
+        match self.connection.socket.recv(buf, timeout) {
+            Ok(n) => Ok(Some(n)),
+            Err(e) if matches!(e.kind(), TimedOut | Interrupted) => Ok(None),
+            Err(e) => Err(self.fail(e, timeout)),
+        }
+    }
+
+    /// See [`Connection::check_idle`].
+    pub(crate) fn check_idle(&self) -> Result<()> {
+        self.check_open()?;
+        let idle = self.connection.socket.check_idle();
+        idle.map_err(|e| self.fail(e, Duration::ZERO))
+    }
+
+    /// Closes the connection after `timeout` without a reply, unblocking all I/O.
+    pub(crate) fn close_on_timeout(&self, timeout: Duration) -> Error {
+        self.fail(TimedOut.into(), timeout)
+    }
+
+    pub(crate) fn shutdown(&self) {
+        self.connection.broken.store(true, Ordering::Relaxed);
+        self.connection.socket.shutdown();
+    }
+
+    #[inline]
+    fn check_open(&self) -> Result<()> {
+        let refused = self.connection.check_open();
+        refused.map_err(|e| self.failure.get_or_init(|| e).duplicate())
+    }
+
+    #[cold]
+    fn fail(&self, source: io::Error, timeout: Duration) -> Error {
+        let fail = || self.connection.fail(source, timeout);
+        self.failure.get_or_init(fail).duplicate()
+    }
+}

@@ -1,0 +1,43 @@
+//! Names the failed command and its key in an error.
+
+use redis::{Arg, Cmd};
+
+use crate::error::Error;
+
+/// Adds the command name and key to an error.
+#[cold]
+pub(super) fn add_context(e: Error, cmd: &Cmd) -> Error {
+    let args: Vec<_> = cmd
+        .args_iter()
+        .map(|a| match a {
+            Arg::Simple(bytes) => bytes,
+            _ => &b""[..],
+        })
+        .collect();
+    let name = String::from_utf8_lossy(args.first().unwrap_or(&&b""[..])).to_uppercase();
+    let e = match key_of(&name, &args) {
+        Some(key) => e.with_key(key),
+        None => e,
+    };
+    e.with_operation(name)
+}
+
+/// Returns a command's first key. Covers only the commands this crate uses.
+pub(super) fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+    let at = match name {
+        "ACL" | "AUTH" | "CLIENT" | "CLUSTER" | "COMMAND" | "CONFIG" | "DBSIZE" | "DEBUG"
+        | "DISCARD" | "ECHO" | "EXEC" | "FLUSHALL" | "FLUSHDB" | "FUNCTION" | "HELLO" | "INFO"
+        | "KEYS" | "LATENCY" | "MODULE" | "MULTI" | "PING" | "REPLICAOF" | "ROLE" | "SCAN"
+        | "SCRIPT" | "SELECT" | "SENTINEL" | "TIME" | "UNWATCH" | "WAIT" => return None,
+        "MEMORY" | "OBJECT" | "XGROUP" | "XINFO" => 2,
+        "EVAL" | "EVALSHA" | "FCALL" if *args.get(2)? == b"0" => return None,
+        "EVAL" | "EVALSHA" | "FCALL" => 3,
+        "XREAD" | "XREADGROUP" => {
+            1 + args
+                .iter()
+                .position(|a| a.eq_ignore_ascii_case(b"STREAMS"))?
+        }
+        _ => 1,
+    };
+    args.get(at).copied()
+}

@@ -1,0 +1,176 @@
+//! The assignment of hash slots to cluster nodes.
+
+use std::{collections::HashSet, ops::RangeInclusive};
+
+use redis::Value;
+
+use crate::config::Address;
+
+const LAST_SLOT: u16 = 16_383;
+
+#[derive(Debug, Default)]
+pub(super) struct SlotMap {
+    /// Slot ranges and their primaries.
+    ranges: Vec<(RangeInclusive<u16>, Address)>,
+    /// All nodes, including replicas.
+    nodes: Vec<Address>,
+}
+
+impl SlotMap {
+    /// Builds the map of a single-node cluster. Uses the dialled endpoint, because port forwarding
+    /// can make the advertised one wrong.
+    pub(super) fn single_node(address: &Address) -> Self {
+        Self {
+            ranges: vec![(0..=LAST_SLOT, address.clone())],
+            nodes: vec![address.clone()],
+        }
+    }
+
+    /// Parses a `CLUSTER SLOTS` reply from the node at `endpoint`.
+    pub(super) fn parse(slots: &Value, endpoint: &str) -> Option<Self> {
+        let mut map = Self::default();
+        for range in as_array(slots)? {
+            let [first, last, nodes @ ..] = as_array(range)? else {
+                return None;
+            };
+            let (first, last) = (as_u16(first)?, as_u16(last)?);
+            for (i, node) in nodes.iter().enumerate() {
+                let [host, port, ..] = as_array(node)? else {
+                    return None;
+                };
+                let port = as_u16(port)?;
+                let host: Option<String> = redis::from_redis_value_ref(host).ok()?;
+                let Some(address) = parse_address(host.as_deref().unwrap_or(""), port, endpoint)
+                else {
+                    continue;
+                };
+                if i == 0 {
+                    map.ranges.push((first..=last, address.clone()));
+                }
+                if !map.nodes.contains(&address) {
+                    map.nodes.push(address);
+                }
+            }
+        }
+        Some(map)
+    }
+
+    pub(super) fn owner(&self, slot: u16) -> Option<&Address> {
+        let range = self.ranges.iter().find(|(slots, _)| slots.contains(&slot));
+        range.map(|(_, address)| address)
+    }
+
+    pub(super) fn nodes(&self) -> &[Address] {
+        &self.nodes
+    }
+
+    pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {
+        let mut seen = HashSet::new();
+        let firsts = self.ranges.iter().filter(|(_, owner)| seen.insert(owner));
+        firsts.map(|(slots, _)| *slots.start()).collect()
+    }
+
+    pub(super) fn assign(&mut self, slot: u16, to: Address) {
+        if self.owner(slot) == Some(&to) {
+            return;
+        }
+        let old = self
+            .ranges
+            .iter()
+            .position(|(slots, _)| slots.contains(&slot));
+        if let Some((slots, from)) = old.map(|i| self.ranges.swap_remove(i)) {
+            let (first, last) = slots.into_inner();
+            let before = (first < slot).then(|| first..=slot - 1);
+            let after = (slot < last).then(|| slot + 1..=last);
+            let rest = before.into_iter().chain(after);
+            self.ranges.extend(rest.map(|slots| (slots, from.clone())));
+        }
+        if !self.nodes.contains(&to) {
+            self.nodes.push(to.clone());
+        }
+        self.ranges.push((slot..=slot, to));
+    }
+}
+
+fn as_array(value: &Value) -> Option<&[Value]> {
+    match value {
+        Value::Array(values) => Some(values),
+        _ => None,
+    }
+}
+
+fn as_u16(value: &Value) -> Option<u16> {
+    redis::from_redis_value_ref(value).ok()
+}
+
+/// Resolves an advertised address. An empty host means the queried node's host; `?` means unknown.
+fn parse_address(host: &str, port: u16, queried: &str) -> Option<Address> {
+    let host = match host {
+        "" if queried.starts_with('/') => return Some(Address::Unix(queried.into())),
+        "" => queried.rsplit_once(':')?.0.trim_matches(['[', ']']),
+        "?" => return None,
+        host => host,
+    };
+    (port != 0).then(|| Address::Tcp {
+        host: host.into(),
+        port,
+    })
+}
+
+/// Parses an error such as `MOVED 3999 127.0.0.1:6381`.
+pub(super) fn parse_moved(text: &str, queried: Option<&str>) -> Option<(u16, Address)> {
+    let mut words = text.strip_prefix("MOVED ")?.split(' ');
+    let slot = words.next()?.parse().ok()?;
+    let (host, port) = words.next()?.rsplit_once(':')?;
+    // This crate may have appended context to the message.
+    let port = port.trim_end_matches(|c: char| !c.is_ascii_digit()).parse();
+    let host = host.trim_matches(['[', ']']);
+    let address = parse_address(host, port.ok()?, queried.unwrap_or_default())?;
+    Some((slot, address))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(host: &str, port: u16) -> Address {
+        let host = host.into();
+        Address::Tcp { host, port }
+    }
+
+    #[test]
+    fn parses_cluster_slots_reply() {
+        let node = |host: Value, port| Value::Array(vec![host, Value::Int(port), Value::Nil]);
+        let text = |t: &str| Value::BulkString(t.into());
+        let range = |first, last, nodes: Vec<Value>| {
+            let slots = [Value::Int(first), Value::Int(last)];
+            Value::Array(slots.into_iter().chain(nodes).collect())
+        };
+        let reply = Value::Array(vec![
+            // Includes empty, nil and unknown (`?`) hosts.
+            range(
+                0,
+                9,
+                vec![node(text(""), 7000), node(text("10.0.0.2"), 7001)],
+            ),
+            range(10, 12, vec![node(Value::Nil, 7000)]),
+            range(13, 13, vec![node(text("?"), 7002)]),
+            range(20, 16_383, vec![node(text("redis-2"), 7001)]),
+        ]);
+        let map = SlotMap::parse(&reply, "[::1]:7000").unwrap();
+        let owner = |slot| map.owner(slot).cloned();
+        let local = Some(at("::1", 7000));
+        assert_eq!(
+            [owner(0), owner(9), owner(12)],
+            [local.clone(), local.clone(), local]
+        );
+        assert_eq!([owner(13), owner(15)], [None, None]);
+        assert_eq!(owner(16_383), Some(at("redis-2", 7001)));
+        let nodes = [at("::1", 7000), at("10.0.0.2", 7001), at("redis-2", 7001)];
+        assert_eq!(map.nodes, nodes);
+
+        for invalid in [Value::Okay, Value::Array(vec![Value::Int(1)]), Value::Nil] {
+            assert!(SlotMap::parse(&invalid, "a:1").is_none(), "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Appends commands to a buffer in RESP format.
+
+/// Begins a command of `args` arguments, its name included.
+#[inline]
+pub(crate) fn command(out: &mut Vec<u8>, args: usize) {
+    write_header(out, b'*', args);
+}
+
+/// Adds one argument.
+#[inline]
+pub(crate) fn arg(out: &mut Vec<u8>, bytes: &[u8]) {
+    write_header(out, b'$', bytes.len());
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Adds a one-byte field name and its value.
+#[inline]
+pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
+    out.extend_from_slice(&[b'$', b'1', b'\r', b'\n', name, b'\r', b'\n']);
+    arg(out, value);
+}
+
+/// Adds the concatenation of two slices as one argument.
+pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
+    write_header(out, b'$', first.len() + then.len());
+    out.extend_from_slice(first);
+    out.extend_from_slice(then);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[inline]
+pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
+    arg(out, decimal(&mut [0; 20], n));
+}
+
+pub(crate) fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
+    command(out, args.len());
+    for a in args {
+        arg(out, a);
+    }
+}
+
+#[inline]
+fn write_header(out: &mut Vec<u8>, tag: u8, n: usize) {
+    let digit = |unit: usize| b'0' + (n / unit % 10) as u8;
+    match n {
+        0..10 => out.extend_from_slice(&[tag, digit(1), b'\r', b'\n']),
+        10..100 => out.extend_from_slice(&[tag, digit(10), digit(1), b'\r', b'\n']),
+        100..1000 => {
+            out.extend_from_slice(&[tag, digit(100), digit(10), digit(1), b'\r', b'\n']);
+        }
+        _ => {
+            out.push(tag);
+            out.extend_from_slice(decimal(&mut [0; 20], n as u64));
+            out.extend_from_slice(b"\r\n");
+        }
+    }
+}
+
+fn decimal(buf: &mut [u8; 20], mut n: u64) -> &[u8] {
+    let mut at = buf.len();
+    loop {
+        at -= 1;
+        buf[at] = b'0' + (n % 10) as u8;
+        n /= 10;
+        if n == 0 {
+            return &buf[at..];
+        }
+    }
+}
