@@ -18,8 +18,9 @@ use super::{
 };
 use crate::{
     assignment::Member,
+    commands::is_group_missing,
     commands::{GroupInfo, StreamInfo},
-    consumer::{is_group_missing, is_streamlane_member},
+    consumer::is_streamlane_member,
     error::{Error, ErrorKind, Result},
     net::Connection,
     retention::groups,

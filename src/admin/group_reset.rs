@@ -1,7 +1,8 @@
 //! Resets a consumer group with `XGROUP SETID`, keeping or dropping its pending entries.
 
 use crate::{
-    consumer::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_group_missing},
+    commands::is_group_missing,
+    consumer::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group},
     error::{Error, Result},
     net::Connection,
     retention::groups,

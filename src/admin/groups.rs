@@ -1,8 +1,8 @@
 //! `XINFO` queries for consumer groups.
 
 use crate::{
+    commands::is_group_missing,
     commands::{GroupInfo, MemberInfo, parse_groups, parse_members},
-    consumer::is_group_missing,
     error::Result,
     net::Connection,
     runtime::Deadline,

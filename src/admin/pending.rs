@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{
     commands::StreamInfo,
-    consumer::{RETRIES, is_group_missing},
+    commands::is_group_missing,
+    consumer::RETRIES,
     error::{Error, ErrorKind, Result},
     net::Connection,
     runtime::Deadline,

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::map::{Ownership, OwnershipCache};
 use crate::{
+    commands,
     config::Instances,
     error::{Error, Result, ServerErrorKind},
     net::{Connection, Interrupt, Target},
@@ -56,12 +57,7 @@ impl AssignmentConfig {
     ) -> Result<(Connection, bool)> {
         let mut connection =
             Connection::dial(&self.target, &self.client_name, Some(stop), timeout)?;
-        let mut probe = redis::cmd("HPTTL");
-        probe
-            .arg(&self.owners_key)
-            .arg("FIELDS")
-            .arg(1)
-            .arg(PRESENCE);
+        let probe = commands::hpttl(&self.owners_key, PRESENCE);
         let has_field_ttl = match connection.call(&probe, timeout) {
             Ok(_) => true,
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => false,
@@ -74,9 +70,8 @@ impl AssignmentConfig {
 
     /// Returns the server time in ms. Blocks for one round trip.
     pub(super) fn time(&self, connection: &mut Connection, timeout: Duration) -> Result<u64> {
-        let time: Result<(u64, u64)> = connection.query(&redis::cmd("TIME"), timeout);
-        let (seconds, micros) = time.map_err(|e| self.with_context(e))?;
-        Ok(seconds * 1000 + micros / 1000)
+        let time = commands::time().run(connection, timeout);
+        time.map_err(|e| self.with_context(e))
     }
 
     pub(super) fn with_context(&self, e: Error) -> Error {

@@ -7,6 +7,7 @@ use redis::{Cmd, Value};
 
 use super::{config::AssignmentConfig, static_state::OwnerEntries};
 use crate::{
+    commands,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::Connection,
     runtime::clock,
@@ -53,22 +54,17 @@ impl<'a> OwnerStore<'a> {
             .chain([self.me.presence()])
             .collect();
         let ttl = clock::ceil_ms(self.config.ttl);
-        let all = self.on_hash("HGETALL");
-        let mut claim = self.on_hash("HSET");
-        for field in &fields {
-            claim.arg(field).arg(self.me.as_str());
-        }
+        let key = &self.config.owners_key;
+        let all = commands::hgetall::<Value>(key).into_cmd();
+        let pairs: Vec<_> = fields.iter().map(|f| (f, self.me.as_str())).collect();
+        let claim = commands::hset(key, pairs).into_cmd();
         let commands = if self.has_field_ttl {
-            let mut expire = self.on_hash("HPEXPIRE");
-            expire.arg(ttl).arg("FIELDS").arg(fields.len()).arg(&fields);
+            let expire = commands::hpexpire(key, ttl, &fields).into_cmd();
             [all.clone(), claim, expire, all]
         } else {
             let now = self.remove_expired()?;
-            let mut expiry = redis::cmd("ZADD");
-            expiry.arg(&self.config.expiries_key);
-            for field in &fields {
-                expiry.arg(now + ttl).arg(field);
-            }
+            let scores: Vec<_> = fields.iter().map(|field| (now + ttl, field)).collect();
+            let expiry = commands::zadd(&self.config.expiries_key, scores).into_cmd();
             // Write the expiry first, so that a crash cannot leave an entry without one.
             [all.clone(), expiry, claim, all]
         };
@@ -82,8 +78,7 @@ impl<'a> OwnerStore<'a> {
         };
         if claimed.is_ok() && ends.is_err() {
             // An entry without an expiry would outlive this process.
-            let mut undo = self.on_hash("HDEL");
-            undo.arg(&fields);
+            let undo = commands::hdel(key, &fields).into_cmd();
             let _ = self.exchange(&[undo]); // Report the original error.
         }
         if let Some(e) = claimed.err().or(ends.err()) {
@@ -100,15 +95,11 @@ impl<'a> OwnerStore<'a> {
     fn remove_expired(&mut self) -> Result<u64> {
         let (config, timeout) = (self.config, self.config.timeout());
         let now = config.time(&mut self.connection, timeout)?;
-        let on_set = |name: &str| {
-            let mut cmd = redis::cmd(name);
-            cmd.arg(&config.expiries_key);
-            cmd
-        };
+
         // WATCH protects an entry that is renewed before the deletion.
-        let mut expired = on_set("ZRANGEBYSCORE");
-        expired.arg("-inf").arg(now);
-        let mut replies = self.exchange(&[on_set("WATCH"), expired])?.into_iter();
+        let watch = commands::watch(&config.expiries_key).into_cmd();
+        let expired = commands::zrangebyscore(&config.expiries_key, now).into_cmd();
+        let mut replies = self.exchange(&[watch, expired])?.into_iter();
         let watched = replies.next().ok_or_else(|| self.invalid_reply())?;
         watched.map_err(|e| self.with_acl_hint(e))?;
         let expired = replies.next().ok_or_else(|| self.invalid_reply())?;
@@ -116,14 +107,13 @@ impl<'a> OwnerStore<'a> {
         let expired: Vec<Vec<u8>> =
             redis::from_redis_value(expired).map_err(|_| self.invalid_reply())?;
         if expired.is_empty() {
-            self.exchange(&[redis::cmd("UNWATCH")])?;
+            self.exchange(&[commands::unwatch().into_cmd()])?;
             return Ok(now);
         }
-        let (mut remove_expiry, mut remove) = (on_set("ZREM"), self.on_hash("HDEL"));
-        remove_expiry.arg(&expired);
-        remove.arg(&expired);
-        let (multi, exec) = (redis::cmd("MULTI"), redis::cmd("EXEC"));
-        for reply in self.exchange(&[multi, remove, remove_expiry, exec])? {
+        let remove = commands::hdel(&config.owners_key, &expired);
+        let remove_expiry = commands::zrem(&config.expiries_key, &expired);
+        let transaction = [commands::multi(), remove, remove_expiry, commands::exec()];
+        for reply in self.exchange(&transaction.map(commands::Request::into_cmd))? {
             reply.map_err(|e| self.with_acl_hint(e))?;
         }
         Ok(now)
@@ -162,9 +152,7 @@ impl<'a> OwnerStore<'a> {
     /// heartbeat restores.
     fn release_without_script(&mut self, fields: &[String]) -> Result<()> {
         let (config, timeout) = (self.config, self.config.timeout());
-        let mut get = self.on_hash("HMGET");
-        get.arg(fields);
-        let values = self.connection.query_fields(&get, fields.len(), timeout);
+        let values = commands::hmget(&config.owners_key, fields).run(&mut self.connection, timeout);
         let values =
             values.map_err(|e| config.with_context(e.with_operation("release partitions")))?;
         let me = Some(self.me.as_str().as_bytes());
@@ -173,12 +161,9 @@ impl<'a> OwnerStore<'a> {
         if own.is_empty() {
             return Ok(());
         }
-        let (mut delete, mut remove_expiry) = (self.on_hash("HDEL"), redis::cmd("ZREM"));
-        remove_expiry.arg(&config.expiries_key);
-        for (field, _) in own {
-            delete.arg(field);
-            remove_expiry.arg(field);
-        }
+        let own: Vec<_> = own.into_iter().map(|(field, _)| field).collect();
+        let delete = commands::hdel(&config.owners_key, &own).into_cmd();
+        let remove_expiry = commands::zrem(&config.expiries_key, &own).into_cmd();
         let commands = if self.has_field_ttl {
             vec![delete]
         } else {
@@ -188,12 +173,6 @@ impl<'a> OwnerStore<'a> {
             reply.map_err(|e| self.with_acl_hint(e))?;
         }
         Ok(())
-    }
-
-    fn on_hash(&self, name: &str) -> Cmd {
-        let mut cmd = redis::cmd(name);
-        cmd.arg(&self.config.owners_key);
-        cmd
     }
 
     fn exchange(&mut self, commands: &[Cmd]) -> Result<Vec<Result<Value>>> {

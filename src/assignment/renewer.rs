@@ -22,6 +22,7 @@ use super::{
     renewal::{Renewal, parse_renewal},
 };
 use crate::{
+    commands,
     error::{Error, ErrorKind, Result},
     net::{LazyConnection, STOP},
     runtime::{LogThrottle, Suppressed, clock, log},
@@ -309,20 +310,10 @@ impl<'a> Renewer<'a> {
         let (config, timeout) = (&self.lease.config, self.timeout());
         let connection = self.connection.current()?;
         let ms = if self.lease.has_field_ttl() {
-            let mut cmd = redis::cmd("HPTTL");
-            cmd.arg(&config.owners_key)
-                .arg("FIELDS")
-                .arg(1)
-                .arg(partition);
-            connection
-                .query(&cmd, timeout)
-                .map(|(ms,): (i64,)| u64::try_from(ms).unwrap_or(0))
+            commands::hpttl(&config.owners_key, partition).run(connection, timeout)
         } else {
-            let mut cmd = redis::cmd("ZSCORE");
-            cmd.arg(&config.expiries_key).arg(partition);
-            connection
-                .query(&cmd, timeout)
-                .map(|expire_all: Option<u64>| expire_all.unwrap_or(0).saturating_sub(now_ms))
+            let expiry = commands::zscore(&config.expiries_key, partition).run(connection, timeout);
+            expiry.map(|ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
         if ms.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             self.connection.close();
@@ -425,9 +416,7 @@ impl<'a> Renewer<'a> {
         let Some(connection) = self.connection.current() else {
             return false; // Reconnect at the next scheduled renewal.
         };
-        let mut cmd = redis::cmd("HLEN");
-        cmd.arg(&self.lease.config.owners_key);
-        let length: Result<u64> = connection.query(&cmd, timeout);
+        let length = commands::hlen(&self.lease.config.owners_key).run(connection, timeout);
         if length.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             self.connection.close();
         }

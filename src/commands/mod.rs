@@ -1,13 +1,40 @@
 //! Typed Redis commands and their replies.
+//!
+//! Each function is named after the command it builds, and returns a [`Request`] that knows how to
+//! parse the reply: `commands::xlen(key).run(connection, timeout)?`. Requests allocate, so the hot
+//! paths encode their commands with `resp` instead.
+//!
+//! - `request`: runs requests, alone or in a pipeline.
+//! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the
+//!   Redis command reference.
+//! - `xinfo`: `XINFO GROUPS` and `XINFO CONSUMERS`. `stream_info`: `XINFO STREAM`.
+//! - `scan`, `xtrim`: `SCAN` and `XTRIM`, in steps that do not block the server.
 
+mod group;
+mod hash;
+mod keys;
+mod request;
 mod scan;
+mod server;
+mod sorted_set;
+mod stream;
 mod stream_info;
 mod xinfo;
 mod xtrim;
 
 pub(crate) use self::{
-    scan::scan,
+    group::{
+        PendingEntry, xack, xautoclaim, xgroup_create, xgroup_destroy, xgroup_setid, xpending,
+        xpending_summary,
+    },
+    hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpexpire, hpttl, hset, hsetnx},
+    keys::{exists, getrange, memory_usage, set_nx_get, unlink},
+    request::{Pipeline, Request, Timeout, is_group_missing, run_all, run_each},
+    scan::{scan, scan_page},
+    server::{client_list, config_get, discard, exec, multi, time, unwatch, watch},
+    sorted_set::{zadd, zcard, zrange_by_lex, zrange_with_scores, zrangebyscore, zrem, zscore},
+    stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
     stream_info::{StreamInfo, last_entry},
-    xinfo::{GroupInfo, MemberInfo, parse_groups, parse_members},
-    xtrim::{TrimOptions, TrimStrategy, has_holes, trim, trim_oldest},
+    xinfo::{GroupInfo, MemberInfo, parse_groups, parse_members, xinfo_consumers, xinfo_groups},
+    xtrim::{TrimOptions, TrimStrategy, has_holes, trim, trim_oldest, xtrim_acked},
 };

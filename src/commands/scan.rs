@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::request::{Request, request};
 use crate::{
     error::Result,
     net::{Connection, Interrupt},
@@ -11,6 +12,11 @@ use crate::{
 
 const SCAN_COUNT: u32 = 1000;
 const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+/// One `SCAN` call. Returns the next cursor, which is 0 at the end, and the keys found.
+pub(crate) fn scan_page(cursor: u64, pattern: &str, count: u32) -> Request<(u64, Vec<Vec<u8>>)> {
+    request("SCAN", (cursor, "MATCH", pattern, "COUNT", count))
+}
 
 /// Passes matching keys to the callback until it returns `false`, and returns whether the scan
 /// completed. A key may be passed more than once. `timeout` applies to each round trip.
@@ -21,18 +27,15 @@ pub(crate) fn scan(
     mut visit: impl FnMut(&mut Connection, Vec<Vec<u8>>) -> Result<bool>,
 ) -> Result<bool> {
     let pause = Interrupt::default();
-    let mut cursor = String::from("0");
+    let mut cursor = 0;
     loop {
         let started = clock::now();
-        let mut cmd = redis::cmd("SCAN");
-        cmd.arg(&cursor).arg("MATCH").arg(pattern);
-        cmd.arg("COUNT").arg(SCAN_COUNT);
-        let (next, keys): (String, Vec<Vec<u8>>) = c.query(&cmd, timeout)?;
+        let (next, keys) = scan_page(cursor, pattern, SCAN_COUNT).run(c, timeout)?;
         let took = started.elapsed().min(MAX_PAUSE);
         if !visit(c, keys)? {
             return Ok(false);
         }
-        if next == "0" {
+        if next == 0 {
             return Ok(true);
         }
         cursor = next;

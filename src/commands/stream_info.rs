@@ -247,12 +247,8 @@ pub(crate) fn last_entry(
     key: &[u8],
     timeout: Duration,
 ) -> Result<StreamId> {
-    let mut cmd = redis::cmd("XREVRANGE");
-    cmd.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
-    let entries: Vec<(Vec<u8>, redis::Value)> = connection.query(&cmd, timeout)?;
-    Ok(entries
-        .first()
-        .and_then(|(id, _)| StreamId::parse(id))
+    Ok(super::stream::last_id(key)
+        .run(connection, timeout)?
         .unwrap_or_default())
 }
 

@@ -1,4 +1,4 @@
-//! Parsers for `XINFO GROUPS` and `XINFO CONSUMERS`. They accept unknown fields and any field
+//! `XINFO GROUPS` and `XINFO CONSUMERS`. The parsers accept unknown fields and any field
 //! order.
 //!
 //! An incomplete group is an error, because trimming must not overlook a group.
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use redis::Value;
 
+use super::request::{Request, request};
 use crate::{
     error::{Error, ErrorKind, Result},
     wire::StreamId,
@@ -32,6 +33,29 @@ pub(crate) struct MemberInfo {
     pub(crate) pending: u64,
     /// The time since the member's last read or claim attempt.
     pub(crate) idle: Duration,
+}
+
+/// Lists the groups of a stream. A missing stream has none.
+pub(crate) fn xinfo_groups(key: impl AsRef<[u8]>) -> Request<Vec<GroupInfo>> {
+    request("XINFO", ("GROUPS", key.as_ref()))
+        .try_map(|reply| parse_groups(reply).map_err(|e| e.message().into()))
+        .allow_missing()
+}
+
+/// Lists the members of a group. A missing group has none.
+pub(crate) fn xinfo_consumers(key: impl AsRef<[u8]>, group: &str) -> Request<Vec<MemberInfo>> {
+    request("XINFO", ("CONSUMERS", key.as_ref(), group))
+        .try_map(|reply| parse_members(reply).map_err(|e| e.message().into()))
+        .allow_missing()
+}
+
+/// Returns `max-deleted-entry-id`, or `None` if the stream does not exist. Assumes the highest
+/// possible ID if the server does not report it.
+pub(super) fn max_deleted_id(key: &[u8]) -> Request<Option<StreamId>> {
+    let parse = |reply| StreamId::parse(InfoFields::new(reply).text("max-deleted-entry-id")?);
+    request("XINFO", ("STREAM", key))
+        .map(move |reply| parse(reply).or(Some(StreamId::MAX)))
+        .allow_missing()
 }
 
 /// Parses an `XINFO GROUPS` reply.

@@ -5,9 +5,12 @@
 
 use std::time::Duration;
 
-use redis::{Cmd, Value};
-
-use crate::{consumer::is_group_missing, error::Result, net::Connection, wire::StreamId};
+use super::{
+    request::{Request, request},
+    stream::{xdel, xrange},
+    xinfo::max_deleted_id,
+};
+use crate::{error::Result, net::Connection, wire::StreamId};
 
 /// The maximum number of entries per `XTRIM`.
 const MAX_TRIM_STEP: u32 = 1000;
@@ -31,16 +34,17 @@ pub(crate) struct TrimOptions {
     pub(crate) timeout: Duration,
 }
 
-impl TrimStrategy {
-    fn command(self, stream: &[u8], token: &str) -> Cmd {
-        let mut cmd = redis::cmd("XTRIM");
-        cmd.arg(stream);
-        match self {
-            Self::MinId(id) => cmd.arg("MINID").arg(token).arg(id.to_string()),
-            Self::MaxLen(n) => cmd.arg("MAXLEN").arg(token).arg(n),
-        };
-        cmd
+/// `operator` is `~` or `=`.
+fn xtrim(stream: &[u8], strategy: TrimStrategy, operator: &str) -> Request<u64> {
+    match strategy {
+        TrimStrategy::MinId(id) => request("XTRIM", (stream, "MINID", operator, id.to_string())),
+        TrimStrategy::MaxLen(n) => request("XTRIM", (stream, "MAXLEN", operator, n)),
     }
+}
+
+/// Deletes the entries before `id` that every group has acknowledged. Requires Redis 8.2.
+pub(crate) fn xtrim_acked(stream: &[u8], id: StreamId) -> Request<u64> {
+    xtrim(stream, TrimStrategy::MinId(id), "=").arg("ACKED")
 }
 
 /// Trims a stream and returns the number of deleted entries, or 0 if it does not exist. Pending
@@ -60,12 +64,11 @@ pub(crate) fn trim(
         return Ok(0);
     }
     let mut all = 0;
-    let mut bounded = strategy.command(stream, "~");
-    bounded.arg("LIMIT").arg(MAX_TRIM_STEP);
+    let bounded = xtrim(stream, strategy, "~").arg(("LIMIT", MAX_TRIM_STEP));
     // A node larger than LIMIT is only removed under the server's default limit.
-    for cmd in [bounded, strategy.command(stream, "~")] {
+    for cmd in [bounded, xtrim(stream, strategy, "~")] {
         loop {
-            let done = run_delete(connection, &cmd, options.timeout)?;
+            let done = cmd.run(connection, options.timeout)?;
             all += done;
             if done == 0 {
                 break;
@@ -81,18 +84,16 @@ pub(crate) fn trim(
     if let TrimStrategy::MinId(id) = strategy
         && has_holes(connection, stream, id, options.timeout)?
     {
-        let mut should_continue = |more| should_continue(all + more);
-        return Ok(all
-            + delete_individually(
-                connection,
-                stream,
-                id,
-                options.timeout,
-                &mut should_continue,
-            )?);
+        loop {
+            let done = delete_oldest(connection, stream, id, MAX_XDEL_IDS, options.timeout)?;
+            all += done;
+            if done == 0 || !should_continue(all) {
+                return Ok(all);
+            }
+        }
     }
-    let exact = strategy.command(stream, "=");
-    Ok(all + run_delete(connection, &exact, options.timeout)?)
+    let exact = xtrim(stream, strategy, "=");
+    Ok(all + exact.run(connection, options.timeout)?)
 }
 
 /// Like an exact [`trim`], but deletes a limited number of the oldest entries before `id`.
@@ -105,9 +106,9 @@ pub(crate) fn trim_oldest(
 ) -> Result<u64> {
     let mut left = max;
     while left > 0 {
-        let mut cmd = TrimStrategy::MinId(id).command(stream, "~");
-        cmd.arg("LIMIT").arg(left.min(MAX_TRIM_STEP.into()));
-        let done = run_delete(connection, &cmd, timeout)?;
+        let limit = left.min(MAX_TRIM_STEP.into());
+        let cmd = xtrim(stream, TrimStrategy::MinId(id), "~").arg(("LIMIT", limit));
+        let done = cmd.run(connection, timeout)?;
         left = left.saturating_sub(done);
         if done == 0 || !should_continue(max - left) {
             break;
@@ -115,8 +116,8 @@ pub(crate) fn trim_oldest(
     }
     // The remainder is less than a node.
     while left > 0 && should_continue(max - left) {
-        let few = left.min(MAX_XDEL_IDS as u64) as usize;
-        let done = delete_few(connection, stream, id, few, timeout)?;
+        let count = left.min(MAX_XDEL_IDS as u64) as usize;
+        let done = delete_oldest(connection, stream, id, count, timeout)?;
         left = left.saturating_sub(done);
         if done == 0 {
             break;
@@ -135,68 +136,23 @@ pub(crate) fn has_holes(
     id: StreamId,
     timeout: Duration,
 ) -> Result<bool> {
-    let mut cmd = redis::cmd("XINFO");
-    cmd.arg("STREAM").arg(stream);
-    let fields = match connection.call(&cmd, timeout) {
-        Err(e) if is_group_missing(&e) => return Ok(false),
-        fields => fields?,
-    };
-    let Value::Array(fields) = fields else {
-        return Ok(true); // Assume the worst for an unknown reply format.
-    };
-    let found = fields.chunks_exact(2).find_map(|pair| match pair {
-        [Value::BulkString(name), Value::BulkString(last)] if name == b"max-deleted-entry-id" => {
-            StreamId::parse(last)
-        }
-        _ => None,
-    });
-    Ok(found.is_none_or(|last| last >= id))
+    Ok(max_deleted_id(stream).run(connection, timeout)? >= Some(id))
 }
 
-/// Uses `XDEL` on the entries before `id` that approximate trimming left.
-fn delete_individually(
+/// Uses `XDEL` on up to `count` of the oldest entries before `id`.
+fn delete_oldest(
     connection: &mut Connection,
     stream: &[u8],
     id: StreamId,
-    timeout: Duration,
-    should_continue: &mut dyn FnMut(u64) -> bool,
-) -> Result<u64> {
-    let mut all = 0;
-    loop {
-        let done = delete_few(connection, stream, id, MAX_XDEL_IDS, timeout)?;
-        all += done;
-        if done == 0 || !should_continue(all) {
-            return Ok(all);
-        }
-    }
-}
-
-/// Uses `XDEL` on up to `few` of the oldest entries before `id`.
-fn delete_few(
-    connection: &mut Connection,
-    stream: &[u8],
-    id: StreamId,
-    few: usize,
+    count: usize,
     timeout: Duration,
 ) -> Result<u64> {
-    let mut cmd = redis::cmd("XRANGE");
-    cmd.arg(stream).arg("-").arg(id.before().to_string());
-    cmd.arg("COUNT").arg(few);
-    let entries: Vec<(Vec<u8>, Value)> = connection.query(&cmd, timeout)?;
-    if entries.is_empty() {
+    let entries = xrange(stream, StreamId::MIN, id.before(), count).run(connection, timeout)?;
+    let ids: Vec<_> = entries.iter().map(|(id, _)| *id).collect();
+    if ids.is_empty() {
         return Ok(0);
     }
-    let mut cmd = redis::cmd("XDEL");
-    cmd.arg(stream);
-    for (id, _) in &entries {
-        cmd.arg(id);
-    }
-    run_delete(connection, &cmd, timeout)
-}
-
-fn run_delete(connection: &mut Connection, cmd: &Cmd, timeout: Duration) -> Result<u64> {
-    let n: i64 = connection.query(cmd, timeout)?;
-    Ok(n.unsigned_abs())
+    xdel(stream, &ids).run(connection, timeout)
 }
 
 #[cfg(all(test, not(loom)))]

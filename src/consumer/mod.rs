@@ -20,7 +20,7 @@ pub use self::{
 pub(crate) use self::{
     group::{
         GroupCheckpoint, GroupStart, RetryMetadata, checkpoint_fields, create_group,
-        is_group_missing, is_streamlane_member,
+        is_streamlane_member,
     },
     lane::RETRIES,
 };

@@ -1,8 +1,9 @@
 //! Startup warnings about server configurations that can lose data.
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
 use crate::{
+    commands,
     net::{Connection, KnownServerBug},
     runtime::log,
 };
@@ -22,16 +23,8 @@ pub(super) fn check_server(connection: &mut Connection) {
             bug.fixed_in
         );
     }
-    let mut cmd = redis::cmd("CONFIG");
-    cmd.arg("GET")
-        .arg("save")
-        .arg("appendonly")
-        .arg("maxmemory")
-        .arg("maxmemory-policy");
-    let Ok(reply) = connection.call(&cmd, TIMEOUT) else {
-        return;
-    };
-    let Ok(config) = redis::from_redis_value::<HashMap<String, String>>(reply) else {
+    let names = ["save", "appendonly", "maxmemory", "maxmemory-policy"];
+    let Ok(config) = commands::config_get(&names).run(connection, TIMEOUT) else {
         return;
     };
     for line in durability_warnings(|key| config.get(key).map(String::as_str)) {
@@ -70,6 +63,8 @@ fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String>
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use super::*;
 
     #[test]

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     commands::StreamInfo,
+    commands::is_group_missing,
     config::Settings,
-    consumer::is_group_missing,
     error::{Error, ErrorKind, Result},
     metrics::LaneStats,
     net::{Connection, ConnectionPool, ElidingReader, Interrupt, STOP, Target, Worker},

@@ -13,6 +13,7 @@ use redis::{Cmd, Value};
 
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
+    commands,
     error::{Error, ErrorKind, Result},
     net::{LazyConnection, Target},
     producer::{check_marker, check_ttl, dial, requires_reconnect},
@@ -320,9 +321,7 @@ impl IdempotencyShared {
         deadline: Deadline,
     ) -> Result<Option<Vec<u8>>> {
         check_marker("claim", id, ttl).map_err(|e| self.add_context(e))?;
-        let mut cmd = redis::cmd("SET");
-        cmd.arg(self.key(id)).arg(value).arg("NX").arg("GET");
-        cmd.arg("PX").arg(clock::ceil_ms(ttl));
+        let cmd = commands::set_nx_get(self.key(id), value, clock::ceil_ms(ttl));
         let reply = self
             .call(&cmd, deadline)
             .map_err(|e| e.with_operation("claim"))?;

@@ -8,6 +8,7 @@ use super::{
     condition::Condition,
 };
 use crate::{
+    commands,
     error::{Error, ErrorKind, Outcome, Result},
     producer::{EncodeBuffers, PublishConfig, Record},
     wire::{DecodeError, Entry, Headers, StreamId},
@@ -213,12 +214,7 @@ impl StateStore {
         if after == StreamId::MAX {
             return Ok(Vec::new());
         }
-        let mut cmd = redis::cmd("XRANGE");
-        cmd.arg(&key)
-            .arg(format!("({after}"))
-            .arg("+")
-            .arg("COUNT")
-            .arg(max);
+        let cmd = commands::xrange(&key, after.next(), StreamId::MAX, max);
         let page = self
             .outbox
             .read(|c, deadline| c.call(&cmd, deadline.io_timeout()));
@@ -239,11 +235,9 @@ impl StateStore {
     /// Fails if `name` is blank or the Redis request fails.
     pub fn version(&self, name: impl AsRef<str>) -> Result<u64> {
         let key = self.outbox.state_key(name)?;
-        let mut cmd = redis::cmd("XLEN");
-        cmd.arg(&key);
         let version = self
             .outbox
-            .read(|c, deadline| c.query(&cmd, deadline.io_timeout()));
+            .read(|c, deadline| commands::xlen(&key).run(c, deadline.io_timeout()));
         version.map_err(|e| e.with_operation("version").with_key(&key))
     }
 }

@@ -14,6 +14,7 @@ use super::{
     },
 };
 use crate::{
+    commands,
     error::{Error, ErrorKind, Outcome, Result},
     net::Connection,
     producer::{
@@ -271,9 +272,13 @@ impl TransactionConnection {
 
     /// Discards a transaction that has no queued commands.
     fn discard(&mut self, mut c: Connection, in_multi: bool, deadline: Deadline) {
-        let name = if in_multi { "DISCARD" } else { "UNWATCH" };
+        let cmd = if in_multi {
+            commands::discard()
+        } else {
+            commands::unwatch()
+        };
         // On failure the connection is dropped, which has the same effect.
-        if let Ok(Value::Okay) = c.call(&redis::cmd(name), deadline.io_timeout()) {
+        if let Ok(Value::Okay) = c.call(&cmd, deadline.io_timeout()) {
             self.exclusive.return_connection(c);
         }
     }

@@ -6,7 +6,8 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 
 use crate::{
-    commands::{GroupInfo, parse_groups},
+    commands,
+    commands::GroupInfo,
     error::Result,
     net::Connection,
     topic::{CommitMode, registered},
@@ -19,13 +20,7 @@ pub(crate) fn groups(
     stream: &[u8],
     timeout: Duration,
 ) -> Result<Vec<GroupInfo>> {
-    let mut cmd = redis::cmd("XINFO");
-    cmd.arg("GROUPS").arg(stream);
-    match connection.call(&cmd, timeout) {
-        Ok(reply) => parse_groups(reply),
-        Err(e) if crate::consumer::is_group_missing(&e) => Ok(Vec::new()),
-        Err(e) => Err(e),
-    }
+    commands::xinfo_groups(stream).run(connection, timeout)
 }
 
 /// Returns the ID of a group's oldest pending entry.
@@ -35,13 +30,9 @@ pub(crate) fn first_pending(
     group: &[u8],
     timeout: Duration,
 ) -> Result<Option<StreamId>> {
-    let mut cmd = redis::cmd("XPENDING");
-    cmd.arg(stream).arg(group);
-    let summary: Vec<Value> = connection.query(&cmd, timeout)?;
-    Ok(match summary.get(1) {
-        Some(Value::BulkString(id)) => StreamId::parse(id),
-        _ => None,
-    })
+    Ok(commands::xpending_summary(stream, group)
+        .run(connection, timeout)?
+        .first)
 }
 
 /// The progress of one reader of a partition.
@@ -98,14 +89,11 @@ pub(crate) fn readers(
         .iter()
         .flat_map(|(name, _)| {
             let key = keys.positions(topic, name);
-            let (mut exists, mut position) = (redis::cmd("EXISTS"), redis::cmd("HGET"));
-            exists.arg(&key);
-            if !groups.iter().any(|g| g.name == name.as_bytes()) {
-                // A consumer holds leases before it stores its first position.
-                exists.arg(keys.ownership(topic, name));
-            }
-            position.arg(&key).arg(partition);
-            [exists, position]
+            // A consumer holds leases before it stores its first position.
+            let is_group = groups.iter().any(|g| g.name == name.as_bytes());
+            let leases = (!is_group).then(|| keys.ownership(topic, name));
+            let position = commands::hget::<Value>(&key, partition).into_cmd();
+            [commands::exists((&key, leases)).into_cmd(), position]
         })
         .collect();
     let mut replies = connection.pipeline(&requests, timeout)?.into_iter();

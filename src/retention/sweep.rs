@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use redis::Value;
-
 use super::{
     low_watermark::{PartitionReader, ReaderProgress, readers, slowest},
     trim_bound::{PartitionStats, TrimDecision, TrimLimits, decide},
 };
 use crate::{
+    commands,
     commands::{TrimOptions, TrimStrategy, trim},
     config::Trim,
     error::Result,
@@ -211,9 +210,7 @@ pub(crate) fn sweep(
 }
 
 fn length(connection: &mut Connection, stream: &[u8], timeout: Duration) -> Result<u64> {
-    let mut cmd = redis::cmd("XLEN");
-    cmd.arg(stream);
-    connection.query(&cmd, timeout)
+    commands::xlen(stream).run(connection, timeout)
 }
 
 /// Returns `true` if an entry lies strictly between `after` and `before`.
@@ -223,9 +220,6 @@ pub(crate) fn is_any_between(
     (after, before): (StreamId, StreamId),
     timeout: Duration,
 ) -> Result<bool> {
-    let mut cmd = redis::cmd("XRANGE");
-    cmd.arg(stream).arg(after.next().to_string());
-    cmd.arg(before.before().to_string()).arg("COUNT").arg(1);
-    let found: Vec<Value> = connection.query(&cmd, timeout)?;
-    Ok(!found.is_empty())
+    let first = commands::first_id(stream, after.next(), before.before());
+    Ok(first.run(connection, timeout)?.is_some())
 }

@@ -15,6 +15,7 @@ use super::{
     },
 };
 use crate::{
+    commands,
     commands::{TrimOptions, TrimStrategy, trim},
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{Connection, ConnectionPool, STOP, Target},
@@ -599,9 +600,8 @@ fn time_and_partitions(
 ) -> Result<(u64, u32, Option<RetentionPolicy>)> {
     let (keys, timeout) = (&shared.config.keys, shared.config.timeout);
     let ms = server_ms(connection, timeout)?;
-    let mut cmd = redis::cmd("HGET");
-    cmd.arg(keys.topic_meta(&topic.name)).arg(field::PARTITIONS);
-    let partitions: Option<u32> = connection.query(&cmd, timeout)?;
+    let meta = keys.topic_meta(&topic.name);
+    let partitions = commands::hget(meta, field::PARTITIONS).run(connection, timeout)?;
     let partitions = partitions.unwrap_or(0).min(MAX_PARTITIONS);
     let in_use = topic.partitions.upgrade().filter(|_| partitions > 0);
     let limits = in_use.map(|p| {
@@ -617,8 +617,7 @@ fn time_and_partitions(
 
 /// Returns the server time in Unix milliseconds.
 pub(crate) fn server_ms(connection: &mut Connection, timeout: Duration) -> Result<u64> {
-    let (seconds, micros): (u64, u64) = connection.query(&redis::cmd("TIME"), timeout)?;
-    Ok(seconds * 1000 + micros / 1000)
+    commands::time().run(connection, timeout)
 }
 
 /// Returns the trim interval for dead letters with this maximum age.

@@ -20,6 +20,7 @@ use super::{
     xclaim::format_ids,
 };
 use crate::{
+    commands::is_group_missing,
     consumer::{
         lane::{
             DeliveryHistory, FailureHistory, FetchResult, Flow, Handler, INTERRUPTS, Lane,
@@ -221,7 +222,7 @@ impl Tracker for AckTracker {
 
     fn fetch(lane: &mut Lane<Self>) -> Result<FetchResult> {
         match Self::try_read(lane) {
-            Err(e) if group_recovery::is_group_missing(&e) => {
+            Err(e) if is_group_missing(&e) => {
                 Self::recover_group(lane, &e)?;
                 Ok(FetchResult::Empty)
             }

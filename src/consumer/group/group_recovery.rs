@@ -8,6 +8,7 @@ use std::{
 
 use super::{ack_tracker::AckTracker, discovery::Discovery, shared::GroupContext};
 use crate::{
+    commands,
     commands::StreamInfo,
     config::AckDelete,
     consumer::{
@@ -135,12 +136,7 @@ pub(crate) fn create_group(
     start: GroupStart,
     timeout: Duration,
 ) -> Result<bool> {
-    let mut cmd = redis::cmd("XGROUP");
-    cmd.arg("CREATE")
-        .arg(stream)
-        .arg(group)
-        .arg(start.text())
-        .arg("MKSTREAM");
+    let cmd = commands::xgroup_create(stream, group, &start.text()).into_cmd();
     match write_despite_oom(connection, stream, &[cmd], timeout) {
         Ok(_) => Ok(true),
         Err(e) if e.server_code() == Some("BUSYGROUP") => Ok(false),
@@ -171,12 +167,8 @@ impl GroupContext {
         let known = self.known_partitions(connection)?;
         // An earlier run of this consumer in this process already reported its losses.
         let lanes = (0..streams.len() as u32).chain([RETRIES]);
-        let mut delete = redis::cmd("HDEL");
-        delete.arg(&self.keys.meta);
-        for lane in lanes {
-            delete.arg(missed_field(lane, &self.member.name));
-        }
-        connection.call(&delete, self.timeout)?;
+        let fields = Vec::from_iter(lanes.map(|lane| missed_field(lane, &self.member.name)));
+        commands::hdel(&self.keys.meta, fields).run(connection, self.timeout)?;
         let all = (0..).zip(streams.iter().map(|s| &**s));
         for (lane, stream) in all.chain([(RETRIES, self.keys.retries.as_bytes())]) {
             let info = StreamInfo::without_bodies(connection, stream, self.timeout)?;
@@ -196,26 +188,17 @@ impl GroupContext {
         }
         let partitions = streams.len() as u32;
         if known.is_none_or(|known| known < partitions) {
-            let mut update = redis::cmd("HSET");
-            update
-                .arg(&self.keys.meta)
-                .arg(KNOWN_PARTITIONS_FIELD)
-                .arg(partitions);
-            write_despite_oom(
-                connection,
-                self.keys.meta.as_bytes(),
-                &[update],
-                self.timeout,
-            )?;
+            let meta = self.keys.meta.as_bytes();
+            let update = commands::hset(meta, (KNOWN_PARTITIONS_FIELD, partitions));
+            write_despite_oom(connection, meta, &[update.into_cmd()], self.timeout)?;
         }
         Ok(vec![CommittedPosition::default(); streams.len()])
     }
 
     /// Loads the number of partitions the consumer has seen; `None` before its first start.
     fn known_partitions(&self, connection: &mut Connection) -> Result<Option<u32>> {
-        let mut known = redis::cmd("HGET");
-        known.arg(&self.keys.meta).arg(KNOWN_PARTITIONS_FIELD);
-        let known: Option<Vec<u8>> = connection.query(&known, self.timeout)?;
+        let known = commands::hget(&self.keys.meta, KNOWN_PARTITIONS_FIELD);
+        let known: Option<Vec<u8>> = known.run(connection, self.timeout)?;
         Ok(known.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()))
     }
 
@@ -267,15 +250,9 @@ impl GroupContext {
         let created = create_group(connection, stream, &self.member.group, start, self.timeout)?;
         if created && start == GroupStart::Beginning {
             let [_, count] = checkpoint_fields(lane);
-            let mut checkpoint = redis::cmd("HSET");
-            checkpoint.arg(&self.keys.meta).arg(count);
-            checkpoint.arg(format!("{} 0", StreamId::MIN));
-            write_despite_oom(
-                connection,
-                self.keys.meta.as_bytes(),
-                &[checkpoint],
-                self.timeout,
-            )?;
+            let meta = self.keys.meta.as_bytes();
+            let checkpoint = commands::hset(meta, (count, format!("{} 0", StreamId::MIN)));
+            write_despite_oom(connection, meta, &[checkpoint.into_cmd()], self.timeout)?;
         }
         Ok(created)
     }
@@ -300,9 +277,8 @@ fn recreate_group(
     (lane, stream, info): (u32, &[u8], &StreamInfo),
     known: Option<u32>,
 ) -> Result<Option<RecreatedGroup>> {
-    let mut stored = redis::cmd("HGET");
-    stored.arg(&plan.keys.meta).arg(&checkpoint_fields(lane)[0]);
-    let stored: Option<Vec<u8>> = connection.query(&stored, plan.timeout)?;
+    let stored = commands::hget(&plan.keys.meta, &checkpoint_fields(lane)[0]);
+    let stored: Option<Vec<u8>> = stored.run(connection, plan.timeout)?;
     if stored.is_none() {
         // The whole hash may be gone, including this member's loss counter.
         plan.missed.lock().remove(&lane);
@@ -344,15 +320,6 @@ fn recreate_group(
         reason,
         checkpoint,
     }))
-}
-
-/// Returns `true` if an error reply means that the group or its stream no longer exists.
-pub(crate) fn is_group_missing(e: &Error) -> bool {
-    matches!(e.server_code(), Some("NOGROUP" | "UNBLOCKED"))
-        || e.server_code() == Some("ERR")
-            && ["no such key", "requires the key"]
-                .iter()
-                .any(|text| e.message().contains(text))
 }
 
 impl AckTracker {
@@ -437,6 +404,7 @@ fn may_be_recreated(info: &StreamInfo, finished: &[StreamId]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::is_group_missing;
 
     #[test]
     fn processed_ids_are_trusted_only_in_same_stream() {

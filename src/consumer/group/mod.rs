@@ -23,9 +23,7 @@ mod xclaim;
 
 pub(crate) use self::{
     ack_tracker::AckTracker,
-    group_recovery::{
-        GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_group_missing,
-    },
+    group_recovery::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group},
     reclaimer::{ReclaimConfig, Reclaimer, is_streamlane_member, member_name},
     retry_metadata::RetryMetadata,
     shared::{GroupContext, GroupKeys, GroupLanes},

@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::{
     ack_tracker::{AckTracker, DeliveryInfo},
     acks::AckResult,
-    group_recovery,
     retry_metadata::RetryMetadata,
     shared::LaneSource,
 };
 use crate::{
+    commands::is_group_missing,
     consumer::lane::{FailureHistory, Flow, Lane, StoredDeadLetter, dead_letter_fields},
     error::{Error, ErrorKind, Outcome, Result},
     message::{IndexEntry, Message},
@@ -251,7 +251,7 @@ impl AckTracker {
                 Err(e) => {
                     may_be_done |= e.outcome() != Outcome::NotApplied;
                     lane.tracker.check_lease_error(&e);
-                    if group_recovery::is_group_missing(&e) {
+                    if is_group_missing(&e) {
                         // The recreated group redelivers the entry.
                         lane.tracker.acked_end = index + 1;
                         return Flow::Continue;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use redis::{Cmd, Value};
+use redis::Cmd;
 
 use super::{
     group_recovery::{GroupCheckpoint, GroupStart},
@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     assignment::Lease,
+    commands,
     config::AckDelete,
     consumer::lane::{GroupIdentity, RETRIES},
     error::Result,
@@ -162,26 +163,21 @@ impl GroupContext {
         members: &[crate::assignment::Member],
         timeout: Duration,
     ) -> Result<bool> {
-        let mut summary = redis::cmd("XPENDING");
-        summary.arg(stream).arg(&*self.member.group);
+        let summary = commands::xpending_summary(stream, &*self.member.group);
         // Query in this order, so that an entry delivered in between shows up as pending.
         let groups = groups(connection, stream, timeout)?;
-        let (.., holders): (Value, Value, Value, Vec<Vec<String>>) =
-            connection.query(&summary, timeout)?;
+        let holders = summary.run(connection, timeout)?.members;
         let is_exclusive = self.lease.is_some() && stream != self.keys.retries.as_bytes();
         let is_live = |name: &str| {
             members
                 .iter()
                 .any(|m| name.rsplit_once('#') == Some((&m.pod, &m.epoch)))
         };
-        let has_pending = holders
-            .iter()
-            .filter_map(|holder| holder.first())
-            .any(|name| {
-                is_exclusive
-                    || **name == *self.member.name
-                    || is_streamlane_member(name) && !is_live(name)
-            });
+        let has_pending = holders.iter().any(|name| {
+            is_exclusive
+                || **name == *self.member.name
+                || is_streamlane_member(name) && !is_live(name)
+        });
         let own_group = groups
             .iter()
             .find(|g| *g.name == *self.member.group.as_bytes());

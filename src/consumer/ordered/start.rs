@@ -7,6 +7,7 @@ use std::{
 
 use super::store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore};
 use crate::{
+    commands,
     commands::StreamInfo,
     config::StartFrom,
     error::{Error, Result},
@@ -164,13 +165,9 @@ fn store_initial(
     missing: &[(u32, CommittedPosition)],
     timeout: Duration,
 ) -> Result<Vec<(u32, CommittedPosition)>> {
-    let set = |name, p: u32, start: &CommittedPosition| {
-        let mut cmd = redis::cmd(name);
-        let value = store.value_of(start.id);
-        cmd.arg(store.key()).arg(p).arg(value);
-        cmd
-    };
-    let commands: Vec<_> = missing.iter().map(|(p, s)| set("HSETNX", *p, s)).collect();
+    let pair = |p: u32, start: &CommittedPosition| (p, store.value_of(start.id));
+    let set_new = |(p, start): &_| commands::hsetnx(store.key(), pair(*p, start)).into_cmd();
+    let commands: Vec<_> = missing.iter().map(set_new).collect();
     let (mut follow_up, mut others) = (Vec::new(), Vec::new());
     let replies = write_despite_oom(connection, store.key(), &commands, timeout)?;
     for ((p, start), new) in missing.iter().zip(replies) {
@@ -181,16 +178,15 @@ fn store_initial(
                 others.push((*p, stored));
             } else {
                 // Overwrite the corrupt value.
-                follow_up.push(set("HSET", *p, start));
+                follow_up.push(commands::hset(store.key(), pair(*p, start)).into_cmd());
                 is_new = true;
             }
         }
         if let Some(entries) = start.ordinal.filter(|_| is_new) {
             let (id, mut buf) = (start.id, [0; MAX_ORDINAL_BYTES]);
-            let mut cmd = redis::cmd("HSET");
-            cmd.arg(store.meta_key()).arg(format!("{p}:ordinal"));
-            cmd.arg(Ordinal { id, entries }.encode(&mut buf));
-            follow_up.push(cmd);
+            let ordinal = Ordinal { id, entries }.encode(&mut buf);
+            let set = commands::hset(store.meta_key(), (format!("{p}:ordinal"), ordinal));
+            follow_up.push(set.into_cmd());
         }
     }
     if !follow_up.is_empty() {
@@ -205,9 +201,7 @@ fn applied(
     context: &StartContext<'_>,
     store: &PositionStore,
 ) -> Result<Option<Vec<u8>>> {
-    let mut cmd = redis::cmd("HGET");
-    cmd.arg(store.meta_key()).arg(APPLIED);
-    connection.query(&cmd, context.timeout)
+    commands::hget(store.meta_key(), APPLIED).run(connection, context.timeout)
 }
 
 /// Resets all positions to `starts`, unless `label` was already applied or another instance is
@@ -322,9 +316,8 @@ fn removed_baseline(
     key: &[u8],
     timeout: Duration,
 ) -> Result<Option<u64>> {
-    let mut cmd = redis::cmd("XLEN");
-    cmd.arg(key);
-    let gone = connection.query(&cmd, timeout).and_then(|length: u64| {
+    let length = commands::xlen(key).run(connection, timeout);
+    let gone = length.and_then(|length| {
         let empty = (length == 0).then(|| StreamInfo::fetch(connection, key, timeout));
         Ok(empty.transpose()?.map(|now| now.removed))
     });

@@ -215,7 +215,7 @@ impl Connection {
     }
 
     #[cold]
-    fn protocol_error(&self, cmd: &Cmd, description: String) -> Error {
+    pub(crate) fn protocol_error(&self, cmd: &Cmd, description: String) -> Error {
         let e = Error::new(ErrorKind::Protocol, "call", description);
         add_context(e.with_endpoint(self.endpoint()), cmd)
     }

@@ -12,6 +12,8 @@ use redis::Value;
 
 use crate::{
     assignment::Fence,
+    commands,
+    commands::is_group_missing,
     config::AckDelete,
     consumer::lane::RETRIES,
     error::{Error, ErrorKind, Result},
@@ -25,8 +27,7 @@ use crate::{
 mod orphans;
 
 use super::{
-    checkpoint::CheckScope, discovery::Discovery, group_recovery::is_group_missing,
-    in_flight::InFlight, shared::GroupContext,
+    checkpoint::CheckScope, discovery::Discovery, in_flight::InFlight, shared::GroupContext,
 };
 use crate::{
     commands::{TrimOptions, TrimStrategy, has_holes, trim},
@@ -383,9 +384,7 @@ impl Reclaimer {
         let timeout = self.group.timeout;
         if self.supports_acked && !has_holes(self.connection()?, stream, id, timeout)? {
             // With ACKED (Redis 8.2 and later), the server also protects unacknowledged entries.
-            let mut cmd = redis::cmd("XTRIM");
-            cmd.arg(stream).arg("MINID").arg("=").arg(id.to_string());
-            match self.connection()?.query(cmd.arg("ACKED"), timeout) {
+            match commands::xtrim_acked(stream, id).run(self.connection()?, timeout) {
                 Err(e) if e.is_connection_reusable() && e.server_code() == Some("ERR") => {
                     self.supports_acked = false;
                 }

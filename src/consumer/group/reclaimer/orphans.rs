@@ -6,6 +6,7 @@ use redis::Value;
 
 use super::{MAX_KEEP_ALIVE_IDS, Reclaimer, can_take_more, is_streamlane_member};
 use crate::{
+    commands,
     commands::StreamInfo,
     consumer::group::{
         group_recovery::missed_field,
@@ -39,15 +40,10 @@ impl Reclaimer {
         connected: &mut Option<String>,
     ) -> Result<()> {
         let group = Arc::clone(&self.group);
-        let mut cmd = redis::cmd("XINFO");
-        cmd.arg("CONSUMERS").arg(stream).arg(&*group.member.group);
-        let Some(Value::Array(consumers)) = self.query(&cmd)? else {
-            return Ok(());
-        };
-        for consumer in &consumers {
-            let Some((name, pending)) = parse_consumer(consumer) else {
-                continue;
-            };
+        let members = commands::xinfo_consumers(stream, &group.member.group);
+        for commands::MemberInfo { name, pending, .. } in
+            members.run(self.connection()?, group.timeout)?
+        {
             if pending > 0 && !self.is_shared(n) && *name != *group.member.name {
                 // The previous owner's blocking read can still receive entries after it lost the
                 // partition.
@@ -207,13 +203,8 @@ impl Reclaimer {
         cursor: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
         let group = Arc::clone(&self.group);
-        let mut cmd = redis::cmd("XAUTOCLAIM");
-        cmd.arg(stream)
-            .arg(&*group.member.group)
-            .arg(&*group.member.name);
-        cmd.arg(self.config.idle.as_millis() as u64)
-            .arg(cursor.to_string());
-        cmd.arg("COUNT").arg(AUTOCLAIM_COUNT).arg("JUSTID");
+        let member = (&*group.member.group, &*group.member.name);
+        let cmd = commands::xautoclaim(stream, member, self.config.idle, cursor, AUTOCLAIM_COUNT);
         // Entries may have been claimed even if the reply is lost.
         let reply = self
             .query(&cmd)
@@ -270,20 +261,11 @@ impl Reclaimer {
         let timeout = self.group.timeout;
         let info = StreamInfo::without_bodies(self.connection()?, stream, timeout)?;
         let upto = info.first.map_or(StreamId::MAX, StreamId::before);
-        let mut cmd = redis::cmd("XPENDING");
-        cmd.arg(stream).arg(&*self.group.member.group);
-        cmd.arg("-").arg(upto.to_string()).arg(MAX_KEEP_ALIVE_IDS);
-        let Some(Value::Array(gone)) = self.query(&cmd)? else {
-            return Ok(None);
-        };
-        let has_live_owner = |entry: &Value| match entry {
-            Value::Array(fields) => {
-                let name = fields.get(1).and_then(text);
-                name.is_some_and(|name| {
-                    *name == *self.group.member.name || self.live.contains(&name)
-                })
-            }
-            _ => false,
+        let (group, range) = (&self.group.member.group, (StreamId::MIN, upto));
+        let gone = commands::xpending(stream, group, range, MAX_KEEP_ALIVE_IDS, None);
+        let gone = gone.allow_missing().run(self.connection()?, timeout)?;
+        let has_live_owner = |entry: &commands::PendingEntry| {
+            *entry.member == *self.group.member.name || self.live.contains(&entry.member)
         };
         let is_in_flight = gone.iter().any(has_live_owner);
         Ok(is_in_flight.then(|| info.first.unwrap_or(StreamId::MAX)))
@@ -306,9 +288,7 @@ impl Reclaimer {
             return Ok(true);
         }
         if list.is_none() {
-            let mut cmd = redis::cmd("CLIENT");
-            cmd.arg("LIST").arg("TYPE").arg("normal");
-            *list = match self.query(&cmd) {
+            *list = match self.query(&commands::client_list()) {
                 Err(e) if !e.is_connection_reusable() => return Err(e),
                 // Any error reply, including NOPERM, means unknown.
                 result => result.ok().flatten().and_then(|value| text(&value)),
@@ -324,22 +304,6 @@ fn label(lane: u32) -> String {
     match LaneSource::from_lane(lane) {
         LaneSource::Partition(p) => p.to_string(),
         LaneSource::Retries => "retry".into(),
-    }
-}
-
-/// Parses a member's name and pending count from `XINFO CONSUMERS`.
-fn parse_consumer(value: &Value) -> Option<(String, i64)> {
-    let Value::Array(fields) = value else {
-        return None;
-    };
-    let field = |name: &str| {
-        let pairs = fields.chunks_exact(2);
-        let mut found = pairs.filter(|pair| text(&pair[0]).is_some_and(|n| n == name));
-        found.next().map(|pair| pair[1].clone())
-    };
-    match field("pending")? {
-        Value::Int(pending) => Some((text(&field("name")?)?, pending)),
-        _ => None,
     }
 }
 

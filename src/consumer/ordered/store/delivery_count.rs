@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{PositionStore, write::parse_single_result};
 use crate::{
+    commands,
     consumer::ordered::{commit_scripts::PositionCommit, poison_detector::DeliveryCount},
     error::Result,
     net::Connection,
@@ -18,9 +19,9 @@ impl PositionStore {
         partition: u32,
         timeout: Duration,
     ) -> Result<Option<DeliveryCount>> {
-        let mut cmd = redis::cmd("HMGET"); // Needs the same ACL permission as loading positions.
-        cmd.arg(self.meta_key()).arg(field(partition));
-        let found = connection.query_fields(&cmd, 1, timeout)?.pop().flatten();
+        // HMGET needs the same ACL permission as loading positions.
+        let get = commands::hmget(self.meta_key(), [field(partition)]);
+        let found = get.run(connection, timeout)?.pop().flatten();
         Ok(found.and_then(|text| DeliveryCount::parse(&text)))
     }
 
@@ -34,11 +35,8 @@ impl PositionStore {
     ) -> Result<PositionCommit> {
         let (field, value) = (field(partition), count.to_string());
         if self.lease.is_none() {
-            let mut cmd = redis::cmd("HSET");
-            cmd.arg(self.meta_key()).arg(field).arg(value);
-            return connection
-                .call(&cmd, timeout)
-                .map(|_| PositionCommit::Stored);
+            commands::hset(self.meta_key(), (field, value)).run(connection, timeout)?;
+            return Ok(PositionCommit::Stored);
         }
         let (me, mode) = self.lease_args();
         let code: String = with_eval_fallback(|form| {

@@ -15,6 +15,7 @@ pub(crate) use self::dead_letter::DeadLetterRequest;
 use super::resets::StoredMarker;
 use crate::{
     assignment::{Assignor, ConflictingWriters, Lease},
+    commands,
     commands::StreamInfo,
     error::Result,
     net::Connection,
@@ -120,20 +121,12 @@ impl PositionStore {
         partitions: Range<u32>,
         timeout: Duration,
     ) -> Result<LoadedPositions> {
-        let mut positions = redis::cmd("HMGET");
-        positions.arg(&*self.positions_key);
-        let mut ordinals = redis::cmd("HMGET");
-        ordinals.arg(&*self.meta_key);
-        let n = partitions.len();
-        for p in partitions {
-            positions.arg(p);
-            ordinals.arg(format!("{p}:ordinal"));
-        }
-        ordinals.arg(KNOWN_PARTITIONS_FIELD);
+        let fields = partitions.clone().map(|p| format!("{p}:ordinal"));
+        let fields = fields.chain([KNOWN_PARTITIONS_FIELD.into()]);
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
-        let mut ordinals = connection.query_fields(&ordinals, n + 1, timeout)?;
-        let positions = connection.query_fields(&positions, n, timeout)?;
+        let mut ordinals = commands::hmget(&self.meta_key, fields).run(connection, timeout)?;
+        let positions = commands::hmget(self.key(), partitions).run(connection, timeout)?;
         let known_partitions = ordinals.pop().flatten();
         let positions = positions
             .into_iter()
@@ -165,10 +158,7 @@ impl PositionStore {
         partitions: u32,
         timeout: Duration,
     ) -> Result<()> {
-        let mut cmd = redis::cmd("HSET");
-        cmd.arg(&*self.meta_key)
-            .arg(KNOWN_PARTITIONS_FIELD)
-            .arg(partitions);
+        let cmd = commands::hset(&self.meta_key, (KNOWN_PARTITIONS_FIELD, partitions)).into_cmd();
         write_despite_oom(connection, &self.meta_key, &[cmd], timeout).map(drop)
     }
 
@@ -189,13 +179,8 @@ impl PositionStore {
         partitions: Range<u32>,
         timeout: Duration,
     ) -> Result<Vec<Option<StoredMarker>>> {
-        let n = partitions.len();
-        let mut cmd = redis::cmd("HMGET");
-        cmd.arg(&*self.positions_key);
-        for p in partitions {
-            cmd.arg(format!("{}{p}", ResetMarker::FIELD));
-        }
-        let values = connection.query_fields(&cmd, n, timeout)?;
+        let fields = partitions.map(|p| format!("{}{p}", ResetMarker::FIELD));
+        let values = commands::hmget(self.key(), fields).run(connection, timeout)?;
         let parse = |value: Option<Vec<u8>>| StoredMarker::parse(&value?);
         Ok(values.into_iter().map(parse).collect())
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::PositionStore;
 use crate::{
+    commands,
     consumer::ordered::{commit_scripts::PositionCommit, resets::StoredMarker},
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{Connection, ShortReplyReader},
@@ -59,12 +60,10 @@ impl PositionStore {
                     "scripts are not permitted, moving the position without checking for a newer \
                  reset: {e} (event=reset_unchecked partition={partition})"
                 );
-                let mut store = redis::cmd("HSET");
-                store.arg(self.key()).arg(&*number).arg(value);
-                let mut delete = redis::cmd("HDEL");
-                delete.arg(self.key());
-                delete.arg(format!("{}{partition}", ResetMarker::FIELD));
-                let done = connection.pipeline(&[store, delete], timeout)?;
+                let store = commands::hset(self.key(), (partition, value));
+                let marker = format!("{}{partition}", ResetMarker::FIELD);
+                let delete = commands::hdel(self.key(), marker);
+                let done = commands::run_each(connection, [store, delete], timeout)?;
                 done.into_iter()
                     .collect::<Result<Vec<_>>>()
                     .map_err(add_context)?;

@@ -1,0 +1,40 @@
+//! Server and transaction commands.
+
+use std::collections::HashMap;
+
+use super::request::{Request, request};
+
+const NO_ARGS: Option<&str> = None;
+
+/// Returns the server time in Unix milliseconds.
+pub(crate) fn time() -> Request<u64> {
+    request("TIME", NO_ARGS).map(|(seconds, micros): (u64, u64)| seconds * 1000 + micros / 1000)
+}
+
+pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {
+    request("CONFIG", ("GET", names))
+}
+
+pub(crate) fn client_list() -> Request<String> {
+    request("CLIENT", ("LIST", "TYPE", "normal"))
+}
+
+pub(crate) fn watch(key: impl AsRef<[u8]>) -> Request<()> {
+    request("WATCH", key.as_ref())
+}
+
+pub(crate) fn unwatch() -> Request<()> {
+    request("UNWATCH", NO_ARGS)
+}
+
+pub(crate) fn multi() -> Request<()> {
+    request("MULTI", NO_ARGS)
+}
+
+pub(crate) fn exec() -> Request<()> {
+    request("EXEC", NO_ARGS)
+}
+
+pub(crate) fn discard() -> Request<()> {
+    request("DISCARD", NO_ARGS)
+}
