@@ -164,3 +164,12 @@ impl Monitor {
         }
     }
 }
+
+/// Returns a counter from `INFO stats`.
+pub fn server_stat(server: &PrivateServer, name: &str) -> u64 {
+    let info = command_text(server, &["INFO", "stats"]);
+    let value = info
+        .lines()
+        .find_map(|l| l.strip_prefix(name)?.strip_prefix(':'));
+    value.unwrap().trim().parse().unwrap()
+}

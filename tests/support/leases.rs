@@ -136,12 +136,21 @@ impl SlowMember {
 }
 
 pub fn slow_member(url: &str, topic: &str, work: Duration) -> SlowMember {
+    slow_member_with(url, topic, |b| b, move || thread::sleep(work))
+}
+
+pub fn slow_member_with(
+    url: &str,
+    topic: &str,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    work: impl Fn() + Send + Sync + 'static,
+) -> SlowMember {
     let (streams, builder) = member_builder(url, "slow", topic);
     let calls = Seen::default();
     let all = calls.clone();
-    let consumer = builder.shared(move |_: &Message<'_>| {
+    let consumer = configure(builder).shared(move |_: &Message<'_>| {
         all.push(Instant::now());
-        thread::sleep(work);
+        work();
         Ok(())
     });
     SlowMember {

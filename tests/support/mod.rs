@@ -12,6 +12,7 @@ mod consumers;
 mod dead_letters;
 mod handlers;
 mod logs;
+mod modes;
 mod publishing;
 mod setup;
 mod stubs;
@@ -31,8 +32,8 @@ pub mod rng;
 
 #[allow(unused_imports)]
 pub use self::{
-    commands::*, consumers::*, dead_letters::*, handlers::*, logs::*, publishing::*, setup::*,
-    stubs::*, threads::*, time::*,
+    commands::*, consumers::*, dead_letters::*, handlers::*, logs::*, modes::*, publishing::*,
+    setup::*, stubs::*, threads::*, time::*,
 };
 
 pub fn number_from_env(name: &str) -> Option<u64> {

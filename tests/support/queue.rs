@@ -219,3 +219,11 @@ pub fn add_pending_for(
     let add_pending_for = ["EVAL", script, "1", key, member, &from, &to];
     server.command(&add_pending_for).unwrap();
 }
+
+/// Makes entries that are pending for `tool` look as if they had been idle for an hour.
+pub fn make_idle(server: &PrivateServer, key: &str, ids: &[String]) {
+    let mut claim = vec!["XCLAIM", key, "c", "tool", "0"];
+    claim.extend(ids.iter().map(String::as_str));
+    claim.extend(["IDLE", "3600000", "JUSTID"]);
+    run_command(server, &claim);
+}

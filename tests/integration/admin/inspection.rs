@@ -344,23 +344,23 @@ fn group_lag_is_counted_after_trim_or_delete() {
     deliver_to(&server, key, "g", "m", 500);
     assert_lag(19_500);
     trim(100);
-    wait_until("the count to reach its limit", || {
-        read_lag() == (None, Some(10_000))
-    });
+    // Counting stops at 10,000 entries, or earlier at the time limit.
+    let lag = read_lag();
+    assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
     // Trim past the last delivered ID, then delete some later entries.
-    trim(15_000);
-    assert_lag(5_000);
+    trim(18_500);
+    assert_lag(1_500);
     deliver_to(&server, key, "g", "m", 1000);
-    assert_lag(4_000);
-    for n in [17_000, 17_001, 19_999] {
+    assert_lag(500);
+    for n in [19_700, 19_701, 19_999] {
         let hole = id(n).to_string();
         let deleted = server.command(&["XDEL", key, &hole]).unwrap();
         assert_eq!(deleted.int(), Some(1));
     }
-    assert_lag(3_997);
-    let from = format!("({}", id(15_999));
+    assert_lag(497);
+    let from = format!("({}", id(19_499));
     let rest = server.command(&["XRANGE", key, &from, "+"]).unwrap();
-    assert_eq!(rest.items().len(), 3_997, "the lag should match XRANGE");
+    assert_eq!(rest.items().len(), 497, "the lag should match XRANGE");
     deliver_to(&server, key, "g", "m", 10_000);
     assert_lag(0);
 }

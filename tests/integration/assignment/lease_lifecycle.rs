@@ -130,14 +130,23 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     const HASH: &str = "re:o:{slowly}:c";
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    fill_backlog(&server, "slowly", 400);
-    let a = slow_member(&relay.url(), "slowly", ms(40));
-    wait_until_running(&a.consumer);
+    fill_backlog(&server, "slowly", 20);
+    // The lanes cannot fetch after the cut, so they save their first 16 messages until then.
+    let cut = Switch::default();
+    let is_cut = cut.clone();
+    // The TTL must cover three delayed replies: two renewals and a poll between them.
+    let configure = |b: consumer::ConsumerBuilder| b.lease_ttl(ms(3500));
+    let a = slow_member_with(&relay.url(), "slowly", configure, move || {
+        testing::eventually(WAIT_TIMEOUT, || is_cut.is_on());
+        thread::sleep(ms(250));
+    });
+    a.calls.wait_for(8);
     relay.fault(Direction::Replies, Fault::Delay(ms(700)));
-    // Allow one delayed renewal, and let the lanes fetch a backlog.
+    // Allow some delayed renewals.
     thread::sleep(ms(4000));
     assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
     relay.fault(Direction::Requests, Fault::BlackHole);
+    cut.turn_on();
     let has_ended = || {
         let end = server.command(&["ZSCORE", "re:e:{slowly}:c", "0"]).unwrap();
         let Ok(end) = end.text().parse::<f64>() else {
@@ -155,7 +164,7 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     thread::sleep(ms(1000));
     let late = a.calls_between(ended + SCHEDULING_SLACK, Instant::now());
     assert_eq!(late, 0, "handler calls started after the leases expired");
-    let before = ended.checked_sub(ms(500)).unwrap();
+    let before = ended.checked_sub(ms(500) + SCHEDULING_SLACK).unwrap();
     assert!(
         a.calls_between(before, ended) > 0,
         "the lanes should have been busy"

@@ -13,14 +13,6 @@ use streamlane::{
 
 use crate::support::*;
 
-const ALL: &[Delivery] = &[
-    Delivery::Ordered,
-    Delivery::WorkQueue,
-    Delivery::LeasedQueue,
-];
-const LEASED: &[Delivery] = &[Delivery::Ordered, Delivery::LeasedQueue];
-const QUEUES: &[Delivery] = &[Delivery::WorkQueue, Delivery::LeasedQueue];
-
 /// A private server with one topic, consumed in one delivery mode.
 struct Case {
     streams: Streams,
@@ -31,25 +23,16 @@ struct Case {
 }
 
 /// Runs `test` for all `modes` in parallel.
-fn for_modes(name: &str, modes: &[Delivery], partitions: u32, test: impl Fn(&Case) + Sync) {
-    thread::scope(|scope| {
-        for &mode in modes {
-            let (topic, test) = (format!("{name}-{mode:?}"), &test);
-            let thread = thread::Builder::new().name(topic.clone());
-            let run = move || {
-                let server = server();
-                let streams = open_as_pod(&server, &topic, partitions, "a");
-
-                test(&Case {
-                    streams,
-                    server,
-                    topic,
-                    mode,
-                    seen: Seen::default(),
-                });
-            };
-            thread.spawn_scoped(scope, run).unwrap();
-        }
+fn for_cases(name: &str, modes: &[Delivery], partitions: u32, test: impl Fn(&Case) + Sync) {
+    for_modes(name, modes, |mode, topic| {
+        let server = server();
+        test(&Case {
+            streams: open_as_pod(&server, topic, partitions, "a"),
+            server,
+            topic: topic.into(),
+            mode,
+            seen: Seen::default(),
+        });
     });
 }
 
@@ -138,7 +121,7 @@ fn has_state(consumer: &Consumer, state: LaneState) -> bool {
 
 #[test]
 fn cut_off_reads_are_not_deliveries_while_running_or_after_restarts() {
-    for_modes("cut-off", ALL, 1, |case| {
+    for_cases("cut-off", ALL_MODES, 1, |case| {
         let start = || case.start_with(|b| b.max_deliveries(1));
         let mut consumer = start();
         wait_until_running(&consumer);
@@ -157,7 +140,7 @@ fn cut_off_reads_are_not_deliveries_while_running_or_after_restarts() {
 
 #[test]
 fn an_oversized_entry_is_handled_once_the_limit_is_raised() {
-    for_modes("oversized", ALL, 1, |case| {
+    for_cases("oversized", ALL_MODES, 1, |case| {
         case.append_large(1_200_000);
         let strict = settings(&case.server.url(), &case.topic, 1).max_message_bytes(1000);
         let strict = Streams::open(strict).unwrap();
@@ -173,7 +156,7 @@ fn an_oversized_entry_is_handled_once_the_limit_is_raised() {
 
 #[test]
 fn a_consumer_starts_and_samples_lag_when_xinfo_exceeds_the_output_limit() {
-    for_modes("large-xinfo", ALL, 1, |case| {
+    for_cases("large-xinfo", ALL_MODES, 1, |case| {
         case.append_large(400_000);
         case.limit_replies("200kb");
         let consumer = case.start_with(|b| b.start_from_when_missing(StartFrom::Now));
@@ -185,7 +168,7 @@ fn a_consumer_starts_and_samples_lag_when_xinfo_exceeds_the_output_limit() {
 
 #[test]
 fn a_blocked_message_survives_more_clean_restarts_than_max_deliveries() {
-    for_modes("blocked-restarts", ALL, 1, |case| {
+    for_cases("blocked-restarts", ALL_MODES, 1, |case| {
         case.fill(0, 2);
         for _ in 0..5 {
             let builder = case.builder(&case.streams).max_deliveries(2);
@@ -204,7 +187,7 @@ fn a_blocked_message_survives_more_clean_restarts_than_max_deliveries() {
 
 #[test]
 fn drain_handles_the_pending_entries_of_a_crashed_member() {
-    for_modes("crashed-member", QUEUES, 1, |case| {
+    for_cases("crashed-member", QUEUE_MODES, 1, |case| {
         case.fill(0, 5);
         case.deliver_to("a#0a1b2c3d");
         case.start_with(|b| b.max_deliveries(1))
@@ -217,7 +200,7 @@ fn drain_handles_the_pending_entries_of_a_crashed_member() {
 #[test]
 fn a_backlog_is_handled_on_a_full_server() {
     for history in ["new", "restarted", "running"] {
-        for_modes(&format!("full-{history}"), ALL, 1, |case| {
+        for_cases(&format!("full-{history}"), ALL_MODES, 1, |case| {
             let name = if history == "new" { "other" } else { "c" };
             let earlier = Some(case.start_with(|b| b.name(name)));
             let earlier = earlier.filter(|_| history == "running");
@@ -234,7 +217,7 @@ fn a_backlog_is_handled_on_a_full_server() {
 /// Checks that a fault is reported, and that the backlog is handled after the `fix`.
 fn check_recovery(name: &str, fault: &str, fix: &str) {
     for at_start in [false, true] {
-        for_modes(&format!("{name}-{at_start}"), ALL, 1, |case| {
+        for_cases(&format!("{name}-{at_start}"), ALL_MODES, 1, |case| {
             let start = || case.start_with(|b| b.max_deliveries(1).persist_interval(SHORT));
             let earlier = Some(start()).filter(|_| !at_start);
             if let Some(consumer) = &earlier {
@@ -295,7 +278,7 @@ fn consumers_recover_from_paused_writes() {
 
 #[test]
 fn one_scan_reclaims_stale_entries_behind_many_fresh_ones() {
-    for_modes("stale", &[Delivery::WorkQueue], 1, |case| {
+    for_cases("stale", &[Delivery::WorkQueue], 1, |case| {
         case.fill(0, 6250);
         case.deliver_to("other");
         let ids: Vec<_> = (6001..=6250).map(|n| format!("{n}-1")).collect();
@@ -309,7 +292,7 @@ fn one_scan_reclaims_stale_entries_behind_many_fresh_ones() {
 
 #[test]
 fn waiting_for_the_leases_of_a_previous_process_is_reported() {
-    for_modes("old-leases", LEASED, 1, |case| {
+    for_cases("old-leases", LEASED_MODES, 1, |case| {
         let hash = format!("re:o:{{{}}}:c", case.topic);
         let crashed = case.start();
         let lease = case.redis(&format!("HGET {hash} 0")).text();
@@ -342,7 +325,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported() {
 
 #[test]
 fn a_standby_beside_a_live_owner_is_ready_and_drains() {
-    for_modes("standby", LEASED, 1, |case| {
+    for_cases("standby", LEASED_MODES, 1, |case| {
         let _owner = case.start();
         let streams = open_as_pod(&case.server, &case.topic, 1, "b");
         let standby = recording(case.builder(&streams), &case.seen)
@@ -356,7 +339,7 @@ fn a_standby_beside_a_live_owner_is_ready_and_drains() {
 
 #[test]
 fn drain_fails_after_the_leases_have_lapsed() {
-    for_modes("lapsed-drain", LEASED, 1, |case| {
+    for_cases("lapsed-drain", LEASED_MODES, 1, |case| {
         let consumer = case.start_with(|b| b.lease_ttl(20 * SHORT).lease_renew(2 * SHORT));
         case.redis("ACL SETUSER default -hgetall");
         wait_until("the leases to lapse", || consumer.owned().is_empty());
@@ -370,7 +353,7 @@ fn drain_fails_after_the_leases_have_lapsed() {
 
 #[test]
 fn failing_commits_degrade_health_until_they_succeed() {
-    for_modes("commit-failing", &[Delivery::Ordered], 1, |case| {
+    for_cases("commit-failing", &[Delivery::Ordered], 1, |case| {
         let consumer = case.start_with(|b| b.persist_interval(SHORT));
         wait_until_running(&consumer);
         let positions = format!("re:p:{{{}}}:c", case.topic);
@@ -384,7 +367,7 @@ fn failing_commits_degrade_health_until_they_succeed() {
 
 #[test]
 fn status_and_drain_report_waiting_retries() {
-    for_modes("waiting-retries", &[Delivery::WorkQueue], 1, |case| {
+    for_cases("waiting-retries", &[Delivery::WorkQueue], 1, |case| {
         case.fill(0, 3);
         let builder = case
             .builder(&case.streams)
@@ -399,7 +382,7 @@ fn status_and_drain_report_waiting_retries() {
 
 /// Starts two instances, applies a fault to the ACL user of one, and expects a full handover.
 fn check_handover(name: &str, fault: &str) {
-    for_modes(name, LEASED, 4, |case| {
+    for_cases(name, LEASED_MODES, 4, |case| {
         case.redis("ACL SETUSER limited on >pw ~* +@all");
         let url = format!("redis://limited:pw@127.0.0.1:{}", case.server.port());
         let limited = Streams::open(settings(&url, &case.topic, 4).pod_name("limited")).unwrap();

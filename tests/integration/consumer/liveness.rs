@@ -82,76 +82,86 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
 
 #[test]
 fn drain_times_out_when_server_is_unresponsive() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let settings = settings(&relay.url(), "mute", 4).connect_timeout(WAIT_TIMEOUT);
-    let streams = Streams::open(settings).unwrap();
-    let consumer = recording(streams.consumer("mute").name("c"), &Seen::default());
-    let consumer = consumer.start().unwrap();
-    wait_until_running(&consumer);
-    relay.fault(Direction::Replies, Fault::BlackHole);
-    let start = Instant::now();
-    consumer.drain(Duration::from_millis(300)).unwrap_err();
-    assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
+    for_modes("mute", ALL_MODES, |mode, topic| {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let settings = settings(&relay.url(), topic, 4).connect_timeout(WAIT_TIMEOUT);
+        let streams = Streams::open(settings).unwrap();
+        let consumer = recording(
+            streams.consumer(topic).delivery(mode).name("c"),
+            &Seen::default(),
+        );
+        let consumer = consumer.start().unwrap();
+        wait_until_running(&consumer);
+        relay.fault(Direction::Replies, Fault::BlackHole);
+        let start = Instant::now();
+        consumer.drain(Duration::from_millis(300)).unwrap_err();
+        assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
+    });
 }
 
 /// Complete entries in a partially received reply count as progress.
 #[test]
 fn slow_link_delivers_messages_from_partial_replies() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let streams = open(&relay.url(), "slow", 1);
-    let seen = Seen::default();
-    let consumer = streams
-        .consumer("slow")
-        .name("c")
-        .read_slack(Duration::from_millis(300));
-    let consumer = recording(consumer, &seen).start().unwrap();
-    wait_until_running(&consumer);
-    consumer.pause();
-    let body = "x".repeat(300);
-    publish_to(&open(&server.url(), "slow", 1), "slow", 0, &[&*body; 40]);
-    wait_until("the lane to pause", || {
-        consumer.partitions()[0].state == LaneState::Paused
+    for_modes("slow", ALL_MODES, |mode, topic| {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let streams = open(&relay.url(), topic, 1);
+        let seen = Seen::default();
+        let consumer = streams
+            .consumer(topic)
+            .delivery(mode)
+            .name("c")
+            .read_slack(Duration::from_millis(300));
+        let consumer = recording(consumer, &seen).start().unwrap();
+        wait_until_running(&consumer);
+        consumer.pause();
+        let body = "x".repeat(300);
+        publish_to(&open(&server.url(), topic, 1), topic, 0, &[&*body; 40]);
+        wait_until("the lane to pause", || {
+            consumer.partitions()[0].state == LaneState::Paused
+        });
+        relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
+        consumer.resume();
+        // The relay slows down on a busy machine, so each message gets its own timeout.
+        for n in 1..=10 {
+            seen.wait_for(n);
+        }
+        relay.heal();
+        seen.wait_for(40);
+        assert_eq!(seen.len(), 40);
     });
-    relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
-    consumer.resume();
-    // The relay slows down on a busy machine, so each message gets its own timeout.
-    for n in 1..=10 {
-        seen.wait_for(n);
-    }
-    relay.heal();
-    seen.wait_for(40);
-    assert_eq!(seen.len(), 40);
 }
 
 #[test]
 fn consumers_stop_in_parallel() {
-    let server = server();
-    let streams = open(&server.url(), "many", 1);
-    publish_to(&streams, "many", 0, &["x"]);
-    let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
-    let held = Arc::new(Mutex::new(held));
-    let consumers: Vec<_> = (0..6)
-        .map(|n| {
-            let (entered, held) = (entered.clone(), held.clone());
-            let consumer = streams.consumer("many").name(format!("c{n}"));
-            let consumer = consumer.shutdown_timeout(Duration::from_secs(1));
-            let consumer = consumer.shared(move |_| {
-                entered.push(n);
-                let _ = held.lock().unwrap().recv();
-                Ok(())
-            });
-            consumer.start().unwrap()
-        })
-        .collect();
-    entered.wait_for(6);
-    let start = Instant::now();
-    streams.stop();
-    let took = start.elapsed();
-    drop(hold);
-    assert!(took < Duration::from_secs(4), "{took:?}");
-    consumers.iter().for_each(wait_until_stopped);
+    for_modes("many", ALL_MODES, |mode, topic| {
+        let server = server();
+        let streams = open(&server.url(), topic, 1);
+        publish_to(&streams, topic, 0, &["x"]);
+        let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
+        let held = Arc::new(Mutex::new(held));
+        let consumers: Vec<_> = (0..6)
+            .map(|n| {
+                let (entered, held) = (entered.clone(), held.clone());
+                let consumer = streams.consumer(topic).delivery(mode).name(format!("c{n}"));
+                let consumer = consumer.shutdown_timeout(Duration::from_secs(1));
+                let consumer = consumer.shared(move |_| {
+                    entered.push(n);
+                    let _ = held.lock().unwrap().recv();
+                    Ok(())
+                });
+                consumer.start().unwrap()
+            })
+            .collect();
+        entered.wait_for(6);
+        let start = Instant::now();
+        streams.stop();
+        let took = start.elapsed();
+        drop(hold);
+        assert!(took < Duration::from_secs(4), "{took:?}");
+        consumers.iter().for_each(wait_until_stopped);
+    });
 }
 
 /// Panics on drop, unless the thread is already unwinding.
@@ -165,24 +175,29 @@ impl Drop for PanicOnDrop {
 
 #[test]
 fn panic_in_handler_drop_does_not_restart_failed_lane() {
-    let server = server();
-    let streams = open(&server.url(), "bomb", 1);
-    publish_to(&streams, "bomb", 0, &["x"]);
-    let seen = Seen::default();
-    let (enter, consumer) = (seen.clone(), streams.consumer("bomb").name("c"));
-    let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
-        let (enter, bomb) = (enter.clone(), PanicOnDrop);
-        move |m: &Message<'_>| -> HandlerResult {
-            let _ = &bomb;
-            enter.push(m.id());
-            Err("no".into())
-        }
+    for_modes("bomb", ALL_MODES, |mode, topic| {
+        let server = server();
+        let streams = open(&server.url(), topic, 1);
+        publish_to(&streams, topic, 0, &["x"]);
+        let seen = Seen::default();
+        let (enter, consumer) = (
+            seen.clone(),
+            streams.consumer(topic).delivery(mode).name("c"),
+        );
+        let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
+            let (enter, bomb) = (enter.clone(), PanicOnDrop);
+            move |m: &Message<'_>| -> HandlerResult {
+                let _ = &bomb;
+                enter.push(m.id());
+                Err("no".into())
+            }
+        });
+        let consumer = consumer.start().unwrap();
+        seen.wait_for(1);
+        wait_until_stopped(&consumer);
+        assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
+        assert_eq!(seen.len(), 1);
     });
-    let consumer = consumer.start().unwrap();
-    seen.wait_for(1);
-    wait_until_stopped(&consumer);
-    assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
-    assert_eq!(seen.len(), 1);
 }
 
 #[test]
@@ -209,12 +224,7 @@ fn malformed_position_reply_fails_start() {
 
 /// Waits for further `XREAD` calls, which shows that the lane has received its commit reply.
 fn wait_for_more_reads(server: &PrivateServer) {
-    let reads = || {
-        let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
-        let reads = stats.split("cmdstat_xread:calls=").nth(1);
-        let reads = reads.and_then(|s| s.split(',').next()?.parse::<u64>().ok());
-        reads.unwrap_or(0)
-    };
+    let reads = || call_count(server, "xread");
     let before = reads();
     wait_until("some reads", || reads() > before + 2);
 }
@@ -317,21 +327,30 @@ fn timed_out_position_connection_is_not_reused() {
 
 #[test]
 fn stop_interrupts_start_waiting_for_server() {
-    let stub = Stub::start(|args, _| match &args[0][..] {
-        b"HMGET" => {
-            StubResponse::Reply(Reply::Error("LOADING Redis is loading the dataset".into()))
-        }
-        _ => StubResponse::Default,
-    })
-    .unwrap();
-    let streams = open(&stub.url(), "loads", 1);
-    thread::scope(|s| {
-        let start = || recording(streams.consumer("loads").name("c"), &Seen::default()).start();
-        let starting = s.spawn(start);
-        wait_until("a retry", || stub.count("HMGET") > 1);
-        streams.stop();
-        let e = assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Stopped);
-        assert!(e.to_string().contains("LOADING"), "{e}");
+    for_modes("loads", ALL_MODES, |mode, topic| {
+        let stub = Stub::start(|args, _| match &args[0][..] {
+            b"HMGET" => {
+                StubResponse::Reply(Reply::Error("LOADING Redis is loading the dataset".into()))
+            }
+            _ => StubResponse::Default,
+        })
+        .unwrap();
+        let streams = open(&stub.url(), topic, 1);
+        thread::scope(|s| {
+            let start = || {
+                recording(
+                    streams.consumer(topic).delivery(mode).name("c"),
+                    &Seen::default(),
+                )
+                .start()
+            };
+            let starting = s.spawn(start);
+            wait_until("a retry", || stub.count("HMGET") > 1);
+            streams.stop();
+            let e =
+                assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
+            assert_eq!(e.kind(), ErrorKind::Stopped);
+            assert!(e.to_string().contains("LOADING"), "{e}");
+        });
     });
 }

@@ -62,47 +62,51 @@ fn late_reply_is_not_matched_to_next_request() {
 
 #[test]
 fn brief_server_hang_causes_only_timeouts() {
-    let server = server();
-    let settings = settings(&server.url(), "hang", 1).publish_timeout(ms(500));
-    let streams = Streams::open(settings).unwrap();
-    let seen = Seen::default();
-    let consumer = recording(
-        streams
-            .consumer("hang")
-            .name("c")
-            .block(ms(100))
-            .read_slack(ms(300)),
-        &seen,
-    )
-    .start()
-    .unwrap();
-    wait_until_running(&consumer);
-    let publisher = streams.publisher("hang").unwrap();
-    publisher.publish("k", "T", "before").unwrap();
-    let mut sleeper = server.client().unwrap();
-    sleeper.send(&["DEBUG", "SLEEP", "1.2"]).unwrap();
-    let (started, mut ids, mut timeouts) = (Instant::now(), Vec::new(), 0);
-    while started.elapsed() < ms(2500) {
-        let body = (ids.len() + timeouts).to_string();
-        match publisher.publish("k", "T", &body) {
-            Ok(id) => ids.push((body, id)),
-            Err(_) => timeouts += 1,
+    for_modes("hang", ALL_MODES, |mode, topic| {
+        let server = server();
+        let settings = settings(&server.url(), topic, 1).publish_timeout(ms(500));
+        let streams = Streams::open(settings).unwrap();
+        let seen = Seen::default();
+        let consumer = recording(
+            streams
+                .consumer(topic)
+                .delivery(mode)
+                .name("c")
+                .block(ms(100))
+                .read_slack(ms(300)),
+            &seen,
+        )
+        .start()
+        .unwrap();
+        wait_until_running(&consumer);
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "before").unwrap();
+        let mut sleeper = server.client().unwrap();
+        sleeper.send(&["DEBUG", "SLEEP", "1.2"]).unwrap();
+        let (started, mut ids, mut timeouts) = (Instant::now(), Vec::new(), 0);
+        while started.elapsed() < ms(2500) {
+            let body = (ids.len() + timeouts).to_string();
+            match publisher.publish("k", "T", &body) {
+                Ok(id) => ids.push((body, id)),
+                Err(_) => timeouts += 1,
+            }
+            thread::sleep(ms(2));
         }
-    }
-    assert!(timeouts > 0, "some publishes should time out");
-    for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
-        assert_eq!(&body_of(&server, "hang", *id), body);
-    }
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    let bodies = seen.all();
-    let mut handled = bodies.iter();
-    for (body, _) in &ids {
-        assert!(handled.any(|b| b == body), "{body} is lost or out of order");
-    }
-    let mut once = bodies.clone();
-    once.sort();
-    once.dedup();
-    assert_eq!(once.len(), bodies.len(), "something was handled twice");
+        assert!(timeouts > 0, "some publishes should time out");
+        for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
+            assert_eq!(&body_of(&server, topic, *id), body);
+        }
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let bodies = seen.all();
+        let mut handled = bodies.iter();
+        for (body, _) in &ids {
+            assert!(handled.any(|b| b == body), "{body} is lost or out of order");
+        }
+        let mut once = bodies.clone();
+        once.sort();
+        once.dedup();
+        assert_eq!(once.len(), bodies.len(), "something was handled twice");
+    });
 }
 
 #[test]
@@ -112,24 +116,33 @@ fn idle_reads_outlast_command_timeout() {
         "127.0.0.1:{},syncTimeout=200,connectTimeout=5000",
         server.port()
     );
-    for (topic, block) in [("idle1h", ms(3_600_000)), ("idle1s", ms(1500))] {
-        let streams = open(&url, topic, 2);
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).name("c").block(block), &seen)
+    for (name, block) in [("idle1h", HOUR), ("idle1s", ms(1500))] {
+        for_modes(name, ALL_MODES, |mode, topic| {
+            let streams = open(&url, topic, 2);
+            let seen = Seen::default();
+            let consumer = recording(
+                streams
+                    .consumer(topic)
+                    .delivery(mode)
+                    .name("c")
+                    .block(block),
+                &seen,
+            )
             .start()
             .unwrap();
-        wait_until_running(&consumer);
-        wait_until("the lane, position and lease connections", || {
-            connections(&server, topic).len() == 4
+            wait_until_running(&consumer);
+            wait_until("the lane, position and lease connections", || {
+                connections(&server, topic).len() == total_lanes(mode, 2) + 2
+            });
+            let before = connections(&server, topic);
+            // No connection may be replaced during this time.
+            thread::sleep(ms(3500));
+            assert_eq!(connections(&server, topic), before);
+            assert!(consumer.partitions().iter().all(|p| p.connects == 1));
+            publish(&streams, topic, 0..1);
+            seen.wait_for(1);
+            assert_eq!(warned(topic), [""; 0]);
         });
-        let before = connections(&server, topic);
-        // No connection may be replaced during this time.
-        thread::sleep(ms(3500));
-        assert_eq!(connections(&server, topic), before);
-        assert!(consumer.partitions().iter().all(|p| p.connects == 1));
-        publish(&streams, topic, 0..1);
-        seen.wait_for(1);
-        assert_eq!(warned(topic), [""; 0]);
     }
     let streams = open(&url, "idle0", 1);
     let forever = streams.consumer("idle0").block(Duration::ZERO);
@@ -140,24 +153,33 @@ fn idle_reads_outlast_command_timeout() {
 
 #[test]
 fn reply_within_read_slack_is_accepted() {
-    let server = server();
-    let streams = open(&server.url(), "slack", 1);
-    let seen = Seen::default();
-    let consumer = recording(streams.consumer("slack").name("c").block(SECOND), &seen)
+    for_modes("slack", ALL_MODES, |mode, topic| {
+        let server = server();
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let consumer = recording(
+            streams
+                .consumer(topic)
+                .delivery(mode)
+                .name("c")
+                .block(SECOND),
+            &seen,
+        )
         .start()
         .unwrap();
-    wait_until_running(&consumer);
-    // Longer than BLOCK, so that one read is certain to be late.
-    let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
-    sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
-    adder
-        .send(&["XADD", "re:s:{slack}:0", "*", "t", "T", "b", "kept"])
-        .unwrap();
-    assert_eq!(seen.wait_for(1), ["kept"]);
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), ["kept"]);
-    assert_eq!(consumer.partitions()[0].connects, 1);
-    assert_eq!(warned("topic=slack partition="), [""; 0]);
+        wait_until_running(&consumer);
+        // Longer than BLOCK, so that one read is certain to be late.
+        let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
+        sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
+        adder
+            .send(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "kept"])
+            .unwrap();
+        assert_eq!(seen.wait_for(1), ["kept"]);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), ["kept"]);
+        assert_eq!(consumer.partitions()[0].connects, 1);
+        assert_eq!(warned(&format!("topic={topic} partition=")), [""; 0]);
+    });
 }
 
 /// Starts a stub server with one partition. `read` supplies the reply to the nth `XREAD`, counting
@@ -221,58 +243,61 @@ fn late_read_reconnects_only_beyond_read_slack() {
 
 #[test]
 fn dead_link_is_detected_within_timeouts() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let settings = settings(&relay.url(), "dead-link", 1)
-        .connect_timeout(2 * SECOND)
-        .publish_timeout(ms(700));
-    let streams = Streams::open(settings).unwrap();
-    let (block, slack) = (ms(1000), ms(500));
-    let publisher = streams.publisher("dead-link").unwrap();
-    publisher.publish("k", "T", "before").unwrap();
-    let seen = Seen::default();
-    let consumer = recording(
-        streams
-            .consumer("dead-link")
-            .name("c")
-            .block(block)
-            .read_slack(slack),
-        &seen,
-    )
-    .start()
-    .unwrap();
-    seen.wait_for(1);
-    wait_until_running(&consumer);
-
-    relay.fault_existing(Direction::Requests, Fault::BlackHole);
-    relay.fault_existing(Direction::Replies, Fault::BlackHole);
-    let cut = Instant::now();
-    server
-        .command(&["XADD", "re:s:{dead-link}:0", "*", "t", "T", "b", "direct"])
+    for_modes("dead-link", ALL_MODES, |mode, topic| {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let settings = settings(&relay.url(), topic, 1)
+            .connect_timeout(2 * SECOND)
+            .publish_timeout(ms(700));
+        let streams = Streams::open(settings).unwrap();
+        let (block, slack) = (ms(1000), ms(500));
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "before").unwrap();
+        let seen = Seen::default();
+        let consumer = recording(
+            streams
+                .consumer(topic)
+                .delivery(mode)
+                .name("c")
+                .block(block)
+                .read_slack(slack),
+            &seen,
+        )
+        .start()
         .unwrap();
-    let e = publisher.publish("k", "T", "swallowed").unwrap_err();
-    assert!(cut.elapsed() < ms(700) + SECOND, "{:?}", cut.elapsed());
-    assert_eq!(
-        (e.kind(), e.outcome()),
-        (ErrorKind::Timeout, Outcome::Unknown)
-    );
-    assert_eq!(seen.wait_for(2), ["before", "direct"]);
-    let took = cut.elapsed();
-    assert!(took <= block + slack + 2 * SECOND, "{took:?}");
-    let lines = warned("topic=dead-link partition=0 ");
-    assert_eq!(lines.len(), 1, "{lines:?}");
-    let address = relay.addr().to_string();
-    for word in [
-        "read on re:s:{dead-link}:0",
-        &address,
-        "no reply within 1500 ms",
-    ] {
-        assert!(lines[0].contains(word), "{word}: {}", lines[0]);
-    }
-    let id = publisher.publish("k", "T", "after").unwrap();
-    assert_eq!(seen.wait_for(3)[2], "after");
-    wait_until("the position to be stored over another connection", || {
-        stored_position(&server, "dead-link", "c", 0) == Some(id)
+        seen.wait_for(1);
+        wait_until_running(&consumer);
+
+        relay.fault_existing(Direction::Requests, Fault::BlackHole);
+        relay.fault_existing(Direction::Replies, Fault::BlackHole);
+        let cut = Instant::now();
+        server
+            .command(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "direct"])
+            .unwrap();
+        let e = publisher.publish("k", "T", "swallowed").unwrap_err();
+        assert!(cut.elapsed() < ms(700) + SECOND, "{:?}", cut.elapsed());
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Timeout, Outcome::Unknown)
+        );
+        assert_eq!(seen.wait_for(2), ["before", "direct"]);
+        let took = cut.elapsed();
+        assert!(took <= block + slack + 2 * SECOND, "{took:?}");
+        let lines = warned(&format!("topic={topic} partition=0 "));
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        let address = relay.addr().to_string();
+        for word in [
+            &format!("read on re:s:{{{topic}}}:0"),
+            &address,
+            "no reply within 1500 ms",
+        ] {
+            assert!(lines[0].contains(word), "{word}: {}", lines[0]);
+        }
+        let id = publisher.publish("k", "T", "after").unwrap();
+        assert_eq!(seen.wait_for(3)[2], "after");
+        wait_until("a commit over another connection", || {
+            is_committed(&server, mode, topic, 0, id)
+        });
     });
 }
 
@@ -348,70 +373,72 @@ fn handshake_timeout_names_server() {
 
 #[test]
 fn killed_connection_is_replaced_with_accurate_outcomes() {
-    let server = server();
-    let streams = open(&server.url(), "cut", 1);
-    let seen = Seen::default();
-    let consumer = recording(streams.consumer("cut").name("c"), &seen)
-        .start()
-        .unwrap();
-    let publisher = streams.publisher("cut").unwrap();
-    publisher.publish("k", "T", "first").unwrap();
-    wait_until_running(&consumer);
-    let kill = || {
-        server
-            .command(&["CLIENT", "KILL", "TYPE", "normal"])
-            .unwrap()
-    };
+    for_modes("cut", ALL_MODES, |mode, topic| {
+        let server = server();
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
+            .start()
+            .unwrap();
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "first").unwrap();
+        wait_until_running(&consumer);
+        let kill = || {
+            server
+                .command(&["CLIENT", "KILL", "TYPE", "normal"])
+                .unwrap()
+        };
 
-    kill();
-    let started = Instant::now();
-    publisher.publish("k", "T", "second").unwrap();
-    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+        kill();
+        let started = Instant::now();
+        publisher.publish("k", "T", "second").unwrap();
+        assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
 
-    kill();
-    let bodies = ["third", "fourth"];
-    let batch = bodies.map(|b| Record::new("T", b).key("k"));
-    for stored in publisher.publish_batch(&batch) {
-        stored.unwrap();
-    }
-
-    let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (ids, errors) = thread::scope(|s| {
-        let end = StopOnDrop(&stop_flag);
-        let publishing = s.spawn(|| {
-            let (mut ids, mut errors) = (Vec::new(), Vec::new());
-            while !stop_flag.load(Relaxed) {
-                let body = (ids.len() + errors.len()).to_string();
-                match publisher.publish("k", "T", &body) {
-                    Ok(_) => ids.push(body),
-                    Err(e) => errors.push((body, e)),
-                }
-                calls.fetch_add(1, Relaxed);
-            }
-            (ids, errors)
-        });
-        for _ in 0..100 {
-            let before = calls.load(Relaxed);
-            wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
-            kill();
+        kill();
+        let bodies = ["third", "fourth"];
+        let batch = bodies.map(|b| Record::new("T", b).key("k"));
+        for stored in publisher.publish_batch(&batch) {
+            stored.unwrap();
         }
-        drop(end);
-        publishing.join().unwrap()
+
+        let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let (ids, errors) = thread::scope(|s| {
+            let end = StopOnDrop(&stop_flag);
+            let publishing = s.spawn(|| {
+                let (mut ids, mut errors) = (Vec::new(), Vec::new());
+                while !stop_flag.load(Relaxed) {
+                    let body = (ids.len() + errors.len()).to_string();
+                    match publisher.publish("k", "T", &body) {
+                        Ok(_) => ids.push(body),
+                        Err(e) => errors.push((body, e)),
+                    }
+                    calls.fetch_add(1, Relaxed);
+                }
+                (ids, errors)
+            });
+            for _ in 0..100 {
+                let before = calls.load(Relaxed);
+                wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
+                kill();
+            }
+            drop(end);
+            publishing.join().unwrap()
+        });
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let handled = seen.all();
+        for body in &ids {
+            assert!(
+                handled.contains(body),
+                "{body} was stored and never handled"
+            );
+        }
+        assert!(!errors.is_empty(), "some kills should interrupt a call");
+        for (body, e) in &errors {
+            // Unsent requests are retried on the new connection, so only unknown outcomes remain.
+            assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
+            assert!(e.is_retryable());
+        }
     });
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    let handled = seen.all();
-    for body in &ids {
-        assert!(
-            handled.contains(body),
-            "{body} was stored and never handled"
-        );
-    }
-    assert!(!errors.is_empty(), "some kills should interrupt a call");
-    for (body, e) in &errors {
-        // Unsent requests are retried on the new connection, so only unknown outcomes remain.
-        assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
-        assert!(e.is_retryable());
-    }
 }
 
 #[test]
@@ -476,28 +503,31 @@ fn blocking_reads_do_not_delay_other_commands() {
 
 #[test]
 fn server_idle_timeout_causes_no_errors() {
-    let server = server();
-    server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
-    let streams = open(&server.url(), "hangup", 1);
-    let seen = Seen::default();
-    let reads = streams.consumer("hangup").name("c");
-    // Longer than the server's timeout, so that the flusher's connection goes idle.
-    let consumer = recording(reads.persist_interval(ms(3000)), &seen)
-        .start()
-        .unwrap();
-    let publisher = streams.publisher("hangup").unwrap();
-    for n in 0..2 {
-        publisher.publish("k", "T", n.to_string()).unwrap();
-        seen.wait_for(n + 1);
-        // The lane is blocked in XREAD and therefore exempt.
-        wait_until("the idle connections to close", || {
-            connections(&server, "streams-pub:hangup").is_empty()
-                && connections(&server, "streams-positions:hangup").is_empty()
-        });
-    }
-    publisher.publish("k", "T", "2").unwrap();
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), ["0", "1", "2"]);
-    assert_eq!(consumer.partitions()[0].connects, 1);
-    assert_eq!(warned("hangup"), [""; 0]);
+    for_modes("hangup", ALL_MODES, |mode, topic| {
+        let server = server();
+        server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let reads = streams.consumer(topic).delivery(mode).name("c");
+        // Longer than the server's timeout, so that the flusher's connection goes idle.
+        let consumer = recording(reads.persist_interval(ms(3000)), &seen)
+            .start()
+            .unwrap();
+        let publisher = streams.publisher(topic).unwrap();
+        for n in 0..2 {
+            publisher.publish("k", "T", n.to_string()).unwrap();
+            seen.wait_for(n + 1);
+            // The lane is blocked in XREAD and therefore exempt. The reclaimer of a queue is never idle.
+            wait_until("the idle connections to close", || {
+                connections(&server, &format!("streams-pub:{topic}")).is_empty()
+                    && (mode != config::Delivery::Ordered
+                        || connections(&server, "streams-positions:").is_empty())
+            });
+        }
+        publisher.publish("k", "T", "2").unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), ["0", "1", "2"]);
+        assert_eq!(consumer.partitions()[0].connects, 1);
+        assert_eq!(warned(topic), [""; 0]);
+    });
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::Persist,
+    config::{Delivery, Persist},
     consumer::{ConsumerBuilder, LeaseState},
     testing::{PrivateServer, Relay},
     *,
@@ -53,69 +53,92 @@ impl Pair {
 /// A replica still serves reads, so only the failed renewals can stop the lanes.
 #[test]
 fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
-    let pair = Pair::start();
-    let [one, _] = &pair.0;
-    fill_backlog(one, "demoted", 400);
-    let a = slow_member(&one.url(), "demoted", ms(20));
-    pair.set_replica(1, true);
-    pair.wait_for_link(1);
-    a.wait_for_call();
-    pair.set_replica(1, false);
-    pair.set_replica(0, true);
-    let demoted = Instant::now();
-    let publisher = a.streams.publisher("demoted").unwrap();
-    wait_until("a rejected publish", || {
-        match publisher.publish("k", "T", "late") {
-            Ok(_) => false,
-            Err(e) => {
-                assert!(
-                    e.is_retryable() && e.outcome() == Outcome::NotApplied,
-                    "{e}"
-                );
-                true
+    for_modes("demoted", ALL_MODES, |mode, topic| {
+        let pair = Pair::start();
+        let [one, _] = &pair.0;
+        fill_backlog(one, topic, 400);
+        let a = slow_member_with(
+            &one.url(),
+            topic,
+            |b| b.delivery(mode),
+            || thread::sleep(ms(20)),
+        );
+        pair.set_replica(1, true);
+        pair.wait_for_link(1);
+        a.wait_for_call();
+        pair.set_replica(1, false);
+        pair.set_replica(0, true);
+        let demoted = Instant::now();
+        let publisher = a.streams.publisher(topic).unwrap();
+        wait_until("a rejected publish", || {
+            match publisher.publish("k", "T", "late") {
+                Ok(_) => false,
+                Err(e) => {
+                    assert!(
+                        e.is_retryable() && e.outcome() == Outcome::NotApplied,
+                        "{e}"
+                    );
+                    true
+                }
             }
+        });
+        pair.wait_for_link(0);
+        thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
+        let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
+        assert_eq!(late, 0, "handler calls started after the leases expired");
+        assert!(
+            a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
+            "the lanes should have been busy"
+        );
+        // A work queue member has only a heartbeat, and no partition leases.
+        if mode == Delivery::WorkQueue {
+            wait_for_state(&a.consumer, 0, consumer::LaneState::LeaseExpired);
+        } else {
+            assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
         }
+        pair.set_replica(0, false);
+        let took = a.wait_for_call();
+        println!("resumed after {took:?}");
+        assert!(took < RECOVERY_LIMIT, "{took:?}");
+        publisher.publish("k", "T", "late").unwrap();
     });
-    pair.wait_for_link(0);
-    thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
-    let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
-    assert_eq!(late, 0, "handler calls started after the leases expired");
-    assert!(
-        a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
-        "the lanes should have been busy"
-    );
-    assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
-    pair.set_replica(0, false);
-    let took = a.wait_for_call();
-    println!("resumed after {took:?}");
-    assert!(took < RECOVERY_LIMIT, "{took:?}");
-    publisher.publish("k", "T", "late").unwrap();
 }
 
 /// Connections to the old primary still work but see no new data, so clients must close them.
 #[test]
 fn clients_reconnect_to_new_primary_after_demotion() {
     thread::scope(|s| {
-        s.spawn(|| run_failover("moved-idle", ms(0), |b| b));
-        s.spawn(|| run_failover("moved-busy", ms(20), |b| b));
-        s.spawn(|| run_failover("moved-sync", ms(20), |b| b.persist(Persist::SyncBatch)));
-        s.spawn(|| run_failover("moved-static", ms(20), |b| b.instance_of(0, 1)));
+        for (name, work) in [("moved-idle", ms(0)), ("moved-busy", ms(20))] {
+            s.spawn(move || {
+                for_modes(name, ALL_MODES, |mode, topic| {
+                    run_failover(topic, mode, work, |b| b)
+                })
+            });
+        }
+        let mode = Delivery::Ordered;
+        s.spawn(move || {
+            run_failover("moved-sync", mode, ms(20), |b| {
+                b.persist(Persist::SyncBatch)
+            })
+        });
+        s.spawn(move || run_failover("moved-static", mode, ms(20), |b| b.instance_of(0, 1)));
     });
 }
 
 /// Runs a failover behind one address. The lanes are busy unless `work` is zero.
 fn run_failover(
     topic: &str,
+    mode: Delivery,
     work: Duration,
     configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) {
     let pair = Pair::start();
     let [one, other] = &pair.0;
-    let name = Relay::to(one).unwrap();
-    let (streams, builder) = member_builder(&name.url(), "a", topic);
+    let relay = Relay::to(one).unwrap();
+    let (streams, builder) = member_builder(&relay.url(), "a", topic);
     let calls = Seen::default();
     let all = calls.clone();
-    let a = configure(builder)
+    let a = configure(builder.delivery(mode))
         .shared(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             all.push((m.partition(), body));
@@ -136,7 +159,7 @@ fn run_failover(
         !other.command(&read).unwrap().items().is_empty()
     });
 
-    name.redirect_to(other).unwrap();
+    relay.redirect_to(other).unwrap();
     pair.set_replica(1, false);
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
@@ -159,9 +182,10 @@ fn run_failover(
         (0..8).all(|p| all.contains(&(p, "new".to_owned())))
     });
     assert_eq!(a.owned().len(), 8);
-    let memory = |p| a.position(p).map(|s| s.id);
+    let last = |p| entries(other, topic, p).pop().unwrap().0.parse().unwrap();
+    let last: Vec<StreamId> = (0..8).map(last).collect();
     wait_until("the positions to be committed", || {
-        (0..8).all(|p| stored_position(other, topic, "c", p) == memory(p))
+        (0..8).all(|p| is_committed(other, mode, topic, p, last[p as usize]))
     });
     drop((a, streams));
 }

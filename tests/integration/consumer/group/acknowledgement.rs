@@ -432,3 +432,28 @@ fn lost_reply_creates_one_retry_or_dead_letter() {
         assert_eq!(seen.len(), 3 * expected, "{topic}");
     }
 }
+
+#[test]
+fn processed_entries_are_acknowledged_when_heartbeat_expires() {
+    let topic = "expired-member";
+    let (server, streams, _) = topic_with_messages(topic, 5);
+    let (seen, expired) = (Seen::default(), Switch::default());
+    let is_expired = expired.clone();
+    let handler = recording_handler(&seen, move |m| {
+        testing::eventually(WAIT_TIMEOUT, || m.body() != b"2" || is_expired.is_on());
+        false
+    });
+    let builder = member(&streams, topic).persist_interval(HOUR);
+    let consumer = builder.shared(handler).start().unwrap();
+    seen.wait_for(3);
+    // Renewals need HGETALL, but acknowledgements do not.
+    run_command(&server, &["ACL", "SETUSER", "default", "-hgetall"]);
+    thread::sleep(TTL);
+    expired.turn_on();
+    wait_for_state(&consumer, 0, consumer::LaneState::LeaseExpired);
+    assert_ne!(streams.health().status, health::Status::Healthy);
+    wait_until("the acknowledgements", || {
+        pending_count(&server, &stream_key(topic, 0)) == 2
+    });
+    assert_eq!(seen.len(), 3);
+}

@@ -49,6 +49,8 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
     let key = stream_key(topic, 0);
     publish(&open(&server.url(), topic, 1), topic, 0..3);
     let ids = orphan(&server, &key, 3);
+    // The proxy forwards only one `XAUTOCLAIM`, during the first scan.
+    make_idle(&server, &key, &ids);
     let cursors = Seen::<String>::default();
     let (seen_cursors, of) = (cursors.clone(), key.clone());
     let gone = ids[1..].to_vec();
@@ -277,23 +279,17 @@ fn concurrent_members_claim_each_entry_once() {
     let topic = "pending-at-once";
     let key = stream_key(topic, 0);
     publish(&open(&server.url(), topic, 1), topic, 0..500);
-    assert_eq!(orphan(&server, &key, 500).len(), 500);
+    let ids = orphan(&server, &key, 500);
     let calls = Calls::default();
-    let barrier = std::sync::Barrier::new(8);
-    let members: Vec<_> = thread::scope(|s| {
-        let start = |n| {
-            let (server, calls, barrier) = (&server, &calls, &barrier);
-            move || {
-                let streams = open_as_pod(server, topic, 1, &format!("pod-{n}"));
-                let builder = member(&streams, topic).claim_idle(ms(2000));
-                let builder = builder.claim_interval(ms(50));
-                barrier.wait();
-                builder.shared(calls.handler(ms(2))).start().unwrap()
-            }
-        };
-        let all: Vec<_> = (0..8).map(|n| s.spawn(start(n))).collect();
-        all.into_iter().map(|t| t.join().unwrap()).collect()
-    });
+    // The default idle time and heartbeat TTL rule out a second, legitimate claim from a stalled member.
+    let start = |n| {
+        let streams = open_as_pod(&server, topic, 1, &format!("pod-{n}"));
+        let builder = worker(&streams, topic).claim_interval(ms(50));
+        builder.shared(calls.handler(ms(2))).start().unwrap()
+    };
+    let members: Vec<_> = (0..8).map(start).collect();
+    members.iter().for_each(wait_until_running);
+    make_idle(&server, &key, &ids);
     calls.0.wait_for(500);
     assert_drained(&server, topic, 1);
     assert_eq!(
@@ -328,7 +324,7 @@ fn zero_claim_idle_or_interval_is_rejected() {
 fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
     let server = server();
     let pods = ["slow", "other"].map(|pod| open_as_pod(&server, "kept-alive", 1, pod));
-    let idle = 3 * SHORT;
+    let idle = ms(1200);
     let (begun, go, seen) = (
         Seen::default(),
         Arc::new(AtomicU32::new(0)),

@@ -528,3 +528,17 @@ fn max_attempts_header_lowers_retry_limit() {
     assert_eq!((all[0].attempts, all[0].deliveries), (1, 2));
     assert_eq!(all[0].reason, Some(DeadLetterReason::Retries));
 }
+
+#[test]
+fn failure_logs_count_attempts_across_retries() {
+    let topic = "logged-attempts";
+    let (_server, streams, _) = topic_with_messages(topic, 1);
+    let consumer = retrying(&streams, topic).shared(|_| Err("failed".into()));
+    let _consumer = consumer.start().unwrap();
+    wait_for_dead_letters(&streams, topic, 1);
+    let lines = logged(&[topic, "handler failed"]);
+    assert_eq!(lines.len(), 3, "{lines:#?}");
+    for (attempt, line) in (1..).zip(&lines) {
+        assert!(line.contains(&format!("attempt={attempt})")), "{line}");
+    }
+}
