@@ -12,10 +12,10 @@ use streamlane::{
 
 use crate::{
     Bench, BenchResult,
-    figures::{Case, compare},
-    floor::{Request, command, stream},
+    baseline::{Request, command, stream},
     meter::Meter,
-    source,
+    report::{Case, compare},
+    setup,
 };
 
 /// Returns a JSON body of exactly this size.
@@ -133,7 +133,7 @@ fn documents(bench: &Bench) -> BenchResult<()> {
         let cases = vec![
             Case::baseline("bare socket and simd-json", || {
                 let (mut buffers, mut failed) = (simd_json::Buffers::new(DOCUMENT.len()), false);
-                let figures = lane.baseline_read_ahead(|body| {
+                let results = lane.baseline_read_ahead(|body| {
                     let trade = simd_json::serde::from_slice_with_buffers(body, &mut buffers);
                     failed |= trade.is_err();
                     trade.map_or(0, |t: Trade<'_>| t.size())
@@ -141,7 +141,7 @@ fn documents(bench: &Bench) -> BenchResult<()> {
                 if failed {
                     Err("failed to parse a document".into())
                 } else {
-                    figures
+                    results
                 }
             }),
             Case::new("JSON handler", || lane.json()),
@@ -203,18 +203,18 @@ impl DrainBench<'_> {
     /// Baseline that handles each body while scanning, then sends the next read.
     fn baseline(&self) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
-        let (mut lap, mut request) = (meter.lap(0), self.request());
-        let (mut wire, mut cursor) = (self.bench.wire()?, b"0-0".to_vec());
-        while lap.is_running() {
-            wire.send(request.after(&cursor))?;
+        let (mut lane_meter, mut request) = (meter.lane(0), self.request());
+        let (mut connection, mut cursor) = (self.bench.connect()?, b"0-0".to_vec());
+        while lane_meter.is_running() {
+            connection.send(request.after(&cursor))?;
             let mut bytes = 0;
-            let n = wire.entries(&mut cursor, |body| bytes += sum(body))?;
+            let n = connection.entries(&mut cursor, |body| bytes += sum(body))?;
             if n == 0 {
                 return Err("the stream ended early".into());
             }
-            lap.add(n, bytes);
+            lane_meter.add(n, bytes);
         }
-        self.figures(&meter)
+        self.results(&meter)
     }
 
     /// Baseline that indexes the reply and sends the next read before handling the bodies.
@@ -223,25 +223,28 @@ impl DrainBench<'_> {
         mut handler: impl FnMut(&mut [u8]) -> usize,
     ) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
-        let (mut lap, mut request) = (meter.lap(0), self.request());
-        let (mut wire, mut cursor) = (self.bench.wire()?, b"0-0".to_vec());
+        let (mut lane_meter, mut request) = (meter.lane(0), self.request());
+        let (mut connection, mut cursor) = (self.bench.connect()?, b"0-0".to_vec());
         let mut spans = Vec::with_capacity(self.count as usize);
-        wire.send(request.after(&cursor))?;
-        while lap.is_running() {
-            let n = wire.index(&mut cursor, &mut spans)?;
+        connection.send(request.after(&cursor))?;
+        while lane_meter.is_running() {
+            let n = connection.index(&mut cursor, &mut spans)?;
             if n == 0 {
                 return Err("the stream ended early".into());
             }
-            wire.send(request.after(&cursor))?;
-            let bytes = spans.iter().map(|span| handler(wire.body(*span))).sum();
-            lap.add(n, bytes);
+            connection.send(request.after(&cursor))?;
+            let bytes = spans
+                .iter()
+                .map(|span| handler(connection.body(*span)))
+                .sum();
+            lane_meter.add(n, bytes);
         }
-        self.figures(&meter)
+        self.results(&meter)
     }
 
     /// Consumer group baseline that pipelines `XACK` for the previous batch with each read.
     fn baseline_group(&self) -> BenchResult<Vec<f64>> {
-        let (key, group) = (stream(self.topic), source::group());
+        let (key, group) = (stream(self.topic), setup::group());
         let meter = self.meter()?;
         let create = ["XGROUP", "CREATE", &key, &group, "0"];
         self.bench.server.command(&create)?;
@@ -259,9 +262,9 @@ impl DrainBench<'_> {
         ];
         let read: Vec<&[u8]> = read.iter().map(|w| w.as_bytes()).collect();
         let read = command(&[&read[..], &[b"STREAMS", key.as_bytes(), b">"]].concat());
-        let (mut lap, mut wire) = (meter.lap(0), self.bench.wire()?);
+        let (mut lane_meter, mut connection) = (meter.lane(0), self.bench.connect()?);
         let (mut out, mut ids, mut delivered) = (Vec::new(), Vec::new(), 0);
-        while lap.is_running() {
+        while lane_meter.is_running() {
             out.clear();
             if delivered > 0 {
                 let head = command(&[b"XACK", key.as_bytes(), group.as_bytes()]);
@@ -271,24 +274,25 @@ impl DrainBench<'_> {
                 out.extend_from_slice(&ids);
             }
             out.extend_from_slice(&read);
-            wire.send(&out)?;
+            connection.send(&out)?;
             let mut bytes = 0;
-            delivered = wire.group_entries(delivered > 0, &mut ids, |body| bytes += sum(body))?;
+            delivered =
+                connection.group_entries(delivered > 0, &mut ids, |body| bytes += sum(body))?;
             if delivered == 0 {
                 return Err("the stream ended early".into());
             }
-            lap.add(delivered, bytes);
+            lane_meter.add(delivered, bytes);
         }
-        self.figures(&meter)
+        self.results(&meter)
     }
 
     fn group_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.delivery(Delivery::WorkQueue).batches(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 move |batch: &Batch<'_>| {
                     let bytes = batch.messages().map(|m| sum(m.body())).sum();
-                    lap.add(batch.len(), bytes);
+                    lane_meter.add(batch.len(), bytes);
                     Ok(())
                 }
             })
@@ -298,9 +302,9 @@ impl DrainBench<'_> {
     fn group_messages(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.delivery(Delivery::WorkQueue).messages(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 move |m: &Message<'_>| {
-                    lap.add(1, sum(m.body()));
+                    lane_meter.add(1, sum(m.body()));
                     Ok(())
                 }
             })
@@ -310,10 +314,10 @@ impl DrainBench<'_> {
     fn batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.batches(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 move |batch: &Batch<'_>| {
                     let bytes = batch.messages().map(|m| sum(m.body())).sum();
-                    lap.add(batch.len(), bytes);
+                    lane_meter.add(batch.len(), bytes);
                     Ok(())
                 }
             })
@@ -323,9 +327,9 @@ impl DrainBench<'_> {
     fn messages(&self, read_ahead: bool, handler: fn(&[u8]) -> usize) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.read_ahead(read_ahead).messages(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 move |m: &Message<'_>| {
-                    lap.add(1, handler(m.body()));
+                    lane_meter.add(1, handler(m.body()));
                     Ok(())
                 }
             })
@@ -335,9 +339,9 @@ impl DrainBench<'_> {
     fn json(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.json(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 typed::<Trade<'_>>(move |trade, _| {
-                    lap.add(1, trade.size());
+                    lane_meter.add(1, trade.size());
                     Ok(())
                 })
             })
@@ -347,9 +351,9 @@ impl DrainBench<'_> {
     fn json_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.json_batches(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 typed_batch::<Trade<'_>>(move |trades, _| {
-                    lap.add(trades.len(), trades.iter().map(Trade::size).sum());
+                    lane_meter.add(trades.len(), trades.iter().map(Trade::size).sum());
                     Ok(())
                 })
             })
@@ -362,22 +366,22 @@ impl DrainBench<'_> {
         handle: impl FnOnce(ConsumerBuilder, Meter) -> ConsumerBuilder<HasHandler>,
     ) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
-        let builder = source::reader(self.bench, self.topic).batch_size(self.count);
+        let builder = setup::reader(self.bench, self.topic).batch_size(self.count);
         let consumer = handle(builder, meter.clone()).start()?;
         meter.wait()?;
         consumer.stop();
-        self.figures(&meter)
+        self.results(&meter)
     }
 
     fn meter(&self) -> BenchResult<Meter> {
         let n = self.bench.options.entries_of(self.body.len());
         if !self.filled.replace(true) {
-            source::fill(self.bench, &stream(self.topic), self.body, n)?;
+            setup::fill(self.bench, &stream(self.topic), self.body, n)?;
         }
         Meter::new(self.bench, 1, n)
     }
 
-    fn figures(&self, meter: &Meter) -> BenchResult<Vec<f64>> {
-        meter.figures(self.body.len())
+    fn results(&self, meter: &Meter) -> BenchResult<Vec<f64>> {
+        meter.results(self.body.len())
     }
 }

@@ -5,11 +5,12 @@ use std::thread;
 use streamlane::Message;
 
 use crate::{
-    Bench, BenchResult, drain,
-    figures::{Case, compare},
-    floor::{Request, partition},
+    Bench, BenchResult,
+    baseline::{Request, partition},
+    drain,
     meter::Meter,
-    source,
+    report::{Case, compare},
+    setup,
 };
 
 const BODY: usize = 100;
@@ -27,7 +28,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         }
         let (topic, per_lane) = (topic(lanes), bench.options.entries / u64::from(lanes));
         for p in 0..lanes {
-            source::fill(bench, &partition(&topic, p), &drain::body(BODY), per_lane)?;
+            setup::fill(bench, &partition(&topic, p), &drain::body(BODY), per_lane)?;
         }
         let columns = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
         let cases = vec![
@@ -48,18 +49,19 @@ fn baseline(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
     let (meter, topic) = (Meter::new(bench, lanes, per_lane)?, topic(lanes));
     thread::scope(|s| {
         let lane = |p| {
-            let (mut lap, mut request) = (meter.lap(p), Request::new(&partition(&topic, p), COUNT));
+            let (mut lane_meter, mut request) =
+                (meter.lane(p), Request::new(&partition(&topic, p), COUNT));
             let mut cursor = b"0-0".to_vec();
             move || -> BenchResult<()> {
-                let mut wire = bench.wire()?;
-                while lap.is_running() {
-                    wire.send(request.after(&cursor))?;
+                let mut connection = bench.connect()?;
+                while lane_meter.is_running() {
+                    connection.send(request.after(&cursor))?;
                     let mut bytes = 0;
-                    let n = wire.entries(&mut cursor, |body| bytes += drain::sum(body))?;
+                    let n = connection.entries(&mut cursor, |body| bytes += drain::sum(body))?;
                     if n == 0 {
                         return Err("the stream ended early".into());
                     }
-                    lap.add(n, bytes);
+                    lane_meter.add(n, bytes);
                 }
                 Ok(())
             }
@@ -68,24 +70,24 @@ fn baseline(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
         for thread in threads {
             thread.join().map_err(|_| "a reader panicked")??;
         }
-        meter.figures(BODY)
+        meter.results(BODY)
     })
 }
 
 fn messages(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, lanes, per_lane)?;
-    let laps = meter.clone();
-    let consumer = source::reader(bench, &topic(lanes))
+    let shared_meter = meter.clone();
+    let consumer = setup::reader(bench, &topic(lanes))
         .batch_size(COUNT)
         .messages(move |p| {
-            let mut lap = laps.lap(p);
+            let mut lane_meter = shared_meter.lane(p);
             move |m: &Message<'_>| {
-                lap.add(1, drain::sum(m.body()));
+                lane_meter.add(1, drain::sum(m.body()));
                 Ok(())
             }
         })
         .start()?;
     meter.wait()?;
     consumer.stop();
-    meter.figures(BODY)
+    meter.results(BODY)
 }

@@ -15,10 +15,11 @@ use rustix::net::RecvFlags;
 use streamlane::{Message, config::StartFrom, consumer::LaneState, testing::eventually};
 
 use crate::{
-    Bench, BenchResult, drain,
-    figures::{Case, compare},
-    floor::{Request, fields, stream, xadd},
+    Bench, BenchResult,
+    baseline::{Request, fields, stream, xadd},
+    drain,
     machine::{ClockSample, minimize_timer_slack, now_ns, sleep_until},
+    report::{Case, compare},
 };
 
 pub(crate) const TOPIC: &str = "latency";
@@ -47,14 +48,16 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
 fn baseline(bench: &Bench, size: usize) -> BenchResult<Vec<f64>> {
     let mut cursor = newest(bench, size)?.into_bytes();
-    let (mut wire, mut request) = (bench.wire()?, Request::new(&stream(TOPIC), 100));
+    let (mut connection, mut request) = (bench.connect()?, Request::new(&stream(TOPIC), 100));
     let mut times = Latencies::new(bench.options.paced)?;
     let deadline = now_ns() + TIMEOUT.as_nanos() as u64;
     thread::scope(|s| {
         let reader = s.spawn(move || -> BenchResult<Latencies> {
             while times.left > 0 {
-                wire.send(request.after(&cursor))?;
-                if wire.entries(&mut cursor, |body| times.add(body))? == 0 && now_ns() > deadline {
+                connection.send(request.after(&cursor))?;
+                if connection.entries(&mut cursor, |body| times.add(body))? == 0
+                    && now_ns() > deadline
+                {
                     return Err("timed out waiting for messages".into());
                 }
             }
@@ -62,19 +65,19 @@ fn baseline(bench: &Bench, size: usize) -> BenchResult<Vec<f64>> {
         });
         let used = publish(bench, size)?;
         let times = reader.join().map_err(|_| "the reader panicked")??;
-        Ok(times.figures(used))
+        Ok(times.results(used))
     })
 }
 
 fn lane(bench: &Bench, size: usize, spin: Duration) -> BenchResult<Vec<f64>> {
-    static NTH: AtomicU32 = AtomicU32::new(0);
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
     newest(bench, size)?;
     let (done, all) = mpsc::sync_channel(1);
     let lent = Mutex::new(Some(Latencies::new(bench.options.paced)?));
     let consumer = bench
         .streams
         .consumer(TOPIC)
-        .name(format!("latency-{}", NTH.fetch_add(1, Relaxed)))
+        .name(format!("latency-{}", NEXT_ID.fetch_add(1, Relaxed)))
         .start_from(StartFrom::Now)
         .spin(spin)
         .messages(move |_| {
@@ -96,9 +99,9 @@ fn lane(bench: &Bench, size: usize, spin: Duration) -> BenchResult<Vec<f64>> {
         return Err("the lane did not start".into());
     }
     let used = publish(bench, size)?;
-    let figures = all.recv_timeout(TIMEOUT)?.figures(used);
+    let results = all.recv_timeout(TIMEOUT)?.results(used);
     consumer.stop();
-    Ok(figures)
+    Ok(results)
 }
 
 /// Adds a message, and returns its id.
@@ -116,7 +119,7 @@ fn publish(bench: &Bench, size: usize) -> BenchResult<f64> {
     thread::scope(|s| {
         let publisher = s.spawn(|| -> BenchResult<f64> {
             minimize_timer_slack();
-            let mut wire = bench.wire()?;
+            let mut connection = bench.connect()?;
             let body = drain::body(size);
             let mut bytes = xadd(TOPIC, &body);
             let stamp = offset_of(&body, &bytes).ok_or("no body in the command")?;
@@ -126,13 +129,13 @@ fn publish(bench: &Bench, size: usize) -> BenchResult<f64> {
             for i in 0..bench.options.paced {
                 sleep_until(start + i * 1_000_000_000 / RATE);
                 bytes[stamp..stamp + 8].copy_from_slice(&now_ns().to_le_bytes());
-                wire.send(&bytes)?;
-                reply_lines += wire.line_ends(RecvFlags::DONTWAIT)?;
+                connection.send(&bytes)?;
+                reply_lines += connection.line_ends(RecvFlags::DONTWAIT)?;
             }
             // Wait for all replies: closing early could discard commands that the server has not
             // read.
             while reply_lines < bench.options.paced * LINES {
-                reply_lines += wire.line_ends(RecvFlags::empty())?;
+                reply_lines += connection.line_ends(RecvFlags::empty())?;
             }
             let after = ClockSample::now(bench.server_pid()?);
             Ok((after.client - before.client) as f64 / 1e3)
@@ -167,7 +170,7 @@ impl Latencies {
         self.left -= 1;
     }
 
-    fn figures(&self, used_us: f64) -> Vec<f64> {
+    fn results(&self, used_us: f64) -> Vec<f64> {
         let at = |q| self.took.value_at_quantile(q) as f64 / 1e3;
         vec![at(0.5), at(0.99), used_us / self.took.len() as f64]
     }

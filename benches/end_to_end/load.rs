@@ -21,16 +21,16 @@ pub(crate) const COLUMNS: [&str; 5] = [
 const HEAD_START_NS: u64 = 2_000_000;
 
 /// Runs one caller that publishes `messages` messages per call.
-pub(crate) fn alone(
+pub(crate) fn run_single(
     bench: &Bench,
     messages: usize,
     call: impl FnMut() -> BenchResult<()> + Send,
 ) -> BenchResult<Vec<f64>> {
-    together(bench, messages, vec![call])
+    run_concurrent(bench, messages, vec![call])
 }
 
 /// Runs each caller on its own thread.
-pub(crate) fn together<C>(
+pub(crate) fn run_concurrent<C>(
     bench: &Bench,
     messages: usize,
     mut callers: Vec<C>,

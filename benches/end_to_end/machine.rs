@@ -90,7 +90,7 @@ pub(crate) struct ClockSample {
 impl ClockSample {
     pub(crate) fn now(server_pid: u32) -> Self {
         Self {
-            server: used_by(server_pid),
+            server: cpu_time(server_pid),
             client: nanos(clock_gettime(ClockId::ProcessCPUTime)),
             at: now_ns(),
         }
@@ -122,7 +122,7 @@ fn nanos(t: Timespec) -> u64 {
 }
 
 /// Returns the CPU time of all threads of a process, skipping unreadable ones.
-fn used_by(pid: u32) -> u64 {
+fn cpu_time(pid: u32) -> u64 {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return 0;
     };
@@ -134,7 +134,7 @@ fn used_by(pid: u32) -> u64 {
 }
 
 /// Describes the machine and the benchmark setup.
-pub(crate) fn conditions(rounds: usize, placement: &Placement) -> String {
+pub(crate) fn describe_environment(rounds: usize, placement: &Placement) -> String {
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let cpu = info
         .lines()
@@ -144,7 +144,7 @@ pub(crate) fn conditions(rounds: usize, placement: &Placement) -> String {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     format!(
         "machine: {cpu}, {} cores, Linux {}, load {}\n\
-         server on {:?}, client on {:?} of the cores; {rounds} rounds; figures: median [min-max]",
+         server on {:?}, client on {:?} of the cores; {rounds} rounds; results: median [min-max]",
         placement.of,
         kernel.trim(),
         load.split(' ').next().unwrap_or("?"),

@@ -10,20 +10,20 @@
     clippy::disallowed_methods
 )]
 
+mod baseline;
+mod contention;
 mod drain;
-mod figures;
-mod floor;
 mod lanes;
-mod large;
+mod large_messages;
 mod latency;
 mod load;
 mod machine;
 mod meter;
 mod options;
-mod paths;
-mod sharing;
-mod source;
-mod upkeep;
+mod overhead;
+mod publish;
+mod report;
+mod setup;
 
 use std::{error::Error, io, process::ExitCode};
 
@@ -62,10 +62,13 @@ impl Bench {
         };
         let (version, engine) = (env!("CARGO_PKG_VERSION"), server.engine()?);
         println!("streamlane {version} on {engine}, {transport}");
-        println!("{}", machine::conditions(options.rounds, &placement));
+        println!(
+            "{}",
+            machine::describe_environment(options.rounds, &placement)
+        );
         println!("x: ratio to a baseline");
         let topic = || TopicSettings::default().partitions(1);
-        let settings = [latency::TOPIC, paths::TOPIC, sharing::TOPIC]
+        let settings = [latency::TOPIC, publish::TOPIC, contention::TOPIC]
             .into_iter()
             .fold(Settings::default(), |s, name| {
                 s.with_topic(name, topic().max_len(MAX_LEN))
@@ -74,19 +77,19 @@ impl Bench {
             s.with_topic(drain::topic(*body), topic().max_len(100_000_000))
         });
         let several = options.lanes.iter().map(|n| (lanes::topic(*n), *n));
-        let several = several.chain([(upkeep::TOPIC.to_owned(), upkeep::LANES)]);
+        let several = several.chain([(overhead::TOPIC.to_owned(), overhead::LANES)]);
         let settings = several.fold(settings, |s, (name, n)| {
             s.with_topic(
                 name,
                 TopicSettings::default().partitions(n).max_len(100_000_000),
             )
         });
-        let settings = [drain::DOCUMENTS, large::TOPIC]
+        let settings = [drain::DOCUMENTS, large_messages::TOPIC]
             .into_iter()
             .fold(settings, |s, name| {
                 s.with_topic(name, topic().max_len(100_000_000))
             });
-        let buffer = ProducerSettings::new(paths::TOPIC).max_queue(paths::QUEUE);
+        let buffer = ProducerSettings::new(publish::TOPIC).max_queue(publish::QUEUE);
         let settings = settings.with_producer(buffer).connection_string(url);
         let streams = Streams::open(settings)?;
         Ok(Self {
@@ -97,11 +100,11 @@ impl Bench {
     }
 
     /// A bare connection to the server.
-    pub(crate) fn wire(&self) -> io::Result<floor::RawConnection> {
+    pub(crate) fn connect(&self) -> io::Result<baseline::RawConnection> {
         if self.options.unix {
-            floor::RawConnection::unix(&self.server.socket_path())
+            baseline::RawConnection::unix(&self.server.socket_path())
         } else {
-            floor::RawConnection::tcp(self.server.port())
+            baseline::RawConnection::tcp(self.server.port())
         }
     }
 
@@ -117,11 +120,11 @@ fn run() -> BenchResult<()> {
     };
     let bench = Bench::open(options)?;
     drain::measure(&bench)?;
-    paths::measure(&bench)?;
-    sharing::measure(&bench)?;
+    publish::measure(&bench)?;
+    contention::measure(&bench)?;
     lanes::measure(&bench)?;
-    large::measure(&bench)?;
-    upkeep::measure(&bench)?;
+    large_messages::measure(&bench)?;
+    overhead::measure(&bench)?;
     latency::measure(&bench)
 }
 

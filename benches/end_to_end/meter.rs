@@ -52,7 +52,7 @@ impl Meter {
     }
 
     /// Returns the counter for one lane.
-    pub(crate) fn lap(&self, lane: u32) -> LaneMeter {
+    pub(crate) fn lane(&self, lane: u32) -> LaneMeter {
         LaneMeter {
             meter: self.clone(),
             lane: lane as usize,
@@ -76,13 +76,13 @@ impl Meter {
 
     /// Verifies the total body size. Returns thousands of messages per second, and the client and
     /// server CPU nanoseconds per message.
-    pub(crate) fn figures(&self, body: usize) -> BenchResult<Vec<f64>> {
+    pub(crate) fn results(&self, body: usize) -> BenchResult<Vec<f64>> {
         let all = self.0.per_lane * self.0.lanes.len() as u64;
-        self.figures_of(all * body as u64)
+        self.results_with_checksum(all * body as u64)
     }
 
-    /// Like [`figures`](Self::figures), but verifies an arbitrary checksum.
-    pub(crate) fn figures_of(&self, sum: u64) -> BenchResult<Vec<f64>> {
+    /// Like [`results`](Self::results), but verifies an arbitrary checksum.
+    pub(crate) fn results_with_checksum(&self, sum: u64) -> BenchResult<Vec<f64>> {
         if self.0.sum.load(Relaxed) != sum {
             return Err("checksum mismatch: messages were lost or duplicated".into());
         }

@@ -13,9 +13,9 @@
     clippy::disallowed_methods
 )]
 
-mod canned;
 mod expected;
 mod paths;
+mod stub_server;
 
 use std::{
     env,
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
             }
             Ok(true)
         }
-        ["repeat", socket, upstream] => canned::serve(socket, upstream).map(|()| true),
+        ["repeat", socket, upstream] => stub_server::serve(socket, upstream).map(|()| true),
         ["run", name, messages, url] => paths::run(name, messages, url).map(|()| true),
         // Under `cargo test --benches`, only check that this builds.
         _ if !args.contains(&"--bench") => Ok(true),
@@ -122,7 +122,7 @@ struct StubServer {
 impl StubServer {
     fn start(upstream: &PrivateServer) -> BenchResult<Self> {
         let directory = upstream.dir().to_owned();
-        let socket = directory.join("canned.sock");
+        let socket = directory.join("stub.sock");
         let process = Command::new(env::current_exe()?)
             .arg("repeat")
             .args([&socket, &upstream.socket_path()])

@@ -21,7 +21,7 @@ def parse(lines):
             if title := TITLE.match(line):
                 servers[title[1]] = table
         elif row := ROW.match(line):
-            table["bare socket" if row[1] == "floor" else row[1]] = float(row[2])
+            table[row[1]] = float(row[2])
     return servers
 
 

@@ -56,7 +56,7 @@ fn exit_status_distinguishes_success_violation_and_bad_input() {
     assert_eq!(run(&["--open", h]).0, Some(0));
     assert_eq!(run(&["--help"]).0, Some(0));
 
-    for (args, complaint) in [
+    for (args, expected) in [
         (&[][..], "no log given"),
         (&[p, n], "not an event"),
         (&["/nowhere/at/all"], "No such file"),
@@ -65,7 +65,7 @@ fn exit_status_distinguishes_success_violation_and_bad_input() {
     ] {
         let (status, out, err) = run(args);
         assert_eq!((status, out.as_str()), (Some(2), ""), "{err}");
-        assert!(err.contains(complaint), "{err}");
+        assert!(err.contains(expected), "{err}");
     }
     for path in [published, handled, again, noise] {
         fs::remove_file(path).unwrap();

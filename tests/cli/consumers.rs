@@ -195,8 +195,8 @@ fn reset_of_running_consumer_requires_force() {
     );
     assert!(refused.out.contains("has a live owner"), "{refused:?}");
     // The error is reported before the confirmation prompt.
-    let unasked = run(&server, &args[..args.len() - 1]);
-    assert_eq!((unasked.status, unasked.err), (2, refused.err));
+    let unconfirmed = run(&server, &args[..args.len() - 1]);
+    assert_eq!((unconfirmed.status, unconfirmed.err), (2, refused.err));
     run(&server, &[&args[..], &["--force"]].concat()).stdout(0);
     let again = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 20;
     assert!(eventually(TIMEOUT, again), "{:?}", consumer.partitions());

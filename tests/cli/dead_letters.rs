@@ -1,37 +1,8 @@
 //! `streamlane dead-letters`.
 
-use std::time::Duration;
-
-use streamlane::{
-    Message, Settings, Streams,
-    config::TopicSettings,
-    testing::{PrivateServer, eventually},
-};
+use streamlane::{Message, Settings, Streams, config::TopicSettings, testing::PrivateServer};
 
 use crate::support::*;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
-const DEAD_LETTERS: &str = "re:d:{lost}:billing";
-
-/// Creates a single-partition topic and dead-letters its `n` messages.
-pub(crate) fn with_dead_letters(n: u32) -> PrivateServer {
-    let server = server();
-    dead_letter_all(&seed_topic(&server, "lost", 1, n), &server, n);
-    server
-}
-
-/// Runs a consumer that dead-letters every message.
-fn dead_letter_all(streams: &Streams, server: &PrivateServer, messages: u32) {
-    let consumer = streams
-        .consumer("lost")
-        .name("billing")
-        .dead_letter_after(0);
-    let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such\taccount".into()));
-    let consumer = consumer.start().unwrap();
-    let all_stored = || number(server, &format!("XLEN {DEAD_LETTERS}")) == i64::from(messages);
-    assert!(eventually(TIMEOUT, all_stored));
-    drop(consumer);
-}
 
 fn dead_letters(server: &PrivateServer, subcommand: &str, more: &[&str]) -> CliOutput {
     run(

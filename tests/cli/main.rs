@@ -3,19 +3,19 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod cancellation;
 mod check;
-mod clustered;
+mod cluster;
 mod consumers;
 mod dead_letters;
 mod demo;
 mod doctor;
 mod errors;
 mod help;
-mod jobs;
-mod progress;
 mod publishing;
-mod reading;
 mod runbooks;
 mod safeguards;
+mod status;
 mod support;
+mod tail;
 mod topics;

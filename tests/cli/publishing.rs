@@ -2,13 +2,13 @@
 
 use crate::support::*;
 
-const STREAM: &str = "re:s:{said}:0";
+const STREAM: &str = "re:s:{output}:0";
 
 #[test]
 fn publish_stores_all_message_fields() {
     let server = server();
-    topic(&server, "said", 1);
-    let args = ["publish", "said", "--type", "Note"];
+    topic(&server, "output", 1);
+    let args = ["publish", "output", "--type", "Note"];
     let publish = |more: &[&str]| run(&server, &[&args, more].concat());
 
     let id = publish(&["hello"]).stdout(0);
@@ -54,8 +54,8 @@ fn publish_stores_all_message_fields() {
 #[test]
 fn input_lines_are_published_in_order() {
     let server = server();
-    topic(&server, "said", 1);
-    let args = ["publish", "said", "--type", "Line"];
+    topic(&server, "output", 1);
+    let args = ["publish", "output", "--type", "Line"];
     let input: Vec<_> = (0..1300).map(|n| format!("line {n}\n")).collect();
     let input = input.concat();
     let output = run_with(

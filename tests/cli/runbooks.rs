@@ -211,7 +211,7 @@ fn position(server: &PrivateServer, consumer: &str, partition: u32) -> String {
     stored.text().split('|').next().unwrap().to_owned()
 }
 
-fn replay(book: &mut Runbook) {
+fn replay(runbook: &mut Runbook) {
     let (server, streams) = orders(2);
     // IDs just before, at and after 2026-01-31T08:00:00Z.
     let all = [
@@ -233,13 +233,13 @@ fn replay(book: &mut Runbook) {
     let positions = || [0, 1].map(|p| position(&server, "billing", p));
     assert_eq!(positions(), ends);
 
-    let shown = book.run_unconfirmed(&server, 0, 0);
+    let shown = runbook.run_unconfirmed(&server, 0, 0);
     assert!(
         shown.contains("rewind") && shown.contains("--apply"),
         "{shown}"
     );
     assert_eq!(positions(), ends);
-    book.run_confirmed(&server, 1);
+    runbook.run_confirmed(&server, 1);
     assert_eq!(query(&server, "XLEN re:s:{orders}:0").int(), Some(3));
 
     let (consumer, handled) = consume(&streams, "billing");
@@ -248,7 +248,7 @@ fn replay(book: &mut Runbook) {
     assert_eq!(positions(), ends);
 }
 
-fn owners(book: &mut Runbook) {
+fn owners(runbook: &mut Runbook) {
     let (server, streams) = orders(3);
     let id = add(&server, 1, "*", "x");
     let (consumer, handled) = consume(&streams, "billing");
@@ -258,7 +258,7 @@ fn owners(book: &mut Runbook) {
         (0..3).all(leased)
     };
     assert!(eventually(TIMEOUT, all_leased));
-    let text = book.run_unconfirmed(&server, 0, 0);
+    let text = runbook.run_unconfirmed(&server, 0, 0);
     for partition in 0..3 {
         let lease = query(
             &server,
@@ -273,16 +273,20 @@ fn owners(book: &mut Runbook) {
             "{lease}: {line}"
         );
     }
-    let listed = book.run_unconfirmed(&server, 1, 0);
+    let listed = runbook.run_unconfirmed(&server, 1, 0);
     let line = listed.lines().find(|l| l.starts_with("billing"));
     assert!(line.is_some(), "{listed}");
     assert_eq!(number(&server, "HLEN re:c:{orders}"), 1);
 
     drop(consumer);
-    assert!(book.run_unconfirmed(&server, 0, 1).contains("unassigned"));
+    assert!(
+        runbook
+            .run_unconfirmed(&server, 0, 1)
+            .contains("unassigned")
+    );
 }
 
-fn stuck(book: &mut Runbook) {
+fn stuck(runbook: &mut Runbook) {
     let (server, streams) = orders(4);
     for (id, body) in [(0, "x"), (5, "bad"), (6, "y"), (7, "z")] {
         add(&server, 3, &format!("172600000000{id}-0"), body);
@@ -300,19 +304,19 @@ fn stuck(book: &mut Runbook) {
         consumer.partitions()
     );
 
-    let status = book.run_unconfirmed(&server, 0, 0);
+    let status = runbook.run_unconfirmed(&server, 0, 0);
     let line = status.lines().nth(4).unwrap();
     let words: Vec<_> = line.split_whitespace().collect();
     assert_eq!(words[..3], ["3", "behind", "3"], "{status}");
     assert!(words.contains(&"1726000000000-0"), "{status}");
-    let tail = book.run_unconfirmed(&server, 1, 0);
+    let tail = runbook.run_unconfirmed(&server, 1, 0);
     assert!(
         tail.contains("1726000000005-0") && !tail.contains("1726000000006-0"),
         "{tail}"
     );
-    assert!(book.run_unconfirmed(&server, 2, 0).contains("bad"));
+    assert!(runbook.run_unconfirmed(&server, 2, 0).contains("bad"));
 
-    book.run_confirmed(&server, 3);
+    runbook.run_confirmed(&server, 3);
     let past = ["1726000000000-0", "1726000000006-0", "1726000000007-0"];
     wait_for(&handled, &past);
     let stored = || position(&server, "billing", 3) == past[2];
@@ -321,7 +325,7 @@ fn stuck(book: &mut Runbook) {
     drop(consumer);
 }
 
-fn full(book: &mut Runbook) {
+fn full(runbook: &mut Runbook) {
     let (server, streams) = orders(2);
     let body = "x".repeat(20_000);
     let id = |n: u32| format!("1726000000{n:03}-0");
@@ -351,23 +355,31 @@ fn full(book: &mut Runbook) {
     run(&server, &trim).stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{orders}:0"), 204);
 
-    let doctor = book.run_unconfirmed(&server, 0, 1);
+    let doctor = runbook.run_unconfirmed(&server, 0, 1);
     assert!(doctor.contains("error   memory"), "{doctor}");
-    assert_eq!(book.run_unconfirmed(&server, 1, 0), "orders\n");
-    assert!(book.run_unconfirmed(&server, 2, 0).contains("204 entries"));
-    assert!(book.run_unconfirmed(&server, 3, 0).contains("old-billing"));
-    book.run_confirmed(&server, 4);
+    assert_eq!(runbook.run_unconfirmed(&server, 1, 0), "orders\n");
+    assert!(
+        runbook
+            .run_unconfirmed(&server, 2, 0)
+            .contains("204 entries")
+    );
+    assert!(
+        runbook
+            .run_unconfirmed(&server, 3, 0)
+            .contains("old-billing")
+    );
+    runbook.run_confirmed(&server, 4);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:old-billing"), 0);
     assert_eq!(number(&server, "HEXISTS re:c:{orders} old-billing"), 0);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:billing"), 1);
-    book.run_confirmed(&server, 5);
+    runbook.run_confirmed(&server, 5);
     // The entry at the committed position is kept too.
     unread.insert(0, id(199));
     assert_eq!(ids(&server, "re:s:{orders}:0"), unread);
     run(&server, &publish).stdout(0);
 }
 
-fn dead_letters(book: &mut Runbook) {
+fn dead_letters(runbook: &mut Runbook) {
     const LETTERS: &str = "re:d:{orders}:billing";
     let (server, streams) = orders(1);
     for body in ["first", "second"] {
@@ -394,30 +406,30 @@ fn dead_letters(book: &mut Runbook) {
     }
     assert_eq!(ids(&server, LETTERS), names);
 
-    let listed = book.run_unconfirmed(&server, 0, 0);
+    let listed = runbook.run_unconfirmed(&server, 0, 0);
     for word in ["no such account", names[0], names[1]] {
         assert!(listed.contains(word), "{word}: {listed}");
     }
-    let shown = book.run_unconfirmed(&server, 1, 0);
+    let shown = runbook.run_unconfirmed(&server, 1, 0);
     assert!(
         shown.contains("first") && !shown.contains("second"),
         "{shown}"
     );
-    book.run_confirmed(&server, 2);
+    runbook.run_confirmed(&server, 2);
     let stream = ids(&server, "re:s:{orders}:0");
     assert_eq!(stream.len(), 3);
     let again = fields(&server, "re:s:{orders}:0", &stream[2]);
     assert!(again.contains(&("b".into(), "first".into())), "{again:?}");
     let meta = query(&server, "HVALS re:d:{orders}:billing:meta");
-    let noted = meta.items().iter().map(Reply::text);
-    assert_eq!(noted.filter(|v| v.ends_with(&stream[2])).count(), 1);
+    let recorded = meta.items().iter().map(Reply::text);
+    assert_eq!(recorded.filter(|v| v.ends_with(&stream[2])).count(), 1);
     assert_eq!(ids(&server, LETTERS), names);
-    book.run_confirmed(&server, 3);
+    runbook.run_confirmed(&server, 3);
     assert_eq!(number(&server, &format!("XLEN {LETTERS}")), 0);
     assert_eq!(ids(&server, "re:s:{orders}:0"), stream);
 }
 
-fn cluster(book: &mut Runbook) {
+fn cluster(runbook: &mut Runbook) {
     let server = PrivateServer::builder().tcp().start().unwrap();
     topic(&server, "orders", 2);
     let streams = Streams::connect(server.url()).unwrap();
@@ -440,14 +452,18 @@ fn cluster(book: &mut Runbook) {
 
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |n: usize| cluster.nodes()[n].port();
-    book.names = vec![
+    runbook.names = vec![
         (NODES, cluster.url()),
         ("10.0.0.1:7000", format!("127.0.0.1:{}", port(0))),
         ("127.0.0.1:6379", format!("127.0.0.1:{}", server.port())),
     ];
-    assert!(book.run_unconfirmed(&server, 0, 1).contains("unassigned"));
+    assert!(
+        runbook
+            .run_unconfirmed(&server, 0, 1)
+            .contains("unassigned")
+    );
     let keys = query(&server, "DBSIZE").int();
-    book.run_unconfirmed(&server, 1, 0);
+    runbook.run_unconfirmed(&server, 1, 0);
     assert_eq!(
         query(&server, "DBSIZE").int(),
         keys,
@@ -457,10 +473,11 @@ fn cluster(book: &mut Runbook) {
     assert_eq!(Some(cluster.nodes().iter().map(key_count).sum()), keys);
     // `doctor` exits with 1 because the test cluster has persistence disabled.
     assert!(
-        book.run_unconfirmed(&server, 2, 1)
+        runbook
+            .run_unconfirmed(&server, 2, 1)
             .contains("part of a cluster")
     );
-    let status = book.run_unconfirmed(&server, 3, 1);
+    let status = runbook.run_unconfirmed(&server, 3, 1);
     assert!(
         status.contains("1726000000003-0") && status.contains("dead letters 1"),
         "{status}"

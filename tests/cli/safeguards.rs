@@ -2,7 +2,7 @@
 
 use streamlane::testing::PrivateServer;
 
-use crate::{dead_letters::with_dead_letters, support::*};
+use crate::support::*;
 
 fn cli(server: &PrivateServer, line: &str) -> CliOutput {
     run(server, &line.split(' ').collect::<Vec<_>>())
@@ -19,13 +19,13 @@ fn refused(server: &PrivateServer, line: &str, status: i32) -> CliOutput {
             .to_owned()
     };
     let before = writes();
-    let said = cli(server, line);
+    let output = cli(server, line);
     assert_eq!(
-        (said.status, writes()),
+        (output.status, writes()),
         (status, before),
-        "{line}: {said:?}"
+        "{line}: {output:?}"
     );
-    said
+    output
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn discarding_unprocessed_messages_needs_force() {
         for command in setup {
             query(&server, command);
         }
-        let said = refused(&server, &format!("{line} -y"), 2);
-        assert!(said.err.contains("--force"), "{line}: {said:?}");
+        let output = refused(&server, &format!("{line} -y"), 2);
+        assert!(output.err.contains("--force"), "{line}: {output:?}");
         cli(&server, &format!("{line} -y --force")).stdout(0);
     }
 }

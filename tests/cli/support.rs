@@ -5,6 +5,7 @@ use std::{
     io::{Read, Write},
     os::unix::fs::OpenOptionsExt,
     process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
 
 use rustix::{
@@ -15,9 +16,12 @@ use rustix::{
 };
 use serde_json::Value;
 use streamlane::{
-    Streams,
-    testing::{PrivateServer, Reply},
+    Message, Streams,
+    testing::{PrivateServer, Reply, eventually},
 };
+
+pub(crate) const DEAD_LETTERS: &str = "re:d:{lost}:billing";
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds a `streamlane` command with empty stdin.
 pub(crate) fn program(args: &[&str]) -> Command {
@@ -225,4 +229,24 @@ impl Terminal {
         }
         seen
     }
+}
+
+/// Creates a single-partition topic and dead-letters its `n` messages.
+pub(crate) fn with_dead_letters(n: u32) -> PrivateServer {
+    let server = server();
+    dead_letter_all(&seed_topic(&server, "lost", 1, n), &server, n);
+    server
+}
+
+/// Runs a consumer that dead-letters every message.
+pub(crate) fn dead_letter_all(streams: &Streams, server: &PrivateServer, messages: u32) {
+    let consumer = streams
+        .consumer("lost")
+        .name("billing")
+        .dead_letter_after(0);
+    let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such\taccount".into()));
+    let consumer = consumer.start().unwrap();
+    let all_stored = || number(server, &format!("XLEN {DEAD_LETTERS}")) == i64::from(messages);
+    assert!(eventually(TIMEOUT, all_stored));
+    drop(consumer);
 }

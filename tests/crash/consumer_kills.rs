@@ -64,7 +64,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
         let consumer = streams.consumer(TOPIC).name(name).persist(persist);
         consumer.shared(|_: &Message<'_>| Ok(())).start().unwrap()
     };
-    let _careful = start("careful", Persist::SyncMessage);
+    let _sync_consumer = start("careful", Persist::SyncMessage);
     let lazy = start(CONSUMER, Persist::AsyncBatch);
     let publisher = streams.publisher(TOPIC).unwrap();
     // Wait for two flushes, which gives both flushers time to connect.
@@ -102,14 +102,14 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
     let load = Load::start(&open(&server.url()), &logs.published, scenario.pause);
-    let life = |n: u64| WorkerConfig {
+    let worker_config = |n: u64| WorkerConfig {
         commit_policy: scenario.keeps,
         work: scenario.work,
         batches: n % 2 == 1,
         ..WorkerConfig::new(&server, &logs, format!("life-{n}"))
     };
     for n in 0..kills {
-        let worker = Worker::start(life(n));
+        let worker = Worker::start(worker_config(n));
         // Kill some workers during startup.
         if n == 0 || !rng.one_in(6) {
             worker.await_ready();
@@ -130,7 +130,7 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
         expire_leases(&server, CONSUMER);
     }
     eprintln!("{description}: {}", load.finish());
-    Worker::start(life(kills)).drain();
+    Worker::start(worker_config(kills)).drain();
     let report = logs.check(Rules {
         duplicate_window: INTERVAL + SLACK,
         ..Rules::default()

@@ -63,7 +63,7 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         before = letters;
         n += 1;
     }
-    eprintln!("parking: {}; {before} dead letters", load.finish());
+    eprintln!("dead-lettering: {}; {before} dead letters", load.finish());
     Worker::start(worker_config(n)).drain();
     let letters = assert_consistent(&server);
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
@@ -82,7 +82,7 @@ fn assert_consistent(server: &PrivateServer) -> usize {
     let letters = format!("re:d:{{{TOPIC}}}:{CONSUMER}");
     let snapshot = ["EVAL", SNAPSHOT_SCRIPT, "2", &positions_key(), &letters];
     let snapshot = server.command(&snapshot).unwrap();
-    let mut parked: Vec<BTreeSet<StreamId>> = vec![BTreeSet::new(); PARTITIONS as usize];
+    let mut dead_lettered: Vec<BTreeSet<StreamId>> = vec![BTreeSet::new(); PARTITIONS as usize];
     let entries = snapshot.items()[1].items();
     for entry in entries {
         let field = |name: &str| {
@@ -94,20 +94,23 @@ fn assert_consistent(server: &PrivateServer) -> usize {
             field("!last").parse().unwrap(),
         );
         assert!(
-            parked[partition].insert(id),
+            dead_lettered[partition].insert(id),
             "{partition} {id} was dead-lettered twice"
         );
     }
     let positions = snapshot.items()[0].items().chunks(2);
     let positions: Vec<_> = positions.map(|p| (p[0].text(), p[1].text())).collect();
-    for (partition, parked) in (0..PARTITIONS).zip(&parked) {
+    for (partition, dead_lettered) in (0..PARTITIONS).zip(&dead_lettered) {
         let stored = positions.iter().find(|(p, _)| *p == partition.to_string());
         let position = stored.map_or(StreamId::MIN, |(_, value)| {
             value.split('|').next().unwrap().parse().unwrap()
         });
         let mut committed = failing(server, partition);
         committed.retain(|id| *id <= position);
-        assert_eq!(*parked, committed, "partition {partition} at {position}");
+        assert_eq!(
+            *dead_lettered, committed,
+            "partition {partition} at {position}"
+        );
     }
     entries.len()
 }

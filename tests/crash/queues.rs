@@ -369,13 +369,13 @@ return {n, missing}";
         });
         let ended: BTreeSet<String> = self.ended();
         let frozen = self.calls_spanning_a_freeze();
-        for double in &report.duplicates {
-            let late = double.exposure > INTERVAL + SLACK;
+        for duplicate in &report.duplicates {
+            let late = duplicate.exposure > INTERVAL + SLACK;
             // A worker frozen at the end of a call cannot detect the takeover. It may finish
             // before or after the new owner.
-            let woke = ended.contains(&*double.again_by.instance)
-                || frozen.contains(&(double.message.partition, double.message.id));
-            assert!(!late || woke, "{description}: {double}");
+            let was_resumed = ended.contains(&*duplicate.again_by.instance)
+                || frozen.contains(&(duplicate.message.partition, duplicate.message.id));
+            assert!(!late || was_resumed, "{description}: {duplicate}");
         }
 
         self.replay(&groups, &letters);

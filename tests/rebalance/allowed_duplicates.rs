@@ -109,8 +109,8 @@ impl AllowedDuplicates {
         for overlap in &report.overlaps {
             assert!(allowed.explains(overlap), "{overlap}");
         }
-        let doubles = report.duplicates.iter();
-        let unexplained: Vec<_> = doubles.filter(|d| !allowed.covers(d, window)).collect();
+        let duplicates = report.duplicates.iter();
+        let unexplained: Vec<_> = duplicates.filter(|d| !allowed.covers(d, window)).collect();
         let shown = unexplained.iter().take(10).map(ToString::to_string);
         assert!(
             unexplained.is_empty(),

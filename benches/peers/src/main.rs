@@ -1,15 +1,12 @@
 //! Compares streamlane with other Redis clients on identical workloads:
 //! `cargo run --release --manifest-path benches/peers/Cargo.toml --features hiredis -- --help`.
 //!
-//! Each ratio is the median of the per-round ratios to the bare socket (`floor`) or the `redis`
+//! Each ratio is the median of the per-round ratios to the bare socket or the `redis`
 //! crate. A checksum verifies that all clients read the same data.
 
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
-#[path = "../../end_to_end/figures.rs"]
-mod figures;
-#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
-#[path = "../../end_to_end/floor.rs"]
-mod floor;
+#[path = "../../end_to_end/baseline.rs"]
+mod baseline;
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/load.rs"]
 mod load;
@@ -21,23 +18,26 @@ mod machine;
 mod meter;
 mod options;
 mod peers;
-mod site;
+#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
+#[path = "../../end_to_end/report.rs"]
+mod report;
 mod table;
 mod versions;
+mod workload;
 
 use std::{env, error::Error, path::Path, process::ExitCode};
 
 use streamlane::testing::PrivateServer;
 
 use self::{
-    figures::Case,
-    load::alone,
+    load::run_single,
     machine::Placement,
     meter::Meter,
     options::Options,
     peers::Peer,
-    site::{Bodies, FilledStream, Workload, TARGET},
+    report::Case,
     table::{Columns, compare, is_reliable},
+    workload::{Bodies, FilledStream, TARGET, Workload},
 };
 
 pub(crate) type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -109,12 +109,14 @@ impl Bench {
             let body = &*Bodies::new(size).next().to_vec().leak();
             for &transport in &self.options.transports {
                 for &count in &self.options.counts {
-                    let site = Workload::new(&self.server, transport, &filled.topic, body, count);
-                    unreliable += usize::from(!self.drain(&site, &filled)?);
+                    let workload =
+                        Workload::new(&self.server, transport, &filled.topic, body, count);
+                    unreliable += usize::from(!self.drain(&workload, &filled)?);
                 }
-                for how in &PUBLISHING {
-                    let site = Workload::new(&self.server, transport, TARGET, body, how.messages);
-                    self.publish(&site, how)?;
+                for method in &PUBLISHING {
+                    let workload =
+                        Workload::new(&self.server, transport, TARGET, body, method.messages);
+                    self.publish(&workload, method)?;
                 }
             }
             filled.clear(&self.server)?;
@@ -123,34 +125,39 @@ impl Bench {
     }
 
     /// Measures draining a prefilled stream. Returns whether the results are reliable.
-    fn drain(&self, site: &Workload, filled: &FilledStream) -> BenchResult<bool> {
-        let cases = peers::on(site).map(|peer| {
+    fn drain(&self, workload: &Workload, filled: &FilledStream) -> BenchResult<bool> {
+        let cases = peers::on(workload).map(|peer| {
             Case::new(peer.reads, move || {
-                let mut client = (peer.open)(site)?;
+                let mut client = (peer.open)(workload)?;
                 let meter = Meter::new(self, 1, filled.entries)?;
                 client.drain(&meter)?;
                 meter.wait()?;
-                meter.figures_of(filled.sum)
+                meter.results_with_checksum(filled.sum)
             })
         });
-        let title = format!("drain: {}, {site}, batches of {}", self.engine, site.batch);
+        let title = format!(
+            "drain: {}, {workload}, batches of {}",
+            self.engine, workload.batch
+        );
         let columns = [("k msg/s", 0), ("client CPU ns/msg", 1)];
         let times = compare(&self.options, &title, &columns, cases.collect())?;
         Ok(is_reliable(times))
     }
 
-    fn publish(&self, site: &Workload, how: &Publishing) -> BenchResult<()> {
-        let cases = peers::on(site).filter_map(|peer| {
+    fn publish(&self, workload: &Workload, method: &Publishing) -> BenchResult<()> {
+        let cases = peers::on(workload).filter_map(|peer| {
             Some(Case::new(peer.publishes?, move || {
-                let mut client = (peer.open)(site)?;
-                let figures = alone(self, site.batch as usize, || (how.call)(&mut *client))?;
+                let mut client = (peer.open)(workload)?;
+                let results = run_single(self, workload.batch as usize, || {
+                    (method.call)(&mut *client)
+                })?;
                 drop(client);
-                site.clear(&self.server)?;
-                Ok(figures)
+                workload.clear(&self.server)?;
+                Ok(results)
             }))
         });
-        let title = format!("publish: {}, {site}, {}", self.engine, how.title);
-        compare(&self.options, &title, how.columns, cases.collect())?;
+        let title = format!("publish: {}, {workload}, {}", self.engine, method.title);
+        compare(&self.options, &title, method.columns, cases.collect())?;
         Ok(())
     }
 }
@@ -164,9 +171,12 @@ fn run() -> BenchResult<()> {
     let placement = Placement::new(options.cores)?;
     println!("$ {COMMAND} -- {}", args.join(" "));
     println!("{}", versions::clients());
-    println!("{}", machine::conditions(options.rounds, &placement));
     println!(
-        "the bare socket (floor) and streamlane read at most 256 KiB per request, regardless of \
+        "{}",
+        machine::describe_environment(options.rounds, &placement)
+    );
+    println!(
+        "the bare socket and streamlane read at most 256 KiB per request, regardless of \
      batch size"
     );
     let mut unreliable = 0;

@@ -2,9 +2,9 @@
 
 use crate::{
     BenchResult,
-    figures::{Case, column, measure, ratio, spread},
     options::Options,
-    peers::{FLOOR, TYPED},
+    peers::{BASELINE, TYPED},
+    report::{Case, column, measure, ratio, spread},
 };
 
 /// If the bare socket's speedup over the `redis` crate is below this, the machine was probably
@@ -29,24 +29,29 @@ pub(crate) fn compare(
     let samples = measure(options.rounds, &mut cases)?;
     let find = |label| cases.iter().position(|w| w.label == label);
     let base = |label| Some(column(&samples[find(label)?], *main));
-    let (typed, floor) = (base(TYPED), base(FLOOR));
+    let (typed, baseline) = (base(TYPED), base(BASELINE));
 
     println!("\n**{title}**\n");
-    let ratios = [format!("x {TYPED}"), format!("x {FLOOR}")];
+    let ratios = [format!("x {TYPED}"), format!("x {BASELINE}")];
     let names = others.iter().map(|(name, _)| (*name).to_owned());
     row([String::new(), (*name).into()]
         .into_iter()
         .chain(ratios)
         .chain(names));
     println!("|{}", "---|".repeat(columns.len() + 3));
-    for (case, own) in cases.iter().zip(&samples) {
-        let figures = column(own, *main);
-        let ratios = [by(&figures, typed.as_ref()), by(&figures, floor.as_ref())];
-        let others = others.iter().map(|(_, c)| spread(&column(own, *c)));
-        let first = [case.label.clone(), spread(&figures)];
+    for (case, values) in cases.iter().zip(&samples) {
+        let results = column(values, *main);
+        let ratios = [
+            by(&results, typed.as_ref()),
+            by(&results, baseline.as_ref()),
+        ];
+        let others = others.iter().map(|(_, c)| spread(&column(values, *c)));
+        let first = [case.label.clone(), spread(&results)];
         row(first.into_iter().chain(ratios).chain(others));
     }
-    Ok(floor.zip(typed).map(|(floor, typed)| ratio(&floor, &typed)))
+    Ok(baseline
+        .zip(typed)
+        .map(|(baseline, typed)| ratio(&baseline, &typed)))
 }
 
 /// Returns whether a drain result is reliable, and prints a warning if not.
@@ -54,12 +59,12 @@ pub(crate) fn is_reliable(times: Option<f64>) -> bool {
     let Some(times) = times.filter(|times| *times < MIN_SPEEDUP) else {
         return true;
     };
-    println!("\nUnreliable result: {FLOOR} is {times:.2} x {TYPED}, less than {MIN_SPEEDUP}.");
+    println!("\nUnreliable result: {BASELINE} is {times:.2} x {TYPED}, less than {MIN_SPEEDUP}.");
     false
 }
 
-fn by(figures: &[f64], base: Option<&Vec<f64>>) -> String {
-    base.map_or_else(|| "-".into(), |base| format!("{:.2}", ratio(figures, base)))
+fn by(results: &[f64], base: Option<&Vec<f64>>) -> String {
+    base.map_or_else(|| "-".into(), |base| format!("{:.2}", ratio(results, base)))
 }
 
 fn row(cells: impl Iterator<Item = String>) {

@@ -91,8 +91,8 @@ fn entries_are_paginated_in_both_directions() {
 #[test]
 fn entry_lookup_and_recent_entries_across_partitions() {
     let server = server();
-    let streams = open(&server.url(), "told", 3);
-    let publisher = streams.publisher("told").unwrap();
+    let streams = open(&server.url(), "lookup", 3);
+    let publisher = streams.publisher("lookup").unwrap();
     let stored = publisher
         .message("OrderPlaced", "{}")
         .key("k-1")
@@ -101,7 +101,7 @@ fn entry_lookup_and_recent_entries_across_partitions() {
         .publish()
         .unwrap();
     let admin = streams.admin();
-    let entry = admin.entry("told", 2, stored).unwrap().unwrap();
+    let entry = admin.entry("lookup", 2, stored).unwrap().unwrap();
     assert_eq!((entry.id, entry.partition), (stored, 2));
     assert_eq!(entry.message_type(), Some(&b"OrderPlaced"[..]));
     assert_eq!(entry.key(), Some(&b"k-1"[..]));
@@ -116,17 +116,17 @@ fn entry_lookup_and_recent_entries_across_partitions() {
     ] {
         assert!(lines.lines().any(|l| l == line), "{line} in\n{lines}");
     }
-    assert_eq!(admin.entry("told", 2, stored.next()).unwrap(), None);
-    assert_eq!(admin.entry("told", 1, stored).unwrap(), None);
+    assert_eq!(admin.entry("lookup", 2, stored.next()).unwrap(), None);
+    assert_eq!(admin.entry("lookup", 1, stored).unwrap(), None);
 
     // Spread future IDs over the partitions.
     let far = stored.ms() + 1_000_000;
     for n in 0..90 {
-        let key = format!("re:s:{{told}}:{}", n % 3);
+        let key = format!("re:s:{{lookup}}:{}", n % 3);
         let id = format!("{}-0", far + n);
         server.command(&["XADD", &key, &id, "b", ""]).unwrap();
     }
-    let recent = admin.recent("told", 40).unwrap();
+    let recent = admin.recent("lookup", 40).unwrap();
     let ids: Vec<_> = recent.iter().map(|e| e.id.ms() - far).collect();
     assert_eq!(ids, (50..90).rev().collect::<Vec<_>>());
     assert!(
@@ -135,7 +135,7 @@ fn entry_lookup_and_recent_entries_across_partitions() {
             .all(|e| u64::from(e.partition) == (e.id.ms() - far) % 3)
     );
     assert!(recent[0].to_string().contains("malformed:"));
-    assert_eq!(admin.recent("told", 1000).unwrap().len(), 91);
+    assert_eq!(admin.recent("lookup", 1000).unwrap().len(), 91);
 }
 
 #[test]

@@ -158,12 +158,12 @@ fn describe_matches_server_state() {
     assert!(d.has_metadata && d.listed && d.co_located);
     assert_eq!((d.delayed, d.max_len), (2, Some(1_000_000)));
     assert_eq!(d.partitioner.as_deref(), Some("xxh3"));
-    let made = command_text(&server, &["HGET", "re:m:{described}", "createdUtc"]);
-    let made = made.split('.').next().unwrap().to_owned();
+    let created_at = command_text(&server, &["HGET", "re:m:{described}", "createdUtc"]);
+    let created_at = created_at.split('.').next().unwrap().to_owned();
     let created = d.created.unwrap().elapsed().unwrap();
     assert!(
-        created < Duration::from_hours(1) && made.starts_with("20"),
-        "{made}"
+        created < Duration::from_hours(1) && created_at.starts_with("20"),
+        "{created_at}"
     );
     let p = &d.partitions[0];
     assert_eq!((p.partition, &*p.key), (0, "re:s:{described}:0"));

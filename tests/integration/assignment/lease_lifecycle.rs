@@ -254,7 +254,7 @@ fn trimmed_history_and_partial_drain_are_logged() {
     let a = join(&server.url(), "a", "about");
     wait_until("all that is there", || a.seen.len() == 22);
     let begins = ["WARN", "topic=about partition=3 consumer=c count=2"];
-    wait_until("it to be told", || logged(&begins).len() == 1);
+    wait_until("the log line", || logged(&begins).len() == 1);
     let all = logged(&["event=trimmed_before_start topic=about "]);
     assert_eq!(all.len(), 1, "{all:?}");
     // Limit this member so that it drains only part of the topic.

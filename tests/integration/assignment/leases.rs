@@ -563,7 +563,7 @@ fn stolen_lease_stops_only_that_lane() {
     let server = server();
     let a = join(&server.url(), "a", "robbed");
     wait_until_running(&a.consumer);
-    let taken = ["HSET", "re:o:{robbed}:c", "5", "somebody|else#0badcafe"];
+    let taken = ["HSET", "re:o:{robbed}:c", "5", "other|else#0badcafe"];
     server.command(&taken).unwrap();
     let ends = ["ZADD", "re:e:{robbed}:c", "1e15", "5"];
     server.command(&ends).unwrap();

@@ -162,13 +162,13 @@ fn check_duplicate_index(topic: &str, configure: impl Fn(ConsumerBuilder) -> Con
     let pods = [format!("{topic}-a"), format!("{topic}-b")];
     let mut both = pods.map(|pod| of(&pod));
     both.sort_by_key(Member::id);
-    let [lesser, greater] = both;
-    for m in [&lesser, &greater] {
+    let [lower, higher] = both;
+    for m in [&lower, &higher] {
         wait_until("the conflict", || m.map().contested.len() == 2);
-        let other = if m.id() == lesser.id() {
-            &greater
+        let other = if m.id() == lower.id() {
+            &higher
         } else {
-            &lesser
+            &lower
         };
         let (_, by) = &m.map().contested[1];
         assert_eq!(by.pod, other.map().me.unwrap().pod);
@@ -190,9 +190,9 @@ fn check_duplicate_index(topic: &str, configure: impl Fn(ConsumerBuilder) -> Con
     // Make both instances commit to both partitions.
     let publisher = open(&server.url(), topic, 2);
     let stopped_by_conflict = |p| {
-        let status = greater.status(p);
-        let why = format!("yielded the partition to instance {}", lesser.id());
-        status.state == LaneState::Stopped && status.reason.contains(&why)
+        let status = higher.status(p);
+        let reason = format!("yielded the partition to instance {}", lower.id());
+        status.state == LaneState::Stopped && status.reason.contains(&reason)
     };
     wait_until("the higher ID to stop its lanes", || {
         for p in [0, 1] {
@@ -201,47 +201,47 @@ fn check_duplicate_index(topic: &str, configure: impl Fn(ConsumerBuilder) -> Con
         stopped_by_conflict(0) && stopped_by_conflict(1)
     });
     wait_until("the higher ID to own no partitions", || {
-        greater.consumer.owned().is_empty()
+        higher.consumer.owned().is_empty()
     });
-    let stands = "event=conflict_yielded";
-    assert_eq!(logged(&["ERROR", topic, stands]).len(), 2);
+    let yield_event = "event=conflict_yielded";
+    assert_eq!(logged(&["ERROR", topic, yield_event]).len(), 2);
     wait_until("the ownership map to update", || {
-        let owners = lesser.map().owners;
+        let owners = lower.map().owners;
         let ids = owners
             .iter()
             .map(|o| o.as_ref().map(|m| m.instance.clone()));
-        ids.eq([Some(lesser.id()), Some(lesser.id())])
+        ids.eq([Some(lower.id()), Some(lower.id())])
     });
     wait_until("the conflict recheck", || {
         !logged(&["WARN", topic, "event=conflict_persists"]).is_empty()
     });
-    let seen = greater.seen.len();
+    let seen = higher.seen.len();
     publish_to(&publisher, topic, 0, &["for the lesser"]);
     let last = (0, "for the lesser".to_owned());
     wait_until("the lower ID to continue", || {
-        lesser.seen.all().contains(&last)
+        lower.seen.all().contains(&last)
     });
     assert_eq!(
-        greater.seen.len(),
+        higher.seen.len(),
         seen,
         "the stopped instance processes nothing"
     );
 
-    lesser.consumer.stop();
+    lower.consumer.stop();
     wait_until("the higher ID to resume", || {
-        greater.consumer.owned() == [0, 1]
-            && (0..2).all(|p| greater.status(p).state == LaneState::Running)
+        higher.consumer.owned() == [0, 1]
+            && (0..2).all(|p| higher.status(p).state == LaneState::Running)
     });
     assert_eq!(logged(&["WARN", topic, "event=conflict_resolved"]).len(), 2);
     publish_to(&publisher, topic, 0, &["after"]);
     let after = (0, "after".to_owned());
-    wait_until("the new message", || greater.seen.all().contains(&after));
+    wait_until("the new message", || higher.seen.all().contains(&after));
     assert!(
-        !greater.seen.all().contains(&last),
+        !higher.seen.all().contains(&last),
         "the lane resumes from the committed position"
     );
     wait_until("the conflict to clear", || {
-        greater.map().contested.is_empty()
+        higher.map().contested.is_empty()
     });
 }
 
@@ -259,13 +259,13 @@ fn duplicate_index_stops_one_instance_with_sync_commits() {
 fn conflict_only_warns_during_grace_period() {
     let server = server();
     let a = join_as(&server, "grace-0", ("grace", 1), [0, 1], |b| b);
-    let rival = "00000000-0000-0000-0000-000000000001";
+    let competitor = "00000000-0000-0000-0000-000000000001";
     let publisher = open(&server.url(), "grace", 1);
-    let (presence, value) = (format!("i:{rival}"), format!("{rival}|other"));
+    let (presence, value) = (format!("i:{competitor}"), format!("{competitor}|other"));
     server
         .command(&["HSET", "re:o:{grace}:c", &presence, &value])
         .unwrap();
-    let position = format!("1-0|{rival}");
+    let position = format!("1-0|{competitor}");
     wait_until("a warning", || {
         server
             .command(&["HSET", "re:p:{grace}:c", "0", &position])
@@ -290,7 +290,7 @@ fn conflict_only_warns_during_grace_period() {
 #[test]
 fn same_pod_name_is_conflict_only_after_startup() {
     let server = server();
-    let hash = "re:o:{double}:c";
+    let hash = "re:o:{duplicate}:c";
     let old_epoch_value = |id: &str| format!("{id}|double-0#deadbeef");
     let id = join(&server, "double-0", "double", [0, 1]).id();
     let claim = |p: &str| {
@@ -360,7 +360,7 @@ fn static_assignment_survives_panicking_logger() {
     let a = join_as(&server, "panics-0", ("panics", 2), [0, 1], |b| b);
     wait_until("the ownership map", || a.map().owners.len() == 2);
     assert_eq!(a.consumer.owned(), [0, 1]);
-    let hash = ["HSET", "re:o:{panics}:c", "0", "somebody"];
+    let hash = ["HSET", "re:o:{panics}:c", "0", "other"];
     server.command(&hash).unwrap();
     wait_until("the conflict", || !a.map().contested.is_empty());
     let publisher = open(&server.url(), "panics", 2);
@@ -405,7 +405,7 @@ fn start_rejects_missing_permission_and_invalid_index() {
 /// Sync modes pipeline the commit and its conflict check with the next read.
 #[test]
 fn pipelined_commit_detects_conflicting_writer() {
-    const RIVAL: &str = "00000000-0000-0000-0000-000000000001";
+    const COMPETITOR: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
     let configure = |b: ConsumerBuilder| {
         let b = b.persist(Persist::SyncBatch);
@@ -425,38 +425,38 @@ fn pipelined_commit_detects_conflicting_writer() {
     wait_until("the first commits", || {
         stored_position(&server, "ontheway", "c", 0) == Some(ids[1])
     });
-    let (presence, value) = (format!("i:{RIVAL}"), format!("{RIVAL}|rival"));
+    let (presence, value) = (format!("i:{COMPETITOR}"), format!("{COMPETITOR}|rival"));
     let lives = ["HSET", "re:o:{ontheway}:c", &presence, &value];
     server.command(&lives).unwrap();
     let ends = ["ZADD", "re:e:{ontheway}:c", "1e15", &presence];
     server.command(&ends).unwrap();
     wait_until("the lane to stop", || {
-        let rival_position = format!("{}|{RIVAL}", ids[1]);
-        let write = ["HSET", "re:p:{ontheway}:c", "0", &rival_position];
+        let competitor_position = format!("{}|{COMPETITOR}", ids[1]);
+        let write = ["HSET", "re:p:{ontheway}:c", "0", &competitor_position];
         server.command(&write).unwrap();
         publish_to(&publisher, "ontheway", 0, &["more"]);
         let status = a.status(0);
-        status.state == LaneState::Stopped && status.reason.contains(RIVAL)
+        status.state == LaneState::Stopped && status.reason.contains(COMPETITOR)
     });
 }
 
 #[test]
 fn batch_progress_is_not_committed_after_conflict_stop() {
-    const RIVAL: &str = "00000000-0000-0000-0000-000000000001";
+    const COMPETITOR: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
     let settings = settings(&server.url(), "goeson", 1).pod_name("goeson-0");
     let streams = Streams::open(settings).unwrap();
     let ids = publish_to(&streams, "goeson", 0, &["0", "1", "2", "3"]);
-    let (go, goes) = mpsc::channel::<usize>();
-    let goes = Mutex::new(goes);
+    let (go, releases) = mpsc::channel::<usize>();
+    let releases = Mutex::new(releases);
     let builder = streams.consumer("goeson").name("c").instance_of(0, 1);
     let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
     let builder = builder.persist_interval(ms(50)).block(ms(500));
     let consumer = builder
         .contested_grace(Duration::ZERO)
         .shared_batches(move |batch: &Batch<'_>| {
-            let goes = goes.lock().unwrap();
-            while let Ok(done @ 1..) = goes.recv_timeout(WAIT_TIMEOUT) {
+            let releases = releases.lock().unwrap();
+            while let Ok(done @ 1..) = releases.recv_timeout(WAIT_TIMEOUT) {
                 batch.done(done);
             }
             Ok(())
@@ -464,11 +464,11 @@ fn batch_progress_is_not_committed_after_conflict_stop() {
         .start()
         .unwrap();
     let write = |id: StreamId| {
-        let rival_position = format!("{id}|{RIVAL}");
-        let write = ["HSET", "re:p:{goeson}:c", "0", &rival_position];
+        let competitor_position = format!("{id}|{COMPETITOR}");
+        let write = ["HSET", "re:p:{goeson}:c", "0", &competitor_position];
         server.command(&write).unwrap();
     };
-    let (presence, value) = (format!("i:{RIVAL}"), format!("{RIVAL}|rival"));
+    let (presence, value) = (format!("i:{COMPETITOR}"), format!("{COMPETITOR}|rival"));
     let lives = ["HSET", "re:o:{goeson}:c", &presence, &value];
     server.command(&lives).unwrap();
     let ends = ["ZADD", "re:e:{goeson}:c", "1e15", &presence];

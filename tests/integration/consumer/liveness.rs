@@ -70,8 +70,8 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
     let consumer = consumer.start().unwrap();
     seen.wait_for(1);
     thread::sleep(Duration::from_secs(3));
-    let dials = stub.accepted();
-    assert!(dials < 20, "{dials} connections in 3 s");
+    let connects = stub.accepted();
+    assert!(connects < 20, "{connects} connections in 3 s");
     assert_eq!(
         seen.len(),
         1,

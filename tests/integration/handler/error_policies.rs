@@ -50,7 +50,7 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
     let explicit: Fails = || Err::<(), _>(LedgerDown).or_stop().unwrap_err();
     let ordinary: Fails = || LedgerDown.into();
     let server = server();
-    for (topic, policy, fails, why) in [
+    for (topic, policy, fails, reason) in [
         (
             "stopping",
             OnError::StopPartition,
@@ -79,7 +79,7 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
         let consumer = builder().start().unwrap();
         let status = wait_for_state(&consumer, 0, LaneState::Stopped);
         let id = ids[2].to_string();
-        for part in [why, &id, "LedgerDown", "the ledger is down"] {
+        for part in [reason, &id, "LedgerDown", "the ledger is down"] {
             assert!(status.reason.contains(part), "{part}: {}", status.reason);
         }
         publish_to(&streams, topic, 1, &["b1"]);
@@ -360,15 +360,18 @@ fn handler_is_recreated_after_panic() {
 
 #[test]
 fn failure_log_includes_context_and_action() {
-    let (_server, streams, ids) = topic_with_messages("told", 1);
+    let (_server, streams, ids) = topic_with_messages("logfields", 1);
     let consumer = streams
-        .consumer("told")
-        .name("teller")
+        .consumer("logfields")
+        .name("billing")
         .shared(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
-    let lines = logged(&["topic=told partition=0 consumer=teller", "handler failed"]);
+    let lines = logged(&[
+        "topic=logfields partition=0 consumer=billing",
+        "handler failed",
+    ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     let id = ids[0].to_string();
     for part in [

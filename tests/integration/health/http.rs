@@ -109,8 +109,8 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     }
     wait_until("/readyz to report the panic", || {
         let (status, response) = get(addr, "/readyz");
-        let why = ["h-wedged[0]/c", "the lane panicked: no such core"];
-        status == 503 && why.iter().all(|part| response.contains(part))
+        let reason = ["h-wedged[0]/c", "the lane panicked: no such core"];
+        status == 503 && reason.iter().all(|part| response.contains(part))
     });
     let handled = |p: usize| consumer.partitions()[p].handled == 1;
     wait_until("the other partition to continue", || handled(1));
@@ -125,10 +125,10 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     wait_until("readiness", || get(addr, "/readyz").0 == 200);
     publish_to(&streams, topic, 1, &["wait"]);
     wait_until("liveness to fail", || get(addr, "/healthz").0 == 503);
-    let why = get(addr, "/healthz").1;
+    let reason = get(addr, "/healthz").1;
     assert!(
-        why.contains("h-wedged[1]/c: the handler has not returned"),
-        "{why}"
+        reason.contains("h-wedged[1]/c: the handler has not returned"),
+        "{reason}"
     );
     assert_eq!(get(addr, "/readyz").0, 200, "degraded");
     wait_until("the stall warning", || {

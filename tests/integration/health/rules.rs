@@ -216,8 +216,8 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
 #[test]
 fn stopped_consumer_is_not_ready_until_dropped() {
     let server = server();
-    let streams = streams(&server, "told", 1, |c| c);
-    let consumer = recording(streams.consumer("told"), &Seen::default());
+    let streams = streams(&server, "reported", 1, |c| c);
+    let consumer = recording(streams.consumer("reported"), &Seen::default());
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
@@ -254,16 +254,16 @@ fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
     let pollers = both
         .each_ref()
         .map(|(streams, _)| HealthPoller::of(streams));
-    let mut worse = None;
+    let mut degraded = None;
     wait_until("one instance to report StoppedTooLong", || {
         publish_to(&publisher, "left", 0, &["x"]);
         thread::sleep(ms(100));
-        worse = both
+        degraded = both
             .iter()
             .position(|(streams, _)| streams.health().rule == Rule::StoppedTooLong);
-        worse.is_some()
+        degraded.is_some()
     });
-    let h = pollers[worse.unwrap()].wait_for(Rule::StoppedTooLong);
+    let h = pollers[degraded.unwrap()].wait_for(Rule::StoppedTooLong);
     for part in [
         "ownership conflict",
         "entries behind",
@@ -273,7 +273,7 @@ fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
     }
     assert!(h.is_live(), "a restart would not help: {h}");
     assert_ne!(
-        both[1 - worse.unwrap()].0.health().status,
+        both[1 - degraded.unwrap()].0.health().status,
         Status::Unhealthy
     );
 }

@@ -35,10 +35,10 @@ fn bets(url: &str) -> Idempotency {
 fn only_one_concurrent_caller_acquires_id() {
     let server = server();
     let bets = bets(&server.url());
-    let firsts = AtomicUsize::new(0);
+    let winners = AtomicUsize::new(0);
     thread::scope(|s| {
         for t in 0..8 {
-            let (bets, firsts) = (bets.clone(), &firsts);
+            let (bets, winners) = (bets.clone(), &winners);
             s.spawn(move || {
                 let first = match t % 2 {
                     0 => bets.try_begin("id", HOUR).unwrap(),
@@ -47,11 +47,11 @@ fn only_one_concurrent_caller_acquires_id() {
                         c.complete(HOUR).unwrap() == Completion::InTime
                     }),
                 };
-                firsts.fetch_add(first.into(), Relaxed);
+                winners.fetch_add(first.into(), Relaxed);
             });
         }
     });
-    assert_eq!(firsts.load(Relaxed), 1);
+    assert_eq!(winners.load(Relaxed), 1);
     assert_eq!(command_text(&server, &["GET", MARKER]), "1");
     let left = server.command(&["PTTL", MARKER]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");

@@ -523,18 +523,18 @@ fn disconnect_at_any_command_leaves_one_copy() {
             n += 1;
             let server = server();
             let (stub, seen) = cut_after(&server, n, cut);
-            let doomed = open(&stub.url(), "shipping", 2)
+            let interrupted = open(&stub.url(), "shipping", 2)
                 .forwarder("shipping")
                 .unwrap();
             let mut lost = None;
             for n in 1..=3 {
                 let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
-                if let Err(e) = doomed.forward(&source, &ship(&n.to_string())) {
+                if let Err(e) = interrupted.forward(&source, &ship(&n.to_string())) {
                     lost = Some(e);
                     break;
                 }
             }
-            drop(doomed);
+            drop(interrupted);
             // A replacement restarts from the first message.
             let replacement = forwarder(&server);
             let mut copies = 0;

@@ -258,7 +258,7 @@ fn consuming(peaks: &mut Peaks) {
     server.command(&["DEL", &key]).unwrap();
 }
 
-fn letters(peaks: &mut Peaks) {
+fn dead_letters(peaks: &mut Peaks) {
     let server = server();
     let topic = "m-letters";
     let settings = settings(&server.url(), topic, 1).sample_interval(ms(1000));
@@ -277,17 +277,17 @@ fn letters(peaks: &mut Peaks) {
         payload,
     ];
     server.command(&raw).unwrap();
-    let parking = |name: &str, age| {
+    let dead_lettering = |name: &str, age| {
         let never = AtomicBool::new(false);
         let builder = streams.consumer(topic).name(name).dead_letter_after(0);
         let builder = builder.dead_letter_retention(1000, age);
         let consumer = builder.shared(move |m: &Message<'_>| scripted_handler(m, &never));
         consumer.start().unwrap()
     };
-    let _forgetful = parking("d", ms(1000));
-    parking("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
-    let letters = streams.admin().dead_letters(topic, "c");
-    let all = letters.page(None, 10).unwrap().letters;
+    let _short_retention = dead_lettering("d", ms(1000));
+    dead_lettering("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
+    let dead_letters = streams.admin().dead_letters(topic, "c");
+    let all = dead_letters.page(None, 10).unwrap().letters;
     assert_eq!(all.len(), 2);
     // Approximate trimming removes whole nodes of 100 entries.
     publish_to(&streams, "m-many", 0, &["park"; 250]);
@@ -299,9 +299,9 @@ fn letters(peaks: &mut Peaks) {
     let _many = many.start().unwrap();
     for letter in &all {
         let to = ReplayTo::EveryConsumerOfTheTopic;
-        letters.replay(letter.id, to).unwrap();
+        dead_letters.replay(letter.id, to).unwrap();
     }
-    letters.delete(&[all[0].id]).unwrap();
+    dead_letters.delete(&[all[0].id]).unwrap();
     let known = [
         "streams.dead.length",
         "streams.dead.replayed",
@@ -452,7 +452,7 @@ fn every_metric_becomes_nonzero() {
     publishing(&mut peaks);
     buffered(&mut peaks);
     consuming(&mut peaks);
-    letters(&mut peaks);
+    dead_letters(&mut peaks);
     queueing(&mut peaks);
     gaps(&mut peaks);
     conflicts(&mut peaks);

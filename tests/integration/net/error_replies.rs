@@ -223,10 +223,10 @@ fn maxclients_is_reported_without_reconnect_storm() {
         };
         let (began, before) = (Instant::now(), rejected());
         thread::sleep(4 * SECOND);
-        let (dials, took) = (rejected() - before, began.elapsed());
+        let (connects, took) = (rejected() - before, began.elapsed());
         assert!(
-            (1..=took.as_secs() + 1).contains(&dials),
-            "{dials} in {took:?}"
+            (1..=took.as_secs() + 1).contains(&connects),
+            "{connects} in {took:?}"
         );
         admin
             .command(&["CONFIG", "SET", "maxclients", "1000"])
@@ -288,13 +288,13 @@ fn rejected_reads_back_off_and_resume() {
                 lane_threads(topic).1,
             );
             thread::sleep(2 * SECOND);
-            let dials = server_stat(&server, "total_connections_received") - before - 2; // Exclude the two INFO connections.
+            let connects = server_stat(&server, "total_connections_received") - before - 2; // Exclude the two INFO connections.
             let (reads, used) = (
                 server_stat(&server, "total_error_replies") - reads,
                 lane_threads(topic).1.saturating_sub(used),
             );
             let took = began.elapsed();
-            assert!(dials <= took.as_secs() + 1, "{dials} in {took:?}");
+            assert!(connects <= took.as_secs() + 1, "{connects} in {took:?}");
             assert!(
                 (1..=total_lanes(mode, 4) as u64 * (took.as_secs() + 1)).contains(&reads),
                 "{reads} refused reads in {took:?}"
@@ -370,9 +370,9 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
             server_stat(&server, "total_connections_received"),
         );
         thread::sleep(2 * SECOND);
-        let dials = server_stat(&server, "total_connections_received") - before - 1;
+        let connects = server_stat(&server, "total_connections_received") - before - 1;
         // In a sync mode, each lane may reconnect once.
-        assert!(dials <= 4 + began.elapsed().as_secs(), "{dials}");
+        assert!(connects <= 4 + began.elapsed().as_secs(), "{connects}");
         need("0").unwrap();
         let stored = |id: &StreamId| {
             let key = format!("re:p:{{{topic}}}:c");

@@ -159,16 +159,16 @@ fn long_outage_limits_logs_cpu_and_reconnects() {
                 last
             });
             server.kill();
-            let (began, dials, (threads, used)) =
+            let (began, connects, (threads, used)) =
                 (Instant::now(), relay.accepted(), lane_threads(topic));
             thread::sleep(Duration::from_secs(8));
-            let (dials, took) = (relay.accepted() - dials, began.elapsed());
+            let (connects, took) = (relay.accepted() - connects, began.elapsed());
             let (threads_now, used_now) = lane_threads(topic);
             drop(end);
             // One immediate reconnect, then one per second.
             assert!(
-                (4..=took.as_secs() + 2).contains(&dials),
-                "{dials} in {took:?}"
+                (4..=took.as_secs() + 2).contains(&connects),
+                "{connects} in {took:?}"
             );
             assert_eq!([threads, threads_now], [total_lanes(mode, 16); 2]);
             let used = used_now.saturating_sub(used);
@@ -305,7 +305,7 @@ fn clients_wait_for_loading_server() {
         let slowly = ["--key-load-delay", "20000"];
         let events = ["--loading-process-events-interval-bytes", "1024"];
         server.restart_with(&[slowly, events].concat()).unwrap();
-        let (began, dials) = (Instant::now(), relay.accepted());
+        let (began, connects) = (Instant::now(), relay.accepted());
 
         wait_until("health to report LOADING", || {
             let health = streams.health();
@@ -332,12 +332,12 @@ fn clients_wait_for_loading_server() {
                 let loading = || server.command(&["PING"]).is_err();
                 assert!(loading(), "loading finished too early for this test");
                 wait_until("the data to be loaded", || !loading());
-                let (dials, took) = (relay.accepted() - dials, began.elapsed());
+                let (connects, took) = (relay.accepted() - connects, began.elapsed());
                 // One per lost connection, one per connection on recovery, and one per second between.
                 let lanes = total_lanes(mode, 2) as u64;
                 assert!(
-                    dials <= (lanes + 1) + (lanes + 2) + took.as_secs(),
-                    "{dials} in {took:?}"
+                    connects <= (lanes + 1) + (lanes + 2) + took.as_secs(),
+                    "{connects} in {took:?}"
                 );
                 Instant::now()
             });

@@ -428,8 +428,8 @@ fn flush_close_and_drop_time_out_during_outage() {
             let closed = orders.close(Duration::from_millis(300));
             assert_eq!(report_counts(&closed.report), [0, 0, 0, 0, 10_001, 0]);
             // The report includes the cause.
-            let why = closed.report.error.as_ref().expect("a reason");
-            assert_eq!(why.kind(), ErrorKind::Connect, "{why}");
+            let reason = closed.report.error.as_ref().expect("a reason");
+            assert_eq!(reason.kind(), ErrorKind::Connect, "{reason}");
             let back: Vec<_> = closed
                 .undelivered
                 .iter()

@@ -558,10 +558,10 @@ fn blocked_lane_resumes_when_payload_is_restored() {
     let key = format!("re:x:{{back}}:{}", &reference[..32]);
     let seen = Seen::default();
     let waits = Arc::new(AtomicBool::new(false));
-    let asked = Arc::clone(&waits);
+    let requested = Arc::clone(&waits);
     let builder = streams.consumer("back").name("c").classify(move |e| {
         let e = e.downcast_ref::<Error>()?;
-        asked.store(true, Relaxed);
+        requested.store(true, Relaxed);
         (e.kind() == ErrorKind::PayloadMissing).then_some(Action::Block)
     });
     let consumer = recording(builder, &seen).start().unwrap();
@@ -714,12 +714,12 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
     );
     let done = all.replay_all(TO_ALL, 1000).unwrap();
     assert_eq!((done.replayed, done.payload_missing), (0, 2));
-    let asked = all.clone().allow_missing_payload();
+    let requested = all.clone().allow_missing_payload();
     assert!(matches!(
-        asked.replay(first, TO_ALL).unwrap(),
+        requested.replay(first, TO_ALL).unwrap(),
         ReplayResult::Replayed(_)
     ));
-    let done = asked.replay_all(TO_ALL, 1000).unwrap();
+    let done = requested.replay_all(TO_ALL, 1000).unwrap();
     assert_eq!((done.replayed, done.already_replayed), (1, 1));
     let seen = Seen::default();
     let to = seen.clone();

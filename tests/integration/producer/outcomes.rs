@@ -187,9 +187,9 @@ fn topic_creation_counts_toward_publish_timeout() {
         matches!(e.kind(), ErrorKind::Timeout | ErrorKind::Connect),
         "{e}"
     );
-    let made = server.command(&["EXISTS", "re:s:{orders}:0"]).unwrap();
+    let created = server.command(&["EXISTS", "re:s:{orders}:0"]).unwrap();
     assert_eq!(
-        made.int(),
+        created.int(),
         Some(0),
         "five 300 ms round trips cannot finish in 1 s"
     );

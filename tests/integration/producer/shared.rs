@@ -96,15 +96,10 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
     let mut failures = 0;
     for calls in calls {
         let mut last = StreamId::MIN;
-        for Call {
-            body,
-            result: told,
-            took,
-        } in calls
-        {
-            assert!(*took < TIMEOUT + MARGIN, "{body} took {took:?}: {told:?}");
+        for Call { body, result, took } in calls {
+            assert!(*took < TIMEOUT + MARGIN, "{body} took {took:?}: {result:?}");
             let kept = kept.get(body);
-            match told {
+            match result {
                 Ok(id) => {
                     assert_eq!(kept, Some(id), "{body}");
                     assert!(*id > last, "{body} was stored out of order");

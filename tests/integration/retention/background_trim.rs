@@ -530,8 +530,8 @@ fn xdel_and_trim_leave_loadable_rdb() {
     let last = young.publish("k", "T", "x").unwrap().to_string();
     let hole = stream_key("loadable-rdb-hole", 0);
     server.command(&["XDEL", &hole, &last]).unwrap();
-    let swept = others.admin().trim_now("loadable-rdb-hole").unwrap();
-    assert_eq!((swept[0].trimmed, swept[0].length), (120, 0));
+    let trim_report = others.admin().trim_now("loadable-rdb-hole").unwrap();
+    assert_eq!((trim_report[0].trimmed, trim_report[0].length), (120, 0));
     let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();
     let nodes = info
         .items()

@@ -224,17 +224,17 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
 #[test]
 fn discovered_growth_is_shared_within_process() {
     let server = server();
-    create_topic(&server, "told", 2);
+    create_topic(&server, "grow-log", 2);
     let streams = open_unconfigured(&server, NEVER);
-    let consumer = handling(streams.consumer("told").name("c"), &Handled::default());
+    let consumer = handling(streams.consumer("grow-log").name("c"), &Handled::default());
     let consumer = consumer.start().unwrap();
-    let old = streams.publisher("told").unwrap();
+    let old = streams.publisher("grow-log").unwrap();
     old.publish("k", "T", "").unwrap();
-    create_topic(&server, "told", 4);
+    create_topic(&server, "grow-log", 4);
     old.message("T", "").partition(3).publish().unwrap_err();
     assert_eq!(consumer.partitions().len(), 2);
     streams
-        .publisher("told")
+        .publisher("grow-log")
         .unwrap()
         .publish("k", "T", "")
         .unwrap();
@@ -381,7 +381,7 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
     // So does a lease.
     lose("claims", 2);
     server
-        .command(&["HSET", "re:o:{claims}:c", "3", "somebody", "i:x", "y"])
+        .command(&["HSET", "re:o:{claims}:c", "3", "other", "i:x", "y"])
         .unwrap();
     let consumer = open_unconfigured(&server, NEVER)
         .consumer("claims")
@@ -567,7 +567,7 @@ fn concurrent_creation_never_lowers_partition_count() {
                 last = now;
             }
         });
-        let makers = (2..10).map(|partitions| {
+        let creators = (2..10).map(|partitions| {
             let url = &url;
             s.spawn(move || {
                 let publisher = open(url, "create-race", partitions)
@@ -576,7 +576,7 @@ fn concurrent_creation_never_lowers_partition_count() {
                 publisher.publish("k", "T", "").map_err(|e| e.kind())
             })
         });
-        let results: Vec<_> = makers
+        let results: Vec<_> = creators
             .collect::<Vec<_>>()
             .into_iter()
             .map(|m| m.join().unwrap())

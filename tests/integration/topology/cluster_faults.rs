@@ -82,8 +82,8 @@ fn clusterdown_causes_no_reconnect_storm() {
     let e = publisher.publish("k", "T", "x").unwrap_err();
     assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
     // Reconnecting on every retry would open a connection every 5 ms.
-    let made = accepted(&server) - before;
-    assert!(made < 100, "{made}");
+    let opened = accepted(&server) - before;
+    assert!(opened < 100, "{opened}");
 }
 
 #[test]
@@ -99,28 +99,28 @@ fn redirect_loop_causes_no_reconnect_storm() {
     // Update only the old owner, so that the nodes redirect to each other.
     let given = owner.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &id]);
     assert_eq!(given.unwrap().text(), "OK");
-    let made = || cluster.nodes().iter().map(accepted).sum::<u64>();
-    let before = made();
+    let opened = || cluster.nodes().iter().map(accepted).sum::<u64>();
+    let before = opened();
     let publisher = streams.publisher("fro").unwrap();
     let e = publisher.publish("k", "T", "x").unwrap_err();
     assert_eq!(e.server_code(), Some("MOVED"), "{e}");
-    let made = made() - before;
-    assert!(made < 200, "{made}");
+    let opened = opened() - before;
+    assert!(opened < 200, "{opened}");
 }
 
 #[test]
 fn lanes_back_off_while_slot_is_unassigned() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
-    let slot = cluster.nodes()[0].command(&["CLUSTER", "KEYSLOT", "{nobody}"]);
+    let slot = cluster.nodes()[0].command(&["CLUSTER", "KEYSLOT", "{noslot}"]);
     let slot = slot.unwrap().int().unwrap().to_string();
-    let streams = open(&cluster.url(), "nobody", 2);
+    let streams = open(&cluster.url(), "noslot", 2);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("nobody").name("c"), &seen);
+    let consumer = recording(streams.consumer("noslot").name("c"), &seen);
     let consumer = consumer.start().unwrap();
-    publish(&streams, "nobody", 0..1);
+    publish(&streams, "noslot", 0..1);
     seen.wait_for(1);
 
-    let owner = cluster.owner("{nobody}").unwrap();
+    let owner = cluster.owner("{noslot}").unwrap();
     for node in cluster.nodes() {
         let partial_coverage = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
         node.command(&partial_coverage).unwrap();
@@ -128,16 +128,16 @@ fn lanes_back_off_while_slot_is_unassigned() {
     }
     wait_until("the lanes to log the error", || {
         !warned("no cluster node serves slot").is_empty()
-            || !warned("event=read_failed topic=nobody partition=0 consumer=c").is_empty()
+            || !warned("event=read_failed topic=noslot partition=0 consumer=c").is_empty()
     });
-    let (_, before) = lane_threads("nobody");
+    let (_, before) = lane_threads("noslot");
     let at = Instant::now();
     thread::sleep(Duration::from_secs(3));
-    let (lanes, after) = lane_threads("nobody");
+    let (lanes, after) = lane_threads("noslot");
     assert!(lanes > 0 && after < before + at.elapsed() / 5, "{after:?}");
 
     owner.command(&["CLUSTER", "ADDSLOTS", &slot]).unwrap();
-    let publisher = streams.publisher("nobody").unwrap();
+    let publisher = streams.publisher("noslot").unwrap();
     wait_until("the slot to be served", || {
         publisher.publish("key", "T", "back").is_ok()
     });

@@ -330,7 +330,7 @@ fn buffered_batch_span_uses_message_traces() {
     let refused = send(&[None, None]);
     assert_eq!(refused.refused, 2, "{refused:?}");
     let failed = spans.take(NAME);
-    let why = failed.error().unwrap();
-    assert!(why.contains("WRONGTYPE"), "{why}");
+    let reason = failed.error().unwrap();
+    assert!(reason.contains("WRONGTYPE"), "{reason}");
     assert_eq!(failed.end.unwrap().0, []);
 }

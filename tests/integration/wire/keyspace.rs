@@ -69,7 +69,7 @@ fn open_with(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> St
 }
 
 /// Uses every publish feature that creates keys.
-fn publish_all_ways(streams: &Streams, topic: &str) {
+fn publish_with_each_api(streams: &Streams, topic: &str) {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", vec![b'x'; 4096]).unwrap();
     let once = publisher.message("T", "once").key("k");
@@ -101,9 +101,9 @@ fn use_everything(server: &PrivateServer) {
     let aging = external.clone().max_len(10_000).retention(HOUR);
     let aging = aging.background_trim_interval(Duration::from_secs(1));
     let streams = open_with(server, "used", aging);
-    publish_all_ways(&streams, "used");
+    publish_with_each_api(&streams, "used");
     let spread = open_with(server, "used:wide", external.co_locate_partitions(false));
-    publish_all_ways(&spread, "used:wide");
+    publish_with_each_api(&spread, "used:wide");
 
     // Ordered consumers: positions, leases and dead letters.
     let fails = |m: &Message<'_>| -> HandlerResult {

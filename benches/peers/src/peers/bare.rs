@@ -3,9 +3,9 @@
 use super::Peer;
 use crate::{
     BenchResult,
-    floor::{Request, RawConnection, xadd},
+    baseline::{RawConnection, Request, xadd},
     meter::Meter,
-    site::Workload,
+    workload::Workload,
 };
 
 /// The same read size limit as streamlane. Larger reads are slower.
@@ -14,65 +14,66 @@ const BATCH_BYTES: usize = 256 * 1024;
 const FRAMING: usize = 100;
 
 struct Bare {
-    wire: RawConnection,
-    site: Workload,
+    connection: RawConnection,
+    workload: Workload,
     /// Whether to request the next batch before handling the current one.
     ahead: bool,
     one: Vec<u8>,
     many: Vec<u8>,
 }
 
-pub(super) fn scanning(site: &Workload) -> BenchResult<Box<dyn Peer>> {
-    open(site, false)
+pub(super) fn scanning(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
+    open(workload, false)
 }
 
-pub(super) fn reading_ahead(site: &Workload) -> BenchResult<Box<dyn Peer>> {
-    open(site, true)
+pub(super) fn reading_ahead(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
+    open(workload, true)
 }
 
-fn open(site: &Workload, ahead: bool) -> BenchResult<Box<dyn Peer>> {
-    let one = xadd(&site.topic, site.body);
+fn open(workload: &Workload, ahead: bool) -> BenchResult<Box<dyn Peer>> {
+    let one = xadd(&workload.topic, workload.body);
     Ok(Box::new(Bare {
-        wire: site.wire()?,
-        site: site.clone(),
+        connection: workload.connect()?,
+        workload: workload.clone(),
         ahead,
-        many: one.repeat(site.batch as usize),
+        many: one.repeat(workload.batch as usize),
         one,
     }))
 }
 
 impl Peer for Bare {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        let mut lap = meter.lap(0);
-        let fits = (BATCH_BYTES / (self.site.body.len() + FRAMING)) as u32;
-        let mut request = Request::new(&self.site.stream(), self.site.batch.min(fits));
+        let mut lane_meter = meter.lane(0);
+        let fits = (BATCH_BYTES / (self.workload.body.len() + FRAMING)) as u32;
+        let mut request = Request::new(&self.workload.stream(), self.workload.batch.min(fits));
         let mut cursor = b"0-0".to_vec();
-        let mut places = Vec::new();
-        self.wire.send(request.after(&cursor))?;
-        while lap.is_running() {
+        let mut spans = Vec::new();
+        self.connection.send(request.after(&cursor))?;
+        while lane_meter.is_running() {
             let n = if self.ahead {
-                self.wire.index(&mut cursor, &mut places)?
+                self.connection.index(&mut cursor, &mut spans)?
             } else {
-                self.wire.entries(&mut cursor, |body| lap.see(body))?
+                self.connection
+                    .entries(&mut cursor, |body| lane_meter.record(body))?
             };
             if n == 0 {
                 return Err("the stream ended early".into());
             }
-            self.wire.send(request.after(&cursor))?;
-            for place in &places {
-                lap.see(self.wire.body(*place));
+            self.connection.send(request.after(&cursor))?;
+            for span in &spans {
+                lane_meter.record(self.connection.body(*span));
             }
         }
         Ok(())
     }
 
     fn publish(&mut self) -> BenchResult<()> {
-        self.wire.send(&self.one)?;
-        Ok(self.wire.ids(1)?)
+        self.connection.send(&self.one)?;
+        Ok(self.connection.ids(1)?)
     }
 
     fn publish_batch(&mut self) -> BenchResult<()> {
-        self.wire.send(&self.many)?;
-        Ok(self.wire.ids(self.site.batch as usize)?)
+        self.connection.send(&self.many)?;
+        Ok(self.connection.ids(self.workload.batch as usize)?)
     }
 }

@@ -8,27 +8,27 @@ use fred::{
 use tokio::runtime::{self, Runtime};
 
 use super::{Peer, items};
-use crate::{MAX_LEN, BenchResult, meter::Meter, site::Workload};
+use crate::{BenchResult, MAX_LEN, meter::Meter, workload::Workload};
 
 struct Fred {
     client: Client,
     key: String,
-    site: Workload,
+    workload: Workload,
     runtime: Runtime,
 }
 
-pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
+pub(super) fn open(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let client = Builder::from_config(Config::from_url(&site.url())?)
+    let client = Builder::from_config(Config::from_url(&workload.url())?)
         .with_connection_config(|c| c.tcp.nodelay = Some(true))
         .build()?;
     runtime.block_on(client.init())?;
     Ok(Box::new(Fred {
         client,
-        key: site.stream(),
-        site: site.clone(),
+        key: workload.stream(),
+        workload: workload.clone(),
         runtime,
     }))
 }
@@ -46,11 +46,11 @@ async fn xadd<R: FromValue>(
 
 impl Peer for Fred {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        let mut lap = meter.lap(0);
+        let mut lane_meter = meter.lane(0);
         self.runtime.block_on(async {
             let mut cursor = "0-0".to_owned();
-            while lap.is_running() {
-                let (count, key) = (Some(self.site.batch.into()), &*self.key);
+            while lane_meter.is_running() {
+                let (count, key) = (Some(self.workload.batch.into()), &*self.key);
                 let mut reply: XReadResponse<String, String, String, Value> = self
                     .client
                     .xread_map(count, Some(1000), key, cursor)
@@ -59,7 +59,7 @@ impl Peer for Fred {
                 cursor = String::new();
                 for (id, fields) in entries {
                     if let Some(body) = fields.get("b").and_then(Value::as_bytes) {
-                        lap.see(body);
+                        lane_meter.record(body);
                     }
                     cursor = id;
                 }
@@ -69,7 +69,7 @@ impl Peer for Fred {
     }
 
     fn publish(&mut self) -> BenchResult<()> {
-        let id = xadd(&self.client, &self.key, self.site.body);
+        let id = xadd(&self.client, &self.key, self.workload.body);
         let _id: String = self.runtime.block_on(id)?;
         Ok(())
     }
@@ -77,8 +77,8 @@ impl Peer for Fred {
     fn publish_batch(&mut self) -> BenchResult<()> {
         self.runtime.block_on(async {
             let pipeline = self.client.pipeline();
-            for _ in 0..self.site.batch {
-                let () = xadd(&pipeline, &self.key, self.site.body).await?;
+            for _ in 0..self.workload.batch {
+                let () = xadd(&pipeline, &self.key, self.workload.body).await?;
             }
             let _ids: Vec<String> = pipeline.all().await?;
             Ok(())

@@ -8,9 +8,9 @@ use std::{
 
 use super::{Peer, items};
 use crate::{
-    MAX_LEN, BenchResult,
+    BenchResult, MAX_LEN,
     meter::Meter,
-    site::{Address, Workload},
+    workload::{Address, Workload},
 };
 
 /// Mirrors `redisReply` in hiredis.h.
@@ -156,21 +156,21 @@ impl Reply {
 struct Hiredis {
     context: Context,
     key: String,
-    site: Workload,
+    workload: Workload,
 }
 
-pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
+pub(super) fn open(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
     Ok(Box::new(Hiredis {
-        context: Context::open(&site.address)?,
-        key: site.stream(),
-        site: site.clone(),
+        context: Context::open(&workload.address)?,
+        key: workload.stream(),
+        workload: workload.clone(),
     }))
 }
 
 impl Hiredis {
     fn xadd(&mut self) -> BenchResult<()> {
         let kept = MAX_LEN.to_string();
-        let [(b, body), (t, message_type), (k, key)] = items(self.site.body);
+        let [(b, body), (t, message_type), (k, key)] = items(self.workload.body);
         self.context.append([
             b"XADD",
             self.key.as_bytes(),
@@ -190,10 +190,10 @@ impl Hiredis {
 
 impl Peer for Hiredis {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        let mut lap = meter.lap(0);
-        let count = self.site.batch.to_string();
+        let mut lane_meter = meter.lane(0);
+        let count = self.workload.batch.to_string();
         let mut cursor = b"0-0".to_vec();
-        while lap.is_running() {
+        while lane_meter.is_running() {
             self.context.append([
                 b"XREAD",
                 b"BLOCK",
@@ -217,7 +217,7 @@ impl Peer for Hiredis {
                 };
                 for field in fields.elements().chunks_exact(2) {
                     if field[0].text() == b"b" {
-                        lap.see(field[1].text());
+                        lane_meter.record(field[1].text());
                     }
                 }
                 cursor.clear();
@@ -234,10 +234,10 @@ impl Peer for Hiredis {
     }
 
     fn publish_batch(&mut self) -> BenchResult<()> {
-        for _ in 0..self.site.batch {
+        for _ in 0..self.workload.batch {
             self.xadd()?;
         }
-        for _ in 0..self.site.batch {
+        for _ in 0..self.workload.batch {
             self.context.reply()?;
         }
         Ok(())

@@ -4,14 +4,14 @@ mod bare;
 mod fred_client;
 #[cfg(feature = "hiredis")]
 mod hiredis;
-mod own;
 mod redis_crate;
 mod sea_streamer;
+mod streamlane_client;
 
 use crate::{
-    KEY, BenchResult, TYPE,
+    BenchResult, KEY, TYPE,
     meter::Meter,
-    site::{Address, Workload},
+    workload::{Address, Workload},
 };
 
 /// A client connected to a [`Workload`].
@@ -47,22 +47,22 @@ const fn kind(name: &'static str, open: fn(&Workload) -> BenchResult<Box<dyn Pee
 }
 
 /// The labels of the two baselines.
-pub(crate) const FLOOR: &str = "floor";
+pub(crate) const BASELINE: &str = "bare socket";
 pub(crate) const TYPED: &str = "redis typed";
 
 const PEERS: &[Kind] = &[
-    kind(FLOOR, bare::scanning),
+    kind(BASELINE, bare::scanning),
     Kind {
         publishes: None,
-        ..kind("floor, reading ahead", bare::reading_ahead)
+        ..kind("bare socket, reading ahead", bare::reading_ahead)
     },
     Kind {
         publishes: Some("streamlane, dedicated"),
-        ..kind("streamlane, batch handler", own::batches)
+        ..kind("streamlane, batch handler", streamlane_client::batches)
     },
     Kind {
         publishes: Some("streamlane, shared"),
-        ..kind("streamlane, message handler", own::messages)
+        ..kind("streamlane, message handler", streamlane_client::messages)
     },
     kind("redis raw", redis_crate::raw),
     kind(TYPED, redis_crate::typed),
@@ -76,8 +76,8 @@ const PEERS: &[Kind] = &[
 ];
 
 /// Returns the clients that support the transport.
-pub(crate) fn on(site: &Workload) -> impl Iterator<Item = &'static Kind> + use<> {
-    let is_tcp = matches!(site.address, Address::Tcp(_));
+pub(crate) fn on(workload: &Workload) -> impl Iterator<Item = &'static Kind> + use<> {
+    let is_tcp = matches!(workload.address, Address::Tcp(_));
     PEERS.iter().filter(move |p| is_tcp || !p.tcp_only)
 }
 

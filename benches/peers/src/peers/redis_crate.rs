@@ -10,43 +10,47 @@ use redis::{
 
 use super::{Peer, items};
 use crate::{
-    MAX_LEN, BenchResult,
+    BenchResult, MAX_LEN,
     meter::{LaneMeter, Meter},
-    site::Workload,
+    workload::Workload,
 };
 
-struct Link {
+struct Session {
     connection: Connection,
     key: String,
-    site: Workload,
+    workload: Workload,
 }
 
-struct Raw(Link);
-struct Typed(Link);
+struct Raw(Session);
+struct Typed(Session);
 
-pub(super) fn raw(site: &Workload) -> BenchResult<Box<dyn Peer>> {
-    Ok(Box::new(Raw(Link::open(site)?)))
+pub(super) fn raw(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
+    Ok(Box::new(Raw(Session::open(workload)?)))
 }
 
-pub(super) fn typed(site: &Workload) -> BenchResult<Box<dyn Peer>> {
-    Ok(Box::new(Typed(Link::open(site)?)))
+pub(super) fn typed(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
+    Ok(Box::new(Typed(Session::open(workload)?)))
 }
 
-impl Link {
-    fn open(site: &Workload) -> BenchResult<Self> {
+impl Session {
+    fn open(workload: &Workload) -> BenchResult<Self> {
         let tcp = TcpSettings::default().set_nodelay(true);
-        let info = site.url().into_connection_info()?.set_tcp_settings(tcp);
+        let info = workload.url().into_connection_info()?.set_tcp_settings(tcp);
         Ok(Self {
             connection: Client::open(info)?.get_connection()?,
-            key: site.stream(),
-            site: site.clone(),
+            key: workload.stream(),
+            workload: workload.clone(),
         })
     }
 
     fn xadd(&self) -> Cmd {
         let mut cmd = cmd("XADD");
-        cmd.arg(&self.key).arg("MAXLEN").arg("~").arg(MAX_LEN).arg("*");
-        cmd.arg(&items(self.site.body));
+        cmd.arg(&self.key)
+            .arg("MAXLEN")
+            .arg("~")
+            .arg(MAX_LEN)
+            .arg("*");
+        cmd.arg(&items(self.workload.body));
         cmd
     }
 }
@@ -56,20 +60,20 @@ const NO_ENTRIES: &str = "the stream ended early";
 
 impl Peer for Raw {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        let mut lap = meter.lap(0);
-        let link = &mut self.0;
+        let mut lane_meter = meter.lane(0);
+        let session = &mut self.0;
         let mut cursor = b"0-0".to_vec();
-        while lap.is_running() {
+        while lane_meter.is_running() {
             let reply = cmd("XREAD")
                 .arg("BLOCK")
                 .arg(1000)
                 .arg("COUNT")
-                .arg(link.site.batch)
+                .arg(session.workload.batch)
                 .arg("STREAMS")
-                .arg(&link.key)
+                .arg(&session.key)
                 .arg(&cursor)
-                .query(&mut link.connection)?;
-            cursor = see_all(reply, &mut lap).ok_or(NO_ENTRIES)?;
+                .query(&mut session.connection)?;
+            cursor = record_all(reply, &mut lane_meter).ok_or(NO_ENTRIES)?;
         }
         Ok(())
     }
@@ -81,7 +85,7 @@ impl Peer for Raw {
 
     fn publish_batch(&mut self) -> BenchResult<()> {
         let mut pipe = pipe();
-        for _ in 0..self.0.site.batch {
+        for _ in 0..self.0.workload.batch {
             pipe.add_command(self.0.xadd());
         }
         let _ids: Vec<Value> = pipe.query(&mut self.0.connection)?;
@@ -90,7 +94,7 @@ impl Peer for Raw {
 }
 
 /// Passes the bodies of a reply to the meter and returns the last ID.
-fn see_all(reply: Value, lap: &mut LaneMeter) -> Option<Vec<u8>> {
+fn record_all(reply: Value, lane_meter: &mut LaneMeter) -> Option<Vec<u8>> {
     let [stream] = array(reply)?.try_into().ok()?;
     let [_key, entries] = array(stream)?.try_into().ok()?;
     let mut last = None;
@@ -100,7 +104,7 @@ fn see_all(reply: Value, lap: &mut LaneMeter) -> Option<Vec<u8>> {
             if let [Value::BulkString(name), Value::BulkString(value)] = field
                 && name == b"b"
             {
-                lap.see(value);
+                lane_meter.record(value);
             }
         }
         last = Some(id);
@@ -120,20 +124,21 @@ fn array(value: Value) -> Option<Vec<Value>> {
 
 impl Peer for Typed {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        let mut lap = meter.lap(0);
-        let link = &mut self.0;
+        let mut lane_meter = meter.lane(0);
+        let session = &mut self.0;
         let options = StreamReadOptions::default()
             .block(1000)
-            .count(link.site.batch as usize);
+            .count(session.workload.batch as usize);
         let mut cursor = "0-0".to_owned();
-        while lap.is_running() {
+        while lane_meter.is_running() {
             let reply: Option<StreamReadReply> =
-                link.connection
-                    .xread_options(&[&link.key], &[&cursor], &options)?;
+                session
+                    .connection
+                    .xread_options(&[&session.key], &[&cursor], &options)?;
             for stream in reply.ok_or(NO_ENTRIES)?.keys {
                 for entry in stream.ids {
                     if let Some(Value::BulkString(body)) = entry.map.get("b") {
-                        lap.see(body);
+                        lane_meter.record(body);
                     }
                     cursor = entry.id;
                 }
@@ -143,22 +148,25 @@ impl Peer for Typed {
     }
 
     fn publish(&mut self) -> BenchResult<()> {
-        let link = &mut self.0;
-        let items = items(link.site.body);
+        let session = &mut self.0;
+        let items = items(session.workload.body);
         let kept = StreamMaxlen::Approx(MAX_LEN as usize);
-        let _id: Option<String> = link.connection.xadd_maxlen(&link.key, kept, "*", &items)?;
+        let _id: Option<String> =
+            session
+                .connection
+                .xadd_maxlen(&session.key, kept, "*", &items)?;
         Ok(())
     }
 
     fn publish_batch(&mut self) -> BenchResult<()> {
-        let link = &mut self.0;
-        let items = items(link.site.body);
+        let session = &mut self.0;
+        let items = items(session.workload.body);
         let mut pipe = pipe();
-        for _ in 0..link.site.batch {
+        for _ in 0..session.workload.batch {
             let kept = StreamMaxlen::Approx(MAX_LEN as usize);
-            pipe.xadd_maxlen(&link.key, kept, "*", &items);
+            pipe.xadd_maxlen(&session.key, kept, "*", &items);
         }
-        let _ids: Vec<String> = pipe.query(&mut link.connection)?;
+        let _ids: Vec<String> = pipe.query(&mut session.connection)?;
         Ok(())
     }
 }

@@ -11,23 +11,23 @@ use sea_streamer_types::{
 use tokio::runtime::{Builder, Runtime};
 
 use super::Peer;
-use crate::{BenchResult, meter::Meter, site::Workload};
+use crate::{BenchResult, meter::Meter, workload::Workload};
 
 struct Sea {
     streamer: RedisStreamer,
     key: StreamKey,
     producer: RedisProducer,
-    site: Workload,
+    workload: Workload,
     runtime: Runtime,
 }
 
-pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
+pub(super) fn open(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let key = StreamKey::new(&*site.topic)?;
+    let key = StreamKey::new(&*workload.topic)?;
     let mut options = RedisConnectOptions::default();
     options.set_message_field("b");
     let (streamer, producer) = runtime.block_on(async {
-        let streamer = RedisStreamer::connect(site.url().parse()?, options).await?;
+        let streamer = RedisStreamer::connect(workload.url().parse()?, options).await?;
         let producer = streamer
             .create_producer(key.clone(), RedisProducerOptions::default())
             .await?;
@@ -37,38 +37,38 @@ pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
         streamer,
         key,
         producer,
-        site: site.clone(),
+        workload: workload.clone(),
         runtime,
     }))
 }
 
 impl Peer for Sea {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        let mut lap = meter.lap(0);
+        let mut lane_meter = meter.lane(0);
         let mut options = RedisConsumerOptions::new(ConsumerMode::RealTime);
         options
             .set_auto_stream_reset(AutoStreamReset::Earliest)
-            .set_batch_size(self.site.batch as usize);
+            .set_batch_size(self.workload.batch as usize);
         self.runtime.block_on(async {
             let key = [self.key.clone()];
             let consumer = self.streamer.create_consumer(&key, options).await?;
-            while lap.is_running() {
+            while lane_meter.is_running() {
                 let message = consumer.next().await?;
-                lap.see(message.message().as_bytes());
+                lane_meter.record(message.message().as_bytes());
             }
             Ok(())
         })
     }
 
     fn publish(&mut self) -> BenchResult<()> {
-        let receipt = self.producer.send(self.site.body)?;
+        let receipt = self.producer.send(self.workload.body)?;
         self.runtime.block_on(receipt)?;
         Ok(())
     }
 
     fn publish_batch(&mut self) -> BenchResult<()> {
-        let send = |_| self.producer.send(self.site.body);
-        let receipts = (0..self.site.batch)
+        let send = |_| self.producer.send(self.workload.body);
+        let receipts = (0..self.workload.batch)
             .map(send)
             .collect::<Result<Vec<_>, _>>()?;
         self.runtime.block_on(async {

@@ -73,12 +73,12 @@ fn consumer_blocking_ack_delete_is_logged() {
     let server = server();
     let streams = open(&server.url(), "in-the-way", 1);
     let seen = Seen::default();
-    let forgetful = streams
+    let uncommitted = streams
         .consumer("in-the-way")
         .name("forgetful")
         .persist(Persist::None);
-    let forgetful = forgetful.start_from(StartFrom::Now);
-    let _forgetful = recording(forgetful, &Seen::default()).start().unwrap();
+    let uncommitted = uncommitted.start_from(StartFrom::Now);
+    let _uncommitted = recording(uncommitted, &Seen::default()).start().unwrap();
     let deleting = worker(&streams, "in-the-way").ack_delete(AckDelete::AllGroups);
     let _deleting = recording(deleting, &seen).start().unwrap();
     publish(&streams, "in-the-way", 0..1);

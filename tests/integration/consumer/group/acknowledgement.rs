@@ -220,7 +220,7 @@ impl Drop for PanicOnDrop {
 #[test]
 fn lane_restart_does_not_redeliver_processed_entries() {
     let server = server();
-    let streams = open(&server.url(), "lane-anew", 1);
+    let streams = open(&server.url(), "lane-restart", 1);
     let seen = Seen::default();
     let handle = {
         let seen = seen.clone();
@@ -232,26 +232,26 @@ fn lane_restart_does_not_redeliver_processed_entries() {
             Ok(())
         }
     };
-    let consumer = worker(&streams, "lane-anew")
+    let consumer = worker(&streams, "lane-restart")
         .shared(handle)
         .start()
         .unwrap();
     // After this, acknowledgements are deferred until the next read.
-    publish_to(&streams, "lane-anew", 0, &["first"]);
+    publish_to(&streams, "lane-restart", 0, &["first"]);
     seen.wait_for(1);
     wait_until("the first message to be acknowledged", || {
-        pending_count(&server, &stream_key("lane-anew", 0)) == 0
+        pending_count(&server, &stream_key("lane-restart", 0)) == 0
     });
     let both = "for n = 0, 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
     server
-        .command(&["EVAL", both, "1", &stream_key("lane-anew", 0)])
+        .command(&["EVAL", both, "1", &stream_key("lane-restart", 0)])
         .unwrap();
     wait_until("the lane to panic", || {
-        !warned("dropped (event=lane_panicked topic=lane-anew partition=0 consumer=c").is_empty()
+        !warned("dropped (event=lane_panicked topic=lane-restart partition=0 consumer=c").is_empty()
     });
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["first", "0", "1"]);
-    assert_eq!(pending_count(&server, &stream_key("lane-anew", 0)), 0);
+    assert_eq!(pending_count(&server, &stream_key("lane-restart", 0)), 0);
 }
 
 #[test]

@@ -408,7 +408,7 @@ fn trim_of_partition_added_while_stopped_is_counted() {
 #[test]
 fn on_gap_runs_before_stop_completes() {
     let server = server();
-    let topic = "told-at-last";
+    let topic = "lost-check";
     let streams = open(&server.url(), topic, 1);
     let (go, held) = gate();
     let member = Member::start(worker(&streams, topic), held);

@@ -237,9 +237,9 @@ fn group_is_recreated_for_every_missing_group_error() {
         let gone = Arc::new(AtomicU32::new(0));
         let (times, of) = (Arc::clone(&gone), key.clone());
         let front = intercepting_proxy(&server, move |args, _| {
-            let concerned = is_command(args, "XREADGROUP") && has_arg(args, &of);
+            let is_target = is_command(args, "XREADGROUP") && has_arg(args, &of);
             let less = |n: u32| n.checked_sub(1);
-            let now = concerned && times.fetch_update(SeqCst, SeqCst, less).is_ok();
+            let now = is_target && times.fetch_update(SeqCst, SeqCst, less).is_ok();
             now.then(|| StubResponse::Reply(Reply::Error(error.into())))
         });
         let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
@@ -299,8 +299,8 @@ fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
     publish(&open(&server.url(), topic, 1), topic, 0..1);
     let metadata_reads = AtomicU32::new(0);
     let front = intercepting_proxy(&server, move |args, _| {
-        let concerned = is_command(args, "HMGET") && has_arg(args, "re:m:{recovery-meanwhile}");
-        let first = concerned && metadata_reads.fetch_add(1, SeqCst) == 0;
+        let is_target = is_command(args, "HMGET") && has_arg(args, "re:m:{recovery-meanwhile}");
+        let first = is_target && metadata_reads.fetch_add(1, SeqCst) == 0;
         first.then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
     });
     let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));

@@ -144,8 +144,8 @@ fn retry_count_matches_setting() {
             (letter.attempts, letter.deliveries),
             (attempts, attempts + 1)
         );
-        let made: Vec<u32> = seen.all().iter().map(|call| call.attempt).collect();
-        assert_eq!(made, (1..=attempts + 1).collect::<Vec<_>>());
+        let attempt_numbers: Vec<u32> = seen.all().iter().map(|call| call.attempt).collect();
+        assert_eq!(attempt_numbers, (1..=attempts + 1).collect::<Vec<_>>());
     }
 }
 

@@ -241,11 +241,11 @@ fn retry_and_replay_keep_id_and_timestamp() {
     let server = server();
     let streams = open(&server.url(), "same-identity", 1);
     let times = Seen::default();
-    let noted = times.clone();
+    let recorded = times.clone();
     let builder = retrying(&streams, "same-identity");
     let _consumer = builder
         .shared(move |m| {
-            noted.push((m.id(), m.timestamp()));
+            recorded.push((m.id(), m.timestamp()));
             Err("never")?
         })
         .start()

@@ -132,10 +132,10 @@ fn message_is_dead_lettered_after_retries() {
 
 #[test]
 fn successful_retry_creates_no_dead_letter() {
-    let (_server, streams, _) = topic_with_messages("mends", 3);
+    let (_server, streams, _) = topic_with_messages("recovers", 3);
     let seen = Seen::default();
     let calls = seen.clone();
-    let consumer = dead_lettering(&streams, "mends").shared(move |m| {
+    let consumer = dead_lettering(&streams, "recovers").shared(move |m| {
         calls.push(format!("{} {}", body_text(m), m.attempt()));
         // One requested retry, then two from the policy.
         match m.attempt() {
@@ -149,7 +149,7 @@ fn successful_retry_creates_no_dead_letter() {
     let each = |n: u32| (1..5).map(move |attempt| format!("{n} {attempt}"));
     assert_eq!(seen.all(), (0..3).flat_map(each).collect::<Vec<_>>());
     assert_eq!(consumer.partitions()[0].dead_lettered, 0);
-    assert!(read_dead_letters(&streams, "mends").is_empty());
+    assert!(read_dead_letters(&streams, "recovers").is_empty());
 }
 
 #[test]
@@ -346,13 +346,13 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
             }
         });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-        let parked = last_ids(&read_dead_letters(&streams, topic));
+        let dead_lettered = last_ids(&read_dead_letters(&streams, topic));
         if marks {
             assert_eq!(seen.all(), ["0123", "123", "123", "23"]);
-            assert_eq!(parked, [ids[1]]);
+            assert_eq!(dead_lettered, [ids[1]]);
         } else {
             assert_eq!(seen.all(), ["0123", "0123", "0123"]);
-            assert_eq!(parked, ids);
+            assert_eq!(dead_lettered, ids);
         }
     }
 }
@@ -634,26 +634,23 @@ fn dead_letter_logs_and_keys_are_bounded() {
 
 #[test]
 fn dead_letter_settings_are_applied_and_validated() {
-    let (server, _streams, ids) = topic_with_messages("configured-parking", 1);
-    let entry = ConsumerSettings::new("configured-parking")
+    let (server, _streams, ids) = topic_with_messages("dlq-settings", 1);
+    let entry = ConsumerSettings::new("dlq-settings")
         .consumer("c")
         .on_error(OnError::DeadLetter)
         .dead_letter_attempts(1)
         .dead_letter_backoff_base(Duration::ZERO);
-    let settings = settings(&server.url(), "configured-parking", 1).with_consumer(entry);
+    let settings = settings(&server.url(), "dlq-settings", 1).with_consumer(entry);
     let streams = Streams::open(settings).unwrap();
     let seen = Seen::default();
     let consumer = streams
-        .consumer("configured-parking")
+        .consumer("dlq-settings")
         .shared(failing_at("0", &seen));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "0 2"]);
-    assert_eq!(
-        last_ids(&read_dead_letters(&streams, "configured-parking")),
-        ids
-    );
+    assert_eq!(last_ids(&read_dead_letters(&streams, "dlq-settings")), ids);
     let e = streams
-        .consumer("configured-parking")
+        .consumer("dlq-settings")
         .on_error(OnError::BestEffort)
         .shared(|_| Ok(()))
         .start()
@@ -699,7 +696,7 @@ fn stale_owner_cannot_write_dead_letter() {
     let own_lease = server
         .command(&["HGET", "re:o:{superseded}:c", "0"])
         .unwrap();
-    set_owner("somebody|else");
+    set_owner("other|else");
     go.store(1, SeqCst);
     // A lease renewal may detect the takeover before the write does.
     let is_logged = |text| !logged(&["superseded", text]).is_empty();

@@ -318,7 +318,7 @@ fn stream_recreated_while_running_is_read_from_start() {
 #[test]
 fn stream_recreated_while_stopped_is_read_from_start() {
     let server = server();
-    for (topic, id) in [("anew-later", "*"), ("anew-earlier", "5-*")] {
+    for (topic, id) in [("recreated-later", "*"), ("recreated-earlier", "5-*")] {
         let streams = open(&server.url(), topic, 1);
         handle(&streams, topic, &refs(&ten()));
         server.command(&["DEL", &stream_key(topic, 0)]).unwrap();
@@ -391,9 +391,9 @@ fn xinfo_precedes_first_read_on_each_connection() {
         recorder.seen.wait_for(connects as usize - 1);
         let commands = monitor.commands(&server, &[]);
         let mut words = commands.iter().map(|c| c[0].to_uppercase());
-        let greeted = words.any(|w| w == "HELLO");
+        let sent_hello = words.any(|w| w == "HELLO");
         let first = words.find(|w| w == "XINFO" || w == "XREAD");
-        assert_eq!((greeted, first.as_deref()), (true, Some("XINFO")));
+        assert_eq!((sent_hello, first.as_deref()), (true, Some("XINFO")));
     }
 }
 

@@ -6,45 +6,46 @@
 use parking_lot::Mutex;
 
 use crate::{
-    Bench, BenchResult, KEY, TYPE, drain,
-    figures::{Case, compare},
-    floor::{RawConnection, xadd},
-    load::{self, together},
+    Bench, BenchResult, KEY, TYPE,
+    baseline::{RawConnection, xadd},
+    drain,
+    load::{self, run_concurrent},
+    report::{Case, compare},
 };
 
-pub(crate) const TOPIC: &str = "sharing";
+pub(crate) const TOPIC: &str = "contention";
 
 const BODY: usize = 100;
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let body = drain::body(BODY);
     let bytes = xadd(TOPIC, &body);
-    let round_trip = |wire: &mut RawConnection| -> BenchResult<()> {
-        wire.send(&bytes)?;
-        Ok(wire.ids(1)?)
+    let round_trip = |connection: &mut RawConnection| -> BenchResult<()> {
+        connection.send(&bytes)?;
+        Ok(connection.ids(1)?)
     };
     let publisher = bench.streams.publisher(TOPIC)?;
     let publish = || -> BenchResult<()> {
         publisher.publish(KEY, TYPE, &body)?;
         Ok(())
     };
-    let one = Mutex::new(bench.wire()?);
+    let one = Mutex::new(bench.connect()?);
     for &threads in &bench.options.threads {
         let title = format!("shared publisher: {BODY} B, threads: {threads}");
         let mut each = Vec::new();
         for _ in 0..threads {
-            each.push(bench.wire()?);
+            each.push(bench.connect()?);
         }
         let cases = vec![
             Case::baseline("a mutex around a socket", || {
-                together(bench, 1, vec![|| round_trip(&mut one.lock()); threads])
+                run_concurrent(bench, 1, vec![|| round_trip(&mut one.lock()); threads])
             }),
             Case::baseline("a socket per thread", || {
-                let callers = each.iter_mut().map(|wire| || round_trip(wire));
-                together(bench, 1, callers.collect())
+                let callers = each.iter_mut().map(|connection| || round_trip(connection));
+                run_concurrent(bench, 1, callers.collect())
             }),
             Case::new("shared publisher", || {
-                together(bench, 1, vec![publish; threads])
+                run_concurrent(bench, 1, vec![publish; threads])
             }),
         ];
         compare(&bench.options, &title, &load::COLUMNS, cases)?;

@@ -10,16 +10,16 @@ use streamlane::{
 
 use crate::{
     Bench, BenchResult, KEY, TYPE, drain,
-    figures::{Case, compare},
     machine::ClockSample,
-    source,
+    report::{Case, compare},
+    setup,
 };
 
 pub(crate) const LANES: u32 = 64;
 /// The commit interval.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) const TOPIC: &str = "upkeep";
+pub(crate) const TOPIC: &str = "overhead";
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let title = format!("positions: {LANES} active partitions, committed every {INTERVAL:?}");
@@ -35,7 +35,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
 /// Publishes to every partition and reads the server-side commit cost from `SLOWLOG`.
 fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
-    let consumer = source::reader(bench, TOPIC)
+    let consumer = setup::reader(bench, TOPIC)
         .persist_interval(INTERVAL)
         .messages(|_| |_: &Message<'_>| Ok(()))
         .start()?;
@@ -67,7 +67,7 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
         thread::sleep(INTERVAL / 4);
     }
     let seconds = f64::from(rounds) * INTERVAL.as_secs_f64();
-    let calls = stores(server)?;
+    let calls = commits(server)?;
     server.command(&["CONFIG", "SET", "slowlog-log-slower-than", "10000"])?;
     consumer.stop();
     let n = calls.len() as f64;
@@ -82,14 +82,14 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
 }
 
 /// Returns the duration in microseconds and the position count of each commit.
-fn stores(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
+fn commits(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
     let log = server.command(&["SLOWLOG", "GET", "-1"])?;
     let calls = log.items().iter().filter_map(|entry| {
         let [_, _, took, words, ..] = entry.items() else {
             return None;
         };
         let words: Vec<_> = words.items().iter().map(Reply::text).collect();
-        let stores = words[0].eq_ignore_ascii_case("EVALSHA")
+        let commits = words[0].eq_ignore_ascii_case("EVALSHA")
             && words.iter().any(|w| w.starts_with("re:p:"));
         // SLOWLOG keeps 31 arguments and replaces the rest with their count.
         let (kept, more) = (words.len(), words.last()?);
@@ -99,7 +99,7 @@ fn stores(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
             .map_or(kept, |m| kept - 1 + m);
         // Nine fixed arguments are followed by three per position.
         let positions = words.saturating_sub(9) / 3;
-        stores.then(|| (took.int().unwrap_or_default() as f64, positions as f64))
+        commits.then(|| (took.int().unwrap_or_default() as f64, positions as f64))
     });
     let calls: Vec<_> = calls.collect();
     if calls.is_empty() {
@@ -111,7 +111,7 @@ fn stores(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
 /// Measures the CPU and memory use of an idle consumer after startup.
 fn idle(bench: &Bench) -> BenchResult<Vec<f64>> {
     let before = resident()?;
-    let consumer = source::reader(bench, TOPIC)
+    let consumer = setup::reader(bench, TOPIC)
         .messages(|_| |_: &Message<'_>| Ok(()))
         .start()?;
     thread::sleep(bench.options.window);

@@ -53,8 +53,8 @@ pub(crate) fn column(samples: &Samples, c: usize) -> Vec<f64> {
 }
 
 /// Returns the median of the per-round ratios.
-pub(crate) fn ratio(figures: &[f64], by: &[f64]) -> f64 {
-    median(figures.iter().zip(by).map(|(a, b)| a / b).collect())
+pub(crate) fn ratio(results: &[f64], by: &[f64]) -> f64 {
+    median(results.iter().zip(by).map(|(a, b)| a / b).collect())
 }
 
 /// Runs the cases and prints each result with its ratio to each baseline.
@@ -69,8 +69,8 @@ pub(crate) fn compare(
         return Ok(());
     }
     let samples = measure(options.rounds, &mut cases)?;
-    let floors: Vec<_> = (0..cases.len()).filter(|i| cases[*i].is_baseline).collect();
-    let names: Vec<_> = floors.iter().map(|f| &*cases[*f].label).collect();
+    let baselines: Vec<_> = (0..cases.len()).filter(|i| cases[*i].is_baseline).collect();
+    let names: Vec<_> = baselines.iter().map(|f| &*cases[*f].label).collect();
     println!("\n**{title}**\n");
     if !names.is_empty() {
         println!("x: ratio to {}\n", names.join(" / "));
@@ -80,12 +80,12 @@ pub(crate) fn compare(
     println!("|---|{}", "---|---|".repeat(columns.len()));
     for (case, sample) in cases.iter().zip(&samples) {
         let cells = (0..columns.len()).map(|c| {
-            let own = column(sample, c);
-            let by = floors
+            let values = column(sample, c);
+            let by = baselines
                 .iter()
-                .map(|floor| format!("{:.2}", ratio(&own, &column(&samples[*floor], c))));
+                .map(|baseline| format!("{:.2}", ratio(&values, &column(&samples[*baseline], c))));
             let by = by.collect::<Vec<_>>().join(" / ");
-            format!(" {} | {by} |", spread(&own))
+            format!(" {} | {by} |", spread(&values))
         });
         println!("| {} |{}", case.label, cells.collect::<String>());
     }
@@ -93,15 +93,15 @@ pub(crate) fn compare(
 }
 
 /// Formats `median [min-max]`.
-pub(crate) fn spread(figures: &[f64]) -> String {
-    let min = figures.iter().copied().fold(f64::INFINITY, f64::min);
-    let max = figures.iter().copied().fold(0.0, f64::max);
-    let middle = median(figures.to_vec());
+pub(crate) fn spread(results: &[f64]) -> String {
+    let min = results.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = results.iter().copied().fold(0.0, f64::max);
+    let middle = median(results.to_vec());
     let digits = usize::from(middle < 100.0);
     format!("{middle:.digits$} [{min:.digits$}-{max:.digits$}]")
 }
 
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+fn median(mut results: Vec<f64>) -> f64 {
+    results.sort_by(f64::total_cmp);
+    results[results.len() / 2]
 }

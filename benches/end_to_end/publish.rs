@@ -10,10 +10,11 @@ use streamlane::{
 };
 
 use crate::{
-    Bench, BenchResult, KEY, TYPE, drain,
-    figures::{Case, compare},
-    floor::xadd,
-    load::{self, alone},
+    Bench, BenchResult, KEY, TYPE,
+    baseline::xadd,
+    drain,
+    load::{self, run_single},
+    report::{Case, compare},
 };
 
 pub(crate) const TOPIC: &str = "paths";
@@ -135,11 +136,11 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
 /// A baseline that pipelines `n` messages per write.
 fn bare<'a>(bench: &'a Bench, label: String, body: &[u8], n: usize) -> BenchResult<Case<'a>> {
-    let (mut wire, bytes) = (bench.wire()?, xadd(TOPIC, body).repeat(n));
+    let (mut connection, bytes) = (bench.connect()?, xadd(TOPIC, body).repeat(n));
     Ok(Case::baseline(label, move || {
-        alone(bench, n, || {
-            wire.send(&bytes)?;
-            Ok(wire.ids(n)?)
+        run_single(bench, n, || {
+            connection.send(&bytes)?;
+            Ok(connection.ids(n)?)
         })
     }))
 }
@@ -160,5 +161,5 @@ fn many<'a>(
     n: usize,
     mut publish: impl FnMut() -> streamlane::Result<()> + Send + 'a,
 ) -> Case<'a> {
-    Case::new(label, move || alone(bench, n, || Ok(publish()?)))
+    Case::new(label, move || run_single(bench, n, || Ok(publish()?)))
 }

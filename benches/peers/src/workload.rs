@@ -10,7 +10,7 @@ use streamlane::testing::PrivateServer;
 
 use crate::{
     BenchResult,
-    floor::{self, RawConnection, command, fields},
+    baseline::{self, RawConnection, command, fields},
     meter::LaneMeter,
     options::Transport,
 };
@@ -63,7 +63,7 @@ impl Workload {
         }
     }
 
-    pub(crate) fn wire(&self) -> io::Result<RawConnection> {
+    pub(crate) fn connect(&self) -> io::Result<RawConnection> {
         match &self.address {
             Address::Tcp(port) => RawConnection::tcp(*port),
             Address::Unix(path) => RawConnection::unix(path),
@@ -71,7 +71,7 @@ impl Workload {
     }
 
     pub(crate) fn stream(&self) -> String {
-        floor::stream(&self.topic)
+        baseline::stream(&self.topic)
     }
 
     /// Deletes the stream and its copy for sea-streamer.
@@ -100,23 +100,23 @@ pub(crate) struct FilledStream {
 impl FilledStream {
     /// Appends messages with random bodies in pipelines of 1000.
     pub(crate) fn new(server: &PrivateServer, size: usize, entries: u64) -> BenchResult<Self> {
-        const PIECE: u64 = 1000;
+        const CHUNK_SIZE: u64 = 1000;
         let topic = format!("drain-{size}");
-        let key = floor::stream(&topic);
+        let key = baseline::stream(&topic);
         let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
-        let mut wire = RawConnection::unix(&server.socket_path())?;
+        let mut connection = RawConnection::unix(&server.socket_path())?;
         let (mut bodies, mut sum) = (Bodies::new(size), 0_u64);
         let mut left = entries;
         while left > 0 {
-            let n = left.min(PIECE);
+            let n = left.min(CHUNK_SIZE);
             let mut commands = Vec::new();
             for _ in 0..n {
                 let body = bodies.next();
                 sum = sum.wrapping_add(checksum(body));
                 commands.extend(command(&[&head[..], &fields(body)].concat()));
             }
-            wire.send(&commands)?;
-            wire.ids(n as usize)?;
+            connection.send(&commands)?;
+            connection.ids(n as usize)?;
             left -= n;
         }
         // sea-streamer does not accept colons in keys, so it reads a copy.
@@ -134,7 +134,7 @@ impl FilledStream {
 }
 
 fn clear(server: &PrivateServer, topic: &str) -> io::Result<()> {
-    server.command(&["DEL", &floor::stream(topic), topic])?;
+    server.command(&["DEL", &baseline::stream(topic), topic])?;
     Ok(())
 }
 
@@ -178,7 +178,7 @@ fn checksum(body: &[u8]) -> u64 {
 impl LaneMeter {
     /// The message handler used by all clients.
     #[inline]
-    pub(crate) fn see(&mut self, body: &[u8]) {
+    pub(crate) fn record(&mut self, body: &[u8]) {
         self.add(1, checksum(body) as usize);
     }
 }

@@ -2,18 +2,20 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use streamlane::{Batch, Consumer, Message, Outgoing, Publisher, Settings, StreamId, Streams};
 use streamlane::config::{StartFrom, TopicSettings};
 use streamlane::producer::DedicatedPublisher;
+use streamlane::{
+    Batch, Consumer, Message, Publisher, Settings, StreamId, Streams, producer::Record,
+};
 
 use super::Peer;
-use crate::{MAX_LEN, KEY, BenchResult, TYPE, meter::Meter, site::Workload};
+use crate::{BenchResult, KEY, MAX_LEN, TYPE, meter::Meter, workload::Workload};
 
 struct Streamlane {
-    site: Workload,
+    workload: Workload,
     style: Style,
     consumer: Option<Consumer>,
-    messages: Vec<Outgoing<'static>>,
+    messages: Vec<Record<'static>>,
     ids: Vec<streamlane::Result<StreamId>>,
     streams: Streams,
 }
@@ -24,23 +26,23 @@ enum Style {
     Messages(Publisher),
 }
 
-pub(super) fn batches(site: &Workload) -> BenchResult<Box<dyn Peer>> {
-    open(site, |publisher| {
+pub(super) fn batches(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
+    open(workload, |publisher| {
         Style::Batches(publisher.dedicated().into())
     })
 }
 
-pub(super) fn messages(site: &Workload) -> BenchResult<Box<dyn Peer>> {
-    open(site, Style::Messages)
+pub(super) fn messages(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
+    open(workload, Style::Messages)
 }
 
-fn open(site: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<dyn Peer>> {
+fn open(workload: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<dyn Peer>> {
     let topic = TopicSettings::default().partitions(1).max_len(MAX_LEN);
-    let settings = Settings::default().with_topic(&*site.topic, topic);
-    let streams = Streams::open(settings.connection_string(site.url()))?;
+    let settings = Settings::default().with_topic(&*workload.topic, topic);
+    let streams = Streams::open(settings.connection_string(workload.url()))?;
     Ok(Box::new(Streamlane {
-        site: site.clone(),
-        style: style(streams.publisher(&*site.topic)?),
+        workload: workload.clone(),
+        style: style(streams.publisher(&*workload.topic)?),
         consumer: None,
         messages: Vec::new(),
         ids: Vec::new(),
@@ -50,28 +52,28 @@ fn open(site: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<dyn P
 
 impl Peer for Streamlane {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
-        static NTH: AtomicU32 = AtomicU32::new(0);
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
         let builder = self
             .streams
-            .consumer(&*self.site.topic)
-            .name(format!("reader-{}", NTH.fetch_add(1, Relaxed)))
-            .batch_size(self.site.batch)
+            .consumer(&*self.workload.topic)
+            .name(format!("reader-{}", NEXT_ID.fetch_add(1, Relaxed)))
+            .batch_size(self.workload.batch)
             .start_from(StartFrom::Beginning);
         let meter = meter.clone();
         let builder = match self.style {
             Style::Batches(_) => builder.batches(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 move |batch: &Batch<'_>| {
                     for m in batch {
-                        lap.see(m.body());
+                        lane_meter.record(m.body());
                     }
                     Ok(())
                 }
             }),
             Style::Messages(_) => builder.messages(move |_| {
-                let mut lap = meter.lap(0);
+                let mut lane_meter = meter.lane(0);
                 move |m: &Message<'_>| {
-                    lap.see(m.body());
+                    lane_meter.record(m.body());
                     Ok(())
                 }
             }),
@@ -82,16 +84,16 @@ impl Peer for Streamlane {
 
     fn publish(&mut self) -> BenchResult<()> {
         match &mut self.style {
-            Style::Batches(dedicated) => dedicated.publish(KEY, TYPE, self.site.body)?,
-            Style::Messages(shared) => shared.publish(KEY, TYPE, self.site.body)?,
+            Style::Batches(dedicated) => dedicated.publish(KEY, TYPE, self.workload.body)?,
+            Style::Messages(shared) => shared.publish(KEY, TYPE, self.workload.body)?,
         };
         Ok(())
     }
 
     fn publish_batch(&mut self) -> BenchResult<()> {
         self.messages.clear();
-        let message = |_| Outgoing::new(TYPE, self.site.body).key(KEY);
-        self.messages.extend((0..self.site.batch).map(message));
+        let message = |_| Record::new(TYPE, self.workload.body).key(KEY);
+        self.messages.extend((0..self.workload.batch).map(message));
         match &mut self.style {
             Style::Batches(dedicated) => {
                 dedicated.publish_batch_into(&self.messages, &mut self.ids);

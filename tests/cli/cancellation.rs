@@ -4,7 +4,7 @@ use std::{os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
 
 use streamlane::testing::eventually;
 
-use crate::{dead_letters::with_dead_letters, support::*};
+use crate::support::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REPLAY: [&str; 6] = ["dead-letters", "replay", "lost", "billing", "--all", "--to"];

@@ -6,7 +6,7 @@ use streamlane::{config::StartFrom, consumer::ConsumerBuilder};
 
 use crate::{
     Bench, BenchResult,
-    floor::{command, fields},
+    baseline::{command, fields},
 };
 
 /// Returns a builder for a new consumer that starts at the beginning of the topic.
@@ -17,8 +17,8 @@ pub(crate) fn reader(bench: &Bench, topic: &str) -> ConsumerBuilder {
 
 /// Returns a unique consumer name.
 pub(crate) fn group() -> String {
-    static NTH: AtomicU32 = AtomicU32::new(0);
-    format!("reader-{}", NTH.fetch_add(1, Relaxed))
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+    format!("reader-{}", NEXT_ID.fetch_add(1, Relaxed))
 }
 
 /// Appends messages to a stream in pipelines of up to 1000.
@@ -26,12 +26,12 @@ pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> Benc
     let piece = (4 * 1024 * 1024 / body.len()).clamp(1, 1000);
     let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
     let one = command(&[&head[..], &fields(body)].concat());
-    let mut wire = bench.wire()?;
+    let mut connection = bench.connect()?;
     let mut left = messages as usize;
     while left > 0 {
         let n = left.min(piece);
-        wire.send(&one.repeat(n))?;
-        wire.ids(n)?;
+        connection.send(&one.repeat(n))?;
+        connection.ids(n)?;
         left -= n;
     }
     Ok(())

@@ -3,11 +3,12 @@
 use streamlane::Batch;
 
 use crate::{
-    Bench, BenchResult, drain,
-    figures::{Case, compare},
-    floor::{Request, stream},
+    Bench, BenchResult,
+    baseline::{Request, stream},
+    drain,
     meter::Meter,
-    source,
+    report::{Case, compare},
+    setup,
 };
 
 pub(crate) const TOPIC: &str = "large";
@@ -20,7 +21,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     if !bench.options.wants_any_of(&title) {
         return Ok(());
     }
-    source::fill(bench, &stream(TOPIC), &drain::body(BODY), MESSAGES)?;
+    setup::fill(bench, &stream(TOPIC), &drain::body(BODY), MESSAGES)?;
     let columns = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
     let cases = vec![
         Case::baseline("bare socket", || baseline(bench)),
@@ -33,34 +34,34 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
 fn baseline(bench: &Bench) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, 1, MESSAGES)?;
-    let (mut lap, mut request) = (meter.lap(0), Request::new(&stream(TOPIC), 1));
-    let (mut wire, mut cursor) = (bench.wire()?, b"0-0".to_vec());
-    while lap.is_running() {
-        wire.send(request.after(&cursor))?;
+    let (mut lane_meter, mut request) = (meter.lane(0), Request::new(&stream(TOPIC), 1));
+    let (mut connection, mut cursor) = (bench.connect()?, b"0-0".to_vec());
+    while lane_meter.is_running() {
+        connection.send(request.after(&cursor))?;
         let mut bytes = 0;
-        let n = wire.entries(&mut cursor, |body| bytes += drain::sum(body))?;
+        let n = connection.entries(&mut cursor, |body| bytes += drain::sum(body))?;
         if n == 0 {
             return Err("the stream ended early".into());
         }
-        lap.add(n, bytes);
+        lane_meter.add(n, bytes);
     }
-    meter.figures(BODY)
+    meter.results(BODY)
 }
 
 fn batches(bench: &Bench) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, 1, MESSAGES)?;
-    let laps = meter.clone();
-    let consumer = source::reader(bench, TOPIC)
+    let shared_meter = meter.clone();
+    let consumer = setup::reader(bench, TOPIC)
         .batches(move |_| {
-            let mut lap = laps.lap(0);
+            let mut lane_meter = shared_meter.lane(0);
             move |batch: &Batch<'_>| {
                 let bytes = batch.messages().map(|m| drain::sum(m.body())).sum();
-                lap.add(batch.len(), bytes);
+                lane_meter.add(batch.len(), bytes);
                 Ok(())
             }
         })
         .start()?;
     meter.wait()?;
     consumer.stop();
-    meter.figures(BODY)
+    meter.results(BODY)
 }
