@@ -15,7 +15,8 @@ usage: streamlane-check [OPTION]... LOG...
 
 Check the combined logs written by streamlane::testing::Recorder.
 
-  --doubles-within MS  allow duplicates first processed at most MS milliseconds before
+  --duplicate-window MS
+                       allow duplicates first processed at most MS milliseconds before
                        their handler stopped (set this to the commit interval)
   --unordered          do not require ordering per key
   --shared             allow several concurrent owners of a partition
@@ -49,9 +50,9 @@ fn read(mut args: impl Iterator<Item = String>) -> Result<Option<Checker>, Strin
             "--unordered" => rules.ordered = false,
             "--shared" => rules.exclusive = false,
             "--open" => rules.closed = false,
-            "--doubles-within" => {
+            "--duplicate-window" => {
                 let ms = args.next().and_then(|ms| ms.parse().ok());
-                let ms = ms.ok_or("--doubles-within needs a number of milliseconds")?;
+                let ms = ms.ok_or("--duplicate-window needs a number of milliseconds")?;
                 rules.duplicate_window = Duration::from_millis(ms);
             }
             option if option.starts_with('-') => {

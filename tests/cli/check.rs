@@ -50,8 +50,8 @@ fn exit_status_distinguishes_success_violation_and_bad_input() {
     assert_eq!(status, Some(1), "{out}");
     assert!(out.contains("lost: 1\n  orders/0 1-1 key \"k\"\n"), "{out}");
     assert_eq!(run(&[p, h, a]).0, Some(1));
-    assert_eq!(run(&["--doubles-within", "5", p, h, a]).0, Some(0));
-    assert_eq!(run(&["--doubles-within", "4", p, h, a]).0, Some(1));
+    assert_eq!(run(&["--duplicate-window", "5", p, h, a]).0, Some(0));
+    assert_eq!(run(&["--duplicate-window", "4", p, h, a]).0, Some(1));
     assert_eq!(run(&[h]).0, Some(1));
     assert_eq!(run(&["--open", h]).0, Some(0));
     assert_eq!(run(&["--help"]).0, Some(0));
@@ -60,7 +60,7 @@ fn exit_status_distinguishes_success_violation_and_bad_input() {
         (&[][..], "no log given"),
         (&[p, n], "not an event"),
         (&["/nowhere/at/all"], "No such file"),
-        (&["--doubles-within", "x", p], "milliseconds"),
+        (&["--duplicate-window", "x", p], "milliseconds"),
         (&["--what", p], "unknown option --what"),
     ] {
         let (status, out, err) = run(args);

@@ -28,6 +28,14 @@ const FLAGS: &[(&str, &str)] = &[
     ("increase the timeout", "increase --timeout"),
 ];
 
+fn with_flag_names(error: impl fmt::Display) -> String {
+    FLAGS
+        .iter()
+        .fold(error.to_string(), |text, (option, flag)| {
+            text.replace(option, flag)
+        })
+}
+
 /// The status of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
@@ -109,13 +117,7 @@ impl fmt::Display for CliError {
             Self::Usage(message) | Self::Unconfirmed(message) | Self::NotFound(message) => {
                 f.write_str(message)
             }
-            Self::Failed(e) => {
-                let mut text = e.to_string();
-                for (option, flag) in FLAGS {
-                    text = text.replace(option, flag);
-                }
-                f.write_str(&text)
-            }
+            Self::Failed(e) => f.write_str(&with_flag_names(e)),
             Self::BrokenPipe => f.write_str("broken pipe"),
         }
     }
@@ -124,7 +126,7 @@ impl fmt::Display for CliError {
 impl From<streamlane::Error> for CliError {
     fn from(e: streamlane::Error) -> Self {
         match e.kind() {
-            ErrorKind::NotFound => Self::NotFound(e.to_string()),
+            ErrorKind::NotFound => Self::NotFound(with_flag_names(e)),
             _ => Self::Failed(Box::new(e)),
         }
     }

@@ -111,16 +111,16 @@ impl Bench {
 
     fn measure(&self, streams: &Streams, topic: &str) -> Result<BenchReport> {
         let publisher = streams.publisher(topic)?;
-        let all = u64::from(self.messages);
-        let singles = (all / 10).min(5_000);
-        let bar = progress::bar("published", all);
+        let total = u64::from(self.messages);
+        let singles = (total / 10).min(5_000);
+        let bar = progress::bar("published", total);
         Ok(BenchReport {
             messages: self.messages,
             size: self.size,
             partitions: self.partitions,
             single: self.publish(&publisher, singles, 1, &bar)?,
-            batches: self.publish(&publisher, all - singles, self.batch as usize, &bar)?,
-            handled: drain(streams, topic, all)?,
+            batches: self.publish(&publisher, total - singles, self.batch as usize, &bar)?,
+            handled: drain(streams, topic, total)?,
         })
     }
 
@@ -134,7 +134,7 @@ impl Bench {
         let mut dedicated = publisher.dedicated();
         let body = vec![b'.'; self.size as usize];
         let keys: Vec<_> = (0..64).map(|k| format!("key-{k}")).collect();
-        let (mut took, mut results) = (Vec::new(), Vec::new());
+        let (mut elapsed, mut results) = (Vec::new(), Vec::new());
         let (started, mut next) = (now_ns(), 0);
         while next < n {
             let count = batch_size.min(usize::try_from(n - next).unwrap_or(batch_size));
@@ -147,7 +147,7 @@ impl Bench {
                 let messages: Vec<_> = messages.collect();
                 dedicated.publish_batch_into(&messages, &mut results);
             }
-            took.push(now_ns() - call);
+            elapsed.push(now_ns() - call);
             for result in results.drain(..) {
                 result?;
             }
@@ -155,8 +155,9 @@ impl Bench {
             bar.inc(count as u64);
         }
         let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
-        took.sort_unstable();
-        let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)] / 1000;
+        elapsed.sort_unstable();
+        let at =
+            |percent: usize| elapsed[(elapsed.len() * percent / 100).min(elapsed.len() - 1)] / 1000;
         Ok(Rates {
             messages: n,
             per_s: rate(n, seconds),
@@ -166,8 +167,8 @@ impl Bench {
     }
 }
 
-fn drain(streams: &Streams, topic: &str, all: u64) -> Result<Rates> {
-    let bar = progress::bar("handled", all);
+fn drain(streams: &Streams, topic: &str, total: u64) -> Result<Rates> {
+    let bar = progress::bar("handled", total);
     let started = now_ns();
     let consumer = streams.consumer(topic).name(CONSUMER).batch_size(1000);
     let consumer = consumer.messages(|_| |_: &Message<'_>| -> HandlerResult { Ok(()) });
@@ -175,19 +176,19 @@ fn drain(streams: &Streams, topic: &str, all: u64) -> Result<Rates> {
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>();
     let finished = eventually(Duration::from_mins(5), || {
         bar.set_position(handled());
-        handled() >= all
+        handled() >= total
     });
     let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
     if !finished {
         return Err(CliError::failed(format!(
-            "only {} of {all} messages were handled within 5 minutes",
+            "only {} of {total} messages were handled within 5 minutes",
             handled()
         )));
     }
     drop(consumer);
     Ok(Rates {
-        messages: all,
-        per_s: rate(all, seconds),
+        messages: total,
+        per_s: rate(total, seconds),
         p50_us: None,
         p99_us: None,
     })

@@ -83,7 +83,7 @@ impl Status {
         let mut healthy = true;
         let topics = match &self.topic {
             Some(topic) => vec![topic.clone()],
-            None => topics::all(&admin)?,
+            None => topics::list_names(&admin)?,
         };
         if topics.is_empty() {
             out.line(

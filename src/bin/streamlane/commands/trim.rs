@@ -76,7 +76,7 @@ impl Trim {
         for p in &preview {
             out.line(escape(p.to_string()))?;
         }
-        let all: u64 = preview.iter().map(|p| p.trimmed).sum();
+        let total: u64 = preview.iter().map(|p| p.trimmed).sum();
         let least = if preview.iter().all(|p| p.exact) {
             ""
         } else {
@@ -89,16 +89,16 @@ impl Trim {
         };
         let action = format!(
             "This permanently deletes {least}{} messages of topic {}{suffix}.",
-            with_commas(all),
+            with_commas(total),
             self.topic
         );
         out.confirm(global.yes, &action)?;
-        let done = job.run("deleting", (all, "messages"), || trim.apply())?;
+        let done = job.run("deleting", (total, "messages"), || trim.apply())?;
         for p in &done {
             out.object(&to_json(p))?;
         }
-        let all = done.iter().map(|p| p.trimmed).sum();
-        out.line(format_args!("{} messages were deleted", with_commas(all)))?;
+        let total = done.iter().map(|p| p.trimmed).sum();
+        out.line(format_args!("{} messages were deleted", with_commas(total)))?;
         Ok(job.exit_status(Exit::Success))
     }
 }

@@ -141,10 +141,10 @@ impl PublishWorker<'_> {
                     .collect();
                 self.publisher.publish_batch_into(&records, &mut results);
             }
-            let took = now_ns() - stamp;
+            let elapsed = now_ns() - stamp;
             self.record(results.drain(..));
             if self.sent.error.is_none() {
-                self.calls.push(took);
+                self.calls.push(elapsed);
             }
         }
     }

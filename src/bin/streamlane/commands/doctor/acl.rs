@@ -98,9 +98,9 @@ pub(super) fn check(
 ) -> Result<Vec<Permission>> {
     let mut dry = user.is_some();
     let mut permissions = Vec::with_capacity(REQUIRED_COMMANDS.len());
-    for (role, need) in REQUIRED_COMMANDS {
-        let words: Vec<_> = words(need.trim_start_matches('!'), scope.prefix);
-        let command = need
+    for (role, template) in REQUIRED_COMMANDS {
+        let words: Vec<_> = words(template.trim_start_matches('!'), scope.prefix);
+        let command = template
             .trim_start_matches('!')
             .split(' ')
             .next()
@@ -114,7 +114,7 @@ pub(super) fn check(
                 None => dry = false,
             }
         }
-        if access == Access::Unknown && !dry && scope.user.is_none() && !need.starts_with('!') {
+        if access == Access::Unknown && !dry && scope.user.is_none() && !template.starts_with('!') {
             access = probe(session, &words, scope)?;
         }
         permissions.push(Permission {
@@ -126,14 +126,14 @@ pub(super) fn check(
     Ok(permissions)
 }
 
-fn words(need: &str, prefix: &str) -> Vec<String> {
+fn words(template: &str, prefix: &str) -> Vec<String> {
     let word = |word: &str| match word {
         "S" => probe_key(prefix, "s"),
         "H" => probe_key(prefix, "p"),
         "D" => probe_key(prefix, "d"),
         word => word.replace('~', " "),
     };
-    need.split(' ').map(word).collect()
+    template.split(' ').map(word).collect()
 }
 
 /// Parses an `ACL DRYRUN` reply.
@@ -166,8 +166,8 @@ mod tests {
             words("EVAL return~1 1 H", "re:"),
             ["EVAL", "return 1", "1", "re:p:{streamlane-doctor}:doctor"]
         );
-        for (_, need) in REQUIRED_COMMANDS {
-            for word in words(need, "x:").iter().filter(|w| w.contains('{')) {
+        for (_, template) in REQUIRED_COMMANDS {
+            for word in words(template, "x:").iter().filter(|w| w.contains('{')) {
                 assert!(
                     word.starts_with("x:") && word.contains("{streamlane-doctor}"),
                     "{word}"

@@ -64,7 +64,7 @@ impl Doctor {
         let mut topics = self.topics.clone();
         if topics.is_empty() {
             // If listing is denied, the ACL check reports the missing permissions.
-            topics = topics::all(&admin).unwrap_or_default();
+            topics = topics::list_names(&admin).unwrap_or_default();
         }
         let mut scope = CheckScope {
             prefix: topic_keys::prefix(&streams),

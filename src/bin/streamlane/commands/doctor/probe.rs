@@ -151,15 +151,15 @@ fn compare(before: SystemTime, after: SystemTime, server_ms: i64) -> ClockSkew {
 }
 
 fn ping(session: &mut Session, timeout: Duration) -> Result<Option<Latency>> {
-    let mut took = Vec::with_capacity(PINGS);
+    let mut elapsed = Vec::with_capacity(PINGS);
     for _ in 0..PINGS {
         let started = now_ns();
         if try_call(session, &Command::new("PING"), timeout)?.is_none() {
             return Ok(None);
         }
-        took.push(Duration::from_nanos(now_ns() - started));
+        elapsed.push(Duration::from_nanos(now_ns() - started));
     }
-    Ok(latency(took))
+    Ok(latency(elapsed))
 }
 
 fn wait(session: &mut Session, scope: &CheckScope<'_>) -> Result<Option<Latency>> {
@@ -179,16 +179,17 @@ fn wait(session: &mut Session, scope: &CheckScope<'_>) -> Result<Option<Latency>
     Ok(latency(late))
 }
 
-fn latency(mut took: Vec<Duration>) -> Option<Latency> {
-    took.sort();
+fn latency(mut elapsed: Vec<Duration>) -> Option<Latency> {
+    elapsed.sort();
     let at = |percent: usize| {
-        took.get((took.len() * percent / 100).min(took.len().checked_sub(1)?))
+        elapsed
+            .get((elapsed.len() * percent / 100).min(elapsed.len().checked_sub(1)?))
             .copied()
     };
     Some(Latency {
         p50: at(50)?,
         p99: at(99)?,
-        max: *took.last()?,
+        max: *elapsed.last()?,
     })
 }
 

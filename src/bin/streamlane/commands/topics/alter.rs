@@ -74,8 +74,8 @@ fn parse_age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
 }
 
 fn parse_fraction(text: &str) -> std::result::Result<f64, &'static str> {
-    let fraction = text.parse().ok().filter(|n| *n > 0.0 && *n <= 1.0);
-    fraction.ok_or("expected a number above 0 and at most 1")
+    let fraction = text.parse().ok().filter(|n| (0.0..=1.0).contains(n));
+    fraction.ok_or("expected a number from 0 to 1")
 }
 
 impl Alter {

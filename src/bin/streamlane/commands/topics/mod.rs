@@ -148,7 +148,7 @@ impl Topics {
     pub(crate) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
         match self {
-            Self::List(_) => print_names(&all(&admin)?, out),
+            Self::List(_) => print_names(&list_names(&admin)?, out),
             Self::Describe(describe) => describe.run(&admin, out),
             Self::Create(create) => create.run(&admin, out),
             Self::Alter(alter) => alter.run(&admin, global, out),
@@ -163,7 +163,7 @@ impl Topics {
 }
 
 /// Returns the names of all registered topics.
-pub(crate) fn all(admin: &Admin) -> Result<Vec<String>> {
+pub(crate) fn list_names(admin: &Admin) -> Result<Vec<String>> {
     let (mut topics, mut after) = (Vec::new(), None);
     loop {
         let page = admin.topics(after.as_deref(), PAGE_LEN)?;

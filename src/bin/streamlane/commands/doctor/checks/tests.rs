@@ -196,15 +196,15 @@ fn checks_clock_skew_and_latency_thresholds() {
     }
     assert_eq!(clock(None).status, Unknown);
     for (us, expected) in [(9_999, Fine), (10_000, Warn), (10_000_000, Warn)] {
-        let took = Duration::from_micros(us);
+        let elapsed = Duration::from_micros(us);
         let found = latency(
             "latency",
             "",
             SLOW,
             Some(Latency {
-                p50: took,
-                p99: took,
-                max: took,
+                p50: elapsed,
+                p99: elapsed,
+                max: elapsed,
             }),
         );
         assert_eq!(found.status, expected, "{us}");
