@@ -102,9 +102,15 @@ impl View {
 fn table(screen: &Screen<'_>, partitions: &[&PartitionProgress], width: u16) -> Table<'static> {
     let (mut header, mut widths) = (Vec::new(), Vec::<Constraint>::new());
     let mut rows = vec![Vec::new(); partitions.len()];
-    let mut column = |name: &str, width, align: fn(_) -> Line<'static>, cell: &CellFn<'_>| {
+    let mut used = 0;
+    let mut column = |name: &str, size, align: fn(_) -> Line<'static>, cell: &CellFn<'_>| {
+        // Omit columns that do not fit, because shrinking them would cut digits off.
+        used += if let Length(n) = size { n + 1 } else { 1 };
+        if used > width {
+            return;
+        }
         header.push(align(Line::from(name.to_owned())));
-        widths.push(width);
+        widths.push(size);
         for (row, p) in rows.iter_mut().zip(partitions) {
             row.push(align(Line::from(cell(p))));
         }

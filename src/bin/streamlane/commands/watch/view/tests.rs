@@ -281,3 +281,10 @@ fn sparkline_distinguishes_zero_from_low_rates() {
     assert_eq!(format_rate(0.25), "0.2");
     assert_eq!(format_rate(1234.5), "1,235");
 }
+
+#[test]
+fn narrow_screen_omits_columns_instead_of_cutting_numbers() {
+    let (all, rates) = watched(10, true, 3);
+    let lines = view(&screen(&all, &rates, None), 36, 24);
+    assert_eq!(lines[8], "        3 unassigned       4,900");
+}
