@@ -160,3 +160,26 @@ pub(crate) fn is_group_missing(e: &Error) -> bool {
         code => matches!(code, Some("NOGROUP" | "UNBLOCKED")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_all_missing_group_errors() {
+        for (text, gone) in [
+            ("NOGROUP No such key 's' or consumer group 'g'", true),
+            ("UNBLOCKED the stream key no longer exists", true),
+            ("ERR no such key", true),
+            ("WRONGTYPE Operation against a key", false),
+            ("ERR syntax error", false),
+            ("LOADING", false),
+        ] {
+            assert_eq!(
+                is_group_missing(&Error::server("read", text.as_bytes())),
+                gone,
+                "{text}"
+            );
+        }
+    }
+}

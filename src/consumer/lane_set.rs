@@ -14,6 +14,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
 use super::lane::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES};
+use super::ordered::OrderedConfig;
 use crate::{
     context::ConsumerSet,
     error::{Error, ErrorKind, Result},
@@ -29,6 +30,7 @@ pub(super) type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;
 /// Resources shared by all lanes.
 pub(super) struct LaneResources {
     pub(super) config: Arc<LaneConfig>,
+    pub(super) ordered: OrderedConfig,
     pub(super) on_fail: Option<FailHook>,
     /// The consumers to stop after a failure if there is no `on_fail` hook.
     pub(super) consumers: Arc<ConsumerSet>,

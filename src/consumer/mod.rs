@@ -15,7 +15,7 @@ mod supervisor;
 pub use self::{
     builder::{ConsumerBuilder, HasHandler, NoHandler},
     handle::ShutdownReport,
-    ordered::{Gap, GapCause},
+    lane::{Gap, GapCause},
 };
 pub(crate) use self::{
     group::{

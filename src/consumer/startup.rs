@@ -5,17 +5,17 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 
 use super::{
-    group::{GroupContext, GroupKeys, GroupLanes, GroupStart, member_name},
+    group::{GroupContext, GroupKeys, GroupLanes, GroupStart, create_groups, member_name},
     handle::Consumer,
     lane::{
-        BackoffFn, Classify, GroupIdentity, HandlerFactory, LaneConfig, LaneSpecFactory,
+        BackoffFn, Classify, GapHook, GroupIdentity, HandlerFactory, LaneConfig, LaneSpecFactory,
         ReadConfig, RetryConfig, Semaphore, traced,
     },
     lane_set::{FailHook, LaneResources, LaneSet},
     name_guard::NameGuard,
     ordered::{
-        CommittedPosition, GapHook, PoisonConfig, PositionStore, Resets, StartContext, StartPoint,
-        resolve,
+        CommittedPosition, OrderedConfig, PoisonConfig, PositionStore, Resets, StartContext,
+        StartPoint, resolve,
     },
     state::ConsumerState,
     supervisor::Supervisor,
@@ -82,7 +82,7 @@ pub(super) fn start(
         let (recorded, streams) = startup.join_topic(c, &partitions)?;
         let starts = match &group {
             None => startup.resolve_start_positions(c, &streams, &mut store)?,
-            Some(group) => group.create_groups(c, &streams)?,
+            Some(group) => create_groups(group, c, &streams)?,
         };
         Ok((recorded, starts))
     })?;
@@ -118,7 +118,7 @@ pub(super) fn start(
             1 if group.is_some() => 2,
             max => max,
         },
-        poison: PoisonConfig::from_settings(&settings),
+
         out_of_order: settings.delivery == Delivery::WorkQueue,
         permits: settings
             .max_in_flight
@@ -127,17 +127,20 @@ pub(super) fn start(
         factory: traced(handler, context.trace.clone()),
         on_start: hooks.on_lane_start,
         on_gap: hooks.on_gap,
-        trims: Arc::clone(&context.counters.trims),
-        position_ahead: settings.position_ahead,
         target: Arc::clone(&target),
-        store: store.clone(),
-        resets: Arc::clone(&resets),
     };
     // The member name identifies this run of the process in CLIENT LIST.
     let pod = group.as_ref().map_or(&*context.pod, |g| &g.member.name);
     let flusher_name = client_name(&["streams-positions", topic, consumer, pod]);
     let lanes = LaneSet::new(LaneResources {
         config: Arc::new(config),
+        ordered: OrderedConfig {
+            store: store.clone(),
+            resets: Arc::clone(&resets),
+            poison: PoisonConfig::from_settings(&settings),
+            position_ahead: settings.position_ahead,
+            trims: Arc::clone(&context.counters.trims),
+        },
         retries: group.as_ref().map(|group| group.keys.retries.clone()),
         sample_interval: context.settings.sample_interval,
         specs: LaneSpecFactory {

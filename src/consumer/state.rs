@@ -173,7 +173,7 @@ impl ConsumerStatus for ConsumerState {
 
     fn sample(&self) -> Vec<SampleTarget> {
         let resources = self.lanes.resources();
-        let mut dead_letter_key = resources.map(|r| r.config.store.dead_letters_key().into());
+        let mut dead_letter_key = resources.map(|r| r.ordered.store.dead_letters_key().into());
         let mut targets = Vec::new();
         for lane in self.lanes.all() {
             let spec = &lane.spec;

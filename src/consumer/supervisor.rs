@@ -14,8 +14,8 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    group::{AckTracker, GroupContext, ReclaimConfig, Reclaimer},
-    lane::{LOST, LaneConfig, LaneExit, LaneSpec, PAUSE, RETRIES},
+    group::{AckTracker, GroupContext, ReclaimConfig, Reclaimer, create_groups_for_added},
+    lane::{LOST, Lane, LaneExit, LaneSpec, PAUSE, RETRIES},
     lane_set::{ExitGuard, ExitSignal, LaneHandle, LaneResources, exit_signal},
     name_guard::NameGuard,
     ordered::{
@@ -220,8 +220,10 @@ impl Supervisor {
         let start = start.unwrap_or_default();
         writer.store_committed(start.id, start.ordinal);
         let name = format!("lane{partition}-{}", self.state.topic);
-        self.spawn_lane(name, lane, resources, exit_guard, |config, spec| {
-            super::lane::Lane::run(config, spec, PositionTracker::factory(config, spec, writer))
+        self.spawn_lane(name, lane, resources, exit_guard, |resources, spec| {
+            let persist = resources.config.persist;
+            let factory = PositionTracker::factory(&resources.ordered, persist, spec, writer);
+            Lane::run(&resources.config, spec, factory)
         })
     }
 
@@ -238,8 +240,8 @@ impl Supervisor {
             partition => format!("lane{partition}-{}", self.state.topic),
         };
         let group = Arc::clone(group);
-        self.spawn_lane(name, lane, resources, exit_guard, move |config, spec| {
-            super::lane::Lane::run(config, spec, AckTracker::factory(&group, spec))
+        self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
+            Lane::run(&resources.config, spec, AckTracker::factory(&group, spec))
         })
     }
 
@@ -249,11 +251,11 @@ impl Supervisor {
         lane: Arc<LaneHandle>,
         resources: Arc<LaneResources>,
         exit_guard: ExitGuard,
-        run: impl FnOnce(&Arc<LaneConfig>, &LaneSpec) -> LaneExit + Send + 'static,
+        run: impl FnOnce(&LaneResources, &LaneSpec) -> LaneExit + Send + 'static,
     ) -> Result<()> {
         let (this, handle) = (Arc::clone(self), Arc::clone(&lane));
         let started = self.spawn(name, move || {
-            let end = run(&resources.config, &lane.spec);
+            let end = run(&resources, &lane.spec);
             this.on_lane_exit(&lane, end, &resources);
             drop(exit_guard);
             this.release_or_restart(&lane);
@@ -570,10 +572,10 @@ impl RunningConsumer for Supervisor {
             let streams = added
                 .clone()
                 .map(|p| (p, resources.specs.for_partition(p).key));
-            group.create_groups_for_added(connection, streams)?;
+            create_groups_for_added(group, connection, streams)?;
             vec![CommittedPosition::default(); added.len()]
         } else if self.flusher_exit.get().is_some() {
-            super::ordered::extend(connection, &resources.config.store, added.clone(), timeout)?
+            super::ordered::extend(connection, &resources.ordered.store, added.clone(), timeout)?
         } else {
             vec![CommittedPosition::default(); added.len()]
         };

@@ -36,7 +36,7 @@ use crate::{
 /// # Examples
 ///
 /// ```no_run
-/// # use streamlane::{Message, Streams};
+/// # use streamlane::{ Message, Streams};
 /// # fn main() -> Result<(), streamlane::Error> {
 /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let consumer = streams
@@ -406,7 +406,7 @@ impl<H> ConsumerBuilder<H> {
     /// `anyhow::Error` and `eyre::Report`.
     ///
     /// ```no_run
-    /// # use streamlane::{Message, Streams};
+    /// # use streamlane::{ Message, Streams};
     /// # use streamlane::handler::Action;
     /// # #[derive(Debug)] struct LedgerError;
     /// # impl std::fmt::Display for LedgerError {
@@ -452,7 +452,7 @@ impl<H> ConsumerBuilder<H> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use streamlane::{Message, Streams};
+    /// # use streamlane::{ Message, Streams};
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let consumer = streams

@@ -1,18 +1,18 @@
 //! Buffers the IDs of processed entries until the next `XACK`.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
-
-use super::{
-    ack_tracker::AckTracker,
-    shared::{GroupContext, LaneSource},
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
+
+use super::context::{GroupContext, LaneSource};
 use crate::{
-    consumer::lane::Lane,
+    consumer::lane::{Buffers, Control, Fetcher},
     error::{Error, ErrorKind, Outcome, Result},
-    metrics::{TrimReason, count},
+    metrics::{PartitionTrims, TrimReason, count},
     net::{Connection, ShortReplyReader},
     resp,
-    runtime::{Suppressed, clock, log},
+    runtime::{LogThrottle, clock, log},
     scripts::{ACK, EvalMode, with_eval_fallback},
     wire::{MAX_ID_BYTES, StreamId},
 };
@@ -21,26 +21,48 @@ use crate::{
 const MAX_ACKS_PER_REQUEST: usize = 5000;
 
 /// IDs of processed entries. Each stays buffered until the server confirms its acknowledgement.
-#[derive(Debug, Default)]
 pub(super) struct AckBuffer {
+    group: Arc<GroupContext>,
+    source: LaneSource,
     ids: Vec<StreamId>,
     /// The number of IDs in the outstanding request.
     in_flight: usize,
     /// A reply was lost, so some IDs may already be acknowledged.
     maybe_applied: bool,
+    /// Whether an acknowledgement succeeded on this connection, which implies that the script is cached.
+    has_acked: bool,
+    /// When to flush in the middle of a batch, on the coarse clock.
+    due_ms: u64,
+    /// Trim counters, if acknowledging deletes entries.
+    deleted: Option<Arc<PartitionTrims>>,
+    late_throttle: LogThrottle,
 }
 
 /// The result of acknowledging entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct AckResult {
-    pub(super) acked: u64,
+    acked: u64,
     /// The number of entries that this member no longer owned.
-    pub(super) late: u64,
+    late: u64,
     /// The first such entry, if known.
-    pub(super) first_late: Option<StreamId>,
+    first_late: Option<StreamId>,
 }
 
 impl AckBuffer {
+    pub(super) fn new(group: Arc<GroupContext>, source: LaneSource) -> Self {
+        Self {
+            deleted: group.trim_counters(source),
+            group,
+            source,
+            ids: Vec::new(),
+            in_flight: 0,
+            maybe_applied: false,
+            has_acked: false,
+            due_ms: 0,
+            late_throttle: LogThrottle::default(),
+        }
+    }
+
     pub(super) fn add(&mut self, id: StreamId) {
         self.ids.push(id);
     }
@@ -49,16 +71,14 @@ impl AckBuffer {
         self.ids.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.ids.len()
-    }
-
-    pub(super) fn fits_one_request(&self) -> bool {
-        self.ids.len() <= MAX_ACKS_PER_REQUEST
-    }
-
     pub(super) fn is_in_flight(&self) -> bool {
         self.in_flight > 0
+    }
+
+    /// Removes and returns all buffered IDs.
+    pub(super) fn take_all(&mut self) -> Vec<StreamId> {
+        self.in_flight = 0;
+        std::mem::take(&mut self.ids)
     }
 
     /// Abandons the outstanding request, noting whether it may have been applied.
@@ -67,17 +87,29 @@ impl AckBuffer {
         self.in_flight = 0;
     }
 
+    /// Returns `true` if all buffered IDs can be sent in the same write as a read.
+    pub(super) fn can_pipeline(&self) -> bool {
+        self.has_acked && self.ids.len() <= MAX_ACKS_PER_REQUEST
+    }
+
+    #[inline]
+    pub(super) fn is_due(&self) -> bool {
+        clock::coarse_ms() >= self.due_ms
+    }
+
+    pub(super) fn on_reconnect(&mut self) {
+        self.has_acked = false;
+        self.abort_request(Outcome::Unknown);
+    }
+
     /// Encodes an acknowledgement of up to [`MAX_ACKS_PER_REQUEST`] IDs.
-    pub(super) fn render(
-        &mut self,
-        plan: &GroupContext,
-        form: EvalMode,
-        out: &mut Vec<u8>,
-        source_key: (LaneSource, &[u8]),
-    ) {
+    pub(super) fn encode(&mut self, eval: EvalMode, out: &mut Vec<u8>, stream: &[u8]) {
+        self.due_ms = clock::coarse_ms() + self.group.ack_ms();
         self.ids.sort_unstable(); // The script requires ascending IDs.
         self.in_flight = self.ids.len().min(MAX_ACKS_PER_REQUEST);
-        plan.begin_script((&ACK, form), out, source_key, &[], self.in_flight);
+        let source_key = (self.source, stream);
+        self.group
+            .begin_script((&ACK, eval), out, source_key, &[], self.in_flight);
         for id in &self.ids[..self.in_flight] {
             resp::arg(out, id.encode(&mut [0; MAX_ID_BYTES]));
         }
@@ -89,12 +121,12 @@ impl AckBuffer {
             let description = "unexpected script reply";
             return Err(Error::new(ErrorKind::Protocol, "acknowledge", description));
         }
-        let known = reply.iter().position(|code| *code == b'x');
+        let first_late = reply.iter().position(|code| *code == b'x');
         let late = reply.iter().filter(|code| **code != b'd').count() as u64;
         let mut found = AckResult {
             acked: self.in_flight as u64 - late,
             late,
-            first_late: known.map(|at| self.ids[at]),
+            first_late: first_late.map(|at| self.ids[at]),
         };
         if std::mem::take(&mut self.maybe_applied) {
             // The request whose reply was lost may have acknowledged them, so do not count them as
@@ -109,129 +141,101 @@ impl AckBuffer {
         Ok(found)
     }
 
-    /// Removes and returns all buffered IDs.
-    pub(super) fn take_all(&mut self) -> Vec<StreamId> {
-        self.in_flight = 0;
-        std::mem::take(&mut self.ids)
-    }
-}
-
-impl AckTracker {
     /// Acknowledges all buffered IDs on the lane's connection. No read may be outstanding.
-    pub(super) fn flush_acks(lane: &mut Lane<Self>) -> Result<()> {
-        if lane.tracker.acks.is_empty() {
+    pub(super) fn flush(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        if self.is_empty() {
             return Ok(());
         }
-        let Lane {
-            tracker: progress,
-            reader,
-            replies: inbox,
-            commands,
-            config: plan,
-            ..
-        } = lane;
-        let (Some(connection), key) = reader.connection_and_key() else {
-            return Err(Error::new(ErrorKind::Io, "acknowledge", "not connected"));
-        };
-        let sent = progress.send_acks(connection, key, (commands, inbox), plan.read.slack);
-        let sent = sent.map_err(|e| plan.target.add_context(e.with_key(key)))?;
-        lane.tracker.has_acked = true;
-        Self::record_acks(lane, sent);
+        let (connection, buffers) = fetcher.connection_with_buffers("acknowledge")?;
+        self.send(connection, buffers, control, control.config().read.slack)
+            .map_err(|e| control.error_at(control.key(), e))?;
+        self.has_acked = true;
         Ok(())
     }
 
-    pub(super) fn send_acks(
-        &mut self,
-        connection: &mut Connection,
-        stream: &[u8],
-        (commands, replies): (&mut Vec<u8>, &mut ShortReplyReader),
-        timeout: Duration,
-    ) -> Result<AckResult> {
-        let mut all = AckResult::default();
-        while !self.acks.is_empty() {
-            let some = self.send_ack_chunk(connection, stream, (commands, replies), timeout)?;
-            all.acked += some.acked;
-            all.late += some.late;
-            all.first_late = all.first_late.or(some.first_late);
-        }
-        Ok(all)
-    }
-
-    fn send_ack_chunk(
-        &mut self,
-        connection: &mut Connection,
-        stream: &[u8],
-        (commands, replies): (&mut Vec<u8>, &mut ShortReplyReader),
-        timeout: Duration,
-    ) -> Result<AckResult> {
-        let Self {
-            shared: plan,
-            source,
-            acks: debts,
-            ..
-        } = self;
-        let sent = with_eval_fallback(|form| {
-            commands.clear();
-            debts.render(plan, form, commands, (*source, stream));
-            let mut result = Ok(AckResult::default());
-            replies.exchange(connection, commands, 1, timeout, |_, reply| {
-                result = debts.apply_reply(reply);
-            })?;
-            result
-        });
-        debts.abort_request(
-            sent.as_ref()
-                .map_or_else(Error::outcome, |_| Outcome::Applied),
-        );
-        self.next_ack_ms = clock::coarse_ms() + self.shared.ack_ms();
-        sent.map_err(|e| {
-            let keys = [&*String::from_utf8_lossy(stream)];
-            ACK.with_acl_hint(e.with_operation("acknowledge"), &keys)
-        })
-    }
-
     /// Tries to acknowledge in the middle of a batch. On failure, the IDs stay buffered.
-    pub(super) fn try_flush_acks(lane: &mut Lane<Self>) {
-        if !lane.reader.is_connected() || lane.reader.is_outstanding() {
-            return;
+    pub(super) fn try_flush(&mut self, fetcher: &mut Fetcher, control: &Control) {
+        if fetcher.is_connected()
+            && !fetcher.is_outstanding()
+            && let Err(e) = self.flush(fetcher, control)
+        {
+            log::debug!("acknowledgement deferred: {e} ({control})");
+            self.group.check_lease_error(&e);
+            fetcher.disconnect_if_broken(&e);
         }
-        if let Err(e) = Self::flush_acks(lane) {
-            log::debug!("acknowledgement deferred: {e} ({lane})");
-            lane.tracker.check_lease_error(&e);
-            lane.tracker.next_ack_ms = clock::coarse_ms() + lane.tracker.shared.ack_ms();
-            if !e.is_connection_reusable() {
-                lane.reader.disconnect();
-            }
+    }
+
+    /// Acknowledges on a new connection, because the stop signal has closed the lane's own.
+    pub(super) fn flush_on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
+        let (unacked, timeout) = (self.ids.len(), control.config().read.connect_timeout);
+        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
+        let send = |mut connection| self.send(&mut connection, buffers, control, timeout);
+        if unacked > 0
+            && let Err(e) = fetcher.dial_separate(timeout).and_then(send)
+        {
+            log::warn!(
+                "cannot acknowledge processed messages, they will be redelivered: {e} \
+                 (event=final_ack_failed {control} count={unacked})"
+            );
         }
+    }
+
+    fn send(
+        &mut self,
+        connection: &mut Connection,
+        (commands, replies): Buffers<'_>,
+        control: &Control,
+        timeout: Duration,
+    ) -> Result<()> {
+        while !self.is_empty() {
+            let sent = with_eval_fallback(|eval| {
+                commands.clear();
+                self.encode(eval, commands, control.key());
+                let mut result = Ok(AckResult::default());
+                replies.exchange(connection, commands, 1, timeout, |_, reply| {
+                    result = self.apply_reply(reply);
+                })?;
+                result
+            });
+            self.due_ms = clock::coarse_ms() + self.group.ack_ms();
+            let result = sent.map_err(|e| {
+                self.abort_request(e.outcome());
+                let key = String::from_utf8_lossy(control.key());
+                ACK.with_acl_hint(e.with_operation("acknowledge"), &[&key])
+            })?;
+            self.record(control, result);
+        }
+        Ok(())
     }
 
     /// Counts acknowledged entries as trimmed, under `AckDelete::Immediate`.
     pub(super) fn count_deleted(&self, acked: u64) {
         if let Some(deleted) = &self.deleted
             && acked > 0
-            && self.shared.deletes_on_ack.load(Relaxed)
+            && self.group.deletes_on_ack.load(Relaxed)
         {
             deleted.add(TrimReason::Ack, acked);
         }
     }
 
     /// Counts acknowledgements and warns about entries that another member had claimed.
-    pub(super) fn record_acks(lane: &mut Lane<Self>, result: AckResult) {
-        count(&lane.stats.acked, result.acked);
-        lane.tracker.count_deleted(result.acked);
-        let (late, first) = (result.late, result.first_late);
-        if late == 0 {
-            return;
+    pub(super) fn record(&mut self, control: &Control, result: AckResult) {
+        count(&control.stats().acked, result.acked);
+        self.count_deleted(result.acked);
+        if result.late > 0 {
+            self.report_late(control, result.late, result.first_late);
         }
+    }
+
+    #[cold]
+    pub(super) fn report_late(&mut self, control: &Control, late: u64, first: Option<StreamId>) {
         let first = first.map_or("unknown".into(), |id| id.to_string());
-        count(&lane.stats.late_acks, late);
-        if let Some(suppressed) = lane.tracker.late_throttle.permit() {
-            log::warn!(
-                "another member claimed messages that were processed here, so they are \
-                 processed twice (event=ack_too_late {lane} count={late} first={first}){}; \
+        count(&control.stats().late_acks, late);
+        log::warn_throttled!(
+            self.late_throttle,
+            "another member claimed messages that were processed here, so they are \
+                 processed twice (event=ack_too_late {control} count={late} first={first}){suppressed}; \
                  check whether this process was suspended, or raise Claim:IdleMs",
-                Suppressed(suppressed)
-            );
-        }
+        );
     }
 }

@@ -1,177 +1,105 @@
-//! Group checkpoints, and detection of messages trimmed before delivery.
-//!
-//! `XREADGROUP` silently skips trimmed entries, so a gap is visible only until the next read. A
-//! lane therefore pipelines the check with its read, and the [`Reclaimer`](super::reclaimer::Reclaimer) checks while
-//! the lane is busy.
+//! Where a group starts, and the checkpoints from which a lost group is restored.
 
-use super::{group_recovery::GroupCheckpoint, in_flight::InFlight, shared::GroupContext};
-use crate::{
-    consumer::ordered::{Gap, GapCause},
-    error::{Error, ErrorKind, Result},
-    net::{Connection, ShortReplyReader},
-    resp,
-    runtime::clock,
-    scripts::{CHECKPOINT, EvalMode, with_eval_fallback},
-    wire::StreamId,
-};
+use std::fmt;
 
-/// The scope of a [check](GroupContext::check).
+use crate::{consumer::lane::RETRIES, wire::StreamId};
+
+/// Where a new group starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum CheckScope {
-    /// Only detects gaps. Costs the server a few microseconds if there are none.
-    Gaps,
-    /// Also writes a checkpoint.
-    All,
+pub(crate) enum GroupStart {
+    /// After the stream's last entry.
+    Tail,
+    /// After this ID.
+    After(StreamId),
+    /// At the very beginning. Entries already trimmed count as lost.
+    Beginning,
 }
 
-/// The minimum interval between pipelined gap checks. A gap that appears and is read past within it
-/// can be missed.
-const MIN_CHECK_INTERVAL_MS: u64 = 10;
-/// The interval grows by 1 ms per this many bytes of average message size, because large entries
-/// make checks expensive.
-const BYTES_PER_MS: usize = 10_000;
-
-/// Schedules the gap checks that are pipelined with reads.
-#[derive(Default, Debug)]
-pub(super) struct GapCheckSchedule {
-    /// Whether the ACL permits the check; `None` on a new connection.
-    pub(super) allowed: Option<bool>,
-    /// Whether the last read included a check.
-    pub(super) sent: bool,
-    /// The time of the last check, on the coarse clock.
-    last_ms: u64,
-}
-
-impl GapCheckSchedule {
-    /// Decides whether the next read includes a check. `size` is the average message size.
-    pub(super) fn next(&mut self, size: usize) -> bool {
-        let now = clock::coarse_ms();
-        let interval = MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64;
-        self.sent = self.allowed == Some(true) && now.saturating_sub(self.last_ms) >= interval;
-        if self.sent {
-            self.last_ms = now;
+impl GroupStart {
+    pub(super) fn text(self) -> String {
+        match self {
+            Self::Tail => "$".into(),
+            Self::After(id) => id.to_string(),
+            Self::Beginning => StreamId::MIN.to_string(),
         }
-        self.sent
     }
 }
 
-/// The reply of [`CHECKPOINT`].
+/// A checkpoint of a group's progress on one stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct CheckpointReply {
-    checkpoint: GroupCheckpoint,
-    /// The total number of lost messages that this member has detected.
-    missed: u64,
-    /// The stream's oldest entry.
-    first: Option<StreamId>,
+pub(crate) struct GroupCheckpoint {
+    /// The number of pending entries. Not persisted.
+    pub(super) pending_count: u64,
+    /// The oldest pending entry.
+    pub(super) first_pending: Option<StreamId>,
+    /// The group's last delivered ID.
+    pub(super) delivered: StreamId,
 }
 
-impl CheckpointReply {
-    fn parse(reply: &[u8]) -> Option<Self> {
-        let mut words = str::from_utf8(reply).ok()?.split(' ');
-        let mut word = || words.next();
-        let id = |word: &str| StreamId::parse(word.as_bytes());
-        let count = word()?.parse().ok()?;
+impl GroupCheckpoint {
+    /// Parses the format written by [`CHECKPOINT`](crate::scripts::CHECKPOINT).
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
+        let blank = text.iter().position(|b| *b == b' ')?;
+        let (pending, delivered) = (&text[..blank], &text[blank + 1..]);
         Some(Self {
-            checkpoint: GroupCheckpoint {
-                pending_count: count,
-                first_pending: id(word()?),
-                delivered: id(word()?)?,
+            pending_count: 0,
+            first_pending: match pending {
+                b"" => None,
+                id => Some(StreamId::parse(id)?),
             },
-            missed: word()?.parse().ok()?,
-            first: id(word()?),
+            delivered: StreamId::parse(delivered)?,
         })
+    }
+
+    /// Returns the checkpoint of a group that starts after `id`.
+    pub(crate) fn at(id: StreamId) -> Self {
+        Self {
+            pending_count: 0,
+            first_pending: None,
+            delivered: id,
+        }
+    }
+
+    /// Returns the stored form.
+    pub(crate) fn encode(self) -> String {
+        let pending = self.first_pending.map(|id| id.to_string());
+        format!("{} {}", pending.unwrap_or_default(), self.delivered)
+    }
+
+    /// Returns the ID up to which all entries are acknowledged.
+    pub(super) fn acked_up_to(self) -> StreamId {
+        match self.first_pending {
+            Some(first) if first <= self.delivered => first.before(),
+            _ => self.delivered,
+        }
     }
 }
 
-impl GroupContext {
-    /// Checks the group's progress on a lane's stream. Each gap is reported by only one member.
-    /// Blocks for one round trip.
-    ///
-    /// # Errors
-    ///
-    /// Fails on a connection or server error, including a missing group.
-    pub(super) fn check(
-        &self,
-        connection: &mut Connection,
-        (commands, replies): (&mut Vec<u8>, &mut ShortReplyReader),
-        (lane, stream, in_flight): (u32, &[u8], &InFlight),
-        scope: CheckScope,
-    ) -> Result<()> {
-        let result = with_eval_fallback(|form| {
-            commands.clear();
-            self.encode_check(form, commands, (stream, in_flight), scope);
-            let mut applied = Ok(());
-            replies.exchange(connection, commands, 1, self.timeout, |_, reply| {
-                applied = self.apply_check((lane, in_flight), reply);
-            })?;
-            applied
-        });
-        result.map_err(|e| {
-            let (stream, meta) = (String::from_utf8_lossy(stream), &*self.keys.meta);
-            CHECKPOINT.with_acl_hint(e.with_operation("check the group"), &[&*stream, meta])
-        })
+impl fmt::Display for GroupCheckpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.first_pending {
+            Some(first) => write!(f, "first_pending={first} last_delivered={}", self.delivered),
+            None => write!(f, "first_pending=none last_delivered={}", self.delivered),
+        }
     }
+}
 
-    pub(super) fn encode_check(
-        &self,
-        form: EvalMode,
-        out: &mut Vec<u8>,
-        (stream, in_flight): (&[u8], &InFlight),
-        scope: CheckScope,
-    ) {
-        CHECKPOINT.begin(out, form, 2, 5);
-        for word in [
-            stream,
-            self.keys.meta.as_bytes(),
-            self.member.group.as_bytes(),
-        ] {
-            resp::arg(out, word);
-        }
-        for field in in_flight.fields() {
-            resp::arg(out, field.as_bytes());
-        }
-        resp::arg(out, if scope == CheckScope::Gaps { b"q" } else { b"" });
-    }
+/// Returns the metadata fields for a lane's [checkpoint](GroupCheckpoint) and for the
+/// [ordinal](crate::wire::position_value::Ordinal) of its last delivered entry.
+pub(crate) fn checkpoint_fields(lane: u32) -> [String; 2] {
+    ["group", "ordinal"].map(|name| field(lane, name))
+}
 
-    /// Records the checkpoint from a reply and reports new losses.
-    pub(super) fn apply_check(
-        &self,
-        (lane, in_flight): (u32, &InFlight),
-        reply: &[u8],
-    ) -> Result<()> {
-        if reply.is_empty() {
-            return Ok(());
-        }
-        let invalid_reply = || {
-            let description = "unexpected script reply";
-            Error::new(ErrorKind::Protocol, "check the group", description)
-        };
-        let CheckpointReply {
-            checkpoint: mark,
-            missed,
-            first,
-        } = CheckpointReply::parse(reply).ok_or_else(invalid_reply)?;
-        self.checkpoints.lock().insert(lane, mark);
-        let lost = {
-            let mut reported = self.missed.lock();
-            let reported = reported.entry(lane).or_default();
-            let lost = missed.saturating_sub(*reported);
-            *reported += lost;
-            lost
-        };
-        if lost > 0 {
-            in_flight.record_gap(Gap {
-                topic: self.topic.clone(),
-                consumer: (&*self.member.group).into(),
-                partition: lane,
-                position: mark.delivered,
-                first,
-                lost: Some(lost),
-                cause: GapCause::Removed,
-                resumes_after: mark.delivered,
-            });
-        }
-        Ok(())
+/// Returns the metadata field that counts the lost messages a member has detected on a lane's
+/// stream.
+pub(super) fn missed_field(lane: u32, member: &str) -> String {
+    field(lane, &format!("missed:{member}"))
+}
+
+fn field(lane: u32, name: &str) -> String {
+    match lane {
+        RETRIES => format!("retries:{name}"),
+        partition => format!("{partition}:{name}"),
     }
 }
 
@@ -180,31 +108,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_checkpoint_reply() {
+    fn checkpoint_gives_last_fully_acknowledged_id() {
         let id = StreamId::new;
-        let seen = |count, pending, missed, first| CheckpointReply {
-            checkpoint: GroupCheckpoint {
-                pending_count: count,
-                first_pending: pending,
-                delivered: id(7, 1),
-            },
-            missed,
-            first,
-        };
-        for (text, want) in [
-            (&b"0 - 7-1 0 -"[..], Some(seen(0, None, 0, None))),
-            (
-                b"3 5-0 7-1 85 9-2",
-                Some(seen(3, Some(id(5, 0)), 85, Some(id(9, 2)))),
-            ),
+        for (text, finished) in [
+            (&b" 0-0"[..], Some(id(0, 0))),
+            (b" 5-3", Some(id(5, 3))),
+            (b"4-0 5-3", Some(id(4, 0).before())),
+            (b"5-3 5-3", Some(id(5, 2))),
+            // A group that was moved back can have pending entries after its last delivered ID.
+            (b"9-0 5-3", Some(id(5, 3))),
+            (b"5-3", None),
+            (b"x 5-3", None),
+            (b"4-0 ", None),
             (b"", None),
-            (b"3 5-0 - 85 9-2", None),
-            (b"3 5-0 7-1", None),
-            (b"OK", None),
         ] {
+            let checkpoint = GroupCheckpoint::parse(text);
             assert_eq!(
-                CheckpointReply::parse(text),
-                want,
+                checkpoint.map(GroupCheckpoint::acked_up_to),
+                finished,
                 "{}",
                 text.escape_ascii()
             );

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::shared::GroupContext;
+use super::context::GroupContext;
 use crate::{
     error::Result, net::Connection, retention::groups, topic::ConsumerScan, wire::StreamId,
 };
@@ -20,12 +20,12 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    pub(super) fn new(plan: &GroupContext) -> Self {
-        let marks = plan.checkpoints.lock();
+    pub(super) fn new(group: &GroupContext) -> Self {
+        let checkpoints = group.checkpoints.lock();
         Self {
-            search: ConsumerScan::new(&plan.key_names, Some(&plan.topic)),
+            search: ConsumerScan::new(&group.key_names, Some(&group.topic)),
             consumers: BTreeSet::new(),
-            delivered: marks.iter().map(|(p, mark)| (*p, mark.delivered)).collect(),
+            delivered: checkpoints.iter().map(|(p, c)| (*p, c.delivered)).collect(),
         }
     }
 
@@ -33,14 +33,14 @@ impl Discovery {
     pub(super) fn step(
         &mut self,
         connection: &mut Connection,
-        plan: &GroupContext,
+        group: &GroupContext,
     ) -> Result<bool> {
         let found = self
             .search
-            .step(connection, &plan.key_names, plan.timeout)?;
+            .step(connection, &group.key_names, group.timeout)?;
         let names = found.into_iter().map(|(_, name)| name);
         self.consumers
-            .extend(names.filter(|name| **name != *plan.member.group));
+            .extend(names.filter(|name| **name != *group.member.group));
         Ok(self.search.done)
     }
 
@@ -48,17 +48,17 @@ impl Discovery {
     pub(super) fn other_consumer(
         &self,
         connection: &mut Connection,
-        plan: &GroupContext,
+        group: &GroupContext,
         streams: impl Iterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Option<String>> {
         if let Some(name) = self.consumers.first() {
             return Ok(Some(name.clone()));
         }
         for stream in streams {
-            let groups = groups(connection, stream.as_ref(), plan.timeout)?;
+            let groups = groups(connection, stream.as_ref(), group.timeout)?;
             if let Some(other) = groups
                 .iter()
-                .find(|g| g.name != plan.member.group.as_bytes())
+                .find(|g| g.name != group.member.group.as_bytes())
             {
                 return Ok(Some(String::from_utf8_lossy(&other.name).into_owned()));
             }

@@ -8,12 +8,9 @@ use std::sync::{
 
 use parking_lot::Mutex;
 
-use super::group_recovery::{checkpoint_fields, missed_field};
+use super::checkpoint::{checkpoint_fields, missed_field};
 use crate::{
-    consumer::{
-        lane::{LaneSpec, PAUSE},
-        ordered::Gap,
-    },
+    consumer::lane::{Gap, LaneSpec, PAUSE},
     metrics::{LaneState, LaneStats},
     net::Interrupt,
     runtime::{LogThrottle, SuppressedLosses, clock, log},
@@ -41,19 +38,19 @@ pub(crate) struct InFlight {
 pub(super) struct LaneIdentity {
     name: Arc<str>,
     interrupt: Arc<Interrupt>,
-    monitor: Arc<LaneStats>,
+    stats: Arc<LaneStats>,
     /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
     fields: Arc<[String; 3]>,
 }
 
 impl LaneIdentity {
     pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
-        let [mark, count] = checkpoint_fields(spec.partition);
+        let [checkpoint, ordinal] = checkpoint_fields(spec.partition);
         Self {
             name: spec.to_string().into(),
             interrupt: Arc::clone(&spec.interrupt),
-            monitor: Arc::clone(&spec.stats),
-            fields: [mark, count, missed_field(spec.partition, member)].into(),
+            stats: Arc::clone(&spec.stats),
+            fields: [checkpoint, ordinal, missed_field(spec.partition, member)].into(),
         }
     }
 }
@@ -64,6 +61,9 @@ struct UnreportedGap {
     log_throttle: LogThrottle,
 }
 
+/// No entries are claimed for a lane that has been busy with one batch for this long.
+const BUSY_MS: u64 = 2000;
+
 /// Checkpoint twice, because acknowledgements reach the server after the in-flight set changes.
 const CHECKPOINTS_PER_CHANGE: u8 = 2;
 
@@ -71,10 +71,10 @@ const CHECKPOINTS_PER_CHANGE: u8 = 2;
 struct InFlightEntries {
     /// Ascending.
     ids: Vec<StreamId>,
-    /// When the entries were fetched, on the coarse clock. `alive_ms` is when their idle time was
+    /// When the entries were fetched, on the coarse clock. `refreshed_ms` is when their idle time was
     /// last reset.
     since_ms: u64,
-    alive_ms: u64,
+    refreshed_ms: u64,
 }
 
 impl InFlight {
@@ -94,13 +94,13 @@ impl InFlight {
         &self.identity.fields
     }
 
-    pub(super) fn is_paused(&self) -> bool {
-        self.identity.interrupt.bits() & PAUSE != 0
-    }
-
-    /// See [`LaneStats::cannot_read`].
-    pub(super) fn cannot_read(&self) -> bool {
-        self.identity.monitor.cannot_read()
+    /// Returns `true` if the lane could process claimed entries now. Otherwise they are left for other members.
+    pub(super) fn can_take_more(&self) -> bool {
+        if self.identity.interrupt.bits() & PAUSE != 0 || self.identity.stats.cannot_read() {
+            return false;
+        }
+        let entries = self.entries.lock();
+        entries.ids.is_empty() || clock::coarse_ms().saturating_sub(entries.since_ms) < BUSY_MS
     }
 
     /// Replaces the in-flight set with newly fetched entries.
@@ -110,7 +110,7 @@ impl InFlight {
         entries.ids.extend(ids);
         entries.ids.sort_unstable(); // The keep-alive script requires ascending IDs.
         entries.since_ms = clock::coarse_ms();
-        entries.alive_ms = entries.since_ms;
+        entries.refreshed_ms = entries.since_ms;
         self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
     }
 
@@ -121,13 +121,13 @@ impl InFlight {
 
     /// Returns `true` if the lane is waiting for new entries, and so cannot miss any.
     pub(super) fn is_idle(&self) -> bool {
-        self.identity.monitor.state() == LaneState::Running && self.entries.lock().ids.is_empty()
+        self.identity.stats.state() == LaneState::Running && self.entries.lock().ids.is_empty()
     }
 
     /// Returns the in-flight IDs if their idle time has not been reset for `ms`.
     pub(super) fn older_than(&self, ms: u64) -> Vec<StreamId> {
         let entries = self.entries.lock();
-        match clock::coarse_ms().saturating_sub(entries.alive_ms) {
+        match clock::coarse_ms().saturating_sub(entries.refreshed_ms) {
             age if age >= ms => entries.ids.clone(),
             _ => Vec::new(),
         }
@@ -136,13 +136,7 @@ impl InFlight {
     /// Records that the idle time was reset at `at_ms` on the coarse clock.
     pub(super) fn mark_refreshed(&self, at_ms: u64) {
         let mut entries = self.entries.lock();
-        entries.alive_ms = entries.alive_ms.max(at_ms);
-    }
-
-    /// Returns `true` if the same entries have been in flight for at least `ms`.
-    pub(super) fn is_busy_for(&self, ms: u64) -> bool {
-        let entries = self.entries.lock();
-        !entries.ids.is_empty() && clock::coarse_ms().saturating_sub(entries.since_ms) >= ms
+        entries.refreshed_ms = entries.refreshed_ms.max(at_ms);
     }
 
     pub(super) fn needs_checkpoint(&self) -> bool {
@@ -161,13 +155,13 @@ impl InFlight {
 
     /// Counts pending entries that were deleted from the stream.
     pub(super) fn record_lost(&self, entries: u64) {
-        self.identity.monitor.record_gap(Some(entries), true);
+        self.identity.stats.record_gap(Some(entries), true);
     }
 
     /// Counts and logs messages trimmed before delivery, even while the lane is busy.
     #[cold]
     pub(super) fn record_gap(&self, gap: Gap) {
-        self.identity.monitor.record_gap(gap.lost, true);
+        self.identity.stats.record_gap(gap.lost, true);
         let mut missed = self.missed.lock();
         let permit = missed.log_throttle.permit_weighted(gap.lost.unwrap_or(1));
         let line = permit.map(|more| {

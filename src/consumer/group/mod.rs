@@ -6,25 +6,38 @@
 //!
 //! A message to retry waits in a delay queue on the server. When it is due, it moves to the
 //! consumer's retry stream, which has its own lane.
+//!
+//! - `tracker`: connects the parts below to a lane. `context` holds the state that all lanes share.
+//! - `acks`: buffers and sends `XACK`. `reject` acknowledges with a dead letter or a delayed retry.
+//! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their history.
+//! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
+//! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
+//! - `gap_check`: detects entries trimmed before delivery.
+//! - `discovery`: finds the topic's other consumers for `AckDelete`.
 
-mod ack_tracker;
 mod acks;
 mod checkpoint;
-mod delivery_count;
+mod context;
+mod deliveries;
 mod discovery;
-mod fetch;
-mod group_recovery;
+mod gap_check;
 mod in_flight;
+mod member;
+mod processed_ids;
 mod reclaimer;
+mod recovery;
 mod reject;
 mod retry_metadata;
-mod shared;
+mod retry_stream;
+mod tracker;
 mod xclaim;
 
 pub(crate) use self::{
-    ack_tracker::AckTracker,
-    group_recovery::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group},
-    reclaimer::{ReclaimConfig, Reclaimer, is_streamlane_member, member_name},
+    checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
+    context::{GroupContext, GroupKeys, GroupLanes},
+    member::{is_streamlane_member, member_name},
+    reclaimer::{ReclaimConfig, Reclaimer},
+    recovery::{create_group, create_groups, create_groups_for_added},
     retry_metadata::RetryMetadata,
-    shared::{GroupContext, GroupKeys, GroupLanes},
+    tracker::AckTracker,
 };

@@ -1,6 +1,6 @@
 //! Claims the pending entries of other members.
 
-use super::shared::{GroupContext, LaneSource};
+use super::context::{GroupContext, LaneSource};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::Connection,
@@ -44,13 +44,13 @@ pub(super) fn format_ids(ids: &[StreamId]) -> String {
 /// request may also have claimed entries.
 pub(super) fn claim_pending(
     connection: &mut Connection,
-    plan: &GroupContext,
+    group: &GroupContext,
     source_key: (LaneSource, &[u8]),
     (other, rounds): (&str, usize),
     claimed: &mut ClaimedEntries,
 ) -> Result<()> {
     for _ in 0..rounds {
-        let chunk = claim_chunk(connection, plan, source_key, other)?;
+        let chunk = claim_chunk(connection, group, source_key, other)?;
         claimed.entries += chunk.entries;
         claimed.deleted.extend(chunk.deleted);
         claimed.more = chunk.more;
@@ -63,17 +63,17 @@ pub(super) fn claim_pending(
 
 fn claim_chunk(
     connection: &mut Connection,
-    plan: &GroupContext,
+    group: &GroupContext,
     (source, stream): (LaneSource, &[u8]),
     other: &str,
 ) -> Result<ClaimedEntries> {
-    let reply: redis::Value = with_eval_fallback(|form| {
-        let cmd = plan.command(
-            (&CLAIM, form),
+    let reply: redis::Value = with_eval_fallback(|eval| {
+        let cmd = group.command(
+            (&CLAIM, eval),
             (source, stream),
             &[other, &MAX_CLAIMS_PER_REQUEST.to_string()],
         );
-        connection.query(&cmd, plan.timeout)
+        connection.query(&cmd, group.timeout)
     })
     .map_err(|e| {
         let e = CLAIM.with_acl_hint(e, &[&*String::from_utf8_lossy(stream)]);

@@ -1,48 +1,13 @@
-//! Retry backoff and dead-lettering.
+//! Builds dead letters. Each tracker stores them with its own script, which also commits the message.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use super::{
-    payloads::dead_letter_fields,
-    run_loop::{Flow, Lane},
-    tracker::Tracker,
-};
+use super::{control::Control, fetcher::Fetcher};
 use crate::{
-    config::Persist,
-    consumer::ordered::{DeadLetterRequest, PositionCommit, PositionTracker},
-    error::{Error, ErrorKind, Result},
-    message::{BodyLocation, IndexEntry, Message},
-    metrics::count,
-    position::Position,
-    runtime::{Suppressed, clock, exponential, log, unwind},
-    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, StreamId},
+    message::{BodyLocation, IndexEntry, Message, MessageContext},
+    runtime::clock,
+    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId},
 };
-
-/// A user function that maps the retry number (from 1) to a delay.
-pub(crate) type BackoffFn = Arc<dyn Fn(u32) -> Duration + Send + Sync>;
-
-/// Retry and dead-letter settings.
-pub(crate) struct RetryConfig {
-    /// The maximum number of retries.
-    pub(crate) attempts: u32,
-    pub(crate) base: Duration,
-    pub(crate) max: Duration,
-    /// In percent.
-    pub(crate) jitter: u32,
-    /// Replaces the built-in exponential backoff.
-    pub(crate) backoff: Option<BackoffFn>,
-    /// Maximum number and age of dead letters. A zero age means no age limit.
-    pub(crate) retention: (u64, Duration),
-}
-
-impl RetryConfig {
-    fn delay(&self, nth: u32) -> Duration {
-        exponential(nth, self.base, self.max, self.jitter)
-    }
-}
 
 /// The result of writing a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,172 +42,130 @@ pub(crate) struct FailureHistory<'a> {
     pub(crate) reason: DeadLetterReason,
 }
 
-impl FailureHistory<'_> {
-    pub(crate) fn reason_for(&self, record: &IndexEntry) -> DeadLetterReason {
-        match record.malformed {
+/// Name and value.
+pub(crate) type Field = (Vec<u8>, Vec<u8>);
+
+/// A message to dead-letter or to retry later, copied out of the arena.
+pub(crate) struct FailedMessage<'a> {
+    /// The message's index in the fetched batch.
+    pub(crate) index: usize,
+    pub(crate) record: IndexEntry,
+    /// The message's fields in order, up to the field limit.
+    pub(crate) fields: Vec<Field>,
+    pub(crate) failures: &'a FailureHistory<'a>,
+    /// The delay of an out-of-order retry; `None` to dead-letter the message.
+    pub(crate) retry_after: Option<Duration>,
+    /// The message's ID before any replay.
+    first_id: StreamId,
+    /// The reference of an external payload that was copied into `fields`.
+    payload: Option<Vec<u8>>,
+}
+
+impl<'a> FailedMessage<'a> {
+    pub(super) fn new(
+        fetcher: &Fetcher,
+        context: &MessageContext,
+        index: usize,
+        failures: &'a FailureHistory<'a>,
+        retry_after: Option<Duration>,
+    ) -> Self {
+        let record = fetcher.records()[index];
+        let message = Message::new(fetcher.bytes(), &record, context);
+        // A retry must keep all fields, whereas a dead letter can record that some were omitted.
+        let can_retry = !context.in_order && record.pairs as usize <= MAX_FIELDS;
+        let retry_after = retry_after.filter(|_| can_retry);
+        let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
+        let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
+        let payload = match (retry_after, record.location) {
+            (None, BodyLocation::InArena) => inline_payload(&message, &mut fields),
+            _ => None,
+        };
+        let header = message.headers().get(FIRST_ID).ok().flatten();
+        let first_id = header.and_then(StreamId::parse).unwrap_or(record.id);
+        Self {
+            index,
+            record,
+            fields,
+            failures,
+            retry_after,
+            first_id,
+            payload,
+        }
+    }
+
+    pub(super) fn reason(&self) -> DeadLetterReason {
+        match self.record.malformed {
             Some(_) => DeadLetterReason::Malformed,
-            None if record.location == BodyLocation::Missing => DeadLetterReason::PayloadMissing,
-            None => self.reason,
-        }
-    }
-}
-
-impl<P: Tracker> Lane<P> {
-    /// Returns the delay before retry number `nth`, counted from 1.
-    pub(crate) fn retry_delay(&self, nth: u32) -> Duration {
-        let retry = &self.config.retry;
-        let Some(backoff) = &retry.backoff else {
-            return retry.delay(nth);
-        };
-        unwind::catch(|| backoff(nth)).unwrap_or_else(|cause| {
-            log::error!(
-                "backoff function panicked, using the built-in backoff: {cause} \
-             (event=backoff_panicked {self})"
-            );
-            retry.delay(nth)
-        })
-    }
-
-    /// Counts and logs a stored dead letter. Throttled records are logged at debug level.
-    pub(crate) fn report_dead_letter(
-        &mut self,
-        record: &IndexEntry,
-        reason: DeadLetterReason,
-        failures: &FailureHistory<'_>,
-        letter: Option<StoredDeadLetter>,
-    ) {
-        let Some(StoredDeadLetter {
-            id: letter,
-            trimmed,
-        }) = letter
-        else {
-            return; // Another instance already handled the message.
-        };
-        count(&self.stats.dead_lettered, 1);
-        count(&self.stats.dead_letters_evicted, trimmed);
-        if trimmed > 0
-            && let Some(suppressed) = self.eviction_throttle.permit_weighted(trimmed)
-        {
-            log::error!(
-                "oldest dead letters were permanently deleted to make room \
-                 (event=dead_letters_evicted {self} count={}); replay or delete the \
-                 remaining ones, or raise DeadLetters:MaxLen",
-                trimmed + suppressed
-            );
-        }
-        let permit = self.dead_letter_throttle.permit();
-        let level = match permit {
-            Some(_) => log::Level::Error,
-            None => log::Level::Debug,
-        };
-        let message_type = record.message_type.of(self.reader.bytes()).escape_ascii();
-        let (topic, consumer) = (&self.context.topic, &self.context.consumer);
-        log::log!(
-            level,
-            "message dead-lettered: {} (event=message_dead_lettered {self} id={} type={message_type} \
-             dead_letter={letter} reason={reason} deliveries={}){}; inspect it with streamlane \
-             dead-letters show {topic} {consumer} {letter}, then replay or delete it",
-            failures.error,
-            record.id,
-            failures.deliveries,
-            Suppressed(permit.unwrap_or(0)),
-        );
-    }
-}
-
-impl Lane<PositionTracker> {
-    /// Dead-letters a fetched message and commits its position. Retries until it succeeds or is
-    /// interrupted.
-    pub(crate) fn dead_letter(&mut self, index: usize, failures: &FailureHistory<'_>) -> Flow {
-        let record = self.reader.records()[index];
-        let reason = failures.reason_for(&record);
-        loop {
-            match self.poll_signals() {
-                Flow::Continue => {}
-                other => return other,
+            None if self.record.location == BodyLocation::Missing => {
+                DeadLetterReason::PayloadMissing
             }
-            match self.try_dead_letter(&record, reason, failures) {
-                Ok(letter) => {
-                    self.mark_recovered();
-                    self.report_dead_letter(&record, reason, failures, letter);
-                    return Flow::Continue;
-                }
-                Err(e) => self.back_off(&e),
-            }
+            None => self.failures.reason,
         }
     }
 
-    /// Makes one attempt. Returns `None` if another writer already committed past the message.
-    fn try_dead_letter(
-        &mut self,
-        record: &IndexEntry,
-        reason: DeadLetterReason,
-        failures: &FailureHistory<'_>,
-    ) -> Result<Option<StoredDeadLetter>> {
-        if self.reader.is_outstanding() {
-            // The prefetch reply would arrive first and overwrite the current messages.
-            self.reader.disconnect();
-        }
-        self.connect()?;
-        let persists = self.config.persist != Persist::None;
-        let position = Position {
-            id: record.id,
-            ordinal: self.tracker.base.map(|n| n + u64::from(record.nth)),
-            version: 0,
-        };
-        // Copy the fields so that the connection can be borrowed mutably.
-        let (fields, payload, first) = {
-            let message = Message::new(self.reader.bytes(), record, &self.context);
-            let (fields, payload) = dead_letter_fields(&message, record);
-            let header = message.headers().get(FIRST_ID).ok().flatten();
-            (fields, payload, header.and_then(StreamId::parse))
-        };
-        let fields: Vec<_> = fields.iter().map(|(n, v)| (&n[..], &v[..])).collect();
-        let request = DeadLetterRequest {
-            letter: DeadLetterMetadata {
-                topic: &self.context.topic,
-                partition: self.context.partition,
-                first: first.unwrap_or(record.id),
-                last: record.id,
+    /// Builds the dead letter from the failures in this lane. The tracker adds any earlier history.
+    pub(crate) fn dead_letter(&'a self, control: &'a Control) -> DeadLetter<'a> {
+        let failures = self.failures;
+        DeadLetter {
+            metadata: DeadLetterMetadata {
+                topic: &control.spec().topic,
+                partition: control.partition(),
+                first: self.first_id,
+                last: self.record.id,
                 attempts: failures.attempts,
-                deliveries: self.tracker.poison.deliveries_of(record.id) + failures.deliveries,
+                deliveries: failures.deliveries,
                 error: failures.error,
-                consumer: &self.context.consumer,
-                reason,
-                omitted: (record.pairs as usize).saturating_sub(MAX_FIELDS),
-                payload: payload.as_deref(),
+                consumer: &control.spec().consumer,
+                reason: self.reason(),
+                omitted: (self.record.pairs as usize).saturating_sub(MAX_FIELDS),
+                payload: self.payload.as_deref(),
             },
-            fields: &fields,
-            position: persists.then_some(position),
+            fields: &self.fields,
             ago: [failures.since, failures.until].map(|t| clock::now().duration_since(t)),
-            retention: self.config.retry.retention,
-        };
-        let timeout = self.config.read.reply_timeout();
-        let Some(connection) = self.reader.connection() else {
-            return Err(Error::new(
-                ErrorKind::Io,
-                "store a dead letter",
-                "not connected",
-            ));
-        };
-        self.tracker.resets.record_commit(record.id);
-        let done = self
-            .tracker
-            .store
-            .dead_letter(connection, &mut self.replies, &request, timeout);
-        let (commit_result, letter) = done.map_err(|e| {
-            let e = e.with_operation("store a dead letter");
-            let e = e.with_key(self.tracker.store.dead_letters_key());
-            self.config.target.add_context(e)
-        })?;
-        match commit_result {
-            PositionCommit::Stored | PositionCommit::Stale => {
-                self.on_commit_result(commit_result);
-                self.advance_to(record.id, record.nth);
-                self.mark_committed(); // The script committed the position.
-                Ok(letter)
-            }
-            commit_result => Err(self.commit_rejected(commit_result)),
+            retention: control.config().retry.retention,
         }
     }
+}
+
+/// A dead letter that is ready to be stored.
+pub(crate) struct DeadLetter<'a> {
+    pub(crate) metadata: DeadLetterMetadata<'a>,
+    pub(crate) fields: &'a [Field],
+    /// The time since the first and since the last failure.
+    pub(crate) ago: [Duration; 2],
+    /// Maximum number and age of dead letters. A zero age means no age limit.
+    pub(crate) retention: (u64, Duration),
+}
+
+impl DeadLetter<'_> {
+    /// Returns the arguments with which both dead-letter scripts end.
+    pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
+        let (max_len, max_age) = self.retention;
+        let mut args = vec![self.metadata.last.to_string(), max_len.to_string()];
+        args.extend([max_age, self.ago[0], self.ago[1]].map(|d| d.as_millis().to_string()));
+        args.push(self.metadata.metadata_count().to_string());
+        for (name, value) in self.metadata.pairs() {
+            args.extend([name.into(), value]);
+        }
+        let args = args.into_iter().map(String::into_bytes);
+        let fields = self.fields.iter().cloned().flat_map(<[_; 2]>::from);
+        args.chain(fields).collect()
+    }
+}
+
+/// Copies a fetched external payload into `fields`, because a dead letter can outlive it. Returns its reference.
+fn inline_payload(message: &Message<'_>, fields: &mut Vec<Field>) -> Option<Vec<u8>> {
+    let (_, body) = fields.iter_mut().rfind(|(name, _)| name == b"b")?;
+    if !body.is_empty() || message.body().is_empty() {
+        return None;
+    }
+    *body = message.body().to_vec();
+    fields.retain(|(name, _)| name != REFERENCE);
+    payload_reference(message).map(<[u8]>::to_vec)
+}
+
+/// Returns the message's last payload reference field, without validating it.
+pub(super) fn payload_reference<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    let found = message.fields().filter(|(name, _)| name == REFERENCE);
+    found.last().map(|(_, value)| value)
 }

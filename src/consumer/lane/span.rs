@@ -2,7 +2,7 @@
 
 use std::{iter, sync::Arc};
 
-use super::dispatcher::{Handler, HandlerFactory};
+use super::handlers::{Handler, HandlerFactory};
 use crate::{
     handler::{BatchHandler, HandlerResult, MessageHandler},
     message::{Batch, Message},

@@ -1,90 +1,137 @@
 //! The interface between the lane loop and its commit strategy: positions or consumer group
 //! acknowledgements.
 
-use std::time::Duration;
-
 use super::{
-    dead_letter::FailureHistory,
-    reader::FetchResult,
-    run_loop::{Flow, Lane, LaneConfig},
+    config::LaneConfig,
+    control::{Control, Step},
+    dead_letter::{FailedMessage, StoredDeadLetter},
+    fetcher::Fetcher,
 };
-use crate::{error::Result, message::IndexEntry, wire::StreamId};
+use crate::{error::Result, message::IndexEntry, metrics::LaneState};
 
-/// Tracks and commits processed messages.
-pub(crate) trait Tracker: Sized {
-    /// Returns the ID after which the first read starts.
-    fn start(&self) -> StreamId;
-    /// Called after the lane connects.
-    fn on_reconnect(&mut self);
-    /// Completes pending commits and resets, then fetches the next batch. Blocks for the duration
-    /// of the read.
-    fn fetch(lane: &mut Lane<Self>) -> Result<FetchResult>;
-    /// Returns `true` if the next batch may be prefetched during delivery.
-    fn may_read_ahead(&self) -> bool;
-    /// Called after a non-empty read, before delivery.
-    fn on_fetched(lane: &mut Lane<Self>);
-    /// Called when all fetched entries are processed.
-    fn on_batch_done(lane: &mut Lane<Self>);
-    /// Returns how many of the `records` messages from `start` may go into one handler call.
-    fn max_per_call(&self, plan: &LaneConfig, start: usize, records: usize) -> usize;
-    /// Returns the earlier deliveries and retries of the message at `start`.
-    fn history(&self, start: usize) -> DeliveryHistory;
-    /// Sets the handler context for the message at `start`, given its attempt number in this lane.
-    fn set_context(lane: &mut Lane<Self>, start: usize, attempt: u32);
-    /// Returns `true` if [`admit`](Self::admit) and [`on_long_delay`](Self::on_long_delay) need not be
-    /// called.
-    fn is_fast_path(&self) -> bool {
-        true
-    }
-    /// Does the bookkeeping required before delivering the message at `start`, retrying as needed.
-    fn admit(_: &mut Lane<Self>, _start: usize) -> Flow {
-        Flow::Continue
-    }
-    /// Called before a long delay during which no handler runs.
-    fn on_long_delay(_: &mut Lane<Self>) {}
-    /// Called before the lane pauses indefinitely.
-    fn on_pause(_: &mut Lane<Self>) {}
-    /// Called during a handler call that marks all messages up to `record` as done.
+/// Tracks and commits processed messages. Indexes refer to [`Fetcher::records`].
+pub(crate) trait Tracker {
+    /// Connects if needed, and then discards state that belongs to the previous connection.
+    fn connect(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()>;
+
+    /// Sends pending commits and the next read, in one write where possible. Blocks for the duration of the read.
+    fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched>;
+
+    /// Returns `true` if [`admit`](Self::admit) must be called before the next delivery.
+    fn needs_admission(&self) -> bool;
+
+    /// Counts the delivery of the message at `index` in Redis.
+    fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, index: usize) -> Step;
+
+    /// Describes the handler call that starts with the message at `index`.
+    fn delivery(&self, config: &LaneConfig, index: usize) -> Delivery;
+
+    /// Records that a running batch handler has marked all messages up to `record` as done.
     fn mark_done(&mut self, record: &IndexEntry);
-    /// Marks the first `end` of `total` messages as processed.
-    fn mark_processed(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow;
-    /// Like [`mark_processed`](Self::mark_processed), for a lane that is about to exit.
-    fn mark_processed_on_exit(lane: &mut Lane<Self>, end: usize);
-    /// Marks all fetched entries as processed, including filtered ones.
-    fn mark_all_processed(lane: &mut Lane<Self>);
-    /// Dead-letters the message at `index` and marks it as processed, retrying as needed.
-    fn dead_letter(lane: &mut Lane<Self>, index: usize, failures: &FailureHistory<'_>) -> Flow;
-    /// Schedules a delayed, out-of-order retry of the message at `index` and marks it as processed,
-    /// retrying as needed.
-    fn retry_later(
-        lane: &mut Lane<Self>,
-        index: usize,
-        pause: Duration,
-        failures: &FailureHistory<'_>,
-    ) -> Flow;
-    /// Applies a pending reset.
-    fn apply_reset(lane: &mut Lane<Self>);
-    /// Discards fetched messages and waits until the lease is valid again.
-    fn wait_for_lease(lane: &mut Lane<Self>);
-    /// Returns `true` if a commit is required before the next delivery.
-    fn has_pending_commit(&self) -> bool;
-    /// Returns `true` if an empty read proves that the lane has caught up.
-    fn empty_read_is_conclusive(&self) -> bool {
-        true
+
+    /// Marks the messages before `end` as processed, in memory. The end of the batch includes filtered entries.
+    fn mark_processed(&mut self, fetcher: &Fetcher, end: usize);
+
+    /// Commits between two handler calls of one batch, if a commit is due.
+    fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Step;
+
+    /// Atomically commits a failed message and stores its dead letter or delayed retry. Retries until it succeeds or
+    /// is interrupted. Returns the dead letter, if this lane stored one.
+    fn reject(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        message: &FailedMessage<'_>,
+    ) -> Step<Option<StoredDeadLetter>>;
+
+    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: Event);
+
+    /// Returns the state to report after a failed request, if it does not follow from the error.
+    fn error_state(&self) -> Option<LaneState> {
+        None
     }
-    /// Returns `true` if the lane waits for an operator and its connection is healthy.
-    fn needs_operator(&self) -> bool;
-    /// Discards uncommitted progress after the partition was lost.
-    fn discard_uncommitted(&mut self);
-    /// Called when the lane exits because of a stop request or its error policy.
-    fn on_exit(lane: &mut Lane<Self>);
 }
 
-/// Delivery and retry counts from earlier attempts.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct DeliveryHistory {
-    /// Deliveries that ended without a result.
-    pub(crate) deliveries: u32,
+/// The result of [`Tracker::fetch`].
+#[derive(Clone, Copy)]
+pub(crate) enum Fetched {
+    /// Entries were read. With `prefetch`, the next read is sent before they are delivered.
+    Batch { prefetch: bool },
+    /// Nothing was read. With `caught_up`, this proves that the stream has no unread entries.
+    Empty { caught_up: bool },
+}
+
+/// A change in a lane's activity.
+#[derive(Clone, Copy)]
+pub(crate) enum Event {
+    /// The lane has started and has not read yet.
+    Started,
+    /// Fetched entries are about to be delivered.
+    BatchStarted,
+    /// All fetched entries are processed.
+    BatchDone,
+    /// A long retry delay begins, during which no handler runs.
+    LongDelay,
+    Paused,
+    /// A reset is pending. The tracker must clear the signal.
+    Reset,
+    /// Fetched messages must be discarded, because another instance may process them.
+    LeaseExpired,
+    /// The lane exits after losing its partition. Only the new owner may commit.
+    Lost,
+    /// The lane exits because of a stop request or its error policy.
+    Stopped,
+}
+
+/// The size limit of a handler call and the history of its first message.
+#[derive(Clone, Copy)]
+pub(crate) struct Delivery {
+    pub(crate) max_messages: usize,
+    /// The partition that the messages were published to, if it can differ from the lane's.
+    pub(crate) partition: Option<u32>,
+    /// Added to the attempt number that the handler sees.
+    pub(crate) attempt_offset: u32,
+    /// Earlier deliveries that ended without a result.
+    pub(crate) unfinished: u32,
     /// Out-of-order retries made by the error policy.
-    pub(crate) attempts: u32,
+    pub(crate) retries: u32,
+}
+
+impl Delivery {
+    /// A first delivery, with no size limit.
+    pub(crate) const FIRST: Self = Self {
+        max_messages: usize::MAX,
+        partition: None,
+        attempt_offset: 0,
+        unfinished: 0,
+        retries: 0,
+    };
+}
+
+/// Checks the signals and the fence, and blocks while the lane is paused. Call after every wait.
+pub(crate) fn poll_signals(
+    tracker: &mut impl Tracker,
+    fetcher: &mut Fetcher,
+    control: &Control,
+) -> Step {
+    control.poll(|| tracker.on_event(fetcher, control, Event::Paused))
+}
+
+/// Repeats `request` until it succeeds or the lane is interrupted. Each attempt follows a fence check and has a
+/// connection with no outstanding read.
+pub(crate) fn retry<T: Tracker, R>(
+    tracker: &mut T,
+    fetcher: &mut Fetcher,
+    control: &Control,
+    mut request: impl FnMut(&mut T, &mut Fetcher) -> Result<R>,
+) -> Step<R> {
+    loop {
+        poll_signals(tracker, fetcher, control)?;
+        fetcher.cancel_read();
+        let connected = tracker.connect(fetcher, control);
+        match connected.and_then(|()| request(tracker, fetcher)) {
+            Ok(reply) => return Ok(reply),
+            Err(e) => control.back_off(fetcher, &e, tracker.error_state()),
+        }
+    }
 }

@@ -9,9 +9,8 @@ use std::{
 };
 
 use super::{
-    commit_scripts::PositionCommit,
     resets::Resets,
-    store::{MAX_PARTITIONS_PER_COMMIT, PositionStore},
+    store::{MAX_PARTITIONS_PER_COMMIT, PositionCommit, PositionStore},
 };
 use crate::{
     assignment::Lease,
@@ -89,15 +88,9 @@ impl Flusher {
         [interrupt, flushed]: [Arc<Interrupt>; 2],
         timeout: Duration,
     ) -> Self {
-        let FlushState {
-            table,
-            resets,
-            store,
-            counters: meters,
-        } = state;
         Self {
             name,
-            store,
+            store: state.store,
             target,
             client_name,
             interrupt,
@@ -112,10 +105,10 @@ impl Flusher {
             log_throttle: LogThrottle::default(),
             poll_throttle: LogThrottle::default(),
             stale_throttle: LogThrottle::default(),
-            counters: meters,
+            counters: state.counters,
             timeout,
-            resets,
-            table,
+            resets: state.resets,
+            table: state.table,
         }
     }
 
@@ -195,17 +188,10 @@ impl Flusher {
         }
         self.results.clear();
         let written = self.with_connection("store positions", |f, connection| {
-            let Self {
-                store,
-                commands,
-                replies: inbox,
-                dirty,
-                results: fates,
-                timeout,
-                ..
-            } = f;
-            let each = |_, commit_result| fates.push(commit_result);
-            store.store(connection, (commands, inbox), dirty, *timeout, each)
+            let buffers = (&mut f.commands, &mut f.replies);
+            let each = |_, result| f.results.push(result);
+            f.store
+                .commit(connection, buffers, &f.dirty, f.timeout, each)
         });
         match written {
             Ok(()) => {
@@ -281,7 +267,7 @@ impl Flusher {
         }
         self.commands.clear();
         self.store
-            .render_marker_poll(&mut self.commands, &self.owned);
+            .encode_marker_poll(&mut self.commands, &self.owned);
         let polled = self.with_connection("look for reset markers", |f, connection| {
             let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
             let found = |i: usize, value: &[u8]| {

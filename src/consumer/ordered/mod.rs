@@ -1,24 +1,27 @@
 //! Ordered delivery: positions, their storage, resets and gap detection.
+//!
+//! - `tracker`: connects the parts below to a lane.
+//! - `committer`: a lane's position and its synchronous commits. `flusher` commits in the background.
+//! - `store`: the Redis commands that read and write positions.
+//! - `start`: the first position of a partition. `resets` passes an operator's reset to the lane.
+//! - `gap_detector`: queries the stream for lost entries. `gap_check` interprets the replies.
+//! - `poison_detector`: finds messages that crash the process.
 
-mod acquire;
-mod commit_scripts;
+mod committer;
 mod flusher;
-mod gap;
+mod gap_check;
 mod gap_detector;
 mod poison_detector;
-mod positions;
 mod resets;
 mod start;
 mod store;
+mod tracker;
 
-pub use self::gap::{Gap, GapCause};
 pub(crate) use self::{
-    commit_scripts::PositionCommit,
     flusher::{FLUSH, FlushSchedule, FlushState, Flusher},
-    gap_detector::GapHook,
     poison_detector::PoisonConfig,
-    positions::PositionTracker,
-    resets::{RESET, Resets},
+    resets::Resets,
     start::{StartContext, StartPoint, extend, resolve},
-    store::{CommittedPosition, DeadLetterRequest, KNOWN_PARTITIONS_FIELD, PositionStore},
+    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD, PositionStore},
+    tracker::{OrderedConfig, PositionTracker},
 };

@@ -13,45 +13,12 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use super::{commit_scripts::PositionCommit, positions::PositionTracker, store::CommittedPosition};
+use super::store::StoredMarker;
 use crate::{
-    config::Persist,
-    consumer::lane::Lane,
-    error::{Error, ErrorKind, Result},
+    consumer::lane::RESET,
     net::Interrupt,
-    runtime::log,
     wire::{ResetMarker, StreamId},
 };
-
-/// Set while a reset is pending for the lane.
-pub(crate) const RESET: u32 = 1 << 3;
-
-/// A reset marker with its raw value, which is compared on deletion so that a newer marker
-/// survives.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct StoredMarker {
-    pub(crate) reset: ResetMarker,
-    pub(crate) value: Box<[u8]>,
-}
-
-impl StoredMarker {
-    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
-        Some(Self {
-            reset: ResetMarker::parse(value)?,
-            value: value.into(),
-        })
-    }
-
-    /// Returns the target position.
-    pub(crate) fn start(&self) -> CommittedPosition {
-        CommittedPosition {
-            id: self.reset.target,
-            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
-            // entries as a gap.
-            ordinal: None,
-        }
-    }
-}
 
 /// The reset state of each partition of a consumer.
 #[derive(Debug, Default)]
@@ -204,81 +171,6 @@ impl Drop for LaneResets {
         let mut slot = self.resets.slot(self.partition);
         // The next lane may have joined already.
         slot.lane.take_if(|l| Arc::ptr_eq(l, &self.interrupt));
-    }
-}
-
-impl Lane<PositionTracker> {
-    /// Applies the pending reset and discards fetched messages. The new position is committed
-    /// before the next read.
-    pub(crate) fn apply_reset(&mut self) {
-        let Some(marker) = self.tracker.resets.take() else {
-            return;
-        };
-        let from = self.tracker.writer.load().id;
-        let to = marker.start().id;
-        let start = CommittedPosition {
-            // If the target is in flight, its ordinal is known and later gaps can be sized.
-            ordinal: self.ordinal_of(to),
-            ..marker.start()
-        };
-        self.reader.seek(to);
-        self.tracker.poison.reset();
-        self.overwrite_position(start);
-        self.tracker.pending_reset = Some(marker);
-        log::warn!("position reset (event=position_reset {self} from={from} to={to})");
-    }
-
-    /// Commits the applied reset, if any, and deletes its marker.
-    pub(crate) fn commit_reset(&mut self) -> Result<()> {
-        let Some(marker) = &self.tracker.pending_reset else {
-            return Ok(());
-        };
-        let (marker, position) = (marker.clone(), self.tracker.writer.load());
-        if self.force_commit(Some(&marker), position.id)? {
-            self.tracker.writer.mark_committed(position.version);
-            log::info!(
-                "reset committed and marker cleared (event=reset_committed {self} \
-                 position={})",
-                position.id
-            );
-        } else {
-            log::info!(
-                "a newer reset is pending and will be applied next (event=reset_superseded \
-             {self})"
-            );
-        }
-        self.tracker.pending_reset = None;
-        self.tracker.resets.mark_committed();
-        Ok(())
-    }
-
-    /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker
-    /// is present.
-    pub(crate) fn force_commit(
-        &mut self,
-        marker: Option<&StoredMarker>,
-        to: StreamId,
-    ) -> Result<bool> {
-        if self.config.persist == Persist::None {
-            return Ok(true);
-        }
-        let (partition, slack) = (self.context.partition, self.config.read.slack);
-        let Some(connection) = self.reader.connection() else {
-            return Err(Error::new(
-                ErrorKind::Io,
-                "move the position",
-                "not connected",
-            ));
-        };
-        let commit_result = self
-            .tracker
-            .store
-            .force_commit(connection, partition, marker, to, slack)?;
-        match commit_result {
-            PositionCommit::Stored => Ok(true),
-            PositionCommit::ResetPending => Ok(false),
-            commit_result => Err(self.commit_rejected(commit_result)),
-        }
     }
 }
 

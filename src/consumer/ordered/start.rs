@@ -13,7 +13,7 @@ use crate::{
     error::{Error, Result},
     net::Connection,
     runtime::log,
-    scripts::{APPLY_START_POINT, with_eval_fallback, write_despite_oom},
+    scripts::{APPLY_START_POINT, write_despite_oom},
     wire::{InstanceId, MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
 };
 
@@ -226,16 +226,12 @@ fn apply(
         });
         args.push(ordinal.unwrap_or_default());
     }
-    let reply = with_eval_fallback(|form| {
-        let (name, script) = APPLY_START_POINT.command_and_script(form);
-        let mut cmd = redis::cmd(name);
-        cmd.arg(script)
-            .arg(4)
-            .arg(store.key())
-            .arg(store.meta_key());
-        cmd.arg(context.ownership).arg(context.expiries).arg(&args);
-        connection.query::<String>(&cmd, context.timeout)
-    });
+    let keys = (
+        (store.key(), store.meta_key()),
+        context.ownership,
+        context.expiries,
+    );
+    let reply = APPLY_START_POINT.invoke::<String>(connection, keys, &args, context.timeout);
     let reply = reply.map_err(|e| {
         let key = String::from_utf8_lossy(store.key());
         let keys = [&*key, context.ownership, context.expiries];

@@ -1,24 +1,29 @@
 //! Claims the pending entries of dead members and entries that have been idle too long.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::Instant,
+};
 
 use redis::Value;
 
-use super::{MAX_KEEP_ALIVE_IDS, Reclaimer, can_take_more, is_streamlane_member};
+use super::client::Client;
 use crate::{
-    commands,
-    commands::StreamInfo,
+    commands::{self, StreamInfo},
     consumer::group::{
-        group_recovery::missed_field,
+        checkpoint::missed_field,
+        context::{JoinedLane, LaneSource},
         in_flight::InFlight,
-        shared::LaneSource,
+        member::{is_streamlane_member, member_name},
         xclaim::{ClaimedEntries, claim_pending, format_ids},
     },
     error::Result,
     net::KnownServerBug,
-    runtime::{clock, log},
-    scripts::REMOVE_MEMBER,
-    wire::StreamId,
+    runtime::{LogThrottle, clock, log},
+    scripts::{LIVE_MEMBERS, REMOVE_MEMBER},
+    wire::{LeaseHolder, StreamId},
 };
 
 /// The maximum number of claim requests per member in one round.
@@ -30,21 +35,97 @@ const MAX_SCAN_CALLS: usize = 20;
 /// The map of dead members is cleared when it reaches this size.
 const MAX_DEAD_MEMBERS: usize = 10_000;
 
-impl Reclaimer {
-    /// Claims the entries of dead members, and removes dead members that have none.
-    pub(super) fn claim_from_dead_members(
+/// The maximum number of trimmed pending entries to inspect, to avoid blocking the server.
+const MAX_TRIMMED_IDS: usize = 2000;
+
+#[derive(Default)]
+pub(super) struct OrphanClaimer {
+    /// The live members at the last check.
+    live: BTreeSet<String>,
+    /// Whether membership changed during a round.
+    has_changed: bool,
+    /// When each dead member was first noticed.
+    dead: BTreeMap<String, Instant>,
+    /// Whether this round found a dead member.
+    saw_dead: bool,
+    /// Lanes scanned for dead members' entries since the last membership change.
+    scanned: BTreeSet<u32>,
+    /// The `XAUTOCLAIM` cursor of each lane.
+    cursors: BTreeMap<u32, StreamId>,
+    /// When the next scan for idle entries starts, by lane.
+    next_scans: BTreeMap<u32, Instant>,
+    /// When all lanes are next scanned for dead members' entries.
+    next_search: Option<Instant>,
+    claimed_throttle: LogThrottle,
+    deleted_throttle: LogThrottle,
+}
+
+impl OrphanClaimer {
+    /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them.
+    pub(super) fn check_members(
         &mut self,
-        n: u32,
+        client: &mut Client,
+        lanes: &[JoinedLane],
+        now: Instant,
+    ) -> Result<()> {
+        let changed = self.refresh_members(client)? | mem::take(&mut self.has_changed);
+        let due = Some(now) >= self.next_search;
+        if due {
+            self.next_search = Some(now + client.config().interval);
+        }
+        if changed || due {
+            self.scanned.clear();
+        }
+        let (mut connected, was_dead) = (None, !self.dead.is_empty());
+        self.saw_dead = false;
+        for (lane, stream, in_flight) in lanes {
+            if !in_flight.can_take_more() {
+                continue;
+            }
+            if was_dead || !self.scanned.contains(lane) {
+                self.claim_from_dead_members(client, *lane, stream, in_flight, &mut connected)?;
+                self.scanned.insert(*lane);
+            }
+        }
+        if !self.saw_dead {
+            self.dead.clear();
+        }
+        Ok(())
+    }
+
+    /// Refreshes the live members. Returns `true` if they changed.
+    fn refresh_members(&mut self, client: &mut Client) -> Result<bool> {
+        let group = Arc::clone(client.group());
+        let keys = [
+            group.keys.ownership.as_bytes(),
+            group.keys.expiries.as_bytes(),
+        ];
+        let Some(Value::Array(values)) = client.run_script(&LIVE_MEMBERS, &keys, &[])? else {
+            return Ok(false);
+        };
+        let live = values.iter().filter_map(|value| match value {
+            Value::BulkString(text) => Some(member_name(&LeaseHolder::read(text))),
+            _ => None,
+        });
+        let live: BTreeSet<String> = live.collect();
+        let changed = live != self.live;
+        self.live = live;
+        Ok(changed)
+    }
+
+    /// Claims the entries of dead members, and removes dead members that have none.
+    fn claim_from_dead_members(
+        &mut self,
+        client: &mut Client,
+        lane: u32,
         stream: &[u8],
         in_flight: &InFlight,
         connected: &mut Option<String>,
     ) -> Result<()> {
-        let group = Arc::clone(&self.group);
-        let members = commands::xinfo_consumers(stream, &group.member.group);
-        for commands::MemberInfo { name, pending, .. } in
-            members.run(self.connection()?, group.timeout)?
-        {
-            if pending > 0 && !self.is_shared(n) && *name != *group.member.name {
+        let group = Arc::clone(client.group());
+        let members = client.query(&commands::xinfo_consumers(stream, &group.member.group))?;
+        for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
+            if pending > 0 && !client.is_shared(lane) && *name != *group.member.name {
                 // The previous owner's blocking read can still receive entries after it lost the
                 // partition.
                 in_flight.signal_strays();
@@ -57,7 +138,7 @@ impl Reclaimer {
             }
             if !self.dead.contains_key(&name) {
                 // The member may have joined since the last check.
-                self.has_changed |= self.refresh_members()?;
+                self.has_changed |= self.refresh_members(client)?;
                 if self.live.contains(&name) {
                     continue;
                 }
@@ -68,35 +149,35 @@ impl Reclaimer {
                 self.dead.clear();
             }
             let since = *self.dead.entry(name.clone()).or_insert(now);
-            let confirmed_dead = now.duration_since(since) >= self.config.ttl;
+            let confirmed_dead = now.duration_since(since) >= client.config().ttl;
             if pending == 0 {
                 if confirmed_dead {
-                    let missed = missed_field(n, &name);
+                    let missed = missed_field(lane, &name);
                     let args = [&*group.member.group, &name, &missed];
                     let keys = [stream, group.keys.meta.as_bytes()];
-                    self.run_script(&REMOVE_MEMBER, &keys, &args)?;
+                    client.run_script(&REMOVE_MEMBER, &keys, &args)?;
                     log::debug!(
                         "removed dead group member ({} partition={} member={name:?})",
-                        self.name,
-                        label(n)
+                        client,
+                        label(lane)
                     );
                 }
                 continue;
             }
-            if !self.is_shared(n) {
+            if !client.is_shared(lane) {
                 continue;
             }
             // A process whose heartbeat was overwritten by another with the same pod name may still
             // be running.
             if !confirmed_dead
                 && self.has_same_pod_name(&name)
-                && self.is_connected(&name, connected)?
+                && Self::is_connected(client, &name, connected)?
             {
                 continue;
             }
             let mut all = ClaimedEntries::default();
-            let source_key = (LaneSource::from_lane(n), stream);
-            let connection = self.connection()?;
+            let source_key = (LaneSource::from_lane(lane), stream);
+            let connection = client.connection()?;
             let taken = claim_pending(
                 connection,
                 &group,
@@ -112,8 +193,8 @@ impl Reclaimer {
                     self.claimed_throttle,
                     "claimed pending messages of a dead member (event=pending_claimed {} \
                      partition={} count={} member={name:?}){}{suppressed}",
-                    self.name,
-                    label(n),
+                    client,
+                    label(lane),
                     all.entries,
                     if all.more { "; more remain" } else { "" }
                 );
@@ -124,8 +205,8 @@ impl Reclaimer {
                     "pending messages were deleted from the stream and are lost \
                      (event=pending_deleted {} partition={} count={} member={name:?} \
                      ids=[{}]){suppressed}",
-                    self.name,
-                    label(n),
+                    client,
+                    label(lane),
                     all.deleted.len(),
                     format_ids(&all.deleted)
                 );
@@ -135,7 +216,7 @@ impl Reclaimer {
                 Err(e) if e.is_connection_reusable() => {
                     log::debug!(
                         "cannot claim pending messages: {e} ({} member={name:?})",
-                        self.name
+                        client
                     );
                 }
                 taken => taken?,
@@ -146,17 +227,17 @@ impl Reclaimer {
 
     /// Scans each shared stream's whole pending list once per claim interval. A lane has a cursor while its scan is
     /// incomplete, so a long scan continues on the next turn.
-    pub(super) fn scan_pending(&mut self) -> Result<()> {
+    pub(super) fn scan_pending(&mut self, client: &mut Client) -> Result<()> {
         let now = clock::now();
-        for (n, stream, in_flight) in self.group.lanes.all() {
-            if !self.is_shared(n) || !can_take_more(&in_flight) {
+        for (lane, stream, in_flight) in client.group().lanes.all() {
+            if !client.is_shared(lane) || !in_flight.can_take_more() {
                 continue;
             }
-            if let Some(cursor) = self.cursors.remove(&n) {
-                self.claim_idle(n, &stream, &in_flight, cursor)?;
-            } else if self.next_scans.get(&n).is_none_or(|next| now >= *next) {
-                self.next_scans.insert(n, now + self.config.interval);
-                self.claim_idle(n, &stream, &in_flight, StreamId::MIN)?;
+            if let Some(cursor) = self.cursors.remove(&lane) {
+                self.claim_idle(client, lane, &stream, &in_flight, cursor)?;
+            } else if self.next_scans.get(&lane).is_none_or(|next| now >= *next) {
+                self.next_scans.insert(lane, now + client.config().interval);
+                self.claim_idle(client, lane, &stream, &in_flight, StreamId::MIN)?;
             }
         }
         Ok(())
@@ -165,23 +246,25 @@ impl Reclaimer {
     /// Claims entries that have exceeded the idle timeout.
     fn claim_idle(
         &mut self,
-        n: u32,
+        client: &mut Client,
+        lane: u32,
         stream: &[u8],
         in_flight: &InFlight,
         from: StreamId,
     ) -> Result<()> {
         // A known XAUTOCLAIM bug was already logged at startup.
-        let bug = self
+        let bug = client
             .connection()?
             .server_version()
             .and_then(KnownServerBug::of);
         if bug.is_some_and(|t| t.no_autoclaim) {
             return Ok(());
         }
-        let mut cursor = from.max(self.first_to_claim(stream)?.unwrap_or_default());
+        let mut cursor = from.max(self.first_to_claim(client, stream)?.unwrap_or_default());
         let mut total = 0;
         for _ in 0..MAX_SCAN_CALLS {
-            let Some((next, claimed)) = self.claim_page(n, stream, in_flight, cursor)? else {
+            let Some((next, claimed)) = Self::claim_page(client, lane, stream, in_flight, cursor)?
+            else {
                 return Ok(());
             };
             cursor = next;
@@ -190,23 +273,29 @@ impl Reclaimer {
                 break; // Give other members a chance to claim a share.
             }
         }
-        self.cursors.insert(n, cursor);
+        self.cursors.insert(lane, cursor);
         Ok(())
     }
 
     /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
     fn claim_page(
-        &mut self,
-        n: u32,
+        client: &mut Client,
+        lane: u32,
         stream: &[u8],
         in_flight: &InFlight,
         cursor: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
-        let group = Arc::clone(&self.group);
+        let group = Arc::clone(client.group());
         let member = (&*group.member.group, &*group.member.name);
-        let cmd = commands::xautoclaim(stream, member, self.config.idle, cursor, AUTOCLAIM_COUNT);
+        let cmd = commands::xautoclaim(
+            stream,
+            member,
+            client.config().idle,
+            cursor,
+            AUTOCLAIM_COUNT,
+        );
         // Entries may have been claimed even if the reply is lost.
-        let reply = self
+        let reply = client
             .query(&cmd)
             .inspect_err(|_| in_flight.signal_claimed())?;
         let Some(Value::Array(reply)) = reply else {
@@ -218,10 +307,10 @@ impl Reclaimer {
             log::info!(
                 "claimed idle messages (event=idle_claimed {} partition={} count={} \
                  min_idle={:?})",
-                self.name,
-                label(n),
+                client,
+                label(lane),
                 claimed.len(),
-                self.config.idle
+                client.config().idle
             );
             in_flight.signal_claimed();
         }
@@ -235,8 +324,8 @@ impl Reclaimer {
             log::error!(
                 "pending messages were deleted from the stream and are lost \
                  (event=pending_deleted {} partition={} count={} ids=[{}])",
-                self.name,
-                label(n),
+                client,
+                label(lane),
                 gone.len(),
                 format_ids(&ids),
             );
@@ -257,15 +346,15 @@ impl Reclaimer {
     ///
     /// `XAUTOCLAIM` must start there. It drops trimmed entries from the pending list, which would
     /// make their acknowledgement fail.
-    fn first_to_claim(&mut self, stream: &[u8]) -> Result<Option<StreamId>> {
-        let timeout = self.group.timeout;
-        let info = StreamInfo::without_bodies(self.connection()?, stream, timeout)?;
+    fn first_to_claim(&mut self, client: &mut Client, stream: &[u8]) -> Result<Option<StreamId>> {
+        let timeout = client.group().timeout;
+        let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
         let upto = info.first.map_or(StreamId::MAX, StreamId::before);
-        let (group, range) = (&self.group.member.group, (StreamId::MIN, upto));
-        let gone = commands::xpending(stream, group, range, MAX_KEEP_ALIVE_IDS, None);
-        let gone = gone.allow_missing().run(self.connection()?, timeout)?;
+        let (group, range) = (&client.group().member.group, (StreamId::MIN, upto));
+        let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
+        let gone = client.query(&gone)?.unwrap_or_default();
         let has_live_owner = |entry: &commands::PendingEntry| {
-            *entry.member == *self.group.member.name || self.live.contains(&entry.member)
+            *entry.member == *client.group().member.name || self.live.contains(&entry.member)
         };
         let is_in_flight = gone.iter().any(has_live_owner);
         Ok(is_in_flight.then(|| info.first.unwrap_or(StreamId::MAX)))
@@ -278,20 +367,25 @@ impl Reclaimer {
     }
 
     /// Returns `false` only if `CLIENT LIST` shows that the member has no connection.
-    fn is_connected(&mut self, name: &str, list: &mut Option<String>) -> Result<bool> {
+    fn is_connected(client: &mut Client, name: &str, list: &mut Option<String>) -> Result<bool> {
         let Some((_, incarnation)) = name.rsplit_once('#') else {
             return Ok(true);
         };
         // If our client name was truncated, the other member's may be too.
-        let (_, own) = self.group.member.name.rsplit_once('#').unwrap_or_default();
-        if !self.client_name.ends_with(own) {
+        let (_, own) = client
+            .group()
+            .member
+            .name
+            .rsplit_once('#')
+            .unwrap_or_default();
+        if !client.name().ends_with(own) {
             return Ok(true);
         }
         if list.is_none() {
-            *list = match self.query(&commands::client_list()) {
+            *list = match client.query(&commands::client_list()) {
                 Err(e) if !e.is_connection_reusable() => return Err(e),
                 // Any error reply, including NOPERM, means unknown.
-                result => result.ok().flatten().and_then(|value| text(&value)),
+                result => result.ok().flatten(),
             };
         }
         let ending = format!("-{incarnation} ");

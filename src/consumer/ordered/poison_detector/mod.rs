@@ -10,8 +10,6 @@
 //! After one batch's worth of messages, the lane fetches batches again. For a while it commits
 //! after each one, so that every restart makes progress.
 
-mod admission;
-
 use std::{
     fmt,
     sync::{
@@ -23,6 +21,7 @@ use std::{
 
 use crate::{
     config::{ConsumerSettings, Persist},
+    error::Outcome,
     wire::StreamId,
 };
 
@@ -31,6 +30,9 @@ const ISOLATION_THRESHOLD: u32 = 3;
 /// After isolation, commit every batch for this many flush intervals. A crashed lane was at most
 /// one interval ahead of its committed position.
 const SYNC_COMMIT_INTERVALS: u32 = 10;
+
+/// The longest a lane waits for the isolation lock. After one timeout it no longer waits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The stored delivery count of a partition: a message ID and how many lanes started with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,7 +109,7 @@ enum PoisonPhase {
 
 /// The decision for the next message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Admission {
+pub(super) enum Admission {
     Deliver,
     /// Store this count, then deliver.
     CountAndDeliver(DeliveryCount),
@@ -196,7 +198,7 @@ impl PoisonDetector {
     }
 
     /// Applies the count loaded from Redis.
-    fn on_loaded(&mut self, mut stored: Option<DeliveryCount>) {
+    pub(super) fn on_loaded(&mut self, mut stored: Option<DeliveryCount>) {
         let own = self.written.or(self.maybe_written);
         if own.is_some() && own == stored {
             // This lane wrote the count and did not crash, so that delivery does not count.
@@ -216,7 +218,7 @@ impl PoisonDetector {
     }
 
     /// Advances the phase before a read.
-    fn before_read(&mut self, now: Instant) {
+    pub(super) fn before_read(&mut self, now: Instant) {
         self.phase = match self.phase {
             PoisonPhase::Isolating(0) => {
                 PoisonPhase::SyncCommit(now + self.config.sync_commit_period)
@@ -256,7 +258,7 @@ impl PoisonDetector {
         }
     }
 
-    fn admit(&mut self, message: StreamId) -> Admission {
+    pub(super) fn admit(&mut self, message: StreamId) -> Admission {
         if self.written.is_some_and(|t| t.message == message) {
             return Admission::Deliver;
         }
@@ -281,7 +283,7 @@ impl PoisonDetector {
     }
 
     /// Skips counting the first message, after the server rejected the write.
-    fn skip_count(&mut self) {
+    pub(super) fn skip_count(&mut self) {
         if self.phase == PoisonPhase::First {
             self.enter_normal();
         }
@@ -289,7 +291,7 @@ impl PoisonDetector {
 
     /// Call when no message is in flight. If the counted message is after `position`, returns the
     /// decremented count to store.
-    fn undo_count(&mut self, position: StreamId) -> Option<DeliveryCount> {
+    pub(super) fn undo_count(&mut self, position: StreamId) -> Option<DeliveryCount> {
         self.isolation_lock = None;
         let own = self.written.or(self.maybe_written);
         let unfinished = own.filter(|t| t.message > position)?;
@@ -301,6 +303,38 @@ impl PoisonDetector {
     /// Returns `true` if the lane's first message has been counted.
     pub(crate) fn is_first_counted(&self) -> bool {
         self.phase == PoisonPhase::First && self.written.is_some()
+    }
+
+    /// Tries to take the isolation lock. Also returns `true` after a timeout, so that a hung
+    /// handler does not block other lanes.
+    pub(super) fn try_isolate(&mut self, since: Instant) -> bool {
+        if !self.is_isolating() || self.isolation_lock.is_some() {
+            return true;
+        }
+        self.waits_for_lock &= since.elapsed() < LOCK_TIMEOUT;
+        self.isolation_lock = IsolationGuard::take(&self.config.isolation_lock);
+        self.isolation_lock.is_some() || !self.waits_for_lock
+    }
+
+    /// Returns `true` if the stored count must be loaded before the next read.
+    pub(super) fn needs_load(&self) -> bool {
+        self.phase == PoisonPhase::Unknown
+    }
+
+    pub(super) fn counts_only_first(&self) -> bool {
+        self.phase == PoisonPhase::First
+    }
+
+    pub(super) fn is_isolating(&self) -> bool {
+        matches!(self.phase, PoisonPhase::Isolating(_))
+    }
+
+    /// Records an attempt to store `count`.
+    pub(super) fn on_count_written(&mut self, count: DeliveryCount, outcome: Outcome) {
+        if outcome == Outcome::Applied {
+            self.written = Some(count);
+        }
+        self.maybe_written = (outcome == Outcome::Unknown).then_some(count);
     }
 
     /// Releases the isolation lock.

@@ -1,9 +1,5 @@
 //! Reads and writes a consumer's positions in Redis.
 
-mod dead_letter;
-mod delivery_count;
-mod write;
-
 use std::{
     fmt::{self, Write as _},
     ops::Range,
@@ -11,18 +7,31 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use self::dead_letter::DeadLetterRequest;
-use super::resets::StoredMarker;
+use super::poison_detector::DeliveryCount;
 use crate::{
     assignment::{Assignor, ConflictingWriters, Lease},
-    commands,
-    commands::StreamInfo,
-    error::Result,
-    net::Connection,
+    commands::{self, StreamInfo},
+    consumer::lane::{Buffers, DeadLetter, StoredDeadLetter},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
+    net::{Connection, ShortReplyReader},
+    position::Position,
     resp,
-    scripts::write_despite_oom,
-    wire::{InstanceId, Keys, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker, StreamId},
+    runtime::{
+        clock::{self, IsoTimestamp},
+        log,
+    },
+    scripts::{
+        COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_DELIVERY_COUNT,
+        with_eval_fallback, write_despite_oom,
+    },
+    wire::{
+        InstanceId, Keys, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue,
+        ResetMarker, StreamId,
+    },
 };
+
+/// Diagnostic fields are written once per this many commits.
+const DIAGNOSTICS_EVERY: u32 = 10;
 
 /// The maximum number of partitions per commit, to avoid blocking the server.
 pub(crate) const MAX_PARTITIONS_PER_COMMIT: usize = 8;
@@ -71,6 +80,71 @@ pub(crate) struct LoadedPositions {
     pub(crate) positions: Vec<LoadedPosition>,
     /// The number of partitions the consumer has seen; `None` before its first start.
     pub(crate) known_partitions: Option<u32>,
+}
+
+/// The result of committing one position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PositionCommit {
+    Stored,
+    /// No instance holds the lease. It must be reacquired.
+    NoLease,
+    /// Another instance holds the lease.
+    NotOwner,
+    /// A reset is pending.
+    ResetPending,
+    /// The stored position is already further ahead.
+    Stale,
+}
+
+impl PositionCommit {
+    pub(crate) fn from_code(code: u8) -> Option<Self> {
+        Some(match code {
+            b'd' => Self::Stored,
+            b'm' => Self::NoLease,
+            b'o' => Self::NotOwner,
+            b'r' => Self::ResetPending,
+            b'b' => Self::Stale,
+            _ => return None,
+        })
+    }
+
+    /// Returns a description for logs and errors.
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Self::Stored => "committed",
+            Self::NoLease => "the lease is missing on the server and will be reacquired",
+            Self::NotOwner => "another instance owns the partition",
+            Self::ResetPending => "a reset is pending",
+            Self::Stale => "the stored position is further ahead",
+        }
+    }
+}
+
+/// A reset marker with its raw value, which is compared on deletion so that a newer marker
+/// survives.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct StoredMarker {
+    pub(crate) reset: ResetMarker,
+    pub(crate) value: Box<[u8]>,
+}
+
+impl StoredMarker {
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
+        Some(Self {
+            reset: ResetMarker::parse(value)?,
+            value: value.into(),
+        })
+    }
+
+    /// Returns the target position.
+    pub(crate) fn start(&self) -> CommittedPosition {
+        CommittedPosition {
+            id: self.reset.target,
+            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
+            // entries as a gap.
+            ordinal: None,
+        }
+    }
 }
 
 impl PositionStore {
@@ -163,7 +237,7 @@ impl PositionStore {
     }
 
     /// Encodes an `HMGET` of these partitions' reset markers.
-    pub(crate) fn render_marker_poll(&mut self, out: &mut Vec<u8>, partitions: &[u32]) {
+    pub(crate) fn encode_marker_poll(&mut self, out: &mut Vec<u8>, partitions: &[u32]) {
         resp::command(out, 2 + partitions.len());
         resp::arg(out, b"HMGET");
         resp::arg(out, &self.positions_key);
@@ -233,6 +307,368 @@ impl PositionStore {
         let _ = self.text.write_fmt(text);
         resp::arg(out, self.text.as_bytes());
     }
+}
+
+// Commits use a fenced script under leases, otherwise a plain `HSET` as in RedisEvents. Encoding does not allocate.
+impl PositionStore {
+    /// Overwrites a position, even backwards, and deletes its reset marker. Blocks for one or two
+    /// round trips.
+    pub(crate) fn force_commit(
+        &self,
+        connection: &mut Connection,
+        partition: u32,
+        marker: Option<&StoredMarker>,
+        position: StreamId,
+        timeout: Duration,
+    ) -> Result<PositionCommit> {
+        let value = &self.value_of(position)[..];
+        let (token, mode) = self.lease_args();
+        let marker = marker.map_or(&b""[..], |m| &m.value);
+        let keys = (self.key(), &*self.ownership_key, &*self.expiries_key);
+        let args = (token, mode, partition, value, marker);
+        let moved = SET_POSITION.invoke::<String>(connection, keys, args, timeout);
+        let add_context = |e: Error| e.with_operation("move the position").with_key(self.key());
+        match moved {
+            Ok(code) => parse_single_result(code.as_bytes()).map_err(add_context),
+            Err(e)
+                if self.lease.is_none()
+                    && e.server_error_kind() == Some(ServerErrorKind::NoPermission) =>
+            {
+                let e = add_context(
+                    SET_POSITION.with_acl_hint(e, &[&String::from_utf8_lossy(self.key())]),
+                );
+                log::warn!(
+                    "scripts are not permitted, moving the position without checking for a newer \
+                 reset: {e} (event=reset_unchecked partition={partition})"
+                );
+                let store = commands::hset(self.key(), (partition, value));
+                let marker = format!("{}{partition}", ResetMarker::FIELD);
+                let delete = commands::hdel(self.key(), marker);
+                let done = commands::run_each(connection, [store, delete], timeout)?;
+                done.into_iter()
+                    .collect::<Result<Vec<_>>>()
+                    .map_err(add_context)?;
+                Ok(PositionCommit::Stored)
+            }
+            Err(e) => Err(add_context(e)),
+        }
+    }
+
+    /// Commits positions and calls `each` with the index and result of each one. Blocks for one
+    /// round trip, or two if the script is not cached.
+    ///
+    /// # Errors
+    ///
+    /// The caller must disconnect after any error other than a server error reply.
+    pub(crate) fn commit(
+        &mut self,
+        connection: &mut Connection,
+        (commands, reply_reader): Buffers<'_>,
+        positions: &[(u32, Position)],
+        timeout: Duration,
+        mut each: impl FnMut(usize, PositionCommit),
+    ) -> Result<()> {
+        with_eval_fallback(|eval| {
+            commands.clear();
+            let n = self.encode_commit_as(eval, commands, positions);
+            let mut parsed = Ok(());
+            reply_reader.exchange(connection, commands, n, timeout, |i, reply| {
+                if i == 0 {
+                    parsed = self.parse_results(reply, positions.len(), &mut each);
+                }
+                if let Some((p, _)) = positions.get(i) {
+                    self.check_conflict(*p, reply);
+                }
+            })?;
+            parsed
+        })
+    }
+
+    /// Encodes a commit, assuming that the script is cached, and returns the number of replies.
+    ///
+    /// Pass the first reply to [`parse_results`](Self::parse_results), and reply `i` to [`check_conflict`](Self::check_conflict) for
+    /// position `i`.
+    pub(crate) fn encode_commit(
+        &mut self,
+        out: &mut Vec<u8>,
+        positions: &[(u32, Position)],
+    ) -> usize {
+        self.encode_commit_as(EvalMode::EvalSha, out, positions)
+    }
+
+    /// Parses the results of `n` positions from the first reply.
+    pub(crate) fn parse_results(
+        &self,
+        reply: &[u8],
+        n: usize,
+        mut each: impl FnMut(usize, PositionCommit),
+    ) -> Result<()> {
+        if self.lease.is_none() {
+            (0..n).for_each(|i| each(i, PositionCommit::Stored));
+            return Ok(());
+        }
+        if reply.len() != n {
+            return Err(invalid_script_reply());
+        }
+        for (i, code) in reply.iter().enumerate() {
+            each(
+                i,
+                PositionCommit::from_code(*code).ok_or_else(invalid_script_reply)?,
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks a position's previous value for a conflicting writer.
+    pub(crate) fn check_conflict(&self, partition: u32, reply: &[u8]) {
+        if let Some(conflicts) = &self.conflicts {
+            conflicts.observe(partition, reply);
+        }
+    }
+
+    fn encode_commit_as(
+        &mut self,
+        eval: EvalMode,
+        out: &mut Vec<u8>,
+        positions: &[(u32, Position)],
+    ) -> usize {
+        let diagnostics = self.flushes.is_multiple_of(DIAGNOSTICS_EVERY);
+        self.flushes = self.flushes.wrapping_add(1);
+        let mut replies = 1;
+        if self.conflicts.is_some() {
+            // Read the previous values to detect conflicting writers.
+            replies += positions.len();
+            for (p, _) in positions {
+                resp::command(out, 3);
+                resp::arg(out, b"HGET");
+                resp::arg(out, &self.positions_key);
+                resp::arg_number(out, u64::from(*p));
+            }
+        }
+        if self.lease.is_some() {
+            self.encode_commit_script(eval, out, positions);
+        } else {
+            resp::command(out, 2 + 2 * positions.len());
+            resp::arg(out, b"HSET");
+            resp::arg(out, &self.positions_key);
+            for (p, s) in positions {
+                resp::arg_number(out, u64::from(*p));
+                self.value(out, *s);
+            }
+        }
+        let ordinals = match self.lease {
+            None => positions
+                .iter()
+                .filter(|(_, s)| s.ordinal.is_some())
+                .count(),
+            Some(_) => 0, // The script writes the ordinals.
+        };
+        let fields = ordinals + if diagnostics { 2 * positions.len() } else { 0 };
+        if fields == 0 {
+            return replies;
+        }
+        replies += 1;
+        resp::command(out, 2 + 2 * fields);
+        resp::arg(out, b"HSET");
+        resp::arg(out, &self.meta_key);
+        for (p, s) in positions {
+            if ordinals > 0 && s.ordinal.is_some() {
+                self.arg(out, format_args!("{p}:ordinal"));
+                ordinal(out, *s);
+            }
+            if diagnostics {
+                self.arg(out, format_args!("{p}:updatedUtc"));
+                self.arg(out, format_args!("{}", IsoTimestamp(clock::wall())));
+                self.arg(out, format_args!("{p}:instanceId"));
+                resp::arg(out, &self.instance.encode());
+            }
+        }
+        replies
+    }
+
+    fn encode_commit_script(
+        &self,
+        eval: EvalMode,
+        out: &mut Vec<u8>,
+        positions: &[(u32, Position)],
+    ) {
+        COMMIT_POSITIONS.begin(out, eval, 4, 2 + 3 * positions.len());
+        resp::arg(out, &self.positions_key);
+        resp::arg(out, &self.meta_key);
+        resp::arg(out, &self.ownership_key);
+        resp::arg(out, &self.expiries_key);
+        let (token, mode) = self.lease_args();
+        resp::arg(out, token.as_bytes());
+        resp::arg(out, mode.as_bytes());
+        for (p, s) in positions {
+            resp::arg_number(out, u64::from(*p));
+            self.value(out, *s);
+            ordinal(out, *s);
+        }
+    }
+
+    fn value(&self, out: &mut Vec<u8>, position: Position) {
+        let value = PositionValue {
+            id: position.id,
+            writer: self.instance,
+        };
+        resp::arg(out, value.encode(&mut [0; MAX_POSITION_BYTES]));
+    }
+
+    /// Returns the lease token (empty without leases) and the expiry mode, as script arguments.
+    fn lease_args(&self) -> (&str, &'static str) {
+        match &self.lease {
+            Some(lease) if lease.has_field_ttl() => (lease.claimant().as_str(), "f"),
+            Some(lease) => (lease.claimant().as_str(), "s"),
+            None => ("", "s"),
+        }
+    }
+
+    /// Writes the dead letter and commits the position in one script. Allocates, and blocks for one
+    /// round trip, or two if the script is not cached.
+    ///
+    /// # Errors
+    ///
+    /// The caller must disconnect after any error other than a server error reply. Retrying does
+    /// not create a duplicate.
+    pub(crate) fn dead_letter(
+        &self,
+        connection: &mut Connection,
+        replies: &mut ShortReplyReader,
+        letter: &DeadLetter<'_>,
+        position: Option<Position>,
+        timeout: Duration,
+    ) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
+        let mut commands = Vec::new();
+        let done = with_eval_fallback(|eval| {
+            commands.clear();
+            self.encode_dead_letter(eval, &mut commands, letter, position);
+            let mut result = Err(invalid_script_reply());
+            replies.exchange(connection, &commands, 1, timeout, |_, reply| {
+                result = parse_dead_letter_reply(reply);
+            })?;
+            result
+        });
+        done.map_err(|e| {
+            let key = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+            DEAD_LETTER_AND_COMMIT.with_acl_hint(
+                e,
+                &[&key(&self.dead_letters_key), &key(&self.positions_key)],
+            )
+        })
+    }
+
+    fn encode_dead_letter(
+        &self,
+        eval: EvalMode,
+        out: &mut Vec<u8>,
+        letter: &DeadLetter<'_>,
+        position: Option<Position>,
+    ) {
+        let args = letter.script_args();
+        DEAD_LETTER_AND_COMMIT.begin(out, eval, 6, 5 + args.len());
+        for key in [
+            &self.positions_key,
+            &self.meta_key,
+            &self.ownership_key,
+            &self.expiries_key,
+            &self.dead_letters_key,
+            &self.dead_letters_meta_key,
+        ] {
+            resp::arg(out, key);
+        }
+        let (token, mode) = self.lease_args();
+        resp::arg(out, token.as_bytes());
+        resp::arg(out, mode.as_bytes());
+        resp::arg_number(out, u64::from(letter.metadata.partition));
+        if let Some(position) = position {
+            resp::arg(out, &self.value_of(position.id));
+            ordinal(out, position);
+        } else {
+            resp::arg(out, b"");
+            resp::arg(out, b"");
+        }
+        for arg in &args {
+            resp::arg(out, arg);
+        }
+    }
+
+    /// Loads the count. Blocks for one round trip.
+    pub(crate) fn load_delivery_count(
+        &self,
+        connection: &mut Connection,
+        partition: u32,
+        timeout: Duration,
+    ) -> Result<Option<DeliveryCount>> {
+        // HMGET needs the same ACL permission as loading positions.
+        let get = commands::hmget(self.meta_key(), [delivery_count_field(partition)]);
+        let found = get.run(connection, timeout)?.pop().flatten();
+        Ok(found.and_then(|text| DeliveryCount::parse(&text)))
+    }
+
+    /// Stores the count. Blocks for one round trip, or two if the script is not cached.
+    pub(crate) fn store_delivery_count(
+        &self,
+        connection: &mut Connection,
+        partition: u32,
+        count: DeliveryCount,
+        timeout: Duration,
+    ) -> Result<PositionCommit> {
+        let (field, value) = (delivery_count_field(partition), count.to_string());
+        if self.lease.is_none() {
+            commands::hset(self.meta_key(), (field, value)).run(connection, timeout)?;
+            return Ok(PositionCommit::Stored);
+        }
+        let (token, mode) = self.lease_args();
+        let keys = (self.meta_key(), &*self.ownership_key, &*self.expiries_key);
+        let args = (token, mode, partition, field, value);
+        let code: String = STORE_DELIVERY_COUNT.invoke(connection, keys, args, timeout)?;
+        parse_single_result(code.as_bytes())
+    }
+}
+
+/// Appends the position's ordinal, or an empty argument if it is unknown.
+fn ordinal(out: &mut Vec<u8>, position: Position) {
+    match position.ordinal {
+        Some(entries) => {
+            let id = position.id;
+            resp::arg(
+                out,
+                Ordinal { id, entries }.encode(&mut [0; MAX_ORDINAL_BYTES]),
+            );
+        }
+        None => resp::arg(out, b""),
+    }
+}
+
+/// Parses the result of a single commit.
+fn parse_single_result(reply: &[u8]) -> Result<PositionCommit> {
+    match reply {
+        [code] => PositionCommit::from_code(*code).ok_or_else(invalid_script_reply),
+        _ => Err(invalid_script_reply()),
+    }
+}
+
+fn invalid_script_reply() -> Error {
+    let description = "unexpected script reply";
+    Error::new(ErrorKind::Protocol, "store positions", description)
+}
+
+fn parse_dead_letter_reply(reply: &[u8]) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
+    let (code, written) = reply.split_first().ok_or_else(invalid_script_reply)?;
+    let commit = PositionCommit::from_code(*code).ok_or_else(invalid_script_reply)?;
+    let written = match commit {
+        PositionCommit::Stored => Some(StoredDeadLetter::parse(written).ok_or_else(|| {
+            let description = "the reply has no dead letter ID";
+            Error::new(ErrorKind::Protocol, "store a dead letter", description)
+        })?),
+        _ => None,
+    };
+    Ok((commit, written))
+}
+
+fn delivery_count_field(partition: u32) -> String {
+    format!("{partition}:deliveries")
 }
 
 #[cfg(test)]

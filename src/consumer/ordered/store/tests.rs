@@ -4,8 +4,8 @@
 use super::*;
 use crate::{
     assignment::AssignmentConfig,
-    consumer::ordered::commit_scripts::PositionCommit,
-    net::{ShortReplyReader, Target},
+    net::ShortReplyReader,
+    net::Target,
     position::Position,
     testing::{PrivateServer, Reply, Stub, StubResponse},
     wire::{DeadLetterMetadata, DeadLetterReason, LeaseHolder, ParsedDeadLetter},
@@ -127,7 +127,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     for _ in 0..2 {
         commit_results.clear();
         store
-            .store(
+            .commit(
                 connection,
                 (&mut buffers.0, &mut buffers.1),
                 &positions,
@@ -177,7 +177,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     let (commands, replies) = (&mut buffers.0, &mut buffers.1);
     store
-        .store(
+        .commit(
             connection,
             (commands, replies),
             &[(0, almost)],
@@ -284,7 +284,7 @@ fn loads_markers_per_partition_and_ignores_invalid_ones() {
     assert_eq!(targets(found), [Some(5), None, None, Some(7)]);
 
     let (mut out, mut seen) = (Vec::new(), Vec::new());
-    fixture.store.render_marker_poll(&mut out, &[3, 1, 0]);
+    fixture.store.encode_marker_poll(&mut out, &[3, 1, 0]);
     let each =
         |i, value: &[u8]| seen.push((i, StoredMarker::parse(value).map(|m| m.reset.target.ms())));
     ShortReplyReader::default()
@@ -300,8 +300,8 @@ fn dead_letter(
     position: bool,
 ) -> (PositionCommit, Option<StreamId>) {
     let id = StreamId::new(ms, 0);
-    let request = DeadLetterRequest {
-        letter: DeadLetterMetadata {
+    let request = DeadLetter {
+        metadata: DeadLetterMetadata {
             topic: "t",
             partition: 0,
             first: id,
@@ -314,15 +314,20 @@ fn dead_letter(
             omitted: 0,
             payload: None,
         },
-        fields: &[(b"b", b"body"), (b"t", b"T"), (b"b", b"again")],
-        position: position.then(|| at(ms)),
+        fields: &[("b", "body"), ("t", "T"), ("b", "again")].map(|(n, v)| (n.into(), v.into())),
         ago: [Duration::from_secs(2), Duration::from_secs(1)],
         retention: (1000, Duration::ZERO),
     };
     let mut replies = ShortReplyReader::default();
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     let (commit_result, written) = store
-        .dead_letter(connection, &mut replies, &request, LONG)
+        .dead_letter(
+            connection,
+            &mut replies,
+            &request,
+            position.then(|| at(ms)),
+            LONG,
+        )
         .unwrap();
     (commit_result, written.map(|written| written.id))
 }
@@ -458,8 +463,8 @@ fn dead_letter_checks_lease_and_reset_marker() {
         .command(&["SET", "re:d:{t}:c", "mine"])
         .unwrap();
     let id = StreamId::new(6, 0);
-    let request = DeadLetterRequest {
-        letter: DeadLetterMetadata {
+    let request = DeadLetter {
+        metadata: DeadLetterMetadata {
             topic: "t",
             partition: 0,
             first: id,
@@ -473,14 +478,18 @@ fn dead_letter_checks_lease_and_reset_marker() {
             payload: None,
         },
         fields: &[],
-        position: Some(at(6)),
+
         ago: [Duration::ZERO; 2],
         retention: (1000, Duration::ZERO),
     };
     let mut replies = ShortReplyReader::default();
-    let rejected = fixture
-        .store
-        .dead_letter(&mut fixture.connection, &mut replies, &request, LONG);
+    let rejected = fixture.store.dead_letter(
+        &mut fixture.connection,
+        &mut replies,
+        &request,
+        Some(at(6)),
+        LONG,
+    );
     assert!(rejected.unwrap_err().to_string().contains("WRONGTYPE"));
     assert!(fixture.get("0").starts_with("5-0|"));
 }
@@ -562,7 +571,7 @@ fn commit_compares_ids_numerically() {
         let (store, connection) = (&mut fixture.store, &mut fixture.connection);
         let (commands, replies) = (&mut buffers.0, &mut buffers.1);
         store
-            .store(
+            .commit(
                 connection,
                 (commands, replies),
                 &[(0, position)],

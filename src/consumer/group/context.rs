@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 use redis::Cmd;
 
 use super::{
-    group_recovery::{GroupCheckpoint, GroupStart},
+    checkpoint::{GroupCheckpoint, GroupStart},
     in_flight::{InFlight, LaneIdentity},
-    reclaimer::is_streamlane_member,
+    member::is_streamlane_member,
 };
 use crate::{
     assignment::Lease,
     commands,
     config::AckDelete,
     consumer::lane::{GroupIdentity, RETRIES},
-    error::Result,
+    error::{Error, Result},
     metrics::{PartitionTrims, TrimCounters},
     net::Connection,
     resp,
@@ -103,36 +103,28 @@ impl GroupKeys {
 
 /// The running lanes, as seen by the reclaimer.
 #[derive(Debug, Default)]
-pub(crate) struct GroupLanes(Mutex<BTreeMap<u32, Joined>>);
+pub(crate) struct GroupLanes(Mutex<BTreeMap<u32, JoinedLane>>);
 
-/// A lane's stream key and in-flight entries.
-type Joined = (Arc<[u8]>, Arc<InFlight>);
+/// A lane's number, stream key and in-flight entries.
+pub(super) type JoinedLane = (u32, Arc<[u8]>, Arc<InFlight>);
 
 impl GroupLanes {
     /// Registers a started or restarted lane.
     pub(super) fn join(&self, lane: u32, stream: &[u8], identity: &LaneIdentity) -> Arc<InFlight> {
         let mut all = self.0.lock();
         let in_flight = Arc::new(InFlight::new(identity.clone()));
-        all.insert(lane, (stream.into(), Arc::clone(&in_flight)));
+        all.insert(lane, (lane, stream.into(), Arc::clone(&in_flight)));
         in_flight
     }
 
     /// Unregisters a lane, unless it has been replaced.
-    pub(super) fn leave(&self, lane: u32, in_flight: &Arc<InFlight>) {
+    pub(super) fn leave(&self, in_flight: &Arc<InFlight>) {
         let mut all = self.0.lock();
-        if all
-            .get(&lane)
-            .is_some_and(|(_, h)| Arc::ptr_eq(h, in_flight))
-        {
-            all.remove(&lane);
-        }
+        all.retain(|_, (.., joined)| !Arc::ptr_eq(joined, in_flight));
     }
 
-    pub(super) fn all(&self) -> Vec<(u32, Arc<[u8]>, Arc<InFlight>)> {
-        let all = self.0.lock();
-        let each = all.iter();
-        each.map(|(n, (key, in_flight))| (*n, Arc::clone(key), Arc::clone(in_flight)))
-            .collect()
+    pub(super) fn all(&self) -> Vec<JoinedLane> {
+        self.0.lock().values().cloned().collect()
     }
 }
 
@@ -142,13 +134,13 @@ impl GroupContext {
         self.checkpoints
             .lock()
             .get(&lane)
-            .map(|mark| mark.pending_count)
+            .map(|checkpoint| checkpoint.pending_count)
     }
 
     /// Updates the pending count with a sampled value.
     pub(crate) fn set_pending(&self, lane: u32, count: u64) {
-        if let Some(mark) = self.checkpoints.lock().get_mut(&lane) {
-            mark.pending_count = count;
+        if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
+            checkpoint.pending_count = count;
         }
     }
 
@@ -197,6 +189,15 @@ impl GroupContext {
         connection.query(&cmd, timeout)
     }
 
+    /// Triggers a lease renewal if the error shows that the lease was lost.
+    pub(super) fn check_lease_error(&self, e: &Error) {
+        if let Some(lease) = &self.lease
+            && matches!(e.server_code(), Some("UNCLAIMED" | "CLAIMED"))
+        {
+            lease.mailbox().request_renewal();
+        }
+    }
+
     pub(super) fn ack_ms(&self) -> u64 {
         self.ack_interval.as_millis() as u64
     }
@@ -204,13 +205,13 @@ impl GroupContext {
     /// Encodes a lane script call with the common arguments. The caller appends `more_args` more.
     pub(super) fn begin_script(
         &self,
-        (script, form): (&Script, EvalMode),
+        (script, eval): (&Script, EvalMode),
         out: &mut Vec<u8>,
         (source, stream): (LaneSource, &[u8]),
         more_keys: &[&str],
         more_args: usize,
     ) {
-        script.begin(out, form, 3 + more_keys.len(), 6 + more_args);
+        script.begin(out, eval, 3 + more_keys.len(), 6 + more_args);
         resp::arg(out, stream);
         resp::arg(out, self.keys.ownership.as_bytes());
         resp::arg(out, self.keys.expiries.as_bytes());
@@ -229,22 +230,14 @@ impl GroupContext {
     /// Builds a lane script call. Allocates, so avoid it on the hot path.
     pub(super) fn command(
         &self,
-        (script, form): (&Script, EvalMode),
+        (script, eval): (&Script, EvalMode),
         (source, stream): (LaneSource, &[u8]),
         more_args: &[&str],
     ) -> Cmd {
-        let (name, text) = script.command_and_script(form);
-        let mut cmd = redis::cmd(name);
-        cmd.arg(text).arg(3).arg(stream);
-        cmd.arg(&self.keys.ownership).arg(&self.keys.expiries);
-        cmd.arg(&*self.member.group).arg(&*self.member.name);
-        let (token, mode, p) = self.lease_args(source);
-        cmd.arg(token)
-            .arg(mode)
-            .arg(p)
-            .arg(self.deletes(source))
-            .arg(more_args);
-        cmd
+        let keys = (stream, &self.keys.ownership, &self.keys.expiries);
+        let member = (&*self.member.group, &*self.member.name);
+        let args = (member, self.lease_args(source), self.deletes(source));
+        script.command(eval, keys, (args, more_args))
     }
 
     /// Returns the lease token, expiry mode and partition, as script arguments.

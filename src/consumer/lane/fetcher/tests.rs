@@ -50,7 +50,7 @@ fn read(entries: &[(StreamId, Reply)], args: &[Vec<u8>]) -> Reply {
     ])])
 }
 
-fn plan() -> ReadConfig {
+fn config() -> ReadConfig {
     ReadConfig {
         batch_size: 100,
         batch_bytes: 64 * 1024,
@@ -64,35 +64,34 @@ fn plan() -> ReadConfig {
     }
 }
 
-fn reader(stub: &Stub, plan: ReadConfig) -> Reader {
-    let pool = ArenaPool::new(plan.arena_bytes());
-    Reader::new(
-        Arc::new(plan),
+fn fetcher(stub: &Stub, config: ReadConfig) -> Fetcher {
+    let pool = ArenaPool::new(config.arena_bytes());
+    Fetcher::new(
+        Arc::new(config),
         Arc::new(Target::parse(&stub.url()).unwrap()),
-        "reader".into(),
+        "fetcher".into(),
         Arc::default(),
         pool,
         b"s"[..].into(),
-        StreamId::MIN,
     )
 }
 
 /// Reads once and, like a lane, disconnects on error.
-fn read_once(reader: &mut Reader) -> Result<FetchResult> {
-    if !reader.is_connected() {
-        reader.connect()?;
+fn read_once(fetcher: &mut Fetcher) -> Result<FetchResult> {
+    if !fetcher.is_connected() {
+        fetcher.connect()?;
     }
-    let fetched = reader
-        .request(&[], false)
-        .and_then(|()| reader.receive(0, Some(b""), |_, _| Ok(())));
+    let fetched = fetcher
+        .request(false, |_| {})
+        .and_then(|()| fetcher.receive(0, Some(b""), |_, _| Ok(())));
     if fetched.is_err() {
-        reader.disconnect();
+        fetcher.disconnect();
     }
     fetched
 }
 
-fn ids(reader: &Reader) -> Vec<u64> {
-    reader.records().iter().map(|r| r.id.ms()).collect()
+fn ids(fetcher: &Fetcher) -> Vec<u64> {
+    fetcher.records().iter().map(|r| r.id.ms()).collect()
 }
 
 fn counts(stub: &Stub) -> Vec<u32> {
@@ -106,7 +105,7 @@ fn counts(stub: &Stub) -> Vec<u32> {
 #[test]
 fn oversized_reply_is_truncated_after_last_complete_entry() {
     let stub = serving((1..=40).map(|n| entry(n, 100_000)).collect());
-    let mut r = reader(&stub, plan());
+    let mut r = fetcher(&stub, config());
     assert_eq!(
         read_once(&mut r).unwrap(),
         FetchResult::Entries { full: false }
@@ -138,7 +137,7 @@ fn oversized_reply_is_truncated_after_last_complete_entry() {
 fn arena_grows_for_large_entry_and_shrinks_later() {
     let big = 20 * MB;
     let stub = serving(vec![entry(1, 10), entry(2, big)]);
-    let mut r = reader(&stub, plan());
+    let mut r = fetcher(&stub, config());
     read_once(&mut r).unwrap();
     assert_eq!(
         (ids(&r), r.is_connected()),
@@ -173,7 +172,7 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
 #[test]
 fn arena_grows_geometrically_for_entry_with_many_fields() {
     let stub = serving(Vec::new());
-    let mut r = reader(&stub, plan());
+    let mut r = fetcher(&stub, config());
     let mut grown = 0;
     while r.arena.capacity() < 40 * MB {
         let room = r.arena.unfilled().len();
@@ -190,11 +189,11 @@ fn arena_grows_geometrically_for_entry_with_many_fields() {
 fn oversized_entry_error_names_previous_id() {
     let stub = serving(vec![entry(5, 10), entry(6, 3 * MB)]);
     let limit = 2 * MB;
-    let mut r = reader(
+    let mut r = fetcher(
         &stub,
         ReadConfig {
             max_entry_bytes: limit,
-            ..plan()
+            ..config()
         },
     );
     read_once(&mut r).unwrap();
@@ -219,11 +218,11 @@ fn oversized_entry_error_names_previous_id() {
 fn reads_message_of_maximum_size() {
     let limit = 2 * MB;
     let stub = serving(vec![entry(1, limit)]);
-    let mut r = reader(
+    let mut r = fetcher(
         &stub,
         ReadConfig {
             max_entry_bytes: limit,
-            ..plan()
+            ..config()
         },
     );
     read_once(&mut r).unwrap();
@@ -239,11 +238,11 @@ fn count_is_halved_when_server_closes_connection() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = reader(
+    let mut r = fetcher(
         &stub,
         ReadConfig {
             batch_size: 3 * 16,
-            ..plan()
+            ..config()
         },
     );
     for _ in 0..3 {
@@ -260,11 +259,11 @@ fn repeated_close_on_single_entry_suggests_output_buffer_limit() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = reader(
+    let mut r = fetcher(
         &stub,
         ReadConfig {
             batch_size: 1,
-            ..plan()
+            ..config()
         },
     );
     let first = read_once(&mut r).unwrap_err().to_string();
@@ -290,10 +289,10 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = reader(&stub, plan());
+    let mut r = fetcher(&stub, config());
     r.connect().unwrap();
-    let request = |r: &mut Reader| {
-        r.request(&[], false)
+    let request = |r: &mut Fetcher| {
+        r.request(false, |_| {})
             .and_then(|()| r.receive(0, Some(b""), |_, _| Ok(())))
     };
     let e = request(&mut r).unwrap_err();
@@ -315,16 +314,18 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
 #[test]
 fn pipelined_replies_are_received_before_read_reply() {
     let stub = serving(vec![entry(1, 10)]);
-    let mut r = reader(&stub, plan());
+    let mut r = fetcher(&stub, config());
     r.connect().unwrap();
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
     resp::encode_command(&mut before, &[b"CLIENT", b"ID"]);
-    r.request(&before, false).unwrap();
+    r.request(false, |out| out.extend_from_slice(&before))
+        .unwrap();
     r.receive(2, Some(b"p"), |_, _| Ok(())).unwrap();
     assert_eq!(ids(&r), [1]);
     resp::encode_command(&mut before, &[b"UNHEARD-OF"]);
-    r.request(&before, false).unwrap();
+    r.request(false, |out| out.extend_from_slice(&before))
+        .unwrap();
     let e = r.receive(3, Some(b"p"), |_, _| Ok(())).unwrap_err();
     assert!(
         e.kind() == ErrorKind::Server && e.to_string().contains("UNHEARD-OF"),
@@ -343,18 +344,19 @@ fn pipelined_read_gets_full_block_timeout() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let plan = ReadConfig {
+    let config = ReadConfig {
         batch_bytes: 4 * MB,
         block: Some(LONG),
         slack: Duration::from_millis(200),
-        ..plan()
+        ..config()
     };
-    let mut r = reader(&stub, plan);
+    let mut r = fetcher(&stub, config);
     r.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
     r.connect().unwrap();
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
-    r.request(&before, false).unwrap();
+    r.request(false, |out| out.extend_from_slice(&before))
+        .unwrap();
     r.receive(1, Some(b"p"), |_, _| Ok(())).unwrap();
     assert_eq!(ids(&r), [1, 2]);
 }
@@ -372,11 +374,11 @@ fn missing_or_truncated_reply_error_names_key() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = reader(
+    let mut r = fetcher(
         &stub,
         ReadConfig {
             slack: Duration::from_millis(200),
-            ..plan()
+            ..config()
         },
     );
     for kind in [ErrorKind::Timeout, ErrorKind::Io] {
@@ -423,11 +425,11 @@ fn with_payloads(entries: Vec<(StreamId, Reply)>, without: &'static [u64]) -> St
 
 /// Walks the last read like a lane. Returns one string per delivery, with the first byte of each
 /// body.
-fn deliveries(r: &mut Reader) -> Vec<String> {
+fn deliveries(r: &mut Fetcher) -> Vec<String> {
     let (mut start, mut all) = (0, Vec::new());
     while start < r.records().len() {
         if r.needs_payload(start) {
-            r.fetch(start).unwrap();
+            r.fetch_payloads(start).unwrap();
         }
         let records = r.ready_from(start);
         let first_bytes = records.iter().map(|record| match record.location {
@@ -461,7 +463,7 @@ fn payload_fetches_are_limited_by_batch_bytes() {
         entry(10, 10),
     ];
     let stub = with_payloads(all, &[]);
-    let mut r = reader(&stub, plan()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    let mut r = fetcher(&stub, config()).with_payload_prefix(b"re:x:{t}:"[..].into());
     assert!(matches!(
         read_once(&mut r).unwrap(),
         FetchResult::Entries { .. }
@@ -495,7 +497,7 @@ fn payload_fetches_are_limited_by_batch_bytes() {
 fn missing_payload_does_not_affect_other_messages() {
     let all = (1..=6).map(|n| external_entry(n, 2000)).collect();
     let stub = with_payloads(all, &[1, 4, 6]);
-    let mut r = reader(&stub, plan()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    let mut r = fetcher(&stub, config()).with_payload_prefix(b"re:x:{t}:"[..].into());
     read_once(&mut r).unwrap();
     assert_eq!(deliveries(&mut r), ["-", "23", "-", "5", "-"]);
 }
@@ -516,10 +518,10 @@ fn invalid_payload_reply_fails_and_can_be_retried() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = reader(&stub, plan()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    let mut r = fetcher(&stub, config()).with_payload_prefix(b"re:x:{t}:"[..].into());
     read_once(&mut r).unwrap();
     let mut failed = Vec::new();
-    while let Err(e) = r.fetch(0) {
+    while let Err(e) = r.fetch_payloads(0) {
         assert!(e.to_string().contains("external payload"), "{e}");
         if !e.is_connection_reusable() {
             r.disconnect();

@@ -7,19 +7,15 @@ use std::{
 
 use smallvec::SmallVec;
 
-use self::payloads::Payloads;
 use super::fetch_size::FetchSize;
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     message::{Arena, ArenaPool, Filter, Index, IndexEntry, ParseProgress},
-    net::{Connection, Interrupt, Target},
-    resp,
-    resp::Span,
+    net::{Connection, Interrupt, ShortReplyReader, Target},
+    resp::{self, Cursor, Head, ParseError, Span},
     runtime::{clock, log},
-    wire::{MAX_ID_BYTES, StreamId},
+    wire::{MAX_ID_BYTES, PayloadRef, StreamId},
 };
-
-mod payloads;
 
 /// Immutable read settings of a lane.
 #[derive(Clone, Debug)]
@@ -92,7 +88,7 @@ const BRIEF_MS: u64 = 1000;
 const SHRINK_AFTER_REPLIES: u32 = 64;
 
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct Fetcher {
     config: Arc<ReadConfig>,
     target: Arc<Target>,
     client_name: String,
@@ -103,10 +99,10 @@ pub(crate) struct Reader {
     index: Index,
     payloads: Payloads,
     key: Box<[u8]>,
-    /// The cached request prefix. `rendered` holds the `COUNT` and `BLOCK` values it was encoded
+    /// The cached request prefix. `head_args` holds the `COUNT` and `BLOCK` values it was encoded
     /// with.
     head: Vec<u8>,
-    rendered: (u32, Option<u64>),
+    head_args: (u32, Option<u64>),
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
     reading_pending: bool,
     /// A temporary upper bound on `COUNT`.
@@ -114,6 +110,7 @@ pub(crate) struct Reader {
     /// A temporary upper bound on `BLOCK`.
     max_block: Duration,
     out: Vec<u8>,
+    replies: ShortReplyReader,
     fetch_size: FetchSize,
     /// The last id read.
     cursor: StreamId,
@@ -123,10 +120,39 @@ pub(crate) struct Reader {
     /// Whether the commands pipelined before the last read succeeded.
     confirmed: bool,
     /// Whether the last read lost the connection.
-    broke: bool,
+    lost_connection: bool,
 }
 
-impl Reader {
+/// The maximum number of payloads per pipeline.
+const MAX_PER_FETCH: usize = 512;
+
+/// Extra bytes reserved per payload, for RESP framing or an error reply.
+const REPLY_OVERHEAD: usize = 512;
+
+/// Payload fetch state for the last read.
+#[derive(Debug, Default)]
+struct Payloads {
+    /// The prefix of payload keys, to which the payload ID is appended.
+    prefix: Box<[u8]>,
+    /// Messages before this index can be delivered. May exceed the number of messages.
+    ready: usize,
+    /// The arena offset where the read reply ends and payloads start.
+    reply_end: usize,
+    requested: Vec<PayloadRequest>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PayloadRequest {
+    /// The index of the message that references the payload.
+    nth: usize,
+    reference: PayloadRef,
+    found: Option<Span>,
+}
+
+/// A buffer for encoding commands and a reader for their replies.
+pub(crate) type Buffers<'a> = (&'a mut Vec<u8>, &'a mut ShortReplyReader);
+
+impl Fetcher {
     pub(crate) fn new(
         config: Arc<ReadConfig>,
         target: Arc<Target>,
@@ -134,7 +160,6 @@ impl Reader {
         interrupt: Arc<Interrupt>,
         pool: ArenaPool,
         key: Box<[u8]>,
-        cursor: StreamId,
     ) -> Self {
         let fetch_size = FetchSize::new(config.batch_size, config.batch_bytes);
         Self {
@@ -157,21 +182,18 @@ impl Reader {
             pool,
             key,
             head: Vec::new(),
-            rendered: (0, None),
+            head_args: (0, None),
             reading_pending: false,
             max_count: u32::MAX,
             max_block: Duration::MAX,
             out: Vec::with_capacity(512),
-            cursor,
+            replies: ShortReplyReader::default(),
+            cursor: StreamId::MIN,
             requested: None,
             small_in_a_row: 0,
             confirmed: false,
-            broke: false,
+            lost_connection: false,
         }
-    }
-
-    pub(crate) fn key(&self) -> &[u8] {
-        &self.key
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -190,10 +212,6 @@ impl Reader {
         }
     }
 
-    pub(crate) fn client_name(&self) -> &str {
-        &self.client_name
-    }
-
     pub(crate) fn cursor(&self) -> StreamId {
         self.cursor
     }
@@ -208,12 +226,37 @@ impl Reader {
         self.confirmed
     }
 
-    pub(crate) fn connection(&mut self) -> Option<&mut Connection> {
-        self.connection.as_mut()
+    /// Returns the connection, or an error that names `operation`.
+    pub(crate) fn connection(&mut self, operation: &'static str) -> Result<&mut Connection> {
+        self.connection
+            .as_mut()
+            .ok_or_else(|| not_connected(operation))
     }
 
-    pub(crate) fn connection_and_key(&mut self) -> (Option<&mut Connection>, &[u8]) {
-        (self.connection.as_mut(), &self.key)
+    /// Returns the connection and reusable buffers, for requests that must not allocate.
+    pub(crate) fn connection_with_buffers(
+        &mut self,
+        operation: &'static str,
+    ) -> Result<(&mut Connection, Buffers<'_>)> {
+        let connection = self
+            .connection
+            .as_mut()
+            .ok_or_else(|| not_connected(operation))?;
+        Ok((connection, (&mut self.out, &mut self.replies)))
+    }
+
+    /// Abandons an outstanding read, whose reply would arrive before that of any other request.
+    pub(crate) fn cancel_read(&mut self) {
+        if self.is_outstanding() {
+            self.disconnect();
+        }
+    }
+
+    /// Disconnects if `e` has left the connection unusable.
+    pub(crate) fn disconnect_if_broken(&mut self, e: &Error) {
+        if !e.is_connection_reusable() {
+            self.disconnect();
+        }
     }
 
     pub(crate) fn connect(&mut self) -> Result<()> {
@@ -245,7 +288,7 @@ impl Reader {
         self.disconnect();
         self.clear();
         self.cursor = id;
-        self.broke = false;
+        self.lost_connection = false;
     }
 
     /// Rereads this member's pending entries from the start, then continues with new entries.
@@ -279,11 +322,11 @@ impl Reader {
         self.max_block = max_block;
     }
 
-    /// Sends a read, preceded in the same write by the commands in `before`.
+    /// Sends a read, preceded in the same write by the commands that `before` encodes.
     ///
     /// A `brief` read blocks for at most one second. Use it to confirm quickly that the server
     /// accepts reads.
-    pub(crate) fn request(&mut self, before: &[u8], brief: bool) -> Result<()> {
+    pub(crate) fn request(&mut self, brief: bool, before: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
         debug_assert!(self.requested.is_none());
         let count = self.next_count();
         let block = self.config.block.filter(|_| !self.reading_pending);
@@ -292,11 +335,11 @@ impl Reader {
             let block = clock::ceil_ms(block.min(self.max_block)).max(1);
             if brief { block.min(BRIEF_MS) } else { block }
         });
-        if self.rendered != (count, block) {
-            self.render_head(count, block);
+        if self.head_args != (count, block) {
+            self.encode_head(count, block);
         }
         self.out.clear();
-        self.out.extend_from_slice(before);
+        before(&mut self.out);
         self.out.extend_from_slice(&self.head);
         if self.config.group.is_some() && !self.reading_pending {
             resp::arg(&mut self.out, b">");
@@ -304,7 +347,7 @@ impl Reader {
             resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
         }
         let Some(connection) = &mut self.connection else {
-            return Err(Error::new(ErrorKind::Io, "read", "not connected"));
+            return Err(not_connected("read"));
         };
         let sent = connection.send(&self.out, self.config.slack);
         sent.map_err(|e| self.with_context(e))?;
@@ -312,8 +355,8 @@ impl Reader {
         Ok(())
     }
 
-    fn render_head(&mut self, count: u32, block: Option<u64>) {
-        self.rendered = (count, block);
+    fn encode_head(&mut self, count: u32, block: Option<u64>) {
+        self.head_args = (count, block);
         self.head.clear();
         let mut args = 6;
         if block.is_some() {
@@ -401,7 +444,7 @@ impl Reader {
                 }
             }
         }
-        self.broke = false;
+        self.lost_connection = false;
         let requested = self.requested.take().unwrap_or_default();
         let (read, bytes) = (self.index.read(), self.arena.received().len());
         self.fetch_size.update(read, bytes);
@@ -445,7 +488,7 @@ impl Reader {
                 // sending anything, so request fewer entries. A false guess only costs a few
                 // smaller reads.
                 if e.kind() == ErrorKind::Io {
-                    let again = std::mem::replace(&mut self.broke, true);
+                    let again = std::mem::replace(&mut self.lost_connection, true);
                     if !self.fetch_size.halve() && (partial || again) {
                         let reason = "the connection breaks whenever the next entry is read, \
                                    which may exceed the server's client-output-buffer-limit";
@@ -596,7 +639,267 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+// External payloads are fetched in one pipeline, up to one batch's worth of bytes at a time. They are stored in the
+// arena after the read reply.
+impl Fetcher {
+    /// Sets the prefix of payload keys.
+    pub(super) fn with_payload_prefix(mut self, prefix: Box<[u8]>) -> Self {
+        self.payloads.prefix = prefix;
+        self
+    }
+
+    /// Returns the deliverable messages from `start`. A message with a missing payload is returned
+    /// alone.
+    #[inline]
+    pub(super) fn ready_from(&self, start: usize) -> &[IndexEntry] {
+        let records = self.index.records();
+        &records[start..self.payloads.ready.min(records.len())]
+    }
+
+    /// Returns `true` if payloads must be fetched before delivering the message at `start`.
+    #[inline]
+    pub(super) fn needs_payload(&self, start: usize) -> bool {
+        start >= self.payloads.ready
+    }
+
+    /// Returns `true` if all messages of the last read can be delivered.
+    #[inline]
+    pub(super) fn is_ready(&self) -> bool {
+        self.payloads.ready >= self.index.records().len()
+    }
+
+    /// Resets the payload state after a read.
+    #[inline]
+    fn reset_payloads(&mut self) {
+        self.payloads.ready = if self.index.has_external_payloads() {
+            0
+        } else {
+            usize::MAX
+        };
+        self.payloads.reply_end = self.arena.received().len();
+    }
+
+    /// Fetches the next payloads from message `start`, replacing those fetched earlier. No read may
+    /// be outstanding. On success, at least that message is [ready](Self::ready_from).
+    ///
+    /// # Errors
+    ///
+    /// The caller must disconnect after any error other than a server error reply.
+    pub(super) fn fetch_payloads(&mut self, start: usize) -> Result<()> {
+        debug_assert!(self.requested.is_none());
+        self.payloads.ready = start;
+        self.arena.truncate(self.payloads.reply_end);
+        let end = self.encode_payload_requests(start);
+        if !self.payloads.requested.is_empty() {
+            self.receive_payloads()?;
+        }
+        let mut ready = end;
+        for requested in &self.payloads.requested {
+            self.index.set_payload(requested.nth, requested.found);
+            if requested.found.is_none() {
+                // Deliver this message alone. Later payloads are fetched again.
+                ready = requested.nth.max(start + 1);
+                break;
+            }
+        }
+        self.payloads.ready = ready;
+        if self.arena.capacity() > self.config.arena_bytes() {
+            self.small_in_a_row = 0;
+        }
+        Ok(())
+    }
+
+    /// Encodes the fetch commands. Returns the index of the first message they do not cover.
+    fn encode_payload_requests(&mut self, start: usize) -> usize {
+        self.out.clear();
+        self.payloads.requested.clear();
+        let (n, mut bytes) = (self.index.records().len(), 0);
+        for nth in start..n {
+            let Some(reference) = self.index.reference(nth, self.arena.received()) else {
+                continue;
+            };
+            let len = reference.len();
+            let (first, large) = (
+                self.payloads.requested.is_empty(),
+                self.is_too_large(reference),
+            );
+            let full = self.payloads.requested.len() == MAX_PER_FETCH;
+            // An oversized payload must not block the messages before it.
+            if full || !first && bytes + len > self.config.batch_bytes || large && nth > start {
+                return nth;
+            }
+            resp::command(&mut self.out, if large { 2 } else { 4 });
+            resp::arg(&mut self.out, if large { b"STRLEN" } else { b"GETRANGE" });
+            resp::arg_joined(&mut self.out, &self.payloads.prefix, reference.id());
+            if !large {
+                // Request one extra byte to detect a value that is too long.
+                resp::arg(&mut self.out, b"0");
+                resp::arg_number(&mut self.out, len as u64);
+            }
+            bytes += len;
+            self.payloads.requested.push(PayloadRequest {
+                nth,
+                reference,
+                found: None,
+            });
+            if large {
+                return nth + 1;
+            }
+        }
+        n
+    }
+
+    fn is_too_large(&self, reference: PayloadRef) -> bool {
+        reference.len() > self.config.max_entry_bytes
+    }
+
+    fn receive_payloads(&mut self) -> Result<()> {
+        let reply_end = self.payloads.reply_end;
+        let room = |w: &PayloadRequest| {
+            let is_sent = !self.is_too_large(w.reference);
+            REPLY_OVERHEAD + if is_sent { w.reference.len() } else { 0 }
+        };
+        let limit = reply_end + self.payloads.requested.iter().map(room).sum::<usize>();
+        if !self.arena.grow_to(limit) {
+            let reason = "the payloads exceed 4 GiB";
+            return Err(self.with_payload_context(Error::new(
+                ErrorKind::TooLarge,
+                "fetch",
+                reason,
+            )));
+        }
+        let Some(connection) = &mut self.connection else {
+            return Err(not_connected("fetch"));
+        };
+        let sent = connection.send(&self.out, self.config.slack);
+        sent.map_err(|e| self.with_payload_context(e))?;
+        let (mut at, mut began, mut rejected) = (reply_end, None, None);
+        for i in 0..self.payloads.requested.len() {
+            let head = loop {
+                let mut c = Cursor::new(self.arena.received(), at);
+                match c.head() {
+                    Ok(head) => {
+                        at = c.at();
+                        break head;
+                    }
+                    Err(ParseError::Incomplete(need)) if need <= limit => {
+                        let partial = self.arena.received().len() > reply_end;
+                        let more = self.receive_more(partial, &mut began, self.config.slack);
+                        more.map_err(|e| self.with_payload_context(e))?;
+                    }
+                    Err(ParseError::Incomplete(_)) => {
+                        return Err(self.invalid_payload_reply("excess data"));
+                    }
+                    Err(ParseError::Invalid(reason)) => {
+                        return Err(self.invalid_payload_reply(reason));
+                    }
+                }
+            };
+            match self.parse_payload(i, head) {
+                Ok(found) => self.payloads.requested[i].found = found,
+                Err(e) => {
+                    rejected.get_or_insert(e);
+                }
+            }
+        }
+        if at != self.arena.received().len() {
+            return Err(self.invalid_payload_reply("excess data"));
+        }
+        rejected.map_or(Ok(()), Err)
+    }
+
+    /// Reads from the socket once. `partial` means that part of the reply has already arrived.
+    fn receive_more(
+        &mut self,
+        partial: bool,
+        began: &mut Option<Instant>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let Some(connection) = &mut self.connection else {
+            return Err(not_connected("read"));
+        };
+        if partial {
+            began.get_or_insert_with(clock::now);
+            if self.config.is_late(*began) {
+                let reason = "the reply arrived too slowly";
+                return Err(Error::new(ErrorKind::Timeout, "read", reason));
+            }
+        }
+        // Only spin for the first bytes of a reply.
+        let spin = if partial {
+            Duration::ZERO
+        } else {
+            self.config.spin
+        };
+        let n = connection.recv(self.arena.unfilled(), spin, timeout)?;
+        self.arena.advance(n);
+        Ok(())
+    }
+
+    /// Returns the payload's location in the arena, or `None` if it is missing.
+    fn parse_payload(&self, i: usize, head: Head) -> Result<Option<Span>> {
+        let PayloadRequest { nth, reference, .. } = self.payloads.requested[i];
+        let received = self.arena.received();
+        match head {
+            Head::Text(body) if body.len as usize == reference.len() => Ok(Some(body)),
+            Head::Scalar(n) if n.of(received) == reference.len().to_string().as_bytes() => {
+                let id: StreamId = self.index.records()[nth].id;
+                let description = format!(
+                    "the body of message {id} is {} bytes, over the limit of {} (raise MaxMessageBytes, or \
+                     delete the entry)",
+                    reference.len(),
+                    self.config.max_entry_bytes
+                );
+                Err(self.with_payload_context(Error::new(
+                    ErrorKind::TooLarge,
+                    "fetch",
+                    description,
+                )))
+            }
+            // The payload is missing or has the wrong length.
+            Head::Text(_) | Head::Nil | Head::Scalar(_) => Ok(None),
+            Head::Error(text) => {
+                let e = Error::server("fetch", text.of(received));
+                if e.server_code() == Some("WRONGTYPE") {
+                    return Ok(None);
+                }
+                self.connection.iter().for_each(|c| c.on_error_reply(&e));
+                let e = if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
+                    let prefix = String::from_utf8_lossy(&self.payloads.prefix);
+                    let description = format!(
+                        "{}; external payloads need ACL SETUSER <user> +getrange +strlen \
+                         ~{prefix}*",
+                        e.message()
+                    );
+                    e.with_message(description)
+                } else {
+                    e
+                };
+                Err(self.with_payload_context(e))
+            }
+            _ => Err(self.invalid_payload_reply("an aggregate")),
+        }
+    }
+
+    #[cold]
+    fn invalid_payload_reply(&self, reason: &'static str) -> Error {
+        let description = format!("the reply has {reason} where a payload was expected");
+        self.with_payload_context(Error::new(ErrorKind::Protocol, "fetch", description))
+    }
+
+    #[cold]
+    fn with_payload_context(&self, e: Error) -> Error {
+        self.with_context(e)
+            .with_operation("fetch external payload")
+    }
+}
+
+#[cold]
+fn not_connected(operation: &'static str) -> Error {
+    Error::new(ErrorKind::Io, operation, "not connected")
+}
+
+impl Drop for Fetcher {
     fn drop(&mut self) {
         let arena = std::mem::replace(&mut self.arena, Arena::with_capacity(0));
         self.pool.put(arena);

@@ -1,9 +1,39 @@
-//! Derives each lane's keys and client name.
+//! A lane's identity: its stream, keys and client name.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
-use super::run_loop::LaneSpec;
-use crate::wire::{Keys, client_name};
+use crate::{
+    metrics::LaneStats,
+    net::Interrupt,
+    wire::{Keys, client_name},
+};
+
+/// The pseudo partition number of the retry lane.
+pub(crate) const RETRIES: u32 = u32::MAX;
+
+/// The identity and shared handles of one lane.
+#[derive(Clone)]
+pub(crate) struct LaneSpec {
+    pub(crate) topic: Arc<str>,
+    pub(crate) consumer: Arc<str>,
+    pub(crate) partition: u32,
+    pub(crate) key: Box<[u8]>,
+    /// The key prefix of external payloads.
+    pub(crate) payload_prefix: Box<[u8]>,
+    pub(crate) client_name: String,
+    pub(crate) interrupt: Arc<Interrupt>,
+    pub(crate) stats: Arc<LaneStats>,
+}
+
+impl fmt::Display for LaneSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (topic, consumer) = (&self.topic, &self.consumer);
+        match self.partition {
+            RETRIES => write!(f, "topic={topic} partition=retry consumer={consumer}"),
+            partition => write!(f, "topic={topic} partition={partition} consumer={consumer}"),
+        }
+    }
+}
 
 pub(crate) struct LaneSpecFactory {
     pub(crate) topic: Arc<str>,

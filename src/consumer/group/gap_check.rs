@@ -1,0 +1,211 @@
+//! Writes group checkpoints and detects messages trimmed before delivery.
+//!
+//! `XREADGROUP` silently skips trimmed entries, so a gap is visible only until the next read. A
+//! lane therefore pipelines the check with its read, and the [`Reclaimer`](super::reclaimer::Reclaimer) checks while
+//! the lane is busy.
+
+use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
+use crate::{
+    consumer::lane::{Buffers, Gap, GapCause},
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    resp,
+    runtime::clock,
+    scripts::{CHECKPOINT, EvalMode, with_eval_fallback},
+    wire::StreamId,
+};
+
+/// The scope of a [check](check_group).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CheckScope {
+    /// Only detects gaps. Costs the server a few microseconds if there are none.
+    Gaps,
+    /// Also writes a checkpoint.
+    All,
+}
+
+/// The minimum interval between pipelined gap checks. A gap that appears and is read past within it
+/// can be missed.
+const MIN_CHECK_INTERVAL_MS: u64 = 10;
+/// The interval grows by 1 ms per this many bytes of average message size, because large entries
+/// make checks expensive.
+const BYTES_PER_MS: usize = 10_000;
+
+/// Schedules the gap checks that are pipelined with reads.
+#[derive(Default, Debug)]
+pub(super) struct GapCheckSchedule {
+    /// Whether the ACL permits the check; `None` on a new connection.
+    pub(super) allowed: Option<bool>,
+    /// Whether the last read included a check.
+    pub(super) sent: bool,
+    /// The time of the last check, on the coarse clock.
+    last_ms: u64,
+}
+
+impl GapCheckSchedule {
+    /// Decides whether the next read includes a check. `size` is the average message size.
+    pub(super) fn next(&mut self, size: usize) -> bool {
+        let now = clock::coarse_ms();
+        let interval = MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64;
+        self.sent = self.allowed == Some(true) && now.saturating_sub(self.last_ms) >= interval;
+        if self.sent {
+            self.last_ms = now;
+        }
+        self.sent
+    }
+}
+
+/// The reply of [`CHECKPOINT`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct CheckpointReply {
+    checkpoint: GroupCheckpoint,
+    /// The total number of lost messages that this member has detected.
+    missed: u64,
+    /// The stream's oldest entry.
+    first: Option<StreamId>,
+}
+
+impl CheckpointReply {
+    fn parse(reply: &[u8]) -> Option<Self> {
+        let mut words = str::from_utf8(reply).ok()?.split(' ');
+        let mut word = || words.next();
+        let id = |word: &str| StreamId::parse(word.as_bytes());
+        let count = word()?.parse().ok()?;
+        Some(Self {
+            checkpoint: GroupCheckpoint {
+                pending_count: count,
+                first_pending: id(word()?),
+                delivered: id(word()?)?,
+            },
+            missed: word()?.parse().ok()?,
+            first: id(word()?),
+        })
+    }
+}
+
+/// Checks the group's progress on a lane's stream. Each gap is reported by only one member.
+/// Blocks for one round trip.
+///
+/// # Errors
+///
+/// Fails on a connection or server error, including a missing group.
+pub(super) fn check_group(
+    group: &GroupContext,
+    connection: &mut Connection,
+    (commands, replies): Buffers<'_>,
+    (lane, stream, in_flight): (u32, &[u8], &InFlight),
+    scope: CheckScope,
+) -> Result<()> {
+    let result = with_eval_fallback(|eval| {
+        commands.clear();
+        encode_check(group, eval, commands, (stream, in_flight), scope);
+        let mut applied = Ok(());
+        replies.exchange(connection, commands, 1, group.timeout, |_, reply| {
+            applied = apply_check(group, (lane, in_flight), reply);
+        })?;
+        applied
+    });
+    result.map_err(|e| {
+        let (stream, meta) = (String::from_utf8_lossy(stream), &*group.keys.meta);
+        CHECKPOINT.with_acl_hint(e.with_operation("check the group"), &[&*stream, meta])
+    })
+}
+
+pub(super) fn encode_check(
+    group: &GroupContext,
+    eval: EvalMode,
+    out: &mut Vec<u8>,
+    (stream, in_flight): (&[u8], &InFlight),
+    scope: CheckScope,
+) {
+    CHECKPOINT.begin(out, eval, 2, 5);
+    for word in [
+        stream,
+        group.keys.meta.as_bytes(),
+        group.member.group.as_bytes(),
+    ] {
+        resp::arg(out, word);
+    }
+    for field in in_flight.fields() {
+        resp::arg(out, field.as_bytes());
+    }
+    resp::arg(out, if scope == CheckScope::Gaps { b"q" } else { b"" });
+}
+
+/// Records the checkpoint from a reply and reports new losses.
+pub(super) fn apply_check(
+    group: &GroupContext,
+    (lane, in_flight): (u32, &InFlight),
+    reply: &[u8],
+) -> Result<()> {
+    if reply.is_empty() {
+        return Ok(());
+    }
+    let invalid_reply = || {
+        let description = "unexpected script reply";
+        Error::new(ErrorKind::Protocol, "check the group", description)
+    };
+    let CheckpointReply {
+        checkpoint,
+        missed,
+        first,
+    } = CheckpointReply::parse(reply).ok_or_else(invalid_reply)?;
+    group.checkpoints.lock().insert(lane, checkpoint);
+    let lost = {
+        let mut reported = group.missed.lock();
+        let reported = reported.entry(lane).or_default();
+        let lost = missed.saturating_sub(*reported);
+        *reported += lost;
+        lost
+    };
+    if lost > 0 {
+        in_flight.record_gap(Gap {
+            topic: group.topic.clone(),
+            consumer: (&*group.member.group).into(),
+            partition: lane,
+            position: checkpoint.delivered,
+            first,
+            lost: Some(lost),
+            cause: GapCause::Removed,
+            resumes_after: checkpoint.delivered,
+        });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_checkpoint_reply() {
+        let id = StreamId::new;
+        let seen = |count, pending, missed, first| CheckpointReply {
+            checkpoint: GroupCheckpoint {
+                pending_count: count,
+                first_pending: pending,
+                delivered: id(7, 1),
+            },
+            missed,
+            first,
+        };
+        for (text, want) in [
+            (&b"0 - 7-1 0 -"[..], Some(seen(0, None, 0, None))),
+            (
+                b"3 5-0 7-1 85 9-2",
+                Some(seen(3, Some(id(5, 0)), 85, Some(id(9, 2)))),
+            ),
+            (b"", None),
+            (b"3 5-0 - 85 9-2", None),
+            (b"3 5-0 7-1", None),
+            (b"OK", None),
+        ] {
+            assert_eq!(
+                CheckpointReply::parse(text),
+                want,
+                "{}",
+                text.escape_ascii()
+            );
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! `AckDelete`: deletes the entries that all consumers of the topic have processed.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
+
+use super::client::{Client, ignore_missing};
+use crate::{
+    commands::{self, TrimOptions, TrimStrategy, has_holes, is_group_missing, trim},
+    config::AckDelete,
+    consumer::{
+        group::{
+            context::{GroupContext, JoinedLane},
+            discovery::Discovery,
+        },
+        lane::RETRIES,
+    },
+    error::Result,
+    metrics::TrimReason,
+    net::STOP,
+    retention::{LowWatermark, low_watermark, readers},
+    runtime::{LogThrottle, clock, log},
+    wire::StreamId,
+};
+
+/// Warn only after this many blocked deletions in a row, because a starting consumer blocks
+/// deletion briefly.
+const BLOCKED_WARNING_THRESHOLD: u32 = 5;
+
+#[derive(Default)]
+pub(super) struct AckDeleter {
+    /// Set once the server rejects `XTRIM ... ACKED`.
+    acked_unsupported: bool,
+    /// Lanes with entries to delete once the other readers have processed them.
+    undeleted: BTreeSet<u32>,
+    /// Consecutive attempts in which the low watermark was unknown.
+    blocked_rounds: u32,
+    /// The scan for other consumers that is in progress.
+    discovery: Option<Discovery>,
+    next_discovery: Option<Instant>,
+    discovery_throttle: LogThrottle,
+    blocked_throttle: LogThrottle,
+}
+
+impl AckDeleter {
+    /// Records that a lane may have acknowledged entries.
+    pub(super) fn on_progress(&mut self, group: &GroupContext, lane: u32) {
+        let deletes = group.ack_delete != AckDelete::None && lane != RETRIES;
+        if deletes && !group.deletes_on_ack.load(Relaxed) {
+            self.undeleted.insert(lane);
+        }
+    }
+
+    /// Starts a scan for other consumers, if one is due and `lanes` may have entries to delete.
+    pub(super) fn start_discovery(&mut self, group: &GroupContext, lanes: &[JoinedLane]) {
+        let may_delete = group.ack_delete == AckDelete::Immediate
+            || lanes.iter().any(|(lane, ..)| self.undeleted.contains(lane));
+        if may_delete && self.discovery.is_none() && Some(clock::now()) >= self.next_discovery {
+            self.discovery = Some(Discovery::new(group));
+        }
+    }
+
+    /// Continues the scan for other consumers. Once it is complete, deletes the entries that all have processed.
+    pub(super) fn continue_discovery(&mut self, client: &mut Client) -> Result<()> {
+        let Some(mut discovery) = self.discovery.take_if(|d| clock::now() >= d.search.next) else {
+            return Ok(());
+        };
+        let group = Arc::clone(client.group());
+        let complete = match discovery.step(client.connection()?, &group) {
+            Err(e) if e.is_connection_reusable() => {
+                group.deletes_on_ack.store(false, Relaxed);
+                log::warn_throttled!(
+                    self.discovery_throttle,
+                    "AckDelete deletes nothing because the scan for other consumers failed: {e} \
+                     (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set AckDelete to None{suppressed}",
+                    group.topic,
+                    group.member.group
+                );
+                return Ok(());
+            }
+            complete => complete?,
+        };
+        if !complete {
+            self.discovery = Some(discovery);
+            return Ok(());
+        }
+        self.next_discovery = Some(clock::now() + discovery.search.cooldown());
+        let mut lanes = group.lanes.all();
+        lanes.retain(|(lane, ..)| *lane != RETRIES);
+        for (lane, stream, _) in &lanes {
+            if self.undeleted.contains(lane) {
+                self.delete_processed(client, *lane, stream, &discovery)?;
+            }
+        }
+        if group.ack_delete != AckDelete::Immediate {
+            return Ok(());
+        }
+        let streams = lanes.iter().map(|(_, stream, _)| &**stream);
+        let other = discovery.other_consumer(client.connection()?, &group, streams);
+        let Some(other) = ignore_missing(other)? else {
+            return Ok(());
+        };
+        if !group.deletes_on_ack.swap(other.is_none(), Relaxed) {
+            // Entries acknowledged up to now were not deleted.
+            self.undeleted.extend(lanes.iter().map(|(lane, ..)| lane));
+        }
+        if let Some(other) = other
+            && self.discovery_throttle.permit().is_some()
+        {
+            log::warn!(
+                "AckDelete Immediate acts as AllGroups because the topic has another consumer \
+                 (event=ack_delete_deferred topic={} consumer={} other={}); set AckDelete to AllGroups, or \
+                 remove an unused consumer with `streamlane consumers forget`",
+                group.topic,
+                group.member.group,
+                other.escape_debug()
+            );
+        }
+        Ok(())
+    }
+
+    /// Deletes the entries that all readers have processed.
+    fn delete_processed(
+        &mut self,
+        client: &mut Client,
+        lane: u32,
+        stream: &[u8],
+        discovery: &Discovery,
+    ) -> Result<()> {
+        let group = Arc::clone(client.group());
+        let location = (&*group.topic, lane, stream);
+        let all = readers(
+            client.connection()?,
+            &group.key_names,
+            location,
+            &discovery.consumers,
+            group.timeout,
+        );
+        let low = match all {
+            Err(e) if e.is_connection_reusable() => LowWatermark::Unknown(e.to_string()),
+            all => low_watermark(&all?),
+        };
+        let low = match low {
+            LowWatermark::At(low) => discovery
+                .delivered
+                .get(&lane)
+                .map_or(low, |id| low.min(*id)),
+            LowWatermark::Unknown(reason) => {
+                self.blocked_rounds += 1;
+                if self.blocked_rounds > BLOCKED_WARNING_THRESHOLD {
+                    log::warn_throttled!(
+                        self.blocked_throttle,
+                        "cannot delete acknowledged messages (AckDelete AllGroups), so the \
+                         stream keeps growing: {reason} (event=ack_delete_blocked {} key={}){suppressed}",
+                        client,
+                        stream.escape_ascii()
+                    );
+                }
+                return Ok(());
+            }
+        };
+        self.blocked_rounds = 0;
+        let delivered = group
+            .checkpoints
+            .lock()
+            .get(&lane)
+            .map(|checkpoint| checkpoint.delivered);
+        if delivered.is_none_or(|delivered| low >= delivered) {
+            self.undeleted.remove(&lane);
+        }
+        let n_deleted = match self.delete_before(client, stream, low.next()) {
+            Err(e) if e.is_connection_reusable() && is_group_missing(&e) => 0,
+            done => done?,
+        };
+        let trims = group.trims.for_partition(&group.topic, lane);
+        trims.add(TrimReason::Ack, n_deleted);
+        Ok(())
+    }
+
+    /// Deletes the entries before `id` and returns their number.
+    fn delete_before(&mut self, client: &mut Client, stream: &[u8], id: StreamId) -> Result<u64> {
+        let timeout = client.group().timeout;
+        if !self.acked_unsupported && !has_holes(client.connection()?, stream, id, timeout)? {
+            // With ACKED (Redis 8.2 and later), the server also protects unacknowledged entries.
+            match commands::xtrim_acked(stream, id).run(client.connection()?, timeout) {
+                Err(e) if e.is_connection_reusable() && e.server_code() == Some("ERR") => {
+                    self.acked_unsupported = true;
+                }
+                done => return done,
+            }
+        }
+        let exact = true;
+        let options = TrimOptions { exact, timeout };
+        let interrupt = Arc::clone(client.interrupt());
+        let mut should_continue = |_| interrupt.bits() & STOP == 0;
+        let strategy = TrimStrategy::MinId(id);
+        trim(
+            client.connection()?,
+            stream,
+            strategy,
+            options,
+            &mut should_continue,
+        )
+    }
+}

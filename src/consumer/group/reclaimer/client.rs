@@ -1,0 +1,133 @@
+//! The reclaimer's connection and settings.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use redis::Value;
+
+use crate::{
+    commands::{self, is_group_missing},
+    consumer::{group::context::GroupContext, lane::RETRIES},
+    error::Result,
+    net::{Connection, Interrupt, LazyConnection, Target},
+    scripts::Script,
+};
+
+/// Settings for claiming other members' entries.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReclaimConfig {
+    /// The idle time after which an entry is claimed.
+    pub(crate) idle: Duration,
+    /// How often to scan for idle entries.
+    pub(crate) interval: Duration,
+    /// The time without a heartbeat after which a member is dead.
+    pub(crate) ttl: Duration,
+    /// Whether all members read all partitions, so that any member may claim any entry.
+    pub(crate) is_work_queue: bool,
+}
+
+/// Sends the reclaimer's requests. Displays as the consumer's `key=value` log context.
+pub(super) struct Client {
+    log_context: String,
+    group: Arc<GroupContext>,
+    config: ReclaimConfig,
+    target: Arc<Target>,
+    name: String,
+    interrupt: Arc<Interrupt>,
+    connection: LazyConnection,
+}
+
+impl Client {
+    pub(super) fn new(
+        log_context: String,
+        group: Arc<GroupContext>,
+        config: ReclaimConfig,
+        (target, name): (Arc<Target>, String),
+        interrupt: Arc<Interrupt>,
+    ) -> Self {
+        Self {
+            log_context,
+            group,
+            config,
+            target,
+            name,
+            interrupt,
+            connection: LazyConnection::default(),
+        }
+    }
+
+    pub(super) fn group(&self) -> &Arc<GroupContext> {
+        &self.group
+    }
+
+    pub(super) fn config(&self) -> ReclaimConfig {
+        self.config
+    }
+
+    /// Returns the Redis client name.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn interrupt(&self) -> &Arc<Interrupt> {
+        &self.interrupt
+    }
+
+    pub(super) fn connection(&mut self) -> Result<&mut Connection> {
+        let (interrupt, timeout) = (Some(&self.interrupt), self.group.timeout);
+        self.connection
+            .get_or_connect(|| Connection::dial(&self.target, &self.name, interrupt, timeout))
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        self.connection.close();
+    }
+
+    /// Returns `true` if any member may claim entries of this stream. Otherwise only the partition
+    /// owner's lane does.
+    pub(super) fn is_shared(&self, lane: u32) -> bool {
+        self.config.is_work_queue || lane == RETRIES
+    }
+
+    /// Runs a script. Returns `None` if the stream or group is missing or the key has the wrong
+    /// type.
+    pub(super) fn run_script(
+        &mut self,
+        script: &Script,
+        keys: &[&[u8]],
+        args: &[&str],
+    ) -> Result<Option<Value>> {
+        let timeout = self.group.timeout;
+        let done = script.invoke(self.connection()?, keys, args, timeout);
+        let keys: Vec<_> = keys.iter().map(|k| String::from_utf8_lossy(k)).collect();
+        let keys: Vec<&str> = keys.iter().map(|k| &**k).collect();
+        ignore_missing(done.map_err(|e| script.with_acl_hint(e, &keys)))
+    }
+
+    /// Like [`run_script`](Self::run_script), for a command.
+    pub(super) fn query<T: 'static>(
+        &mut self,
+        request: &commands::Request<T>,
+    ) -> Result<Option<T>> {
+        let timeout = self.group.timeout;
+        ignore_missing(request.run(self.connection()?, timeout))
+    }
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.log_context)
+    }
+}
+
+/// Maps a missing stream or group, or a key of the wrong type, to `None`. The lane reports those.
+pub(super) fn ignore_missing<T>(done: Result<T>) -> Result<Option<T>> {
+    match done {
+        Err(e)
+            if e.is_connection_reusable()
+                && (is_group_missing(&e) || e.server_code() == Some("WRONGTYPE")) =>
+        {
+            Ok(None)
+        }
+        done => done.map(Some),
+    }
+}

@@ -1,0 +1,274 @@
+//! Creates consumer groups and recreates them after they were lost.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use super::{
+    checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
+    context::GroupContext,
+    discovery::Discovery,
+};
+use crate::{
+    commands::{self, StreamInfo},
+    config::AckDelete,
+    consumer::{
+        lane::{Control, RETRIES},
+        ordered::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
+    },
+    error::{Error, ErrorKind, Outcome, Result},
+    net::Connection,
+    retention::groups,
+    runtime::log,
+    scripts::write_despite_oom,
+    wire::StreamId,
+};
+
+/// Creates the group, and the stream if needed. Returns `false` if the group exists. Blocks for one
+/// round trip.
+pub(crate) fn create_group(
+    connection: &mut Connection,
+    stream: &[u8],
+    group: &str,
+    start: GroupStart,
+    timeout: Duration,
+) -> Result<bool> {
+    let cmd = commands::xgroup_create(stream, group, &start.text()).into_cmd();
+    match write_despite_oom(connection, stream, &[cmd], timeout) {
+        Ok(_) => Ok(true),
+        Err(e) if e.server_code() == Some("BUSYGROUP") => Ok(false),
+        Err(e) => Err(e
+            .with_operation("create the consumer group")
+            .with_key(stream)),
+    }
+}
+
+/// Creates the group on all partitions and the retry stream, restoring lost groups from their
+/// checkpoints. Blocks for a few round trips per stream.
+pub(crate) fn create_groups(
+    group: &GroupContext,
+    connection: &mut Connection,
+    streams: &[Box<[u8]>],
+) -> Result<Vec<CommittedPosition>> {
+    if group.ack_delete == AckDelete::Immediate {
+        reject_other_groups(group, connection, streams)?;
+        // If one step is not enough or SCAN is denied, the reclaimer continues and reports it.
+        let mut discovery = Discovery::new(group);
+        let is_alone = match discovery.step(connection, group) {
+            Err(e) if e.is_connection_reusable() => false,
+            complete => complete? && discovery.consumers.is_empty(),
+        };
+        group.deletes_on_ack.store(is_alone, Relaxed);
+    }
+    let known = known_partitions(group, connection)?;
+    // An earlier run of this consumer in this process already reported its losses.
+    let lanes = (0..streams.len() as u32).chain([RETRIES]);
+    let fields = Vec::from_iter(lanes.map(|lane| missed_field(lane, &group.member.name)));
+    commands::hdel(&group.keys.meta, fields).run(connection, group.timeout)?;
+    let all = (0..).zip(streams.iter().map(|s| &**s));
+    for (lane, stream) in all.chain([(RETRIES, group.keys.retries.as_bytes())]) {
+        let info = StreamInfo::without_bodies(connection, stream, group.timeout)?;
+        if let Some(RecreatedGroup {
+            after,
+            reason,
+            checkpoint: Some(checkpoint),
+        }) = recreate_group(connection, group, (lane, stream, &info), known)?
+        {
+            log::error!(
+                "consumer group was lost while no member was running and was recreated \
+                 after {after}, {reason} (event=group_lost key={} group={:?} {checkpoint})",
+                stream.escape_ascii(),
+                group.member.group,
+            );
+        }
+    }
+    let partitions = streams.len() as u32;
+    if known.is_none_or(|known| known < partitions) {
+        let meta = group.keys.meta.as_bytes();
+        let update = commands::hset(meta, (KNOWN_PARTITIONS_FIELD, partitions));
+        write_despite_oom(connection, meta, &[update.into_cmd()], group.timeout)?;
+    }
+    Ok(vec![CommittedPosition::default(); streams.len()])
+}
+
+/// Loads the number of partitions the consumer has seen; `None` before its first start.
+fn known_partitions(group: &GroupContext, connection: &mut Connection) -> Result<Option<u32>> {
+    let known = commands::hget(&group.keys.meta, KNOWN_PARTITIONS_FIELD);
+    let known: Option<Vec<u8>> = known.run(connection, group.timeout)?;
+    Ok(known.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()))
+}
+
+/// Fails if another group reads these streams, because deleting on acknowledgement would lose
+/// its messages.
+fn reject_other_groups(
+    group: &GroupContext,
+    connection: &mut Connection,
+    streams: &[Box<[u8]>],
+) -> Result<()> {
+    for stream in streams {
+        let groups = groups(connection, stream, group.timeout)?;
+        let other = groups
+            .iter()
+            .find(|g| *g.name != *group.member.group.as_bytes());
+        if let Some(other) = other {
+            let description = format!(
+                "AckDelete Immediate would delete messages before consumer group {:?} \
+                 reads them from {}; set AckDelete AllGroups or None, or run XGROUP \
+                 DESTROY if that group is no longer in use",
+                String::from_utf8_lossy(&other.name),
+                stream.escape_ascii()
+            );
+            return Err(Error::new(ErrorKind::Config, "start", description));
+        }
+    }
+    Ok(())
+}
+
+/// Creates the group on newly added partitions.
+pub(crate) fn create_groups_for_added(
+    group: &GroupContext,
+    connection: &mut Connection,
+    added: impl Iterator<Item = (u32, Box<[u8]>)>,
+) -> Result<()> {
+    for (partition, stream) in added {
+        create_lane_group(
+            group,
+            connection,
+            (partition, &stream),
+            GroupStart::Beginning,
+        )?;
+    }
+    Ok(())
+}
+
+/// Creates the group on a lane's stream. Returns `false` if it exists.
+fn create_lane_group(
+    group: &GroupContext,
+    connection: &mut Connection,
+    (lane, stream): (u32, &[u8]),
+    start: GroupStart,
+) -> Result<bool> {
+    let created = create_group(
+        connection,
+        stream,
+        &group.member.group,
+        start,
+        group.timeout,
+    )?;
+    if created && start == GroupStart::Beginning {
+        let [_, count] = checkpoint_fields(lane);
+        let meta = group.keys.meta.as_bytes();
+        let checkpoint = commands::hset(meta, (count, format!("{} 0", StreamId::MIN)));
+        write_despite_oom(connection, meta, &[checkpoint.into_cmd()], group.timeout)?;
+    }
+    Ok(created)
+}
+struct RecreatedGroup {
+    /// Delivery resumes after this ID.
+    after: String,
+    reason: &'static str,
+    /// The checkpoint used, if any.
+    checkpoint: Option<GroupCheckpoint>,
+}
+
+/// Creates a missing group at the older of the stored and in-memory checkpoints, so that messages
+/// may be redelivered but are not skipped.
+///
+/// `known` is the partition count at the consumer's last start. Returns `None` if the group exists.
+/// Blocks for two round trips.
+fn recreate_group(
+    connection: &mut Connection,
+    group: &GroupContext,
+    (lane, stream, info): (u32, &[u8], &StreamInfo),
+    known: Option<u32>,
+) -> Result<Option<RecreatedGroup>> {
+    let stored = commands::hget(&group.keys.meta, &checkpoint_fields(lane)[0]);
+    let stored: Option<Vec<u8>> = stored.run(connection, group.timeout)?;
+    if stored.is_none() {
+        // The whole hash may be gone, including this member's loss counter.
+        group.missed.lock().remove(&lane);
+    }
+    let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
+    let seen = group.checkpoints.lock().get(&lane).copied();
+    let checkpoint = [stored, seen]
+        .into_iter()
+        .flatten()
+        .min_by_key(|m| m.acked_up_to());
+    let fresh = match lane {
+        RETRIES => GroupStart::After(StreamId::MIN),
+        // The partition was added while the consumer was not running.
+        _ if known.is_some_and(|known| lane >= known) => GroupStart::Beginning,
+        _ => group.start,
+    };
+    let (mut start, mut reason) = match checkpoint {
+        Some(checkpoint) => (
+            GroupStart::After(checkpoint.acked_up_to()),
+            "at its last checkpoint",
+        ),
+        None => (
+            fresh,
+            "according to StartFrom, because no checkpoint exists",
+        ),
+    };
+    if checkpoint.is_some_and(|checkpoint| checkpoint.acked_up_to() > info.last) {
+        start = GroupStart::After(StreamId::MIN);
+        reason = "at the beginning, because the stream was recreated";
+    }
+    let created = create_lane_group(group, connection, (lane, stream), start)?;
+    let is_first_start = created && checkpoint.is_none() && lane != RETRIES;
+    if is_first_start && start == GroupStart::After(StreamId::MIN) && info.removed > 0 {
+        group
+            .trims
+            .report_trimmed_before_start((&group.topic, lane, &group.member.group), info.removed);
+    }
+    Ok(created.then(|| RecreatedGroup {
+        after: start.text(),
+        reason,
+        checkpoint,
+    }))
+}
+
+/// Recreates the lost group and logs the consequences. Calls `on_attempt` if the group may have been recreated.
+pub(super) fn recover_group(
+    group: &GroupContext,
+    connection: &mut Connection,
+    control: &Control,
+    e: &Error,
+    on_attempt: impl FnOnce(&StreamInfo),
+) -> Result<()> {
+    let (lane, key) = (control.partition(), control.key());
+    let info = StreamInfo::without_bodies(connection, key, group.timeout)?;
+    let known = known_partitions(group, connection)?;
+    let recreated = recreate_group(connection, group, (lane, key, &info), known);
+    on_attempt(&info);
+    let Some(RecreatedGroup {
+        after,
+        reason,
+        checkpoint,
+    }) = recreated.inspect_err(|error| {
+        if error.outcome() == Outcome::NotApplied {
+            return; // The caller retries.
+        }
+        // Report now: if the group was created, the retry will not notice the loss.
+        control.stats().record_gap(None, true);
+        log::error!(
+            "consumer group was lost and may have been recreated: {error} \
+             (event=group_lost {control} group={:?} key={} code={})",
+            group.member.group,
+            key.escape_ascii(),
+            e.server_code().unwrap_or("none"),
+        );
+    })?
+    else {
+        return Ok(()); // Another member recreated the group and logged it.
+    };
+    control.stats().record_gap(None, true);
+    let progress = checkpoint.map_or("last_delivered=unknown".into(), |c| c.to_string());
+    log::error!(
+        "consumer group was lost and was recreated after {after}, {reason}; messages may be \
+         redelivered, or lost if the stream was deleted (event=group_lost {control} \
+         group={:?} key={} code={} {progress})",
+        group.member.group,
+        key.escape_ascii(),
+        e.server_code().unwrap_or("none"),
+    );
+    Ok(())
+}

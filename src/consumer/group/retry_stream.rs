@@ -1,0 +1,63 @@
+//! Moves due retries from the delay queue to the retry stream.
+
+use std::time::Duration;
+
+use super::context::GroupKeys;
+use crate::{
+    consumer::lane::{Control, Fetcher},
+    delay::DelayQueue,
+    error::Result,
+    runtime::{LogThrottle, log},
+    wire::DeadLetterReason,
+};
+
+/// The number of metadata fields in the dead letter of a corrupt retry item, including the
+/// timestamps and error.
+const DEAD_LETTER_FIELDS: &str = "12";
+
+/// Moves due retries into the retry stream. Returns the time until the next one is due.
+pub(super) fn move_due_retries(
+    keys: &GroupKeys,
+    fetcher: &mut Fetcher,
+    control: &Control,
+    throttle: &mut LogThrottle,
+) -> Result<Option<Duration>> {
+    let max = control.config().retry.retention.0.to_string();
+    // The constant part of the dead letter for a corrupt item.
+    let letter = [
+        ["MAXLEN", "~"],
+        [&max, "*"],
+        ["!", DEAD_LETTER_FIELDS],
+        ["!topic", &control.spec().topic],
+        ["!partition", "0"],
+        ["!first", "0-0"],
+        ["!last", "0-0"],
+        ["!attempts", "0"],
+        ["!deliveries", "0"],
+        ["!consumer", &control.spec().consumer],
+        ["!reason", DeadLetterReason::Malformed.as_str()],
+    ];
+    let letter: Vec<&[u8]> = letter.as_flattened().iter().map(|t| t.as_bytes()).collect();
+    let due = DelayQueue {
+        queue: keys.delay_queue.as_bytes(),
+        items: keys.items.as_bytes(),
+        dead_letters: Some((keys.dead_letters.as_bytes(), &letter)),
+        targets: &[&keys.retries],
+        allow_oom: true,
+        limit: None,
+    };
+    let connection = fetcher.connection("move due retries")?;
+    let moved = due.publish(connection, control.config().read.slack)?;
+    if let Some(e) = moved.error {
+        return Err(e.with_key(keys.retries.as_bytes()));
+    }
+    for (item, reason) in &moved.postponed {
+        log::error_throttled!(
+            throttle,
+            "cannot move a due retry to the retry stream: {reason} \
+                 (event=retry_move_failed {control} item={item:?} key={}){suppressed}",
+            keys.delay_queue,
+        );
+    }
+    Ok(moved.next)
+}

@@ -1,0 +1,412 @@
+//! Progress tracking for queue consumers, using consumer group acknowledgements.
+
+use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
+
+use super::{
+    acks::{AckBuffer, AckResult},
+    context::{GroupContext, LaneSource},
+    deliveries::{Deliveries, Redelivery},
+    gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
+    in_flight::{InFlight, LaneIdentity},
+    processed_ids::ProcessedIds,
+    recovery::recover_group,
+    reject::{RejectResult, send_reject},
+    retry_stream::move_due_retries,
+    xclaim::{ClaimedEntries, claim_pending},
+};
+use crate::{
+    commands::is_group_missing,
+    consumer::lane::{
+        Control, Delivery, Event, FailedMessage, FetchResult, Fetched, Fetcher, INTERRUPTS,
+        LaneConfig, LaneSpec, PAUSE, RESET, RETRIES, Step, StoredDeadLetter, Tracker, retry,
+    },
+    error::{Error, Outcome, Result, ServerErrorKind},
+    message::{IndexEntry, SkipReason},
+    metrics::{LaneState, count},
+    runtime::{LogThrottle, log},
+    scripts::{ACK, EvalMode},
+    wire::StreamId,
+};
+
+/// Delay between acknowledgement retries while paused.
+const ACK_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Tracks the in-flight entries and acknowledgements of one lane.
+pub(crate) struct AckTracker {
+    group: Arc<GroupContext>,
+    lane: u32,
+    in_flight: Arc<InFlight>,
+    acks: AckBuffer,
+    deliveries: Deliveries,
+    gap_checks: GapCheckSchedule,
+    processed: Rc<RefCell<ProcessedIds>>,
+    /// Whether this member's pending entries must be read before new ones.
+    must_read_pending: bool,
+    /// Under leases: whether the previous owners' pending entries have been claimed.
+    has_claimed: bool,
+    retry_move_throttle: LogThrottle,
+}
+
+impl AckTracker {
+    /// Returns a factory that creates the tracker at lane start and after each panic.
+    pub(crate) fn factory(
+        group: &Arc<GroupContext>,
+        spec: &LaneSpec,
+    ) -> impl FnMut() -> Option<Self> {
+        let (lane, identity) = (spec.partition, LaneIdentity::new(spec, &group.member.name));
+        // Survives restarts, so that processed messages are not handled twice.
+        let processed = Rc::default();
+        move || {
+            Some(Self {
+                group: Arc::clone(group),
+                lane,
+                in_flight: group.lanes.join(lane, &spec.key, &identity),
+                acks: AckBuffer::new(Arc::clone(group), LaneSource::from_lane(lane)),
+                deliveries: Deliveries::new(Arc::clone(group)),
+                gap_checks: GapCheckSchedule::default(),
+                processed: Rc::clone(&processed),
+                must_read_pending: true,
+                has_claimed: false,
+                retry_move_throttle: LogThrottle::default(),
+            })
+        }
+    }
+
+    /// Reads this member's pending entries if there may be any, otherwise new ones.
+    fn read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<FetchResult> {
+        self.connect(fetcher, control)?;
+        if !fetcher.is_outstanding() {
+            self.prepare_read(fetcher, control)?;
+            self.ack_and_request(fetcher, control)?;
+        }
+        let was_reading_pending = fetcher.is_reading_pending();
+        let (sent_acks, sent_check) = (self.acks.is_in_flight(), self.gap_checks.sent);
+        let before = usize::from(sent_acks) + usize::from(sent_check);
+        let (mut acked, acks) = (AckResult::default(), &mut self.acks);
+
+        let fetched = fetcher.receive(before, None, |nth, reply| {
+            if !sent_acks || nth > 0 {
+                return apply_check(&self.group, (self.lane, &self.in_flight), reply);
+            }
+            acked = acks.apply_reply(reply)?;
+            Ok(())
+        });
+        self.acks.record(control, acked);
+        self.report_gap(control);
+        match fetched {
+            Err(e) if before > 0 && e.operation() == "acknowledge" => {
+                // If the gap check was the command that failed, the acknowledgement may have
+                // succeeded.
+                let outcome = if sent_check {
+                    Outcome::Unknown
+                } else {
+                    e.outcome()
+                };
+                self.acks.abort_request(outcome);
+                let key = String::from_utf8_lossy(control.key());
+                Err(ACK.with_acl_hint(e, &[&key]))
+            }
+            // No pending entries remain, so read new ones.
+            Ok(FetchResult::Empty) if was_reading_pending => self.read(fetcher, control),
+            fetched => fetched,
+        }
+    }
+
+    /// Makes the requests that need their own round trip before a read. Usually there are none.
+    fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        self.has_claimed &= !self.in_flight.take_strays();
+        if self.lane == RETRIES {
+            let throttle = &mut self.retry_move_throttle;
+            let next_due = move_due_retries(&self.group.keys, fetcher, control, throttle)?;
+            fetcher.set_max_block(next_due.unwrap_or(Duration::MAX));
+        } else if !self.has_claimed && self.group.lease.is_some() {
+            self.claim_partition_pending(fetcher, control)?;
+        }
+        self.must_read_pending |= self.in_flight.take_claimed();
+        if self.gap_checks.allowed.is_none() {
+            self.initial_check(fetcher, control)?;
+        }
+        if self.must_read_pending || !self.acks.can_pipeline() {
+            // Acknowledge first, so that processed entries are not reread as pending.
+            self.acks.flush(fetcher, control)?;
+        }
+        if self.must_read_pending && !fetcher.is_reading_pending() {
+            self.must_read_pending = false;
+            fetcher.reread_pending();
+        }
+        if fetcher.is_reading_pending() {
+            return self.deliveries.prepare_reread(fetcher, control);
+        }
+        fetcher.set_max_count(u32::MAX);
+        Ok(())
+    }
+
+    /// Sends the buffered acknowledgements, a gap check if one is due, and the read, in one write.
+    fn ack_and_request(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let average_size = fetcher.bytes().len() / fetcher.records().len().max(1);
+        fetcher.request(control.stats().state() != LaneState::Running, |out| {
+            if !self.acks.is_empty() {
+                self.acks.encode(EvalMode::EvalSha, out, control.key());
+            }
+            if self.gap_checks.next(average_size) {
+                let lane = (control.key(), &*self.in_flight);
+                encode_check(&self.group, EvalMode::EvalSha, out, lane, CheckScope::Gaps);
+            }
+        })
+    }
+
+    /// Writes a checkpoint once per connection, which also tests the ACL permissions for gap
+    /// checks.
+    fn initial_check(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let (connection, buffers) = fetcher.connection_with_buffers("check the group")?;
+        let lane = (self.lane, control.key(), &*self.in_flight);
+        let checked = check_group(&self.group, connection, buffers, lane, CheckScope::All);
+        let allowed = match checked {
+            // The reclaimer logs the missing permissions.
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => false,
+            checked => checked.map(|()| true)?,
+        };
+        self.gap_checks.allowed = Some(allowed);
+        Ok(())
+    }
+
+    /// After acquiring a partition's lease, claims all other members' pending entries in it.
+    fn claim_partition_pending(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let source = (LaneSource::Partition(self.lane), control.key());
+        let connection = fetcher.connection("claim pending messages")?;
+        let mut all = ClaimedEntries::default();
+        let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
+        if all.entries > 0 {
+            log::info!(
+                "claimed pending messages of previous owners (event=pending_claimed {control} \
+                 count={})",
+                all.entries
+            );
+        }
+        self.deliveries.report_deleted(control, &all.deleted);
+        self.must_read_pending = true;
+        taken?;
+        self.has_claimed = true;
+        Ok(())
+    }
+
+    /// Recreates the group after `e` showed that it is missing.
+    #[cold]
+    fn recover(&mut self, fetcher: &mut Fetcher, control: &Control, e: &Error) -> Result<()> {
+        fetcher.cancel_read();
+        fetcher.disconnect_if_broken(e);
+        self.connect(fetcher, control)?;
+        let connection = fetcher.connection("recreate the consumer group")?;
+        recover_group(&self.group, connection, control, e, |stream| {
+            let mut processed = self.processed.borrow_mut();
+            processed.extend(self.acks.take_all());
+            processed.prune(stream);
+            self.must_read_pending = true;
+        })
+    }
+
+    /// Passes any detected gap to the `on_gap` hook.
+    fn report_gap(&self, control: &Control) {
+        if let Some(gap) = self.in_flight.take_gap() {
+            control.call_gap_hook(&gap);
+        }
+    }
+
+    /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
+    fn start_batch(&mut self, fetcher: &mut Fetcher, control: &Control) {
+        let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
+        for (id, reason) in fetcher.index().skipped() {
+            self.acks.add(*id);
+            if *reason == SkipReason::Deleted {
+                deleted.push(*id);
+            }
+        }
+        self.processed
+            .borrow_mut()
+            .filter(fetcher.records_mut().1, |id| self.acks.add(id));
+        self.deliveries.start_batch(fetcher, self.lane);
+        let records = fetcher.records();
+        self.in_flight
+            .set((0..records.len()).map(|i| self.deliveries.entry_id(records, i)));
+        self.deliveries.report_deleted(control, &deleted);
+    }
+
+    fn end_batch(&mut self) {
+        self.in_flight.clear();
+        self.deliveries.end_batch();
+    }
+
+    /// Counts or uncounts the current delivery of the unprocessed entries. A failure does not hold up the handler.
+    #[cold]
+    fn set_redelivery(&mut self, fetcher: &mut Fetcher, control: &Control, state: Redelivery) {
+        let counts = self.deliveries.change_redelivery(state);
+        if counts.is_empty() {
+            return;
+        }
+        let stored = self.connect(fetcher, control).and_then(|()| {
+            let c = fetcher.connection("set delivery counts")?;
+            self.deliveries.store_counts(c, control, &counts, false)
+        });
+        if let Err(e) = stored {
+            log::debug!("cannot update delivery counts: {e} ({control})");
+            fetcher.disconnect_if_broken(&e);
+        }
+    }
+
+    /// Flushes acknowledgements. No read will carry them during the pause, and another member would claim the idle
+    /// entries.
+    #[cold]
+    fn on_pause(&mut self, fetcher: &mut Fetcher, control: &Control) {
+        while !self.acks.is_empty()
+            && control.has_signal(PAUSE)
+            && !control.has_signal(INTERRUPTS)
+            && control.config().fence.is_valid_strict()
+        {
+            if self.connect(fetcher, control).is_ok() {
+                self.acks.try_flush(fetcher, control);
+            }
+            if !self.acks.is_empty() {
+                control.sleep(ACK_RETRY_DELAY);
+            }
+        }
+    }
+
+    /// Acknowledges processed entries. Unprocessed ones stay pending for another member, and their current delivery is
+    /// uncounted. The stop signal has closed the lane's own connection.
+    fn on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
+        self.report_gap(control);
+        let counts = self.deliveries.change_redelivery(Redelivery::Uncounted);
+        let (deliveries, timeout) = (&mut self.deliveries, control.config().read.connect_timeout);
+        let store = |mut c| deliveries.store_counts(&mut c, control, &counts, false);
+        if !counts.is_empty()
+            && let Err(e) = fetcher.dial_separate(timeout).and_then(store)
+        {
+            log::debug!("cannot update delivery counts: {e} ({control})");
+        }
+        self.acks.flush_on_stop(fetcher, control);
+    }
+}
+
+impl Tracker for AckTracker {
+    fn connect(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        if control.connect(fetcher)? {
+            // Entries in a lost reply are pending for this member but were never received.
+            self.must_read_pending = true;
+            self.gap_checks = GapCheckSchedule::default();
+            self.acks.on_reconnect();
+        }
+        Ok(())
+    }
+
+    fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched> {
+        match self.read(fetcher, control) {
+            // Prefetched entries would accumulate idle time and could be claimed.
+            Ok(FetchResult::Entries { .. }) => return Ok(Fetched::Batch { prefetch: false }),
+            Ok(FetchResult::Empty) => {}
+            Err(e) if is_group_missing(&e) => self.recover(fetcher, control, &e)?,
+            Err(e) => {
+                self.group.check_lease_error(&e);
+                return Err(e);
+            }
+        }
+        let caught_up = !self.must_read_pending;
+        Ok(Fetched::Empty { caught_up })
+    }
+
+    #[inline]
+    fn needs_admission(&self) -> bool {
+        self.deliveries.is_reread()
+    }
+
+    fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, _: usize) -> Step {
+        self.set_redelivery(fetcher, control, Redelivery::Counted);
+        Ok(())
+    }
+
+    #[inline]
+    fn delivery(&self, config: &LaneConfig, index: usize) -> Delivery {
+        self.deliveries.delivery(config, index)
+    }
+
+    /// Does nothing: entries are acknowledged after the call, to save round trips.
+    fn mark_done(&mut self, _: &IndexEntry) {}
+
+    #[inline]
+    fn mark_processed(&mut self, fetcher: &Fetcher, end: usize) {
+        let records = fetcher.records();
+        for index in self.deliveries.mark_acked(end) {
+            self.acks.add(self.deliveries.entry_id(records, index));
+        }
+    }
+
+    #[inline]
+    fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Step {
+        if self.acks.is_due() {
+            self.acks.try_flush(fetcher, control);
+        }
+        Ok(())
+    }
+
+    fn reject(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        message: &FailedMessage<'_>,
+    ) -> Step<Option<StoredDeadLetter>> {
+        self.mark_processed(fetcher, message.index);
+        let info = self.deliveries.info(self.lane, message);
+        let mut maybe_applied = false;
+        let result = retry(self, fetcher, control, |tracker, fetcher| {
+            send_reject(&tracker.group, fetcher, control, message, &info)
+                .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied)
+        })?;
+        self.deliveries.mark_acked(message.index + 1);
+        if !matches!(result, RejectResult::GroupMissing) {
+            control.mark_recovered();
+        }
+        match result {
+            RejectResult::Done(stored) => {
+                self.acks.count_deleted(1);
+                count(
+                    &control.stats().retried,
+                    message.retry_after.is_some().into(),
+                );
+                return Ok(stored);
+            }
+            RejectResult::NotOwner if maybe_applied => log::info!(
+                "reply lost: the failed message was either stored as a retry or dead letter, or \
+                 claimed by another member (event=reject_unconfirmed {control})"
+            ),
+            RejectResult::NotOwner => self.acks.report_late(control, 1, Some(message.record.id)),
+            RejectResult::GroupMissing => {}
+        }
+        Ok(None)
+    }
+
+    #[inline]
+    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: Event) {
+        match event {
+            Event::Started => {}
+            Event::BatchStarted => self.start_batch(fetcher, control),
+            Event::BatchDone => self.end_batch(),
+            Event::LongDelay => self.set_redelivery(fetcher, control, Redelivery::Uncounted),
+            Event::Paused => self.on_pause(fetcher, control),
+            // Reset markers do not apply to consumer groups.
+            Event::Reset => control.spec().interrupt.clear(RESET),
+            Event::LeaseExpired => {
+                fetcher.seek(StreamId::MIN);
+                self.end_batch();
+                self.has_claimed = false;
+            }
+            Event::Lost => drop(self.acks.take_all()),
+            Event::Stopped => self.on_stop(fetcher, control),
+        }
+    }
+}
+
+impl Drop for AckTracker {
+    fn drop(&mut self) {
+        self.processed.borrow_mut().extend(self.acks.take_all());
+        self.group.lanes.leave(&self.in_flight);
+    }
+}

@@ -1,0 +1,44 @@
+//! Settings and user hooks shared by a consumer's lanes.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    backoff::RetryConfig, fetcher::ReadConfig, gap::GapHook, handlers::HandlerFactory,
+    semaphore::Semaphore,
+};
+use crate::{
+    assignment::Fence,
+    config::{OnError, Persist},
+    handler::{Action, Failure},
+    message::ArenaPool,
+    metrics::ConsumerCounters,
+    net::Target,
+};
+
+/// The user hook that maps an error to an action.
+pub(crate) type Classify = Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>;
+
+/// Immutable configuration shared by a consumer's lanes.
+pub(crate) struct LaneConfig {
+    pub(crate) read: Arc<ReadConfig>,
+    pub(crate) read_ahead: bool,
+    pub(crate) idle_cap: Duration,
+    pub(crate) persist: Persist,
+    pub(crate) on_error: OnError,
+    pub(crate) classify: Option<Classify>,
+    pub(crate) retry: RetryConfig,
+    /// Deliveries without a result after which a message fails; 0 means no limit.
+    pub(crate) max_deliveries: u32,
+    /// Whether messages may be retried out of order.
+    pub(crate) out_of_order: bool,
+    /// Limits concurrent handler calls. `None` allows one per lane.
+    pub(crate) permits: Option<Arc<Semaphore>>,
+    pub(crate) counters: Arc<ConsumerCounters>,
+    pub(crate) factory: HandlerFactory,
+    pub(crate) on_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
+    pub(crate) on_gap: Option<GapHook>,
+    pub(crate) pool: ArenaPool,
+    pub(crate) target: Arc<Target>,
+    /// Messages are delivered only while the fence is valid.
+    pub(crate) fence: Arc<Fence>,
+}

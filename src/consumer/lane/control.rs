@@ -1,0 +1,302 @@
+//! A lane's signals, fence, reconnect backoff and reported state.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use super::{config::LaneConfig, fetcher::Fetcher, gap::Gap, spec::LaneSpec};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    metrics::{ErrorAction, LaneState, LaneStats, count},
+    net::STOP,
+    runtime::{IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
+};
+
+/// Set while the lane is paused.
+pub(crate) const PAUSE: u32 = 1 << 1;
+
+/// Set while a reset is pending for the lane.
+pub(crate) const RESET: u32 = 1 << 3;
+
+/// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
+pub(crate) const LOST: u32 = 1 << 4;
+
+/// The signals that interrupt a lane's waits.
+pub(crate) const INTERRUPTS: u32 = STOP | RESET;
+
+/// Delay before retrying a failed request.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// If connections keep failing within this time, the lane backs off before reconnecting.
+const SHORT_LIVED_MS: u64 = 1000;
+
+/// The maximum polling delay if the server ignores `BLOCK`.
+const POLL_CAP: Duration = Duration::from_millis(100);
+
+/// How often a lane checks whether an expired lease was reacquired.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Why a lane exited.
+#[derive(Debug)]
+pub(crate) enum LaneExit {
+    /// A stop was requested.
+    Stopped,
+    /// The error policy or the handler stopped this partition.
+    ByPolicy(String),
+    /// A handler failed under `OnError: Fail`.
+    Failed(Error),
+}
+
+/// Why a lane abandons its current batch. Must be propagated to the lane loop, which acts on it.
+pub(crate) enum Interruption {
+    LeaseExpired,
+    Reset,
+    Exit(LaneExit),
+}
+
+/// The result of an operation that can be interrupted.
+pub(crate) type Step<T = ()> = Result<T, Interruption>;
+
+/// Decides whether a lane may proceed and how long it waits. Displays as the lane's `key=value` log context.
+pub(crate) struct Control {
+    config: Arc<LaneConfig>,
+    spec: LaneSpec,
+    outage: Cell<Option<Outage>>,
+    outage_throttle: RefCell<LogThrottle>,
+    idle: IdleBackoff,
+    /// The time of the last connect, on the coarse clock.
+    connected_ms: Cell<u64>,
+    /// Whether a connection has failed soon after connecting, with no successful read since.
+    short_lived: Cell<bool>,
+}
+
+/// An ongoing failure that prevents the lane from reading.
+#[derive(Clone, Copy)]
+struct Outage {
+    since: Instant,
+    /// Whether the failure was logged, in which case the recovery is logged too.
+    logged: bool,
+}
+
+impl Control {
+    pub(super) fn new(config: Arc<LaneConfig>, spec: LaneSpec) -> Self {
+        Self {
+            idle: IdleBackoff::new(config.read.block.map_or(config.idle_cap, |_| POLL_CAP)),
+            config,
+            spec,
+            outage: Cell::default(),
+            outage_throttle: RefCell::default(),
+            connected_ms: Cell::default(),
+            short_lived: Cell::default(),
+        }
+    }
+
+    pub(crate) fn config(&self) -> &LaneConfig {
+        &self.config
+    }
+
+    pub(crate) fn spec(&self) -> &LaneSpec {
+        &self.spec
+    }
+
+    pub(crate) fn partition(&self) -> u32 {
+        self.spec.partition
+    }
+
+    /// Returns the key of the lane's stream.
+    pub(crate) fn key(&self) -> &[u8] {
+        &self.spec.key
+    }
+
+    pub(crate) fn stats(&self) -> &LaneStats {
+        &self.spec.stats
+    }
+
+    /// Returns `true` if any of `signals` is set.
+    #[inline]
+    pub(crate) fn has_signal(&self, signals: u32) -> bool {
+        self.spec.interrupt.bits() & signals != 0
+    }
+
+    /// Sleeps for `delay`, or until a stop or reset.
+    pub(crate) fn sleep(&self, delay: Duration) {
+        self.spec.interrupt.sleep(delay, INTERRUPTS);
+    }
+
+    /// Checks for stop, lease expiry and reset. Blocks while the lane is paused, after calling `on_pause`.
+    #[inline]
+    pub(super) fn poll(&self, mut on_pause: impl FnMut()) -> Step {
+        loop {
+            let bits = self.spec.interrupt.bits();
+            if bits & STOP != 0 {
+                return Err(Interruption::Exit(LaneExit::Stopped));
+            }
+            if !self.config.fence.is_valid_strict() {
+                return Err(Interruption::LeaseExpired);
+            }
+            if bits & RESET != 0 {
+                return Err(Interruption::Reset);
+            }
+            if bits & PAUSE == 0 {
+                return Ok(());
+            }
+            // An error state takes precedence over Paused.
+            let was_running = self.stats().state() == LaneState::Running;
+            if was_running {
+                self.stats().set_state(LaneState::Paused, "");
+            }
+            on_pause();
+            self.spec.interrupt.wait_clear(PAUSE, INTERRUPTS);
+            if was_running {
+                self.stats().set_state(LaneState::Running, "");
+            }
+        }
+    }
+
+    /// Blocks until the lease is valid again or the lane is stopped. Resets also wait for the lease.
+    pub(super) fn wait_for_lease(&self) {
+        let reason = "the lease may have expired and has not been renewed yet";
+        self.stats().set_state(LaneState::LeaseExpired, reason);
+        let (fence, interrupt) = (&self.config.fence, &self.spec.interrupt);
+        while !fence.is_valid_strict() && !interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {}
+    }
+
+    /// Connects if needed. Returns `true` if the connection is new.
+    pub(crate) fn connect(&self, fetcher: &mut Fetcher) -> Result<bool> {
+        fetcher.disconnect_if_replica();
+        if fetcher.is_connected() {
+            return Ok(false);
+        }
+        self.stats().is_connecting.store(true, Relaxed);
+        fetcher.connect()?;
+        self.stats().is_connecting.store(false, Relaxed);
+        count(&self.stats().connects, 1);
+        self.stats().mark_behind();
+        self.connected_ms.set(clock::coarse_ms());
+        Ok(true)
+    }
+
+    /// Records a read that returned entries.
+    pub(super) fn on_entries(&mut self) {
+        self.stats().mark_behind();
+        self.mark_recovered();
+        self.idle.reset();
+    }
+
+    /// Records an empty read, and sleeps unless the server has blocked.
+    pub(super) fn on_empty_read(&mut self, requested_ms: u64, caught_up: bool) {
+        self.mark_recovered();
+        count(&self.stats().empty_reads, 1);
+        if caught_up {
+            self.stats().mark_caught_up();
+        }
+        // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
+        let blocked = self.config.read.block.is_some_and(|block| {
+            clock::coarse_ms().saturating_sub(requested_ms) >= block.as_millis() as u64 / 2
+        });
+        if blocked {
+            self.idle.reset();
+        } else {
+            let wait = self.idle.next_delay();
+            if !wait.is_zero() {
+                self.sleep(wait);
+            }
+        }
+    }
+
+    pub(crate) fn mark_recovered(&self) {
+        self.stats().set_state(LaneState::Running, "");
+        self.short_lived.set(false);
+        if let Some(outage) = self.outage.take() {
+            // Do not reset the throttle, or a flapping server would flood the log.
+            let level = if outage.logged {
+                log::Level::Info
+            } else {
+                log::Level::Debug
+            };
+            let seconds = outage.since.elapsed().as_secs_f64();
+            log::log!(
+                level,
+                "reading resumed after {seconds:.1} s (event=read_recovered {self})"
+            );
+        }
+    }
+
+    pub(crate) fn has_outage(&self) -> bool {
+        self.outage.get().is_some()
+    }
+
+    /// Reports a failed request and sleeps before the retry, if appropriate. `state` overrides the state that
+    /// the error implies.
+    pub(crate) fn back_off(&self, fetcher: &mut Fetcher, e: &Error, state: Option<LaneState>) {
+        if self.has_signal(INTERRUPTS) {
+            return;
+        }
+        let lived = clock::coarse_ms().saturating_sub(self.connected_ms.get());
+        let short = lived < SHORT_LIVED_MS;
+        let is_routine = matches!(e.server_code(), Some("MOVED" | "NOSCRIPT"));
+        if is_routine && !short && !self.has_outage() {
+            // Not an outage: the slot moved or the script cache was flushed. Reconnecting fixes
+            // both.
+            log::debug!("reconnecting: {e} ({self})");
+            fetcher.disconnect();
+            return;
+        }
+        let mut outage = self.outage.get().unwrap_or_else(|| Outage {
+            since: clock::now(),
+            logged: false,
+        });
+        let state = state.unwrap_or(match e.kind() {
+            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => LaneState::Disconnected,
+            _ => LaneState::Refused,
+        });
+        self.stats().set_state(state, &e.to_string());
+        let errors = &self.config.counters.errors;
+        errors.count(ErrorAction::Transport, e.kind().name());
+        if let Some(suppressed) = self.outage_throttle.borrow_mut().permit() {
+            outage.logged = true;
+            log::error!(
+                "request failed, retrying: {e} (event=read_failed {self}){}",
+                Suppressed(suppressed)
+            );
+        }
+        self.outage.set(Some(outage));
+        let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
+        if !reusable || fetcher.is_outstanding() {
+            fetcher.disconnect();
+        }
+        // The circuit breaker already delays failed connects. A long-lived connection is replaced
+        // immediately.
+        let at_once = match e.kind() {
+            ErrorKind::Connect => true,
+            ErrorKind::Io | ErrorKind::Timeout => !(short && self.short_lived.replace(true)),
+            _ => false,
+        };
+        if !at_once {
+            self.sleep(jittered(RETRY_DELAY));
+        }
+    }
+
+    /// Calls the `on_gap` hook, if there is one.
+    pub(crate) fn call_gap_hook(&self, gap: &Gap) {
+        if let Some(hook) = &self.config.on_gap
+            && let Err(reason) = unwind::catch(|| hook(gap))
+        {
+            log::error!("on_gap hook panicked: {reason} (event=on_gap_panicked {self})");
+        }
+    }
+
+    /// Adds `key` and the server's address to an error.
+    pub(crate) fn error_at(&self, key: &[u8], e: Error) -> Error {
+        self.config.target.add_context(e.with_key(key))
+    }
+}
+
+impl fmt::Display for Control {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.spec.fmt(f)
+    }
+}

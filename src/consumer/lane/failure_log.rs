@@ -1,0 +1,160 @@
+//! Logs handler failures and dead letters, with one throttle per kind of record.
+
+use std::{fmt, time::Instant};
+
+use super::{
+    control::Control,
+    dead_letter::{FailedMessage, StoredDeadLetter},
+};
+use crate::{
+    handler::{Failure, NextAction},
+    message::IndexEntry,
+    metrics::count,
+    runtime::{LogThrottle, Suppressed, log, unwind},
+};
+
+#[derive(Default)]
+pub(super) struct FailureLog {
+    failure_throttle: LogThrottle,
+    skip_throttle: LogThrottle,
+    dead_letter_throttle: LogThrottle,
+    eviction_throttle: LogThrottle,
+}
+
+impl FailureLog {
+    /// Logs a handler failure and the action taken. Throttled records are logged at debug level.
+    pub(super) fn report_failure(
+        &mut self,
+        control: &Control,
+        failure: &Failure,
+        (bytes, records): (&[u8], &[IndexEntry]),
+        next: NextAction,
+        attempt: u32,
+    ) {
+        let (action_text, event) = match next {
+            NextAction::Continue => (
+                "skipped (OnError BestEffort does not retry)",
+                "event=message_skipped",
+            ),
+            NextAction::Retry(_) => ("retrying once", "event=message_retrying"),
+            NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
+            NextAction::ScheduleRetry(..) => ("retrying later", "event=retry_scheduled"),
+            NextAction::DeadLetter(_) => ("dead-lettering", "event=message_rejected"),
+            NextAction::Block => (
+                "blocking the partition until a retry succeeds",
+                "event=partition_blocked",
+            ),
+            NextAction::StopPartition => (
+                "stopping the partition without advancing the position",
+                "event=handler_stops_partition",
+            ),
+            NextAction::Fail => (
+                "stopping the consumer (OnError Fail) without advancing the position",
+                "event=handler_stops_consumer",
+            ),
+        };
+        // Throttle skips separately so that a retry cannot hide a skipped message.
+        let suppressed = match next {
+            NextAction::Continue => self.skip_throttle.permit(),
+            NextAction::DeadLetter(_) => None, // Logged once the dead letter is stored.
+            _ => self.failure_throttle.permit(),
+        };
+        let level = match next {
+            NextAction::StopPartition | NextAction::Fail => log::Level::Error,
+            _ if suppressed.is_none() => log::Level::Debug,
+            NextAction::Continue | NextAction::Block => log::Level::Error,
+            _ => log::Level::Warn,
+        };
+        let message_type = records[0].message_type.of(bytes).escape_ascii();
+        log::log!(
+            level,
+            "handler failed, {action_text}: {}: {} \
+             ({event} {control} id={} type={message_type} attempt={attempt}){}",
+            failure.type_name(),
+            unwind::safe_to_string(failure),
+            Ids(records),
+            Suppressed(suppressed.unwrap_or(0)),
+        );
+    }
+
+    /// Counts and logs a stored dead letter. Throttled records are logged at debug level.
+    pub(super) fn report_dead_letter(
+        &mut self,
+        control: &Control,
+        bytes: &[u8],
+        message: &FailedMessage<'_>,
+        stored: StoredDeadLetter,
+    ) {
+        let (letter, trimmed) = (stored.id, stored.trimmed);
+        let (record, failures, reason) = (message.record, message.failures, message.reason());
+        count(&control.stats().dead_lettered, 1);
+        count(&control.stats().dead_letters_evicted, trimmed);
+        if trimmed > 0
+            && let Some(suppressed) = self.eviction_throttle.permit_weighted(trimmed)
+        {
+            log::error!(
+                "oldest dead letters were permanently deleted to make room \
+                 (event=dead_letters_evicted {control} count={}); replay or delete the \
+                 remaining ones, or raise DeadLetters:MaxLen",
+                trimmed + suppressed
+            );
+        }
+        let permit = self.dead_letter_throttle.permit();
+        let level = match permit {
+            Some(_) => log::Level::Error,
+            None => log::Level::Debug,
+        };
+        let message_type = record.message_type.of(bytes).escape_ascii();
+        let (topic, consumer) = (&control.spec().topic, &control.spec().consumer);
+        log::log!(
+            level,
+            "message dead-lettered: {} (event=message_dead_lettered {control} id={} type={message_type} \
+             dead_letter={letter} reason={reason} deliveries={}){}; inspect it with streamlane \
+             dead-letters show {topic} {consumer} {letter}, then replay or delete it",
+            failures.error,
+            record.id,
+            failures.deliveries,
+            Suppressed(permit.unwrap_or(0)),
+        );
+    }
+
+    pub(super) fn report_unblocked(&mut self, control: &Control, attempts: u32, since: Instant) {
+        self.failure_throttle.reset();
+        log::info!(
+            "partition recovered after {attempts} attempts and {:.1} s \
+                 (event=partition_unblocked {control})",
+            since.elapsed().as_secs_f64()
+        );
+    }
+
+    /// Logs how many skips and dead letters the throttles have suppressed since their last record.
+    pub(super) fn flush(&self, control: &Control) {
+        let suppressed = self.skip_throttle.suppressed();
+        if suppressed > 0 {
+            log::warn!(
+                "more failed handler calls were skipped since the last report \
+             (event=skips_suppressed {control} count={suppressed})"
+            );
+        }
+        let suppressed = self.dead_letter_throttle.suppressed();
+        if suppressed > 0 {
+            log::warn!(
+                "more messages were dead-lettered since the last report \
+             (event=dead_letters_suppressed {control} count={suppressed})"
+            );
+        }
+    }
+}
+
+/// Displays a message ID, or `first..last` for several.
+pub(super) struct Ids<'a>(pub(super) &'a [IndexEntry]);
+
+impl fmt::Display for Ids<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            [only] => write!(f, "{}", only.id),
+            [first, .., last] => write!(f, "{}..{}", first.id, last.id),
+            [] => Ok(()),
+        }
+    }
+}

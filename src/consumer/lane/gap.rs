@@ -1,0 +1,114 @@
+//! Describes messages that left a stream before a lane could read them.
+
+use std::{fmt, sync::Arc};
+
+use crate::wire::StreamId;
+
+/// The user's `on_gap` hook.
+pub(crate) type GapHook = Arc<dyn Fn(&Gap) + Send + Sync>;
+
+/// Messages that disappeared from a stream before the consumer read them.
+///
+/// Passed to the [`on_gap`](crate::consumer::ConsumerBuilder::on_gap) hook.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Gap {
+    /// The topic.
+    pub topic: Arc<str>,
+    /// The consumer's name.
+    pub consumer: Arc<str>,
+    /// The partition.
+    pub partition: u32,
+    /// The last ID read before the gap.
+    pub position: StreamId,
+    /// The first remaining message after the gap. `None` if there is none, or if the gap was
+    /// detected after the consumer had read past it.
+    pub first: Option<StreamId>,
+    /// The exact number of missing messages, or `None` if unknown.
+    pub lost: Option<u64>,
+    /// Why the messages are missing.
+    pub cause: GapCause,
+    /// Reading resumes after this ID.
+    pub resumes_after: StreamId,
+}
+
+/// The cause of a [`Gap`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum GapCause {
+    /// The messages were trimmed or deleted before they were read.
+    Removed,
+    /// Messages were removed, but possibly all of them had been read: the position has no entry
+    /// count to compare with. This needs no alert and does not affect health.
+    Uncounted,
+    /// The server lost its most recent messages, for example in a failover or a restore. The
+    /// remaining messages were already processed and are not redelivered.
+    TailLost,
+    /// The stream was deleted or flushed and then recreated. It is read from the beginning, except
+    /// for entries that were already read.
+    Recreated,
+    /// The stored position was ahead of the stream and did not belong to it, so it was moved
+    /// according to `PositionAhead`.
+    Ahead,
+}
+
+impl Gap {
+    /// Merges this gap with one that was detected later.
+    pub(crate) fn merge(self, other: Self) -> Self {
+        let sum = self.lost.zip(other.lost);
+        Self {
+            lost: sum.map(|(one, more)| one + more),
+            position: self.position,
+            ..other
+        }
+    }
+}
+
+impl GapCause {
+    /// Returns the remedy to append to the log message.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Self::Removed => "; raise MaxLen or consume faster",
+            _ => "",
+        }
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { position, .. } = self;
+        match self.lost {
+            Some(1) => f.write_str("1 message")?,
+            Some(n) => write!(f, "{n} messages")?,
+            None => f.write_str("an unknown number of messages")?,
+        }
+        match self.cause {
+            GapCause::Removed => write!(
+                f,
+                " after {position} were trimmed or deleted before they were read"
+            )?,
+            GapCause::Uncounted => write!(
+                f,
+                " after {position} were trimmed or deleted, and may or may not have been read"
+            )?,
+            GapCause::TailLost => write!(
+                f,
+                " are missing: the server lost the end of the stream, which had been read up \
+                 to {position}"
+            )?,
+            GapCause::Recreated => write!(
+                f,
+                " may be missing: the stream was deleted and recreated after being read up \
+                 to {position}"
+            )?,
+            GapCause::Ahead => write!(
+                f,
+                " may be missing: the stored position {position} was ahead of the stream"
+            )?,
+        }
+        match self.first {
+            Some(first) => write!(f, "; the first message after the gap is {first}"),
+            None => write!(f, "; reading resumes after {}", self.resumes_after),
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! A lane's position: advances it in memory and commits it on the lane's own connection.
+
+use std::sync::Arc;
+
+use super::{
+    gap_check::ReadPosition,
+    resets::LaneResets,
+    store::{LoadedPosition, PositionCommit, PositionStore, StoredMarker},
+};
+use crate::{
+    config::Persist,
+    consumer::lane::{Control, DeadLetter, FetchResult, Fetcher, StoredDeadLetter},
+    error::{Error, ErrorKind, Outcome, Result},
+    message::IndexEntry,
+    metrics::LaneState,
+    position::{Position, PositionWriter},
+    runtime::log,
+    wire::StreamId,
+};
+
+/// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
+pub(super) struct Committer {
+    persist: Persist,
+    writer: PositionWriter,
+    /// The ordinal of the fetcher's cursor before the last read.
+    base: Option<u64>,
+    /// Whether the last fetched batch is in flight and not yet included in `base`.
+    in_flight: bool,
+    store: PositionStore,
+    resets: Arc<LaneResets>,
+    /// A reset whose position is not committed yet.
+    pending_reset: Option<StoredMarker>,
+    /// In the sync modes, a position that is not committed yet.
+    pending_commit: Option<Position>,
+    /// Whether a commit succeeded on this connection, which implies that the script is cached.
+    has_committed: bool,
+}
+
+impl Committer {
+    pub(super) fn new(
+        writer: PositionWriter,
+        store: PositionStore,
+        resets: Arc<LaneResets>,
+        persist: Persist,
+    ) -> Self {
+        Self {
+            persist,
+            base: writer.load().ordinal,
+            writer,
+            in_flight: false,
+            store,
+            pending_reset: resets.applied(),
+            resets,
+            pending_commit: None,
+            has_committed: false,
+        }
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.writer.load()
+    }
+
+    pub(super) fn base(&self) -> Option<u64> {
+        self.base
+    }
+
+    pub(super) fn store(&mut self) -> &mut PositionStore {
+        &mut self.store
+    }
+
+    pub(super) fn has_pending_commit(&self) -> bool {
+        self.pending_commit.is_some()
+    }
+
+    pub(super) fn on_reconnect(&mut self) {
+        self.has_committed = false;
+    }
+
+    /// Returns the ordinal of the `nth` entry of the last read.
+    #[inline]
+    pub(super) fn ordinal(&self, nth: u32) -> Option<u64> {
+        self.base.map(|n| n + u64::from(nth))
+    }
+
+    pub(super) fn start_batch(&mut self, control: &Control, entries: u32) {
+        control.stats().set_read_ordinal(self.ordinal(entries));
+        self.in_flight = true;
+    }
+
+    pub(super) fn end_batch(&mut self, entries: u32) {
+        self.base = self.ordinal(entries);
+        self.in_flight = false;
+    }
+
+    /// Sets the number of entries ever added up to the cursor.
+    pub(super) fn set_base(&mut self, control: &Control, ordinal: Option<u64>) {
+        self.base = ordinal;
+        self.in_flight = false;
+        control.stats().set_read_ordinal(ordinal);
+    }
+
+    /// Sets the in-memory position and leaves the commit to the flusher.
+    #[inline]
+    pub(super) fn set(&mut self, id: StreamId, ordinal: Option<u64>) {
+        self.writer.store(id, ordinal);
+    }
+
+    /// Sets the in-memory position. In the sync modes, it must be committed before the next delivery.
+    #[inline]
+    pub(super) fn advance(&mut self, id: StreamId, ordinal: Option<u64>) {
+        self.writer.store(id, ordinal);
+        if self.persist.is_sync() {
+            self.pending_commit = Some(self.writer.load());
+        }
+    }
+
+    /// Requires a commit before the next delivery in the asynchronous modes too.
+    #[cold]
+    pub(super) fn require_commit(&mut self) {
+        if !self.persist.is_sync() {
+            let position = self.writer.load();
+            self.resets.record_commit(position.id);
+            self.pending_commit = Some(position);
+        }
+    }
+
+    pub(super) fn discard_uncommitted(&mut self) {
+        (self.pending_commit, self.pending_reset) = (None, None);
+        self.writer.mark_committed(self.writer.load().version);
+    }
+
+    /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
+    /// takes precedence; returns `true` if there is one. Blocks for a few round trips.
+    pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
+        let (p, slack) = (control.partition(), control.config().read.slack);
+        let connection = fetcher.connection("load position")?;
+        let loaded = self.store.load(connection, p..p + 1, slack)?.positions[0];
+        self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
+        self.resets.init(self.pending_reset.as_ref());
+        match (&self.pending_reset, loaded) {
+            (Some(marker), _) => {
+                let (reset, start) = (marker.reset, marker.start());
+                log::warn!(
+                    "reset marker found at lane start: {reset} (event=reset_found_at_start \
+                 {control})"
+                );
+                self.set(start.id, start.ordinal);
+            }
+            (None, LoadedPosition::At(stored)) => {
+                self.writer.store_committed(stored.id, stored.ordinal);
+            }
+            (None, LoadedPosition::Lost | LoadedPosition::Never) => {
+                let known = self.position();
+                log::error!(
+                    "stored position has disappeared, messages may be redelivered or missed \
+                     (event=position_lost {control} start={})",
+                    known.id
+                );
+                self.set(known.id, known.ordinal);
+            }
+        }
+        self.pending_commit = None;
+        self.set_base(control, self.position().ordinal);
+        fetcher.move_to(self.position().id);
+        Ok(self.pending_reset.is_some())
+    }
+
+    /// Applies the pending reset and discards fetched messages. Returns `false` if there is no reset. The new position
+    /// is committed before the next read.
+    pub(super) fn apply_reset(&mut self, fetcher: &mut Fetcher, control: &Control) -> bool {
+        let Some(marker) = self.resets.take() else {
+            return false;
+        };
+        let (from, to) = (self.position().id, marker.start().id);
+        // If the target is in flight, its ordinal is known and later gaps can be sized.
+        let target = fetcher.records().iter().find(|r| r.id == to);
+        let ordinal = target
+            .filter(|_| self.in_flight)
+            .and_then(|r| self.ordinal(r.nth));
+        fetcher.seek(to);
+        self.set(to, ordinal);
+        self.set_base(control, ordinal);
+        (self.pending_commit, self.pending_reset) = (None, Some(marker));
+        log::warn!("position reset (event=position_reset {control} from={from} to={to})");
+        true
+    }
+
+    /// Commits the applied reset, if any, and deletes its marker.
+    pub(super) fn commit_reset(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let Some(marker) = &self.pending_reset else {
+            return Ok(());
+        };
+        let position = self.position();
+        if self.force_commit(fetcher, control, Some(marker), position.id)? {
+            self.writer.mark_committed(position.version);
+            log::info!(
+                "reset committed and marker cleared (event=reset_committed {control} \
+                 position={})",
+                position.id
+            );
+        } else {
+            log::info!(
+                "a newer reset is pending and will be applied next (event=reset_superseded \
+             {control})"
+            );
+        }
+        self.pending_reset = None;
+        self.resets.mark_committed();
+        Ok(())
+    }
+
+    /// Moves the position backwards and commits it.
+    pub(super) fn rewind(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        to: ReadPosition,
+    ) -> Result<()> {
+        // Update memory first, or the flusher could overwrite the move with the old position.
+        self.writer.store_committed(to.id, to.ordinal);
+        self.force_commit(fetcher, control, None, to.id).map(drop)
+    }
+
+    /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker
+    /// is present.
+    fn force_commit(
+        &self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        marker: Option<&StoredMarker>,
+        to: StreamId,
+    ) -> Result<bool> {
+        if self.persist == Persist::None {
+            return Ok(true);
+        }
+        let (partition, slack) = (control.partition(), control.config().read.slack);
+        let connection = fetcher.connection("move the position")?;
+        let result = self
+            .store
+            .force_commit(connection, partition, marker, to, slack)?;
+        match result {
+            PositionCommit::Stored => Ok(true),
+            PositionCommit::ResetPending => Ok(false),
+            result => Err(self.commit_rejected(control, result)),
+        }
+    }
+
+    /// Returns `true` if the pending commit may be rejected. Sending it separately leaves no read outstanding, so the
+    /// connection stays usable.
+    pub(super) fn needs_separate_commit(&self, control: &Control) -> bool {
+        self.has_pending_commit() && (control.has_outage() || !self.has_committed)
+    }
+
+    /// Commits the pending position, if any, in its own round trip.
+    pub(super) fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let Some(position) = self.pending_commit else {
+            return Ok(());
+        };
+        let (connection, buffers) = fetcher.connection_with_buffers("store position")?;
+        let timeout = control.config().read.reply_timeout();
+        let (positions, mut result) = ([(control.partition(), position)], PositionCommit::Stored);
+        self.store
+            .commit(connection, buffers, &positions, timeout, |_, r| result = r)
+            .map_err(|e| control.error_at(self.store.key(), e.with_operation("store position")))?;
+        self.has_committed = true;
+        self.check_result(control, result)?;
+        self.mark_committed();
+        Ok(())
+    }
+
+    /// Sends the pending commit and the next read in one write, unless a prefetch is outstanding. Then receives the
+    /// replies.
+    pub(super) fn commit_and_read(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+    ) -> Result<FetchResult> {
+        let (store, partition) = (&mut self.store, control.partition());
+        let mut before = 0;
+        if !fetcher.is_outstanding() {
+            fetcher.request(control.stats().state() != LaneState::Running, |out| {
+                if let Some(position) = self.pending_commit {
+                    before = store.encode_commit(out, &[(partition, position)]);
+                }
+            })?;
+        }
+        let mut result = PositionCommit::Stored;
+        let fetched = fetcher.receive(before, Some(store.key()), |nth, reply| {
+            if nth > 0 {
+                return Ok(()); // The reply to the diagnostics write.
+            }
+            store.parse_results(reply, 1, |_, f| result = f)?;
+            store.check_conflict(partition, reply);
+            match result {
+                PositionCommit::Stored | PositionCommit::Stale => Ok(()),
+                result => Err(commit_error(result)),
+            }
+        });
+        self.on_commit_result(control, result);
+        if before > 0 && fetcher.is_confirmed() {
+            self.mark_committed(); // The commit succeeded even if the read failed.
+        }
+        fetched
+    }
+
+    /// Stores the dead letter of `record` and commits its position. Returns `None` if another writer has already
+    /// committed past it.
+    pub(super) fn dead_letter(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        record: &IndexEntry,
+        letter: &DeadLetter<'_>,
+    ) -> Result<Option<StoredDeadLetter>> {
+        const OPERATION: &str = "store a dead letter";
+        let (id, ordinal) = (record.id, self.ordinal(record.nth));
+        let position = (self.persist != Persist::None).then_some(Position {
+            id,
+            ordinal,
+            version: 0,
+        });
+        let (store, timeout) = (&self.store, control.config().read.reply_timeout());
+        let (connection, (_, replies)) = fetcher.connection_with_buffers(OPERATION)?;
+        self.resets.record_commit(id);
+        let (result, stored) = store
+            .dead_letter(connection, replies, letter, position, timeout)
+            .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;
+        self.check_result(control, result)?;
+        Ok(stored)
+    }
+
+    /// Fails unless the stored position has reached the committed one.
+    fn check_result(&self, control: &Control, result: PositionCommit) -> Result<()> {
+        if !matches!(result, PositionCommit::Stored | PositionCommit::Stale) {
+            return Err(self.commit_rejected(control, result));
+        }
+        self.on_commit_result(control, result);
+        Ok(())
+    }
+
+    /// Triggers a lease renewal or logs a warning, if the commit result calls for it.
+    fn on_commit_result(&self, control: &Control, result: PositionCommit) {
+        match (result, self.store.lease()) {
+            (PositionCommit::NoLease | PositionCommit::NotOwner, Some(lease)) => {
+                lease.mailbox().request_renewal();
+            }
+            (PositionCommit::Stale, _) => log::warn!(
+                "commit skipped: {}, moved by another writer (event=commit_stale {control})",
+                result.description()
+            ),
+            _ => {}
+        }
+    }
+
+    /// Handles a rejected commit and converts it to an error.
+    pub(super) fn commit_rejected(&self, control: &Control, result: PositionCommit) -> Error {
+        self.on_commit_result(control, result);
+        control.error_at(self.store.key(), commit_error(result))
+    }
+
+    /// Marks the pending position as committed.
+    pub(super) fn mark_committed(&mut self) {
+        if let Some(position) = self.pending_commit.take() {
+            self.writer.mark_committed(position.version);
+        }
+    }
+}
+
+fn commit_error(result: PositionCommit) -> Error {
+    Error::new(ErrorKind::Server, "store position", result.description())
+        .with_outcome(Outcome::NotApplied)
+}
