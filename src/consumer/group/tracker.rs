@@ -394,6 +394,11 @@ impl Tracker for AckTracker {
             // Reset markers do not apply to consumer groups.
             Event::Reset => control.spec().interrupt.clear(RESET),
             Event::LeaseExpired => {
+                // Shared streams are not fenced, so processed entries can still be acknowledged.
+                let is_shared = self.group.lease.is_none() || self.lane == RETRIES;
+                if is_shared && !self.acks.is_empty() && self.connect(fetcher, control).is_ok() {
+                    self.acks.try_flush(fetcher, control);
+                }
                 fetcher.seek(StreamId::MIN);
                 self.end_batch();
                 self.has_claimed = false;

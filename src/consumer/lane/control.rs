@@ -156,10 +156,12 @@ impl Control {
         }
     }
 
-    /// Blocks until the lease is valid again or the lane is stopped. Resets also wait for the lease.
-    pub(super) fn wait_for_lease(&self) {
+    /// Reports the expired lease, calls `before_wait`, and blocks until the lease is valid again or the lane is stopped.
+    /// Resets also wait for the lease.
+    pub(super) fn wait_for_lease(&self, before_wait: impl FnOnce()) {
         let reason = "the lease may have expired and has not been renewed yet";
         self.stats().set_state(LaneState::LeaseExpired, reason);
+        before_wait();
         let (fence, interrupt) = (&self.config.fence, &self.spec.interrupt);
         while !fence.is_valid_strict() && !interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {}
     }

@@ -354,8 +354,9 @@ impl Dispatcher {
         count_failure(control, next.error_action(), &failure);
         stats.set_failed_calls(calls);
         count(&stats.skipped, (finished - done) as u64);
+        let attempt = self.context.attempt.load(Relaxed);
         self.log
-            .report_failure(control, &failure, failed, next, calls);
+            .report_failure(control, &failure, failed, next, attempt);
 
         let start = call.start + finished;
         if finished > 0 {

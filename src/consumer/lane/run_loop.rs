@@ -93,9 +93,11 @@ impl<T: Tracker> Lane<T> {
                     self.notify(Event::Reset);
                 }
                 Err(Interruption::LeaseExpired) => {
-                    self.control.stats().reset_in_flight();
-                    self.notify(Event::LeaseExpired);
-                    self.control.wait_for_lease();
+                    let (tracker, fetcher, control) =
+                        (&mut self.tracker, &mut self.fetcher, &self.control);
+                    control.stats().reset_in_flight();
+                    control
+                        .wait_for_lease(|| tracker.on_event(fetcher, control, Event::LeaseExpired));
                 }
                 Err(Interruption::Exit(exit)) => break exit,
             }

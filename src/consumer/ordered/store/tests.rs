@@ -98,7 +98,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
         |p: &str, owner: &str| drop(fixture.server.command(&["HSET", hash, p, owner]).unwrap());
     for (p, owner) in [
         ("0", me),
-        ("1", "somebody"),
+        ("1", "other-instance"),
         ("3", me),
         ("4", me),
         ("5", me),
@@ -210,7 +210,7 @@ fn only_owner_can_move_position_back() {
     };
     fixture.set(&["0", "9-0|x"]);
     assert_eq!(moves(&mut fixture, None), PositionCommit::NoLease);
-    set_owner(&fixture, "somebody");
+    set_owner(&fixture, "other-instance");
     assert_eq!(moves(&mut fixture, Some("1-0")), PositionCommit::NotOwner);
     assert_eq!(fixture.get("0"), "9-0|x");
     set_owner(&fixture, lease.claimant().as_str());
@@ -427,7 +427,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
     let me = lease.claimant().as_str();
     for (owner, commit_result) in [
         ("", PositionCommit::NoLease),
-        ("somebody", PositionCommit::NotOwner),
+        ("other-instance", PositionCommit::NotOwner),
     ] {
         if !owner.is_empty() {
             let set_owner = ["HSET", "re:o:{t}:c", "0", owner];
