@@ -89,7 +89,7 @@ pub mod trace;
 mod wire;
 
 #[doc(hidden)]
-pub use crate::config::show::settings_table;
+pub use crate::config::display::settings_table;
 #[doc(hidden)]
 pub use crate::wire::keys_of;
 #[doc(hidden)]

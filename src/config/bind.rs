@@ -6,9 +6,9 @@ use super::{
     compat,
     compat::{KeySupport, USE_CONSUMER_GROUP},
     consumer::Delivery,
-    key::{Section, SectionKind, SettingKey, SettingOrigin},
     problem::{Problems, edit_distance, not_allowed, printable},
     root::Settings,
+    section::{Section, SectionKind, SettingKey, SettingOrigin},
     source::{Leaf, Pair, index},
     topic::TopicSettings,
 };
@@ -109,7 +109,7 @@ impl Binder<'_> {
             }
         };
         if consumer.delivery.is_queue() != delivery.is_queue() {
-            match consumer.marks().of("Delivery") {
+            match consumer.origins().of("Delivery") {
                 Some(origin) if origin > self.origin => {}
                 Some(origin) if origin == self.origin => {
                     let text = with_variable(pair, "contradicts Delivery; remove one of them");
@@ -117,7 +117,7 @@ impl Binder<'_> {
                 }
                 _ => {
                     consumer.delivery = delivery;
-                    consumer.marks_mut().set("Delivery", self.origin);
+                    consumer.origins_mut().set("Delivery", self.origin);
                 }
             }
         }
@@ -186,10 +186,10 @@ impl Binder<'_> {
             Leaf::Null => None,
             Leaf::Empty => Some("{}"),
         };
-        match compat::classify(S::PLACE, first, value) {
+        match compat::classify(S::KIND, first, value) {
             KeySupport::Accepted => {}
             KeySupport::Ignored(key, reason) => {
-                let text = format!("{}:{key} has no effect: {reason}", S::PLACE.pattern());
+                let text = format!("{}:{key} has no effect: {reason}", S::KIND.pattern());
                 if !self.warnings.contains(&text) {
                     self.warnings.push(text);
                 }
@@ -237,7 +237,7 @@ impl Binder<'_> {
             return self.problems.reject(target, &text);
         }
         let overridden = section
-            .marks()
+            .origins()
             .of(key.name)
             .is_some_and(|origin| origin > self.origin);
         let is_valid = match (overridden, item) {
@@ -250,7 +250,7 @@ impl Binder<'_> {
             let text = with_variable(pair, &not_allowed(key, text));
             self.problems.reject(path, &text);
         } else if !overridden && !(key.get)(section).is_empty() {
-            section.marks_mut().set(key.name, self.origin);
+            section.origins_mut().set(key.name, self.origin);
         }
     }
 }
@@ -307,10 +307,10 @@ fn with_variable(pair: &Pair, text: &str) -> String {
 /// Returns the probably intended path, if any, and an error message for an unknown key.
 fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
     let given = rest.join(":");
-    if let Some(place) = other_section(S::PLACE, rest) {
+    if let Some(section) = other_section(S::KIND, rest) {
         return (
             None,
-            format!("is in the wrong section; move it under {place}"),
+            format!("is in the wrong section; move it under {section}"),
         );
     }
     let own = S::KEYS
@@ -319,8 +319,8 @@ fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>
         .flatten();
     let sections = SECTIONS
         .into_iter()
-        .filter(|_| S::PLACE == SectionKind::Root);
-    let known = own.chain(sections).chain(compat::names(S::PLACE));
+        .filter(|_| S::KIND == SectionKind::Root);
+    let known = own.chain(sections).chain(compat::names(S::KIND));
     let nearest = known.map(|name| (edit_distance(&given, name), name)).min();
     let (edits, name) = nearest.unwrap_or_default();
     let path = format!("{at}:{name}");
@@ -338,16 +338,16 @@ fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>
 fn other_section(current: SectionKind, rest: &[String]) -> Option<&'static str> {
     fn has<S: Section>(rest: &[String]) -> Option<SectionKind> {
         let known = find::<S>(rest).is_some_and(|(key, below)| key.is_list || below.is_empty());
-        known.then_some(S::PLACE)
+        known.then_some(S::KIND)
     }
-    let places = [
+    let sections = [
         has::<Settings>(rest),
         has::<super::consumer::ConsumerSettings>(rest),
         has::<TopicSettings>(rest),
         has::<super::producer::ProducerSettings>(rest),
     ];
-    let mut places = places.into_iter().flatten().filter(|p| *p != current);
-    places.next().map(SectionKind::pattern)
+    let mut sections = sections.into_iter().flatten().filter(|p| *p != current);
+    sections.next().map(SectionKind::pattern)
 }
 
 #[cfg(test)]

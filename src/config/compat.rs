@@ -1,7 +1,7 @@
 //! RedisEvents settings that this crate does not implement. Recognizing them lets services share a
 //! settings file without silently ignoring keys.
 
-use super::key::SectionKind;
+use super::section::SectionKind;
 
 /// The obsolete spelling of `Delivery`. It is bound after all other keys of its source.
 pub(super) const USE_CONSUMER_GROUP: &str = "UseConsumerGroup";

@@ -7,7 +7,7 @@ use super::{
         Flag, Integer, Opt, SettingCodec, StringList, Text, TimestampCodec, choice, micros, millis,
         seconds,
     },
-    key::Section as _,
+    section::Section as _,
 };
 
 /// A day, in seconds.
@@ -246,7 +246,7 @@ impl ConsumerSettings {
         other: Option<Duration>,
     ) -> Duration {
         match other {
-            Some(other) if self.marks().of(seconds) >= self.marks().of(ms) => other,
+            Some(other) if self.origins().of(seconds) >= self.origins().of(ms) => other,
             _ => value,
         }
     }
@@ -262,7 +262,7 @@ impl ConsumerSettings {
             ($($key:literal => $field:ident),+) => {$(
                 if self.is_set($key) {
                     self.$field = Self::default().$field;
-                    self.marks.clear($key);
+                    self.origins.clear($key);
                     warnings.push(format!(
                         "the setting has no effect with Delivery WorkQueue (event=setting_ignored topic={} \
                          key={}); remove it unless a RedisEvents service shares these settings",

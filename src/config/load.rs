@@ -2,7 +2,10 @@
 
 use std::{env, fs, path::Path};
 
-use super::{bind::bind, check, key::SettingOrigin, problem::Problems, root::Settings, source};
+use super::{
+    bind::bind, problem::Problems, root::Settings, section::SettingOrigin, source,
+    validate::validate,
+};
 use crate::error::{Error, Result};
 
 impl Settings {
@@ -119,7 +122,7 @@ impl Settings {
     /// If loading failed, also runs validation so that all errors are reported together.
     fn finish_loading(self, mut problems: Problems, environment_known: bool) -> Result<Self> {
         if !problems.is_empty() {
-            check::validate(&self, environment_known, &mut problems);
+            validate(&self, environment_known, &mut problems);
         }
         problems.into_result().map(|()| self)
     }
@@ -134,8 +137,8 @@ mod tests {
     use super::*;
     use crate::config::{
         consumer::{ConsumerSettings, OnError, Persist, ReadMode, StartFrom},
-        key::Section,
         producer::ProducerSettings,
+        section::Section,
         topic::{TopicSettings, Trim},
     };
 
@@ -376,7 +379,7 @@ mod tests {
     }
 
     /// Returns a valid value for `key`, derived from `pick`.
-    fn candidate<S: Section>(key: &crate::config::key::SettingKey<S>, pick: u64) -> String {
+    fn candidate<S: Section>(key: &crate::config::section::SettingKey<S>, pick: u64) -> String {
         let time = format!("2026-01-31T08:00:{:02}.5Z", pick % 60);
         let names = (key.allowed)();
         let names: Vec<_> = names.trim_start_matches("one of ").split(", ").collect();
@@ -438,7 +441,7 @@ mod tests {
                 "{}",
                 key.name
             );
-            section.marks_mut().set(key.name, SettingOrigin::Code);
+            section.origins_mut().set(key.name, SettingOrigin::Code);
         }
         section
     }

@@ -1,29 +1,33 @@
 //! Settings: declaration, loading, validation and display.
 
+// Declarations: `root`, `topic`, `consumer` and `producer`, written with `section` and `codec`.
+// Loading: `load` flattens a `source` and `bind`s it; `compat` covers RedisEvents-only keys.
+// Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
+
 #[macro_use]
-mod key;
+mod section;
 mod bind;
-mod check;
 mod codec;
 mod compat;
 mod consumer;
+pub(crate) mod display;
 mod load;
 mod problem;
 mod producer;
 pub(crate) mod root;
 mod secret;
-pub(crate) mod show;
 mod source;
 mod topic;
 mod url;
+mod validate;
 
 #[cfg(test)]
-pub(crate) use self::show::settings_table;
+pub(crate) use self::display::settings_table;
 pub(crate) use self::{
     codec::{Named, is_list, is_secret},
-    key::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
     root::Settings,
     url::{Address, ConnectOptions},
+    section::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
 };
 pub use self::{
     consumer::{

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, mem};
 
-use super::{key::SettingKey, secret::MASK};
+use super::{secret::MASK, section::SettingKey};
 use crate::error::{Error, Result};
 
 /// Validation errors, one per line.

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, env, time::Duration};
 use super::{
     codec::{Flag, Integer, Opt, Password, Prefix, ServerAddress, SettingCodec, Text, millis},
     consumer::ConsumerSettings,
-    key::{Section, SettingOrigin},
     producer::ProducerSettings,
     secret::{Secret, SecretBytes},
+    section::{Section, SettingOrigin},
     topic::TopicSettings,
     url::{ConnectOptions, ConnectionString},
 };
@@ -227,7 +227,7 @@ impl Settings {
             Some(configured) if configured != buffered => configured,
             _ => return Ok(entry.clone()),
         };
-        let source = match entry.marks().of("Buffered") {
+        let source = match entry.origins().of("Buffered") {
             Some(SettingOrigin::File) => "the settings file",
             Some(SettingOrigin::Environment) => "the environment",
             Some(SettingOrigin::Code) | None => "code",

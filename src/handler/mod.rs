@@ -1,5 +1,8 @@
 //! Handler traits, codecs and handler errors.
 
+// Handlers: `traits` for raw messages; `typed` and `typed_batch` for values decoded by a `codec`.
+// Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next.
+
 mod codec;
 mod decode_buffers;
 pub(crate) mod failure;

@@ -1,6 +1,8 @@
 //! Zero-copy access to received messages. The arena holds the raw reply, the index holds message
 //! offsets, and the views borrow from both for one handler call.
 
+// JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
+
 mod arena;
 mod index;
 mod scratch;

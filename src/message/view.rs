@@ -73,8 +73,8 @@ impl MessageContext {
 /// To keep data, copy it with [`to_owned`](Self::to_owned) or [`Message::to_owned`].
 pub struct Batch<'a> {
     arena: &'a [u8],
-    records: &'a [IndexEntry],
-    /// The number of `records` visible to the handler.
+    entries: &'a [IndexEntry],
+    /// The number of `entries` visible to the handler.
     len: Cell<usize>,
     context: &'a MessageContext,
     /// Called with the last message marked as done.
@@ -88,14 +88,14 @@ pub struct Batch<'a> {
 impl<'a> Batch<'a> {
     pub(crate) fn new(
         arena: &'a [u8],
-        records: &'a [IndexEntry],
+        entries: &'a [IndexEntry],
         context: &'a MessageContext,
         on_done: &'a dyn Fn(&IndexEntry),
     ) -> Self {
         Self {
             arena,
-            records,
-            len: Cell::new(records.len()),
+            entries,
+            len: Cell::new(entries.len()),
             context,
             on_done,
             done: Cell::new(0),
@@ -127,7 +127,7 @@ impl<'a> Batch<'a> {
     pub fn messages(&self) -> Messages<'a> {
         Messages {
             arena: self.arena,
-            records: self.records().iter(),
+            entries: self.entries().iter(),
             context: self.context,
         }
     }
@@ -139,8 +139,8 @@ impl<'a> Batch<'a> {
 
     /// Returns the message at `index`, or `None` if it is out of range.
     pub fn get(&self, index: usize) -> Option<Message<'a>> {
-        let record = self.records().get(index)?;
-        Some(Message::new(self.arena, record, self.context))
+        let entry = self.entries().get(index)?;
+        Some(Message::new(self.arena, entry, self.context))
     }
 
     /// Marks messages `0..n` as processed, so that they are not redelivered if the handler fails.
@@ -160,7 +160,7 @@ impl<'a> Batch<'a> {
         }
         self.done.set(n + 1);
         if let Some(last) = n.checked_sub(1) {
-            (self.on_done)(&self.records[last]);
+            (self.on_done)(&self.entries[last]);
         }
     }
 
@@ -208,8 +208,8 @@ impl<'a> Batch<'a> {
         self.len.set(len.min(self.len()));
     }
 
-    fn records(&self) -> &'a [IndexEntry] {
-        &self.records[..self.len()]
+    fn entries(&self) -> &'a [IndexEntry] {
+        &self.entries[..self.len()]
     }
 
     /// Returns whether `each` stopped early, in which case `Ok` does not cover the remaining
@@ -248,13 +248,13 @@ impl fmt::Debug for Batch<'_> {
 #[derive(Clone, Debug)]
 pub struct Messages<'a> {
     arena: &'a [u8],
-    records: std::slice::Iter<'a, IndexEntry>,
+    entries: std::slice::Iter<'a, IndexEntry>,
     context: &'a MessageContext,
 }
 
 impl<'a> Messages<'a> {
-    fn view(&self, record: &'a IndexEntry) -> Message<'a> {
-        Message::new(self.arena, record, self.context)
+    fn view(&self, entry: &'a IndexEntry) -> Message<'a> {
+        Message::new(self.arena, entry, self.context)
     }
 }
 
@@ -262,17 +262,17 @@ impl<'a> Iterator for Messages<'a> {
     type Item = Message<'a>;
 
     fn next(&mut self) -> Option<Message<'a>> {
-        self.records.next().map(|r| self.view(r))
+        self.entries.next().map(|r| self.view(r))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.records.size_hint()
+        self.entries.size_hint()
     }
 }
 
 impl DoubleEndedIterator for Messages<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.records.next_back().map(|r| self.view(r))
+        self.entries.next_back().map(|r| self.view(r))
     }
 }
 
@@ -295,41 +295,37 @@ impl ExactSizeIterator for Messages<'_> {}
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
     arena: &'a [u8],
-    record: &'a IndexEntry,
+    entry: &'a IndexEntry,
     context: &'a MessageContext,
 }
 
 impl<'a> Message<'a> {
-    pub(crate) fn new(
-        arena: &'a [u8],
-        record: &'a IndexEntry,
-        context: &'a MessageContext,
-    ) -> Self {
+    pub(crate) fn new(arena: &'a [u8], entry: &'a IndexEntry, context: &'a MessageContext) -> Self {
         Self {
             arena,
-            record,
+            entry,
             context,
         }
     }
 
     /// Returns the stream ID, which is unique within the partition and stable across redeliveries.
     pub fn id(&self) -> StreamId {
-        self.record.id
+        self.entry.id
     }
 
     /// Returns the partitioning key, which is empty if none was set.
     pub fn key(&self) -> Text<'a> {
-        Text(self.record.key.of(self.arena))
+        Text(self.entry.key.of(self.arena))
     }
 
     /// Returns the message type set by the publisher.
     pub fn message_type(&self) -> Text<'a> {
-        Text(self.record.message_type.of(self.arena))
+        Text(self.entry.message_type.of(self.arena))
     }
 
     /// Returns the body exactly as published, even if it was stored externally.
     pub fn body(&self) -> &'a [u8] {
-        self.record.body.of(self.arena)
+        self.entry.body.of(self.arena)
     }
 
     /// Returns the correlation ID, which is empty if none was set.
@@ -361,9 +357,9 @@ impl<'a> Message<'a> {
     /// [`body`](Self::body) for its contents.
     pub fn fields(&self) -> Fields<'a> {
         Fields {
-            cursor: Cursor::new(self.arena, self.record.fields as usize),
+            cursor: Cursor::new(self.arena, self.entry.fields as usize),
             arena: self.arena,
-            left: self.record.pairs,
+            left: self.entry.pairs,
         }
     }
 
@@ -372,7 +368,7 @@ impl<'a> Message<'a> {
     /// Only batch handlers see malformed entries, in stream order. With message handlers, such
     /// entries go directly to the error policy.
     pub fn malformed(&self) -> Option<DecodeError> {
-        self.record.malformed
+        self.entry.malformed
     }
 
     /// Returns the topic name.

@@ -12,10 +12,10 @@
 //! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
 //! The tools have their own protocol code, so a bug in the library cannot hide itself.
 
-mod check;
+mod checker;
 mod cluster;
+mod event_log;
 mod listener;
-mod log;
 mod relay;
 mod report;
 mod resp;
@@ -25,11 +25,11 @@ mod stub;
 use std::{io, time::Duration};
 
 pub use self::{
-    check::{Checker, Rules},
+    checker::Checker,
     cluster::PrivateCluster,
-    log::{Event, Kind, Line, Recorder, now_ns},
+    event_log::{Event, Kind, Line, Recorder, now_ns},
     relay::{Direction, Fault, Relay},
-    report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report},
+    report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
     resp::{Client, Reply},
     server::{Aof, Engine, PrivateServer, ServerBuilder},
     stub::{ReceivedCommand, Stub, StubResponse},

@@ -283,9 +283,9 @@ impl Shared {
         for direction in 0..2 {
             let (shared, from) = (Arc::clone(self), Arc::clone(&link.ends[direction]));
             let to = Arc::clone(&link.ends[1 - direction]);
-            let pump = Builder::new().name(format!("relay-{id}-{direction}"));
-            match pump.spawn(move || shared.pump(id, direction, &from, &to)) {
-                Ok(pump) => link.pumps.push(pump),
+            let forward = Builder::new().name(format!("relay-{id}-{direction}"));
+            match forward.spawn(move || shared.forward(id, direction, &from, &to)) {
+                Ok(forward) => link.pumps.push(forward),
                 Err(e) => {
                     drop(state);
                     self.cut(id);
@@ -296,7 +296,7 @@ impl Shared {
         Ok(())
     }
 
-    fn pump(&self, id: u64, direction: usize, mut from: &Socket, to: &Socket) {
+    fn forward(&self, id: u64, direction: usize, mut from: &Socket, to: &Socket) {
         let mut buffer = vec![0; 64 * 1024];
         while let Ok(n @ 1..) = from.read(&mut buffer) {
             let (mut rest, mut since) = (&buffer[..n], clock::now());
@@ -400,8 +400,8 @@ impl Shared {
             link.ends.iter().for_each(|e| end(e));
             let pumps = std::mem::take(&mut link.pumps);
             drop(link);
-            for pump in pumps {
-                let _ = pump.join();
+            for forward in pumps {
+                let _ = forward.join();
             }
         }
     }

@@ -2,7 +2,30 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::check::Rules;
+/// Selects which findings count as faults. By default, all do.
+#[derive(Clone, Debug)]
+pub struct Rules {
+    /// Requires messages with the same key to be handled in ID order.
+    pub ordered: bool,
+    /// Requires each partition to have one owner at a time.
+    pub exclusive: bool,
+    /// Requires a `Published` or `Unknown` event for every handled message. Disable this if
+    /// unrecorded producers also publish to the topic.
+    pub closed: bool,
+    /// The maximum allowed [`Duplicate::exposure`] of a duplicate. Zero forbids all duplicates.
+    pub duplicate_window: Duration,
+}
+
+impl Default for Rules {
+    fn default() -> Self {
+        Self {
+            ordered: true,
+            exclusive: true,
+            closed: true,
+            duplicate_window: Duration::ZERO,
+        }
+    }
+}
 
 /// The number of events of each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

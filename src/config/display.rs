@@ -4,10 +4,10 @@ use std::fmt::Write;
 
 use super::{
     consumer::ConsumerSettings,
-    key::{Section, SettingKey, SettingOrigin},
     problem::printable,
     producer::ProducerSettings,
     root::Settings,
+    section::{Section, SettingKey, SettingOrigin},
     topic::TopicSettings,
 };
 
@@ -44,7 +44,7 @@ fn values<S: Section>(section: &S) -> String {
             (false, [value]) => value.clone(),
             (false, _) => continue,
         };
-        let origin = match section.marks().of(key.name) {
+        let origin = match section.origins().of(key.name) {
             None => "",
             Some(SettingOrigin::File) => " (file)",
             Some(SettingOrigin::Environment) => " (env)",
@@ -77,7 +77,7 @@ fn rows<S: Section>(at: &str, out: &mut String) {
             (key.allowed)(),
             (key.unit)(),
             default_of(key),
-            key.meaning.trim()
+            key.description.trim()
         );
     }
 }

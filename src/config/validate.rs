@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{
     consumer::{ConsumerSettings, Delivery, Instances, OnError, Persist, ReadMode, StartFrom},
-    key::{Section, SettingKey},
     problem::{Problems, not_allowed, printable},
     producer::ProducerSettings,
     root::Settings,
+    section::{Section, SettingKey},
     topic::{TopicSettings, Trim},
 };
 use crate::error::Result;
@@ -296,7 +296,7 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         ("Instances:LeaseTtlMs", "Instances:LeaseTtlSeconds"),
         ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds"),
     ] {
-        if c.is_set(ms) && c.is_set(seconds) && c.marks().of(ms) == c.marks().of(seconds) {
+        if c.is_set(ms) && c.is_set(seconds) && c.origins().of(ms) == c.origins().of(seconds) {
             problems.conflict(
                 at,
                 &[ms, seconds],

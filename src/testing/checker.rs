@@ -15,35 +15,10 @@ use std::{
 };
 
 use super::{
+    event_log::{Event, Kind, Line},
     io_error,
-    log::{Event, Kind, Line},
-    report::{Duplicate, MessageRef, Overlap, Owner, Reorder, Report},
+    report::{Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
 };
-
-/// Selects which findings count as faults. By default, all do.
-#[derive(Clone, Debug)]
-pub struct Rules {
-    /// Requires messages with the same key to be handled in ID order.
-    pub ordered: bool,
-    /// Requires each partition to have one owner at a time.
-    pub exclusive: bool,
-    /// Requires a `Published` or `Unknown` event for every handled message. Disable this if
-    /// unrecorded producers also publish to the topic.
-    pub closed: bool,
-    /// The maximum allowed [`Duplicate::exposure`] of a duplicate. Zero forbids all duplicates.
-    pub duplicate_window: Duration,
-}
-
-impl Default for Rules {
-    fn default() -> Self {
-        Self {
-            ordered: true,
-            exclusive: true,
-            closed: true,
-            duplicate_window: Duration::ZERO,
-        }
-    }
-}
 
 /// Collects events in any order and produces a [`Report`].
 ///
@@ -69,8 +44,8 @@ pub struct Checker {
     keys: Interner<[u8]>,
     owners: Vec<Owner>,
     owner_numbers: HashMap<(u32, u64), u32>,
-    lane_numbers: HashMap<(u32, u32), usize>,
-    lanes: Vec<PartitionHistory>,
+    history_numbers: HashMap<(u32, u32), usize>,
+    histories: Vec<PartitionHistory>,
     /// The number of publishes with an unknown outcome, by topic and key.
     unknown: HashMap<(u32, u32), u64>,
     /// The kill times of each instance.
@@ -133,19 +108,19 @@ impl Checker {
             return;
         }
         let at = (topic, event.partition);
-        let lane = *self.lane_numbers.entry(at).or_insert_with(|| {
-            self.lanes.push(PartitionHistory {
+        let history = *self.history_numbers.entry(at).or_insert_with(|| {
+            self.histories.push(PartitionHistory {
                 topic,
                 partition: event.partition,
                 ..PartitionHistory::default()
             });
-            self.lanes.len() - 1
+            self.histories.len() - 1
         });
-        let lane = &mut self.lanes[lane];
+        let history = &mut self.histories[history];
         let owners = &mut self.owners;
         let mut owner = || {
-            let who = (instance, event.epoch);
-            *self.owner_numbers.entry(who).or_insert_with(|| {
+            let owner = (instance, event.epoch);
+            *self.owner_numbers.entry(owner).or_insert_with(|| {
                 owners.push(Owner {
                     instance: self.instances.name(instance),
                     epoch: event.epoch,
@@ -155,18 +130,18 @@ impl Checker {
         };
         let (message, ns) = (MessageKey { id: event.id, key }, event.time_ns);
         let (count, messages) = match event.kind {
-            Kind::Published => (&mut counts.published, Some(&mut lane.published)),
-            Kind::Skipped => (&mut counts.skipped, Some(&mut lane.settled)),
-            Kind::DeadLettered => (&mut counts.dead_lettered, Some(&mut lane.settled)),
-            Kind::Lost => (&mut counts.lost, Some(&mut lane.settled)),
+            Kind::Published => (&mut counts.published, Some(&mut history.published)),
+            Kind::Skipped => (&mut counts.skipped, Some(&mut history.settled)),
+            Kind::DeadLettered => (&mut counts.dead_lettered, Some(&mut history.settled)),
+            Kind::Lost => (&mut counts.lost, Some(&mut history.settled)),
             Kind::Started => {
-                extend_period(&mut lane.started, owner(), ns);
+                extend_period(&mut history.started, owner(), ns);
                 (&mut counts.started, None)
             }
             Kind::Handled => {
                 let owner = owner();
-                extend_period(&mut lane.periods, owner, ns);
-                lane.handled.push(Handling { message, ns, owner });
+                extend_period(&mut history.periods, owner, ns);
+                history.handled.push(Handling { message, ns, owner });
                 (&mut counts.handled, None)
             }
             Kind::Unknown | Kind::Killed => return,
@@ -208,25 +183,25 @@ impl Checker {
 
     /// Runs all checks. Findings are sorted by topic, partition and ID.
     pub fn finish(mut self) -> Report {
-        let mut lanes = std::mem::take(&mut self.lanes);
-        lanes.sort_by_key(|l| (self.topics.name(l.topic), l.partition));
-        for mut lane in lanes {
-            lane.published.sort_unstable();
-            lane.settled.sort_unstable();
-            lane.handled.sort_unstable();
-            self.find_losses(&lane);
-            self.walk_handled(&lane);
-            self.find_overlaps(&lane);
+        let mut histories = std::mem::take(&mut self.histories);
+        histories.sort_by_key(|h| (self.topics.name(h.topic), h.partition));
+        for mut history in histories {
+            history.published.sort_unstable();
+            history.settled.sort_unstable();
+            history.handled.sort_unstable();
+            self.find_losses(&history);
+            self.check_deliveries(&history);
+            self.find_overlaps(&history);
         }
         self.report
     }
 
-    fn find_losses(&mut self, lane: &PartitionHistory) {
-        let mut handled = lane.handled.iter().map(|h| h.message).peekable();
-        let mut settled = lane.settled.iter().copied().peekable();
-        for message in &lane.published {
-            if !reaches(&mut handled, *message) && !reaches(&mut settled, *message) {
-                let message_ref = self.message_ref(lane, *message);
+    fn find_losses(&mut self, history: &PartitionHistory) {
+        let mut handled = history.handled.iter().map(|h| h.message).peekable();
+        let mut settled = history.settled.iter().copied().peekable();
+        for message in &history.published {
+            if !advance_to(&mut handled, *message) && !advance_to(&mut settled, *message) {
+                let message_ref = self.message_ref(history, *message);
                 self.report.losses.push(message_ref);
             }
         }
@@ -234,23 +209,23 @@ impl Checker {
 
     /// Finds unexpected, duplicated and reordered messages. Only first deliveries count for
     /// ordering.
-    fn walk_handled(&mut self, lane: &PartitionHistory) {
-        let mut published = lane.published.iter().copied().peekable();
+    fn check_deliveries(&mut self, history: &PartitionHistory) {
+        let mut published = history.published.iter().copied().peekable();
         // For each key, the first delivery with the latest timestamp so far.
         let mut latest: HashMap<u32, Handling> = HashMap::new();
-        for same in lane.handled.chunk_by(|a, b| a.message == b.message) {
+        for same in history.handled.chunk_by(|a, b| a.message == b.message) {
             let first = same[0];
-            if !reaches(&mut published, first.message) {
-                self.record_unexpected(lane, first.message);
+            if !advance_to(&mut published, first.message) {
+                self.record_unexpected(history, first.message);
             }
             for again in &same[1..] {
-                let duplicate = self.duplicate(lane, &first, again);
+                let duplicate = self.duplicate(history, &first, again);
                 self.report.duplicates.push(duplicate);
             }
             let latest = latest.entry(first.message.key).or_insert(first);
             if first.ns < latest.ns {
                 self.report.reorders.push(Reorder {
-                    message: self.message_ref(lane, first.message),
+                    message: self.message_ref(history, first.message),
                     overtaken: latest.message.id,
                     duration: Duration::from_nanos(latest.ns - first.ns),
                 });
@@ -260,28 +235,33 @@ impl Checker {
         }
     }
 
-    fn record_unexpected(&mut self, lane: &PartitionHistory, message: MessageKey) {
-        if let Some(n @ 1..) = self.unknown.get_mut(&(lane.topic, message.key)) {
+    fn record_unexpected(&mut self, history: &PartitionHistory, message: MessageKey) {
+        if let Some(n @ 1..) = self.unknown.get_mut(&(history.topic, message.key)) {
             *n -= 1;
             self.report.counts.unknown_handled += 1;
         } else {
-            let message_ref = self.message_ref(lane, message);
+            let message_ref = self.message_ref(history, message);
             self.report.unexpected.push(message_ref);
         }
     }
 
-    fn duplicate(&self, lane: &PartitionHistory, first: &Handling, again: &Handling) -> Duplicate {
+    fn duplicate(
+        &self,
+        history: &PartitionHistory,
+        first: &Handling,
+        again: &Handling,
+    ) -> Duplicate {
         let (first_by, again_by) = (first.owner as usize, again.owner as usize);
         let first_by = self.owners[first_by].clone();
-        let ends = self.instances.known(&first_by.instance);
-        let ends = ends.and_then(|i| self.killed.get(&i));
-        let end = ends
+        let kills = self.instances.get(&first_by.instance);
+        let kills = kills.and_then(|i| self.killed.get(&i));
+        let end = kills
             .into_iter()
             .flatten()
             .filter(|ns| (first.ns..=again.ns).contains(ns));
         let end = end.min().copied().unwrap_or(again.ns);
         Duplicate {
-            message: self.message_ref(lane, first.message),
+            message: self.message_ref(history, first.message),
             first_by,
             again_by: self.owners[again_by].clone(),
             first_ns: first.ns,
@@ -292,37 +272,40 @@ impl Checker {
 
     /// Finds owners that were active after a newer owner started. Owners are ordered by epoch, then
     /// by start time.
-    fn find_overlaps(&mut self, lane: &PartitionHistory) {
-        let periods = if lane.started.is_empty() {
-            &lane.periods
+    fn find_overlaps(&mut self, history: &PartitionHistory) {
+        let periods = if history.started.is_empty() {
+            &history.periods
         } else {
-            &lane.started
+            &history.started
         };
-        let mut periods: Vec<_> = periods.iter().map(|(who, r)| (*who as usize, *r)).collect();
-        periods.sort_by_key(|(who, (first, _))| (self.owners[*who].epoch, *first, *who));
+        let mut periods: Vec<_> = periods
+            .iter()
+            .map(|(owner, r)| (*owner as usize, *r))
+            .collect();
+        periods.sort_by_key(|(owner, (first, _))| (self.owners[*owner].epoch, *first, *owner));
         let mut found = Vec::new();
         let mut newer: Option<(usize, u64)> = None;
-        for (who, (first, last)) in periods.into_iter().rev() {
+        for (owner, (first, last)) in periods.into_iter().rev() {
             if let Some((other, began)) = newer.filter(|(_, began)| last > *began) {
                 found.push(Overlap {
-                    topic: self.topics.name(lane.topic),
-                    partition: lane.partition,
-                    older: self.owners[who].clone(),
+                    topic: self.topics.name(history.topic),
+                    partition: history.partition,
+                    older: self.owners[owner].clone(),
                     newer: self.owners[other].clone(),
                     duration: Duration::from_nanos(last - began),
                 });
             }
             if newer.is_none_or(|(_, began)| first < began) {
-                newer = Some((who, first));
+                newer = Some((owner, first));
             }
         }
         self.report.overlaps.extend(found.into_iter().rev());
     }
 
-    fn message_ref(&self, lane: &PartitionHistory, message: MessageKey) -> MessageRef {
+    fn message_ref(&self, history: &PartitionHistory, message: MessageKey) -> MessageRef {
         MessageRef {
-            topic: self.topics.name(lane.topic),
-            partition: lane.partition,
+            topic: self.topics.name(history.topic),
+            partition: history.partition,
             id: message.id,
             key: self.keys.name(message.key),
         }
@@ -337,7 +320,7 @@ fn extend_period(periods: &mut ActivePeriods, owner: u32, ns: u64) {
 }
 
 /// Advances a sorted iterator to the given message and returns whether it is present.
-fn reaches(
+fn advance_to(
     messages: &mut std::iter::Peekable<impl Iterator<Item = MessageKey>>,
     message: MessageKey,
 ) -> bool {
@@ -366,7 +349,7 @@ where
     Arc<T>: for<'a> From<&'a T> + Borrow<T>,
 {
     fn intern(&mut self, name: &T) -> u32 {
-        if let Some(n) = self.known(name) {
+        if let Some(n) = self.get(name) {
             return n;
         }
         let (n, name) = (self.names.len() as u32, Arc::<T>::from(name));
@@ -375,7 +358,7 @@ where
         n
     }
 
-    fn known(&self, name: &T) -> Option<u32> {
+    fn get(&self, name: &T) -> Option<u32> {
         self.numbers.get(name).copied()
     }
 

@@ -76,7 +76,7 @@ pub(crate) struct SettingKey<S> {
     /// The field of `S` that holds it.
     #[cfg(test)]
     pub(crate) field: &'static str,
-    pub(crate) meaning: &'static str,
+    pub(crate) description: &'static str,
     pub(crate) unit: fn() -> &'static str,
     pub(crate) allowed: fn() -> String,
     pub(crate) is_list: bool,
@@ -91,11 +91,11 @@ pub(crate) struct SettingKey<S> {
 
 /// A struct of settings made by [`section!`].
 pub(crate) trait Section: Default + 'static {
-    const PLACE: SectionKind;
+    const KIND: SectionKind;
     const KEYS: &'static [SettingKey<Self>];
 
-    fn marks(&self) -> &Origins;
-    fn marks_mut(&mut self) -> &mut Origins;
+    fn origins(&self) -> &Origins;
+    fn origins_mut(&mut self) -> &mut Origins;
 
     /// Returns whether the key was set explicitly, even to its default.
     fn is_set(&self, name: &str) -> bool {
@@ -105,7 +105,7 @@ pub(crate) trait Section: Default + 'static {
             let value = (key.get)(self);
             // A directly assigned field has no recorded origin.
             !value.is_empty()
-                && (self.marks().of(name).is_some() || value != (key.get)(&Self::default()))
+                && (self.origins().of(name).is_some() || value != (key.get)(&Self::default()))
         })
     }
 }
@@ -118,7 +118,7 @@ pub(crate) trait Section: Default + 'static {
 macro_rules! section {
     (
         $(#[$attr:meta])*
-        pub struct $name:ident in $place:ident {
+        pub struct $name:ident in $kind:ident {
             $(
                 $(#[doc = $doc:literal])+
                 $field:ident: $ty:ty = $default:expr, $key:literal $(| $alias:literal)?, $codec:expr
@@ -132,7 +132,7 @@ macro_rules! section {
         pub struct $name {
             $( $(#[doc = $doc])+ pub $field: $ty, )*
             $( $( $(#[$pattr])* $pvis $pfield: $pty, )* )?
-            marks: $crate::config::Origins,
+            origins: $crate::config::Origins,
         }
 
         impl Default for $name {
@@ -140,7 +140,7 @@ macro_rules! section {
                 Self {
                     $( $field: $default, )*
                     $( $( $pfield: Default::default(), )* )?
-                    marks: Default::default(),
+                    origins: Default::default(),
                 }
             }
         }
@@ -150,14 +150,14 @@ macro_rules! section {
         }
 
         impl $crate::config::Section for $name {
-            const PLACE: $crate::config::SectionKind = $crate::config::SectionKind::$place;
+            const KIND: $crate::config::SectionKind = $crate::config::SectionKind::$kind;
             const KEYS: &'static [$crate::config::SettingKey<Self>] = &[
                 $( $crate::config::SettingKey {
                     name: $key,
                     alias: section!(@alias $($alias)?),
                     #[cfg(test)]
                     field: stringify!($field),
-                    meaning: concat!($($doc),+),
+                    description: concat!($($doc),+),
                     unit: || $codec.unit(),
                     allowed: || $codec.allowed(),
                     is_list: $crate::config::is_list(&$codec),
@@ -168,12 +168,12 @@ macro_rules! section {
                 }, )*
             ];
 
-            fn marks(&self) -> &$crate::config::Origins {
-                &self.marks
+            fn origins(&self) -> &$crate::config::Origins {
+                &self.origins
             }
 
-            fn marks_mut(&mut self) -> &mut $crate::config::Origins {
-                &mut self.marks
+            fn origins_mut(&mut self) -> &mut $crate::config::Origins {
+                &mut self.origins
             }
         }
     };
@@ -187,7 +187,7 @@ macro_rules! section {
         #[must_use]
         pub fn $field(mut self, $arg: $argty) -> Self {
             self.$field = $conv;
-            self.marks.set($key, $crate::config::SettingOrigin::Code);
+            self.origins.set($key, $crate::config::SettingOrigin::Code);
             self
         }
     };
