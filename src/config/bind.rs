@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, mem};
 
 use super::{
+    codec::{Flag, SettingCodec},
     compat,
     compat::{KeySupport, USE_CONSUMER_GROUP},
     consumer::Delivery,
@@ -47,6 +48,21 @@ struct Binder<'a> {
 }
 
 impl Binder<'_> {
+    /// Reports an invalid pair, naming the environment variable it came from.
+    fn reject(&mut self, path: String, pair: &Pair, text: &str) {
+        let text = match &pair.variable {
+            Some(name) => &format!("{text} (environment variable {})", printable(name)),
+            None => text,
+        };
+        self.problems.reject(path, text);
+    }
+
+    fn warn(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
     /// Finds the section a pair belongs to.
     fn bind(&mut self, s: &mut Settings, pair: &Pair) {
         let first = pair.path.first().map_or("", |first| first);
@@ -96,24 +112,17 @@ impl Binder<'_> {
         let path = format!("Streams:Consumers[{number}]:{USE_CONSUMER_GROUP}");
         let delivery = match (&pair.leaf, below) {
             (Leaf::Null, []) => return,
-            (Leaf::Text(text), []) if text.trim().eq_ignore_ascii_case("true") => {
-                Delivery::WorkQueue
-            }
-            (Leaf::Text(text), []) if text.trim().eq_ignore_ascii_case("false") => {
-                Delivery::Ordered
-            }
+            (Leaf::Text(text), []) if Flag.read(text) == Some(true) => Delivery::WorkQueue,
+            (Leaf::Text(text), []) if Flag.read(text) == Some(false) => Delivery::Ordered,
             _ => {
-                return self
-                    .problems
-                    .reject(path, &with_variable(pair, "must be true or false"));
+                return self.reject(path, pair, "must be true or false");
             }
         };
         if consumer.delivery.is_queue() != delivery.is_queue() {
             match consumer.origins().of("Delivery") {
                 Some(origin) if origin > self.origin => {}
                 Some(origin) if origin == self.origin => {
-                    let text = with_variable(pair, "contradicts Delivery; remove one of them");
-                    return self.problems.reject(path, &text);
+                    return self.reject(path, pair, "contradicts Delivery; remove one of them");
                 }
                 _ => {
                     consumer.delivery = delivery;
@@ -125,9 +134,7 @@ impl Binder<'_> {
             "an obsolete setting is in use (event=setting_obsolete key={USE_CONSUMER_GROUP}); \
              replace it with Delivery {delivery:?}"
         );
-        if !self.warnings.contains(&warning) {
-            self.warnings.push(warning);
-        }
+        self.warn(warning);
     }
 
     /// Returns the list entry with index `number`, appending one if it is the next index.
@@ -190,17 +197,13 @@ impl Binder<'_> {
             KeySupport::Accepted => {}
             KeySupport::Ignored(key, reason) => {
                 let text = format!("{}:{key} has no effect: {reason}", S::KIND.pattern());
-                if !self.warnings.contains(&text) {
-                    self.warnings.push(text);
-                }
+                self.warn(text);
             }
-            KeySupport::Rejected(reason) => {
-                self.problems.reject(path, &with_variable(pair, reason))
-            }
+            KeySupport::Rejected(reason) => self.reject(path, pair, reason),
             KeySupport::Unknown => {
                 let (intended, text) = explain_unknown_key::<S>(at, rest);
                 self.problems.failed.extend(intended);
-                self.problems.reject(path, &with_variable(pair, &text));
+                self.reject(path, pair, &text);
             }
         }
     }
@@ -219,7 +222,7 @@ impl Binder<'_> {
             [part] if key.is_list && index(part).is_some() => index(part),
             _ => {
                 let text = format!("has no nested keys; expected {}", (key.allowed)());
-                return self.problems.reject(path, &with_variable(pair, &text));
+                return self.reject(path, pair, &text);
             }
         };
         let text = match &pair.leaf {
@@ -233,8 +236,7 @@ impl Binder<'_> {
         };
         let target = item.map_or_else(|| path.clone(), |i| format!("{path}[{i}]"));
         if !self.problems.seen.insert(target.clone()) {
-            let text = with_variable(pair, "is set twice; remove one");
-            return self.problems.reject(target, &text);
+            return self.reject(target, pair, "is set twice; remove one");
         }
         let overridden = section
             .origins()
@@ -247,8 +249,7 @@ impl Binder<'_> {
             (true, Some(_)) => true,
         };
         if !is_valid {
-            let text = with_variable(pair, &not_allowed(key, text));
-            self.problems.reject(path, &text);
+            self.reject(path, pair, &not_allowed(key, text));
         } else if !overridden && !(key.get)(section).is_empty() {
             section.origins_mut().set(key.name, self.origin);
         }
@@ -267,12 +268,8 @@ fn resolve_topic_name(known: &BTreeMap<String, TopicSettings>, name: &str) -> St
 /// Returns the key that `path` starts with, and the rest of the path.
 fn find<S: Section>(path: &[String]) -> Option<(&'static SettingKey<S>, &[String])> {
     S::KEYS.iter().find_map(|key| {
-        let names = [Some(key.name), key.alias];
-        let mut below = names
-            .into_iter()
-            .flatten()
-            .filter_map(|name| strip(name, path));
-        below.next().map(|below| (key, below))
+        let below = key.names().find_map(|name| strip(name, path))?;
+        Some((key, below))
     })
 }
 
@@ -297,13 +294,6 @@ fn is_below(name: &str, path: &[String]) -> bool {
             .all(|(a, b)| a.eq_ignore_ascii_case(b))
 }
 
-fn with_variable(pair: &Pair, text: &str) -> String {
-    match &pair.variable {
-        Some(name) => format!("{text} (environment variable {})", printable(name)),
-        None => text.into(),
-    }
-}
-
 /// Returns the probably intended path, if any, and an error message for an unknown key.
 fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
     let given = rest.join(":");
@@ -313,10 +303,7 @@ fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>
             format!("is in the wrong section; move it under {section}"),
         );
     }
-    let own = S::KEYS
-        .iter()
-        .flat_map(|k| [Some(k.name), k.alias])
-        .flatten();
+    let own = S::KEYS.iter().flat_map(SettingKey::names);
     let sections = SECTIONS
         .into_iter()
         .filter(|_| S::KIND == SectionKind::Root);

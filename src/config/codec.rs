@@ -102,32 +102,28 @@ impl SettingCodec for Fraction {
 
 /// A duration, written as a bounded integer in a fixed unit.
 pub(crate) struct DurationCodec {
-    unit: &'static str,
     nanos: u64,
     limits: Integer<u64>,
 }
 
 pub(crate) const fn millis(min: u64, max: u64) -> DurationCodec {
     DurationCodec {
-        unit: "milliseconds",
         nanos: 1_000_000,
-        limits: Integer("", min, max),
+        limits: Integer("milliseconds", min, max),
     }
 }
 
 pub(crate) const fn seconds(min: u64, max: u64) -> DurationCodec {
     DurationCodec {
-        unit: "seconds",
         nanos: 1_000_000_000,
-        limits: Integer("", min, max),
+        limits: Integer("seconds", min, max),
     }
 }
 
 pub(crate) const fn micros(min: u64, max: u64) -> DurationCodec {
     DurationCodec {
-        unit: "microseconds",
         nanos: 1000,
-        limits: Integer("", min, max),
+        limits: Integer("microseconds", min, max),
     }
 }
 
@@ -139,7 +135,7 @@ impl SettingCodec for DurationCodec {
     }
 
     fn unit(&self) -> &'static str {
-        self.unit
+        self.limits.unit()
     }
 
     fn read(&self, text: &str) -> Option<Duration> {

@@ -6,30 +6,8 @@ use super::section::SectionKind;
 /// The obsolete spelling of `Delivery`. It is bound after all other keys of its source.
 pub(super) const USE_CONSUMER_GROUP: &str = "UseConsumerGroup";
 
-/// A key that is rejected unless its value is a no-op.
-struct UnsupportedKey {
-    section: SectionKind,
-    /// Also matches nested keys.
-    key: &'static str,
-    /// Values that match this crate's behaviour.
-    harmless: &'static [&'static str],
-    reason: &'static str,
-}
-
-const UNSUPPORTED: &[UnsupportedKey] = &[UnsupportedKey {
-    section: SectionKind::Consumers,
-    key: "ResetOnStart",
-    harmless: &["false"],
-    reason: "refused, since every restart would handle everything again; \
-              set StartFrom to Beginning, which is applied once, or reset the position by hand",
-}];
-
-/// Keys that bind and do nothing, with the reason.
-const IGNORED: &[(SectionKind, &str, &str)] = &[(
-    SectionKind::Consumers,
-    "ReaderThreads",
-    "each partition has a thread of its own",
-)];
+const RESET_ON_START: &str = "ResetOnStart";
+const READER_THREADS: &str = "ReaderThreads";
 
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum KeySupport {
@@ -42,46 +20,23 @@ pub(super) enum KeySupport {
 }
 
 pub(super) fn classify(section: SectionKind, key: &str, value: Option<&str>) -> KeySupport {
-    if key_matches(SectionKind::Consumers, USE_CONSUMER_GROUP, section, key) {
-        return KeySupport::Accepted;
+    let is_enabled = value.is_some_and(|v| !v.trim().eq_ignore_ascii_case("false"));
+    match names(section).find(|name| name.eq_ignore_ascii_case(key)) {
+        Some(RESET_ON_START) if is_enabled => KeySupport::Rejected(
+            "refused, because every restart would reprocess all messages; set StartFrom to \
+             Beginning, which is applied once, or reset the position manually",
+        ),
+        Some(key @ READER_THREADS) => KeySupport::Ignored(key, "each partition has its own thread"),
+        Some(_) => KeySupport::Accepted,
+        None => KeySupport::Unknown,
     }
-    let refused = UNSUPPORTED
-        .iter()
-        .find(|r| key_matches(r.section, r.key, section, key));
-    let ignored = IGNORED
-        .iter()
-        .find(|(p, k, _)| key_matches(*p, k, section, key));
-    let harmless = |r: &UnsupportedKey| {
-        value.is_none_or(|v| r.harmless.iter().any(|h| h.eq_ignore_ascii_case(v.trim())))
-    };
-    match (refused, ignored) {
-        (Some(r), _) if !harmless(r) => KeySupport::Rejected(r.reason),
-        (_, Some((_, key, reason))) => KeySupport::Ignored(key, reason),
-        (Some(_), None) => KeySupport::Accepted,
-        (None, None) => KeySupport::Unknown,
-    }
-}
-
-fn key_matches(
-    section: SectionKind,
-    name: &str,
-    other_section: SectionKind,
-    other_name: &str,
-) -> bool {
-    section == other_section && name.eq_ignore_ascii_case(other_name)
 }
 
 /// Returns the compatibility keys of a section, for spelling suggestions.
 pub(super) fn names(section: SectionKind) -> impl Iterator<Item = &'static str> {
-    let refused = UNSUPPORTED
-        .iter()
-        .filter(move |r| r.section == section)
-        .map(|r| r.key);
-    let ignored = IGNORED.iter().filter(move |(p, _, _)| *p == section);
-    let obsolete = (section == SectionKind::Consumers).then_some(USE_CONSUMER_GROUP);
-    refused
-        .chain(ignored.map(|(_, key, _)| *key))
-        .chain(obsolete)
+    [RESET_ON_START, READER_THREADS, USE_CONSUMER_GROUP]
+        .into_iter()
+        .filter(move |_| section == SectionKind::Consumers)
 }
 
 #[cfg(test)]

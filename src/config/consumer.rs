@@ -334,8 +334,8 @@ choices! {
         ///
         /// Acts as `AllGroups`, with a warning, once a periodic `SCAN` finds a `RedisEvents` consumer on the topic.
         Immediate,
-        /// They are deleted within a second or two of having been finished by every consumer of the topic that is
-        /// known here: those of this library, `RedisEvents` consumers, and all groups. Each deletion follows a `SCAN` for
+        /// Entries are deleted a second or two after every known consumer of the topic has processed
+        /// them: those of this library, `RedisEvents` consumers, and all groups. Each deletion follows a `SCAN` for
         /// consumers, so it is less frequent on a server with many keys (about once a minute for a million).
         AllGroups,
     }

@@ -11,10 +11,10 @@ use super::{
     topic::TopicSettings,
     url::{ConnectOptions, ConnectionString},
 };
-use crate::error::{Error, Result};
-
-/// The RedisEvents default key prefix.
-const DEFAULT_PREFIX: &str = "re:";
+use crate::{
+    error::{Error, Result},
+    wire::DEFAULT_PREFIX,
+};
 
 section! {
     /// The complete configuration of a service.

@@ -1,7 +1,7 @@
 //! The [`section!`] macro, which generates a settings struct, its defaults, setters and key table
 //! from one declaration.
 
-use std::fmt;
+use std::collections::BTreeMap;
 
 /// The source of a value, in increasing order of precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -13,37 +13,26 @@ pub(crate) enum SettingOrigin {
 
 /// Records which keys were set and by which source. Always compares equal, so that sections compare
 /// by value.
-#[derive(Clone, Default)]
-pub(crate) struct Origins(Vec<(&'static str, SettingOrigin)>);
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Origins(BTreeMap<&'static str, SettingOrigin>);
 
 impl Origins {
     pub(crate) fn of(&self, key: &str) -> Option<SettingOrigin> {
-        self.0.iter().find(|(k, _)| *k == key).map(|(_, o)| *o)
+        self.0.get(key).copied()
     }
 
     pub(crate) fn clear(&mut self, key: &str) {
-        self.0.retain(|(k, _)| *k != key);
+        self.0.remove(key);
     }
 
     pub(crate) fn set(&mut self, key: &'static str, origin: SettingOrigin) {
-        match self.0.iter_mut().find(|(k, _)| *k == key) {
-            Some((_, o)) => *o = origin,
-            None => self.0.push((key, origin)),
-        }
+        self.0.insert(key, origin);
     }
 }
 
 impl PartialEq for Origins {
     fn eq(&self, _: &Self) -> bool {
         true
-    }
-}
-
-impl fmt::Debug for Origins {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map()
-            .entries(self.0.iter().map(|(k, o)| (k, o)))
-            .finish()
     }
 }
 
@@ -87,6 +76,13 @@ pub(crate) struct SettingKey<S> {
     pub(crate) get: fn(&S) -> Vec<String>,
     /// Like `get`, with secrets masked.
     pub(crate) show: fn(&S) -> Vec<String>,
+}
+
+impl<S> SettingKey<S> {
+    /// Returns the name, then the alias.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+        [self.name].into_iter().chain(self.alias)
+    }
 }
 
 /// A struct of settings made by [`section!`].

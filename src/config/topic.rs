@@ -26,8 +26,8 @@ section! {
         /// `AllowUntrimmed` or the Development environment.
         /// Recorded with the topic, like `MaxLen`.
         trim: Trim = Trim::Approx, "Trim", choice::<Trim>();
-        /// How long messages are kept, at least: older ones are deleted by the background trimmer, but for what a
-        /// consumer has yet to read. Needs `MaxLen`, which goes on to apply. Unset: the topic's recorded age, if any.
+        /// Minimum age of messages that the background trimmer deletes. It keeps messages that a
+        /// consumer has not read. Requires `MaxLen`, which still applies. Unset: the topic's recorded age, if any.
         /// Recorded with the topic, like `MaxLen`.
         retention: Option<Duration> = None, "RetentionSeconds", Opt(seconds(1, 3650 * DAY)),
             set(age: Duration) Some(age);

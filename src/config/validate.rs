@@ -7,10 +7,18 @@ use super::{
     problem::{Problems, not_allowed, printable},
     producer::ProducerSettings,
     root::Settings,
-    section::{Section, SettingKey},
+    section::Section,
     topic::{TopicSettings, Trim},
 };
 use crate::error::Result;
+
+/// Settings that apply only where partitions are leased.
+const LEASE_KEYS: [&str; 4] = [
+    "Instances:MaxPartitions",
+    "Instances:PartitionModulo",
+    "Instances:PartitionRemainder",
+    "HandOverWhenStalled",
+];
 
 impl Settings {
     /// Validates the settings without contacting a server, and returns any warnings.
@@ -32,47 +40,60 @@ impl Settings {
 /// Adds all validation errors to `problems`, skipping environment-dependent checks until the
 /// environment is known.
 pub(super) fn validate(s: &Settings, environment_known: bool, problems: &mut Problems) {
-    check_ranges(s, "Streams", problems);
-    if s.key_prefix.trim().is_empty() {
-        problems.conflict(
-            "Streams",
-            &["KeyPrefix"],
-            "is blank; set a prefix, or remove it to use the default",
-        );
-    }
+    let text = "is blank; set a prefix, or remove it to use the default";
+    Validator::new(s, "Streams".into(), problems).require("KeyPrefix", &s.key_prefix, text);
     for (name, topic) in &s.topics {
         check_topic(s, name, topic, environment_known, problems);
     }
     for (i, consumer) in s.consumers.iter().enumerate() {
-        check_consumer(&format!("Streams:Consumers[{i}]"), consumer, problems);
+        check_consumer(format!("Streams:Consumers[{i}]"), consumer, problems);
     }
     for (i, producer) in s.producers.iter().enumerate() {
-        check_producer(&format!("Streams:Producers[{i}]"), producer, problems);
+        check_producer(format!("Streams:Producers[{i}]"), producer, problems);
     }
     check_duplicates(s, problems);
 }
 
-/// Checks the range of values set in code, which bypass the codecs.
-fn check_ranges<S: Section>(section: &S, at: &str, problems: &mut Problems) {
-    let is_valid = |key: &SettingKey<S>, item, value: &str| {
-        let mut scratch = S::default();
-        (0..item).for_each(|i| {
-            (key.put)(&mut scratch, Some(i), "");
-        });
-        (key.put)(&mut scratch, key.is_list.then_some(item), value)
-    };
-    for key in S::KEYS {
-        for (i, value) in (key.get)(section).iter().enumerate() {
-            if !is_valid(key, i, value) {
-                problems.reject(format!("{at}:{}", key.name), &not_allowed(key, value));
-            }
-        }
-    }
+/// Reports the problems of one section.
+struct Validator<'a, S> {
+    section: &'a S,
+    path: String,
+    problems: &'a mut Problems,
 }
 
-fn require_topic(topic: &str, at: &str, problems: &mut Problems) {
-    if topic.trim().is_empty() {
-        problems.conflict(at, &["Topic"], "is missing or blank; name the topic");
+impl<'a, S: Section> Validator<'a, S> {
+    /// Starts by checking the range of values set in code, which bypass the codecs.
+    fn new(section: &'a S, path: String, problems: &'a mut Problems) -> Self {
+        let mut scratch = S::default();
+        for key in S::KEYS {
+            for (i, value) in (key.get)(section).iter().enumerate() {
+                if !(key.put)(&mut scratch, key.is_list.then_some(i), value) {
+                    problems.reject(format!("{path}:{}", key.name), &not_allowed(key, value));
+                }
+            }
+        }
+        Self {
+            section,
+            path,
+            problems,
+        }
+    }
+
+    fn conflict(&mut self, keys: &[&str], text: &str) {
+        self.problems.conflict(&self.path, keys, text);
+    }
+
+    /// Rejects each of `keys` that is set, because the value of `cause` disables it.
+    fn no_effect(&mut self, keys: &[&str], cause: &str, text: &str) {
+        for key in keys.iter().filter(|key| self.section.is_set(key)) {
+            self.conflict(&[key, cause], &format!("has no effect {text}"));
+        }
+    }
+
+    fn require(&mut self, key: &str, value: &str, text: &str) {
+        if value.trim().is_empty() {
+            self.conflict(&[key], text);
+        }
     }
 }
 
@@ -83,37 +104,28 @@ fn check_topic(
     environment_known: bool,
     problems: &mut Problems,
 ) {
-    let at = format!("Streams:Topics:{}", printable(name));
-    check_ranges(topic, &at, problems);
+    let path = format!("Streams:Topics:{}", printable(name));
+    let mut v = Validator::new(topic, path, problems);
     if name.trim().is_empty() {
-        problems.reject(at, "has a blank name; name the topic");
-        return;
+        return v
+            .problems
+            .reject(v.path, "has a blank name; name the topic");
     }
-    if topic.partitioner.trim().is_empty() {
-        problems.conflict(
-            &at,
-            &["Partitioner"],
-            "is blank; name a partitioner, or remove it to use xxh3",
-        );
+    let text = "is blank; name a partitioner, or remove it to use xxh3";
+    v.require("Partitioner", &topic.partitioner, text);
+    if !topic.claim_check {
+        let keys = ["PayloadInlineMax", "PayloadTtlSeconds"];
+        let text = "while ClaimCheck is false; remove it or set ClaimCheck to true";
+        v.no_effect(&keys, "ClaimCheck", text);
     }
-    for key in ["PayloadInlineMax", "PayloadTtlSeconds"] {
-        if topic.is_set(key) && !topic.claim_check {
-            problems.conflict(
-                &at,
-                &[key, "ClaimCheck"],
-                "has no effect while ClaimCheck is false; remove it or set ClaimCheck to true",
-            );
-        }
-    }
-    check_retention(&at, topic, problems);
+    check_retention(topic, &mut v);
     if topic.trim != Trim::None {
         return;
     }
     let environment = s.environment.as_deref().unwrap_or("Production");
     let allowed = s.allow_untrimmed || environment.eq_ignore_ascii_case("Development");
     if environment_known && !allowed {
-        problems.conflict(
-            &at,
+        v.conflict(
             &["Trim"],
             &format!(
                 "None lets the topic grow until the server is full, and the environment is \
@@ -123,36 +135,28 @@ fn check_topic(
             ),
         );
     }
-    if topic.is_set("MaxLen") {
-        problems.conflict(
-            &at,
-            &["MaxLen", "Trim"],
-            "has no effect while Trim is None; remove one of the two",
-        );
-    }
+    let text = "while Trim is None; remove one of the two";
+    v.no_effect(&["MaxLen"], "Trim", text);
 }
 
-fn check_retention(at: &str, topic: &TopicSettings, problems: &mut Problems) {
+fn check_retention(topic: &TopicSettings, v: &mut Validator<'_, TopicSettings>) {
     let Some(age) = topic.retention else {
         return;
     };
     if topic.trim == Trim::None {
-        problems.conflict(
-            at,
+        v.conflict(
             &["RetentionSeconds", "Trim"],
             "has no effect while Trim is None; remove one of the two",
         );
     } else if !topic.is_set("MaxLen") {
-        problems.conflict(
-            at,
+        v.conflict(
             &["RetentionSeconds", "MaxLen"],
             "needs MaxLen, which is not configured; its default of 10000 could trim messages \
              early, so set MaxLen to the number of messages expected in the retention period",
         );
     }
     if topic.claim_check && topic.payload_ttl < age {
-        problems.conflict(
-            at,
+        v.conflict(
             &["PayloadTtlSeconds", "RetentionSeconds"],
             &format!(
                 "external payloads expire after {:?} but messages are retained for {age:?}, \
@@ -182,58 +186,47 @@ fn retention_warning(name: &str, topic: &TopicSettings) -> Option<String> {
     Some(format!("Streams:Topics:{}:{reason}", printable(name)))
 }
 
-fn check_consumer(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
-    check_ranges(c, at, problems);
+fn check_consumer(path: String, c: &ConsumerSettings, problems: &mut Problems) {
+    let v = &mut Validator::new(c, path, problems);
     let c = &mut c.clone();
     c.clear_ignored();
-    require_topic(&c.topic, at, problems);
-    check_start(at, c, problems);
-    check_persist(at, c, problems);
-    check_instances(at, c, problems);
-    check_dead_lettering(at, c, problems);
-    check_delivery(at, c, problems);
+    v.section = c;
+    v.require("Topic", &c.topic, "is missing or blank; name the topic");
+    check_start(c, v);
+    check_persist(c, v);
+    check_instances(c, v);
+    check_dead_lettering(c, v);
+    check_delivery(c, v);
     for (key, mode) in [
         ("MaxIdleDelayMs", ReadMode::Poll),
         ("BlockMs", ReadMode::Block),
         ("SpinMicros", ReadMode::Block),
     ] {
-        if c.is_set(key) && c.read_mode != mode {
-            problems.conflict(
-                at,
-                &[key, "ReadMode"],
-                &format!("has no effect unless ReadMode is {mode:?}; remove it or change ReadMode"),
-            );
+        if c.read_mode != mode {
+            let text = format!("unless ReadMode is {mode:?}; remove it or change ReadMode");
+            v.no_effect(&[key], "ReadMode", &text);
         }
     }
 }
 
-fn check_producer(at: &str, p: &ProducerSettings, problems: &mut Problems) {
-    check_ranges(p, at, problems);
-    require_topic(&p.topic, at, problems);
+fn check_producer(path: String, p: &ProducerSettings, problems: &mut Problems) {
+    let mut v = Validator::new(p, path, problems);
+    v.require("Topic", &p.topic, "is missing or blank; name the topic");
     // If unset, the application may still create a buffered publisher.
-    if p.buffered != Some(false) {
-        return;
-    }
-    for key in ProducerSettings::BUFFER_KEYS {
-        if p.is_set(key) {
-            problems.conflict(
-                at,
-                &[key, "Buffered"],
-                "has no effect while Buffered is false; remove it or set Buffered to true",
-            );
-        }
+    if p.buffered == Some(false) {
+        let text = "while Buffered is false; remove it or set Buffered to true";
+        v.no_effect(&ProducerSettings::BUFFER_KEYS, "Buffered", text);
     }
 }
 
-fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
+fn check_start(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
     let by_date = |start| start == StartFrom::Date;
     for (key, start) in [
         ("StartFrom", c.start_from),
         ("StartFromWhenMissing", c.start_from_when_missing),
     ] {
         if by_date(start) && c.start_from_date.is_none() {
-            problems.conflict(
-                at,
+            v.conflict(
                 &[key, "StartFromDate"],
                 "is Date but StartFromDate is not set; set it, such as 2026-01-31T08:00:00Z",
             );
@@ -241,24 +234,21 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     }
     if c.start_from_date.is_some() && !by_date(c.start_from) && !by_date(c.start_from_when_missing)
     {
-        problems.conflict(
-            at,
+        v.conflict(
             &["StartFromDate", "StartFrom", "StartFromWhenMissing"],
             "has no effect while neither StartFrom nor StartFromWhenMissing is Date; \
              set one of them to Date or remove it",
         );
     }
     if c.start_from_when_missing == StartFrom::Stored {
-        problems.conflict(
-            at,
+        v.conflict(
             &["StartFromWhenMissing"],
             "cannot be Stored, because it applies only when no position is stored; use \
              Beginning, Now or Date",
         );
     }
     if c.persist == Persist::None && c.start_from == StartFrom::Stored {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Persist", "StartFrom"],
             "None stores no position, but StartFrom Stored needs one; set StartFrom to \
              Beginning, Now or Date, or Persist to AsyncBatch",
@@ -266,47 +256,32 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     }
 }
 
-fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
+fn check_instances(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
     const STATIC: [&str; 4] = [
         "Instances:Count",
         "Instances:Index",
         "ContestedGraceSeconds",
         "ContestedRecheckSeconds",
     ];
-    const LEASE: [&str; 4] = [
-        "Instances:MaxPartitions",
-        "Instances:PartitionModulo",
-        "Instances:PartitionRemainder",
-        "HandOverWhenStalled",
-    ];
     let (others, needs) = match c.instances {
         Instances::Lease => (STATIC, Instances::Static),
-        Instances::Static => (LEASE, Instances::Lease),
+        Instances::Static => (LEASE_KEYS, Instances::Lease),
     };
-    for key in others.into_iter().filter(|key| c.is_set(key)) {
-        problems.conflict(
-            at,
-            &[key, "Instances:Mode"],
-            &format!(
-                "has no effect unless Instances:Mode is {needs:?}; remove it or change the mode"
-            ),
-        );
-    }
+    let text = format!("unless Instances:Mode is {needs:?}; remove it or change the mode");
+    v.no_effect(&others, "Instances:Mode", &text);
     for (ms, seconds) in [
         ("Instances:LeaseTtlMs", "Instances:LeaseTtlSeconds"),
         ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds"),
     ] {
         if c.is_set(ms) && c.is_set(seconds) && c.origins().of(ms) == c.origins().of(seconds) {
-            problems.conflict(
-                at,
+            v.conflict(
                 &[ms, seconds],
                 "is set in both milliseconds and seconds; remove one",
             );
         }
     }
     if c.effective_lease_renew() >= c.effective_lease_ttl() {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Instances:LeaseRenewMs", "Instances:LeaseTtlMs"],
             &format!(
                 "leases that last {:?} cannot be renewed every {:?}; use an interval of at \
@@ -317,8 +292,7 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         );
     }
     if c.partition_remainder >= c.partition_modulo {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Instances:PartitionRemainder", "Instances:PartitionModulo"],
             "matches no partition; it must be less than Instances:PartitionModulo",
         );
@@ -326,22 +300,20 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     if let (Some(index), Some(count)) = (c.instances_index, c.instances_count)
         && index >= count
     {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Instances:Index", "Instances:Count"],
             &format!("{index} is out of range for {count} instances, which are numbered from 0"),
         );
     }
     if c.hand_over_when_stalled && c.stalled.is_zero() {
-        problems.conflict(
-            at,
+        v.conflict(
             &["HandOverWhenStalled", "StalledSeconds"],
             "has no effect while StalledSeconds is 0; set it, or remove this",
         );
     }
 }
 
-fn check_dead_lettering(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
+fn check_dead_lettering(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
     const DEAD_LETTER_KEYS: [&str; 4] = [
         "Park:Attempts",
         "Park:BackoffBaseMs",
@@ -349,16 +321,10 @@ fn check_dead_lettering(at: &str, c: &ConsumerSettings, problems: &mut Problems)
         "Park:JitterPercent",
     ];
     if c.on_error != OnError::DeadLetter {
-        for key in DEAD_LETTER_KEYS.into_iter().filter(|key| c.is_set(key)) {
-            problems.conflict(
-                at,
-                &[key, "OnError"],
-                "has no effect unless OnError is DeadLetter; remove it or set OnError to DeadLetter",
-            );
-        }
+        let text = "unless OnError is DeadLetter; remove it or set OnError to DeadLetter";
+        v.no_effect(&DEAD_LETTER_KEYS, "OnError", text);
     } else if c.dead_letter_backoff_max < c.dead_letter_backoff_base {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Park:BackoffMaxMs", "Park:BackoffBaseMs"],
             &format!(
                 "the maximum backoff ({:?}) is less than the initial backoff ({:?}); raise \
@@ -370,13 +336,18 @@ fn check_dead_lettering(at: &str, c: &ConsumerSettings, problems: &mut Problems)
 }
 
 /// Rejects settings that do not apply to the delivery mode.
-fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
-    const ORDERED: [&str; 5] = [
+fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+    const ORDERED: [&str; 4] = [
         "Persist",
         "PositionAhead",
         "Backpressure:Enabled",
         "Backpressure:Capacity",
-        "Instances:Mode",
+    ];
+    const RETRY: [&str; 4] = [
+        "Retry:Attempts",
+        "Retry:BackoffBaseMs",
+        "Retry:BackoffMaxMs",
+        "Retry:JitterPercent",
     ];
     const QUEUES: [&str; 5] = [
         "Claim:IdleMs",
@@ -385,98 +356,58 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         "DegradedPendingSeconds",
         "DegradedDeliveries",
     ];
-    const ASSIGNMENT: [&str; 4] = [
-        "Instances:MaxPartitions",
-        "Instances:PartitionModulo",
-        "Instances:PartitionRemainder",
-        "HandOverWhenStalled",
-    ];
-    let (others, needs): (&[&str], _) = if c.delivery.is_queue() {
-        (&ORDERED, "Ordered")
-    } else {
-        (&QUEUES, "WorkQueue or LeasedQueue")
-    };
-    for key in others.iter().filter(|key| c.is_set(key)) {
-        if *key == "Instances:Mode" && c.instances == Instances::Lease {
-            continue;
+    if c.delivery.is_queue() {
+        let text = "unless Delivery is Ordered; remove it or change Delivery";
+        v.no_effect(&ORDERED, "Delivery", text);
+        if c.instances != Instances::Lease {
+            v.no_effect(&["Instances:Mode"], "Delivery", text);
         }
-        problems.conflict(
-            at,
-            &[key, "Delivery"],
-            &format!("has no effect unless Delivery is {needs}; remove it or change Delivery"),
-        );
+    } else {
+        let text = "unless Delivery is WorkQueue or LeasedQueue; remove it or change Delivery";
+        v.no_effect(&QUEUES, "Delivery", text);
     }
     if c.delivery == Delivery::WorkQueue {
-        for key in ASSIGNMENT.iter().filter(|key| c.is_set(key)) {
-            problems.conflict(
-                at,
-                &[key, "Delivery"],
-                "has no effect under Delivery WorkQueue, where every instance reads every partition; \
-                 remove it, or use LeasedQueue",
-            );
-        }
+        let text = "under Delivery WorkQueue, where every instance reads every partition; \
+                    remove it, or use LeasedQueue";
+        v.no_effect(&LEASE_KEYS, "Delivery", text);
     }
     if c.on_error == OnError::Retry && !c.delivery.is_queue() {
-        problems.conflict(
-            at,
+        v.conflict(
             &["OnError", "Delivery"],
             "is Retry, which reorders messages and conflicts with Delivery Ordered; use \
              DeadLetter, or Delivery WorkQueue",
         );
     }
-    for key in [
-        "Retry:Attempts",
-        "Retry:BackoffBaseMs",
-        "Retry:BackoffMaxMs",
-        "Retry:JitterPercent",
-    ] {
-        if c.is_set(key) && c.on_error != OnError::Retry {
-            problems.conflict(
-                at,
-                &[key, "OnError"],
-                "has no effect unless OnError is Retry; remove it or change OnError",
-            );
-        }
+    if c.on_error != OnError::Retry {
+        let text = "unless OnError is Retry; remove it or change OnError";
+        v.no_effect(&RETRY, "OnError", text);
     }
     if c.retry_backoff_max < c.retry_backoff_base {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Retry:BackoffMaxMs", "Retry:BackoffBaseMs"],
             "is less than the initial backoff; raise it or lower Retry:BackoffBaseMs",
         );
     }
 }
 
-fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
-    if c.is_set("PositionAhead") && c.persist == Persist::None {
-        problems.conflict(
-            at,
-            &["PositionAhead", "Persist"],
-            "has no effect while Persist is None, which stores no position; remove it or change Persist",
-        );
-    }
-    if c.is_set("MaxDeliveries") && c.max_deliveries > 0 && c.persist == Persist::None {
-        problems.conflict(
-            at,
-            &["MaxDeliveries", "Persist"],
-            "has no effect while Persist is None, which keeps no delivery counts across \
-             restarts; remove it or change Persist",
-        );
-    }
-    if c.is_set("PersistIntervalMs") && c.persist == Persist::None {
-        problems.conflict(
-            at,
-            &["PersistIntervalMs", "Persist"],
-            "has no effect while Persist is None; remove it or set Persist to AsyncBatch",
-        );
+fn check_persist(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+    if c.persist == Persist::None {
+        let text = "while Persist is None, which stores no position; remove it or change Persist";
+        v.no_effect(&["PositionAhead"], "Persist", text);
+        if c.max_deliveries > 0 {
+            let text = "while Persist is None, which keeps no delivery counts across restarts; \
+                        remove it or change Persist";
+            v.no_effect(&["MaxDeliveries"], "Persist", text);
+        }
+        let text = "while Persist is None; remove it or set Persist to AsyncBatch";
+        v.no_effect(&["PersistIntervalMs"], "Persist", text);
     }
     if c.persist.is_sync()
         && c.backpressure_enabled
         && c.backpressure_capacity >= 2
         && c.is_set("Backpressure:Capacity")
     {
-        problems.conflict(
-            at,
+        v.conflict(
             &["Backpressure:Capacity", "Persist"],
             &format!(
                 "{} enables read-ahead, which Persist {:?} does not support; remove it, set \

@@ -35,8 +35,8 @@ pub(crate) use self::{
     identity::{InstanceId, client_name, pod_name},
     key_table::{KeyKind, KeyName, KeyOwner, KeyRow},
     keys::{
-        Keys, check_consumer, check_scope, check_topic, escape_glob, hash_tag, position_owner,
-        slot_of,
+        DEFAULT_PREFIX, Keys, check_consumer, check_scope, check_topic, escape_glob, hash_tag,
+        position_owner, slot_of,
     },
     lease::{LeaseHolder, PRESENCE},
     partitioner::{RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
