@@ -3,8 +3,6 @@
 
 use std::fmt::Write as _;
 
-use super::keys::Keys;
-
 /// The purpose of a key, in documentation order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum KeyKind {
@@ -54,38 +52,12 @@ pub(crate) enum KeyOwner {
     User,
 }
 
-/// The contents of a key's hash tag.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum KeyTag {
-    None,
-    Topic,
-    /// The topic, or the whole key of a stream.
-    TopicOrPartition,
-    Scope,
-}
-
-/// The part of a key after its hash tag.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum KeySuffix {
-    Text(&'static str),
-    /// `:p`, a number.
-    Partition,
-    /// `T:p`, without braces.
-    TopicAndPartition,
-    /// `:C`.
-    Consumer,
-    /// `:C:meta`.
-    ConsumerMeta,
-    /// A literal prefix, and the documentation placeholder for the name after it.
-    Named(&'static str, &'static str),
-}
-
 #[derive(Debug)]
 pub(crate) struct KeyRow {
     pub(crate) kind: KeyKind,
-    head: &'static str,
-    tag: KeyTag,
-    tail: KeySuffix,
+    /// The name after the prefix. Placeholders: `T` (topic), `T*` (topic or whole stream key),
+    /// `p` (partition), `C` (consumer), and `SCOPE`, `ID` and `NAME`.
+    pattern: &'static str,
     /// The Redis `TYPE`, or `any` if the application chooses it.
     pub(crate) redis_type: &'static str,
     pub(crate) lifetime: Lifetime,
@@ -95,16 +67,14 @@ pub(crate) struct KeyRow {
 
 const fn row(
     kind: KeyKind,
-    (head, tag, tail): (&'static str, KeyTag, KeySuffix),
+    pattern: &'static str,
     redis_type: &'static str,
     (lifetime, owner): (Lifetime, KeyOwner),
     description: &'static str,
 ) -> KeyRow {
     KeyRow {
         kind,
-        head,
-        tag,
-        tail,
+        pattern,
         redis_type,
         lifetime,
         owner,
@@ -117,7 +87,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
     &[
         row(
             KeyKind::Topics,
-            ("topics", KeyTag::None, KeySuffix::Text("")),
+            "topics",
             "zset",
             (Persistent, KeyOwner::Prefix),
             "All topic names, with score 0 for lexicographic paging. Written by publishers \
@@ -125,29 +95,29 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::TopicMeta,
-            ("m:", KeyTag::Topic, KeySuffix::Text("")),
+            "m:{T}",
             "hash",
             (Persistent, KeyOwner::Topic),
-            "How many partitions a topic has, the version of its entries, its partitioner, its retention limits, and when it was made. \
-             Written by whoever uses it first or enlarges it.",
+            "A topic's partition count, entry format, partitioner, retention limits and creation time. \
+             Written by the client that creates the topic or adds partitions.",
         ),
         row(
             KeyKind::Stream,
-            ("s:", KeyTag::Topic, KeySuffix::Partition),
+            "s:{T}:p",
             "stream",
             (Persistent, KeyOwner::Topic),
             "A partition's entries and consumer groups. Written by publishers.",
         ),
         row(
             KeyKind::SpreadStream,
-            ("s:", KeyTag::None, KeySuffix::TopicAndPartition),
+            "s:T:p",
             "stream",
             (Persistent, KeyOwner::Topic),
             "A partition's stream when `CoLocatePartitions` is false.",
         ),
         row(
             KeyKind::Consumers,
-            ("c:", KeyTag::Topic, KeySuffix::Text("")),
+            "c:{T}",
             "hash",
             (Persistent, KeyOwner::Topic),
             "The topic's consumers and how each tracks its progress. Written by consumers at \
@@ -155,7 +125,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::Positions,
-            ("p:", KeyTag::Topic, KeySuffix::Consumer),
+            "p:{T}:C",
             "hash",
             (Persistent, KeyOwner::Consumer),
             "Committed positions and reset markers, by partition. Written by partition \
@@ -163,7 +133,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::PositionsMeta,
-            ("p:", KeyTag::Topic, KeySuffix::ConsumerMeta),
+            "p:{T}:C:meta",
             "hash",
             (Persistent, KeyOwner::Consumer),
             "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
@@ -171,14 +141,14 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::Leases,
-            ("o:", KeyTag::Topic, KeySuffix::Consumer),
+            "o:{T}:C",
             "hash",
             (FieldsExpire, KeyOwner::Consumer),
             "Partition leases and instance heartbeats. Written and renewed by each instance.",
         ),
         row(
             KeyKind::Expiries,
-            ("e:", KeyTag::Topic, KeySuffix::Consumer),
+            "e:{T}:C",
             "zset",
             (Persistent, KeyOwner::Consumer),
             "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
@@ -186,7 +156,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::Retries,
-            ("rt:", KeyTag::Topic, KeySuffix::Consumer),
+            "rt:{T}:C",
             "stream",
             (Persistent, KeyOwner::Consumer),
             "A queue's due retries and replayed messages. Written by its instances and by \
@@ -194,7 +164,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::RetryQueue,
-            ("r:", KeyTag::Topic, KeySuffix::Consumer),
+            "r:{T}:C",
             "zset",
             (Persistent, KeyOwner::Consumer),
             "IDs of a queue's scheduled retries, scored by due time (server clock, \
@@ -202,14 +172,14 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::RetryItems,
-            ("ri:", KeyTag::Topic, KeySuffix::Consumer),
+            "ri:{T}:C",
             "hash",
             (Persistent, KeyOwner::Consumer),
             "The messages of scheduled retries, by ID.",
         ),
         row(
             KeyKind::DeadLetters,
-            ("d:", KeyTag::Topic, KeySuffix::Consumer),
+            "d:{T}:C",
             "stream",
             (Persistent, KeyOwner::Consumer),
             "Dead letters, including their bodies. Written by the consumer and limited by \
@@ -217,14 +187,14 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::DeadLettersMeta,
-            ("d:", KeyTag::Topic, KeySuffix::ConsumerMeta),
+            "d:{T}:C:meta",
             "hash",
             (Persistent, KeyOwner::Consumer),
             "Replay records, and the last dead letter of each partition.",
         ),
         row(
             KeyKind::Payload,
-            ("x:", KeyTag::TopicOrPartition, KeySuffix::Named(":", "ID")),
+            "x:{T*}:ID",
             "string",
             (Expires, KeyOwner::TopicOrPartition),
             "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
@@ -232,11 +202,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::DedupeMarker,
-            (
-                "once:",
-                KeyTag::TopicOrPartition,
-                KeySuffix::Named(":", "ID"),
-            ),
+            "once:{T*}:ID",
             "string",
             (Expires, KeyOwner::TopicOrPartition),
             "A dedupe marker with the ID of the published or scheduled message. The \
@@ -244,7 +210,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::Delays,
-            ("dl:", KeyTag::TopicOrPartition, KeySuffix::Text("")),
+            "dl:{T*}",
             "zset",
             (Persistent, KeyOwner::TopicOrPartition),
             "IDs of delayed messages, scored by due time (server clock, milliseconds). \
@@ -252,14 +218,14 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::DelayItems,
-            ("di:", KeyTag::TopicOrPartition, KeySuffix::Text("")),
+            "di:{T*}",
             "hash",
             (Persistent, KeyOwner::TopicOrPartition),
             "Delayed messages, by ID.",
         ),
         row(
             KeyKind::DelayLease,
-            ("dl:", KeyTag::TopicOrPartition, KeySuffix::Text(":mover")),
+            "dl:{T*}:mover",
             "string",
             (Expires, KeyOwner::TopicOrPartition),
             "The lease of the process that publishes delayed messages. Exists only while a \
@@ -267,14 +233,14 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::TrimLease,
-            ("tr:", KeyTag::Topic, KeySuffix::Text("")),
+            "tr:{T}",
             "string",
             (Expires, KeyOwner::Topic),
             "The lease of the process that trims the topic by age (`RetentionSeconds`).",
         ),
         row(
             KeyKind::State,
-            ("", KeyTag::Topic, KeySuffix::Named(":state:", "NAME")),
+            "{T}:state:NAME",
             "any",
             (Persistent, KeyOwner::User),
             "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
@@ -282,7 +248,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::Dedupe,
-            ("dedupe:", KeyTag::Scope, KeySuffix::Named(":", "ID")),
+            "dedupe:{SCOPE}:ID",
             "string",
             (Expires, KeyOwner::User),
             "An `Idempotency` marker or a forwarder's dedupe marker.",
@@ -309,74 +275,38 @@ impl KeyRow {
     }
 
     /// Parses a key without its prefix. Returns `None` if it does not match this row.
-    fn read<'a>(&self, keys: &Keys, key: &'a str) -> Option<KeyName<'a>> {
-        let rest = key.strip_prefix(self.head)?;
+    fn parse<'a>(&self, prefix: &str, key: &'a str) -> Option<KeyName<'a>> {
         let mut name = KeyName {
             kind: self.kind,
             topic: "",
             consumer: "",
             partition: None,
         };
-        let rest = if self.tag == KeyTag::None {
-            rest
-        } else {
-            let (tag, rest) = rest.strip_prefix('{')?.split_once('}')?;
-            name.topic = tag;
-            if self.tag == KeyTag::TopicOrPartition
-                && let Some((topic, partition)) = keys.spread_stream(tag)
+        let (mut pattern, mut rest) = (self.pattern, key);
+        if let Some((head, tagged)) = pattern.split_once('{') {
+            pattern = tagged.split_once('}')?.1;
+            (name.topic, rest) = key.strip_prefix(head)?.strip_prefix('{')?.split_once('}')?;
+            if tagged.starts_with("T*")
+                && let Some(stream) = name.topic.strip_prefix(prefix)
+                && let Some(parts) = stream.strip_prefix("s:").and_then(topic_and_partition)
             {
-                (name.topic, name.partition) = (topic, Some(partition));
-            }
-            rest
-        };
-        if rest.contains(['{', '}']) && !matches!(self.tail, KeySuffix::Named(..)) {
-            return None;
-        }
-        match self.tail {
-            KeySuffix::Text(text) => (rest == text).then_some(name),
-            KeySuffix::Partition => {
-                name.partition = Some(partition(rest.strip_prefix(':')?)?);
-                Some(name)
-            }
-            KeySuffix::TopicAndPartition => {
-                let (topic, p) = rest.rsplit_once(':')?;
-                (name.topic, name.partition) = (topic, Some(partition(p)?));
-                (!topic.is_empty()).then_some(name)
-            }
-            KeySuffix::Consumer | KeySuffix::ConsumerMeta => {
-                let consumer = rest.strip_prefix(':')?;
-                let is_meta = self.tail == KeySuffix::ConsumerMeta;
-                name.consumer = match consumer.strip_suffix(":meta") {
-                    Some(consumer) if is_meta => consumer,
-                    None if !is_meta => consumer,
-                    _ => return None,
-                };
-                (!name.consumer.is_empty()).then_some(name)
-            }
-            KeySuffix::Named(text, _) => {
-                let has_name = rest.strip_prefix(text).is_some_and(|id| !id.is_empty());
-                has_name.then_some(name)
+                (name.topic, name.partition) = parts;
             }
         }
-    }
-
-    /// Returns the key pattern shown in the documentation.
-    pub(crate) fn pattern(&self) -> String {
-        let tag = match self.tag {
-            KeyTag::None => "",
-            KeyTag::Topic => "{T}",
-            KeyTag::TopicOrPartition => "{T*}",
-            KeyTag::Scope => "{SCOPE}",
-        };
-        let (tail, id) = match self.tail {
-            KeySuffix::Text(text) => (text, ""),
-            KeySuffix::Partition => (":p", ""),
-            KeySuffix::TopicAndPartition => ("T:p", ""),
-            KeySuffix::Consumer => (":C", ""),
-            KeySuffix::ConsumerMeta => (":C:meta", ""),
-            KeySuffix::Named(text, id) => (text, id),
-        };
-        format!("{}{tag}{tail}{id}", self.head)
+        if let Some(literal) = pattern.strip_suffix("ID").or(pattern.strip_suffix("NAME")) {
+            return (!rest.strip_prefix(literal)?.is_empty()).then_some(name);
+        }
+        match pattern {
+            _ if rest.contains(['{', '}']) => return None,
+            ":p" => name.partition = Some(partition(rest.strip_prefix(':')?)?),
+            "s:T:p" => {
+                (name.topic, name.partition) = topic_and_partition(rest.strip_prefix("s:")?)?
+            }
+            ":C" => name.consumer = rest.strip_prefix(':').filter(|c| !c.ends_with(":meta"))?,
+            ":C:meta" => name.consumer = rest.strip_prefix(':')?.strip_suffix(":meta")?,
+            literal => return (rest == literal).then_some(name),
+        }
+        (self.owner != KeyOwner::Consumer || !name.consumer.is_empty()).then_some(name)
     }
 }
 
@@ -390,25 +320,19 @@ fn partition(digits: &str) -> Option<u32> {
     digits.parse().ok()
 }
 
-impl Keys {
-    /// Parses the topic and partition from a stream key that has no hash tag.
-    fn spread_stream<'a>(&self, key: &'a str) -> Option<(&'a str, u32)> {
-        let name = key.strip_prefix(self.prefix())?.strip_prefix("s:")?;
-        let (topic, p) = name.rsplit_once(':')?;
-        Some((topic, partition(p)?)).filter(|_| !topic.is_empty())
-    }
+/// Parses `<topic>:<partition>`.
+fn topic_and_partition(text: &str) -> Option<(&str, Option<u32>)> {
+    let (topic, p) = text.rsplit_once(':')?;
+    (!topic.is_empty()).then_some((topic, Some(partition(p)?)))
+}
 
-    /// Parses a key name. Returns `None` if it is not in the table.
-    pub(crate) fn read<'a>(&self, key: &'a [u8]) -> Option<KeyName<'a>> {
-        self.read_all(key).next()
-    }
-
-    fn read_all<'a>(&self, key: &'a [u8]) -> impl Iterator<Item = KeyName<'a>> {
-        let key = str::from_utf8(key).ok();
-        let key = key.and_then(|key| key.strip_prefix(self.prefix()));
-        let rows = KEY_TABLE.iter();
-        rows.filter_map(move |row| row.read(self, key?))
-    }
+/// Parses a key name with every row that matches it.
+pub(super) fn parse_key<'a>(prefix: &str, key: &'a [u8]) -> impl Iterator<Item = KeyName<'a>> {
+    let key = str::from_utf8(key).ok();
+    let key = key.and_then(|key| key.strip_prefix(prefix));
+    KEY_TABLE
+        .iter()
+        .filter_map(move |row| row.parse(prefix, key?))
 }
 
 /// Renders the key reference as Markdown. Not public API.
@@ -429,7 +353,7 @@ pub fn keys_table() -> String {
             KeyOwner::Consumer => "consumer `C` of `T`",
             KeyOwner::User => "application",
         };
-        let (pattern, redis_type, description) = (row.pattern(), row.redis_type, row.description);
+        let (pattern, redis_type, description) = (row.pattern, row.redis_type, row.description);
         let _ = writeln!(
             out,
             "| `{pattern}` | {redis_type} | {lifetime} | {owner} | {description} |"
@@ -441,14 +365,11 @@ pub fn keys_table() -> String {
 /// Returns the pattern, type and expiry flag of each row that matches `key`. Only for tests; not
 /// public API.
 pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
-    let Ok(keys) = Keys::with_prefix(prefix) else {
-        return Vec::new();
-    };
-    let found = keys.read_all(key).map(|name| KeyRow::for_kind(name.kind));
-    found
-        .map(|row| {
+    parse_key(prefix, key)
+        .map(|name| {
+            let row = KeyRow::for_kind(name.kind);
             let expires = row.lifetime == Lifetime::Expires;
-            (row.pattern(), row.redis_type, expires)
+            (row.pattern.into(), row.redis_type, expires)
         })
         .collect()
 }
@@ -456,10 +377,14 @@ pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::Keys;
 
     fn read(key: &str) -> Option<(KeyKind, &str, &str, Option<u32>)> {
         let keys = Keys::default();
-        assert!(keys.read_all(key.as_bytes()).count() <= 1, "{key}");
+        assert!(
+            parse_key(keys.prefix(), key.as_bytes()).count() <= 1,
+            "{key}"
+        );
         let name = keys.read(key.as_bytes())?;
         Some((name.kind, name.topic, name.consumer, name.partition))
     }

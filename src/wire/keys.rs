@@ -1,5 +1,6 @@
 //! Redis key names, and validation of topic and consumer names.
 
+use super::key_table::{KeyName, parse_key};
 use crate::error::Error;
 
 pub(crate) const DEFAULT_PREFIX: &str = "re:";
@@ -37,6 +38,11 @@ impl Keys {
 
     pub(crate) fn prefix(&self) -> &str {
         &self.prefix
+    }
+
+    /// Parses a key name. Returns `None` if it is not in the key table.
+    pub(crate) fn read<'a>(&self, key: &'a [u8]) -> Option<KeyName<'a>> {
+        parse_key(&self.prefix, key).next()
     }
 
     /// A partition's stream. It has a hash tag only if `co_located`.
@@ -248,6 +254,7 @@ fn check_characters(label: &str, name: &str) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use super::key_table::{KeyName, parse_key};
     use super::*;
     use crate::error::ErrorKind;
 
