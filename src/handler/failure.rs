@@ -44,7 +44,7 @@ pub enum Action {
 /// action. Use [`OrAction`] to set one explicitly.
 pub struct Failure {
     action: Option<Action>,
-    source: Box<dyn StdError + Send + Sync>,
+    source: BoxError,
     /// Captured on conversion, before the type is erased.
     type_name: &'static str,
 }
@@ -122,14 +122,11 @@ impl Failure {
         }
     }
 
-    pub(crate) fn into_error(self) -> Box<dyn StdError + Send + Sync> {
+    pub(crate) fn into_error(self) -> BoxError {
         self.source
     }
 
-    fn from_error<E: Into<Box<dyn StdError + Send + Sync>> + 'static>(
-        action: Option<Action>,
-        error: E,
-    ) -> Self {
+    fn from_error<E: Into<BoxError> + 'static>(action: Option<Action>, error: E) -> Self {
         Self {
             action,
             source: boxed(error),

@@ -112,7 +112,7 @@ pub fn typed<S: Schema>(
     Closure(handle, PhantomData::<fn() -> S>)
 }
 
-struct Closure<S, F>(F, PhantomData<fn() -> S>);
+pub(super) struct Closure<S, F>(pub(super) F, pub(super) PhantomData<fn() -> S>);
 
 impl<S, F> TypedHandler for Closure<S, F>
 where

@@ -7,7 +7,7 @@ use super::{
     decode_buffers::DecodeBuffers,
     failure::{Failure, HandlerResult},
     traits::BatchHandler,
-    typed::Schema,
+    typed::{Closure, Schema},
 };
 use crate::{
     message::{Batch, recycle_vec},
@@ -110,8 +110,6 @@ where
 {
     Closure(handle, PhantomData::<fn() -> S>)
 }
-
-struct Closure<S, F>(F, PhantomData<fn() -> S>);
 
 impl<S, F> TypedBatchHandler for Closure<S, F>
 where

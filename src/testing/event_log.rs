@@ -281,9 +281,8 @@ fn unescape(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let mut parts = text.split(|b| *b == b'%');
     let mut out = parts.next()?.to_vec();
     for part in parts {
-        let (hex, plain) = part.split_at_checked(2)?;
-        let digit = |b: u8| char::from(b).to_digit(16);
-        out.push((digit(hex[0])? * 16 + digit(hex[1])?) as u8);
+        let (digits, plain) = part.split_at_checked(2)?;
+        out.extend(hex::decode(digits).ok()?);
         out.extend_from_slice(plain);
     }
     Some(Cow::Owned(out))

@@ -12,6 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -527,18 +528,6 @@ impl Drop for ServerProcess {
             let _ = process.wait();
         }
     }
-}
-
-/// Percent-encodes all non-alphanumeric bytes.
-fn escaped(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut out, b| {
-        if b.is_ascii_alphanumeric() {
-            out.push(b.into());
-        } else {
-            let _ = write!(out, "%{b:02X}");
-        }
-        out
-    })
 }
 
 #[cfg(test)]
