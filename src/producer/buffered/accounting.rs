@@ -105,6 +105,10 @@ pub(super) struct Accounting {
     flush_count: u64,
     /// Messages left unsent when the sender exited.
     unsent: Vec<Undelivered>,
+    /// Whether the final drain has happened.
+    sealed: bool,
+    /// Uncounted messages that missed the final drain, until their callers withdraw them.
+    late: Vec<BoxedMessage>,
     pub(super) ended: bool,
 }
 
@@ -120,6 +124,8 @@ impl Accounting {
             flushes: Vec::new(),
             flush_count: 0,
             unsent: Vec::new(),
+            sealed: false,
+            late: Vec::new(),
             ended: false,
         }
     }
@@ -173,6 +179,10 @@ impl Accounting {
 
     pub(super) fn drop_oldest(&mut self) -> Option<BoxedMessage> {
         let oldest = self.queue.try_recv().ok()?;
+        if self.sealed {
+            self.late.push(oldest);
+            return None;
+        }
         self.taken += 1;
         let dropped = Totals {
             dropped: 1,
@@ -199,14 +209,22 @@ impl Accounting {
         self.unsent.extend(messages);
     }
 
-    /// Removes one uncounted message that was enqueued after the final drain. Every late caller
-    /// removes one, so it need not be the caller's own.
-    pub(super) fn take_late(&mut self) -> Option<BoxedMessage> {
-        if self.ended {
-            self.queue.try_recv().ok()
-        } else {
-            None
+    /// Drains the queue for the last time. Later messages must be [withdrawn](Self::withdraw).
+    pub(super) fn seal(&mut self) -> Vec<Undelivered> {
+        self.sealed = true;
+        self.drain()
+    }
+
+    /// Removes the calling thread's message if it was enqueued after the final drain.
+    ///
+    /// Only that message will do: the caller's own may already have been stored or returned.
+    pub(super) fn withdraw(&mut self) -> Option<BoxedMessage> {
+        if !self.sealed {
+            return None;
         }
+        self.late.extend(self.queue.try_iter());
+        let own = self.late.iter().position(|m| m.is_from_current_thread())?;
+        Some(self.late.swap_remove(own))
     }
 
     pub(super) fn take_unsent(&mut self) -> Vec<Undelivered> {
@@ -233,7 +251,7 @@ impl Accounting {
         }
     }
 
-    /// Starts a flush of all queued messages and returns its number for [`told`](Self::told).
+    /// Starts a flush of all queued messages and returns its number for [`Self::finish_flush`].
     pub(super) fn flush(&mut self) -> u64 {
         self.flush_count += 1;
         self.flushes.push(PendingFlush {
@@ -277,7 +295,7 @@ mod tests {
     use crossbeam_channel::{Sender, bounded};
 
     use super::*;
-    use crate::{error::ErrorKind, producer::buffered::queued_message::QueuedMessage};
+    use crate::error::ErrorKind;
 
     fn accounting() -> (Sender<BoxedMessage>, Accounting) {
         let (queue, messages) = bounded(100);
@@ -287,7 +305,7 @@ mod tests {
     fn put(queue: &Sender<BoxedMessage>, n: usize) {
         (0..n).for_each(|_| {
             queue
-                .try_send(QueuedMessage::new())
+                .try_send(BoxedMessage::default())
                 .expect("queue should have capacity")
         });
     }

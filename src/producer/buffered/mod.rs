@@ -407,8 +407,7 @@ impl SenderHandle {
                      topic={})",
                     shared.config.topic
                 );
-                shared.notifier.mark_exited();
-                shared.drain_to_unsent();
+                shared.seal(&mut shared.accounting.lock());
             }
         }
         let mut accounting = shared.accounting.lock();
@@ -573,6 +572,42 @@ mod tests {
             "{debug}"
         );
         shared.on_sender_exit([].into_iter());
+    }
+
+    #[test]
+    fn enqueue_during_close_never_removes_another_callers_message() {
+        let shared = shared(ProducerSettings::new("orders"));
+        let publisher = handle(&shared);
+        // The first half of `enqueue`; `reject_if_late` is the second.
+        let push = |body: &str| {
+            let mut message = shared.pool.take();
+            message
+                .fill(&shared.config, &Record::new("T", body), None)
+                .unwrap();
+            shared.config.counts.add(PublishCounter::Queued, 1);
+            shared.queue.try_send(message).unwrap();
+        };
+        let step = std::sync::Barrier::new(2);
+        thread::scope(|s| {
+            let early = s.spawn(|| {
+                push("early");
+                step.wait();
+                step.wait();
+                shared.reject_if_late()
+            });
+            step.wait();
+            shared.on_sender_exit([].into_iter());
+            push("late");
+            step.wait();
+            early.join().unwrap().unwrap();
+        });
+        assert_eq!(
+            shared.reject_if_late().unwrap_err().kind(),
+            ErrorKind::Stopped
+        );
+        let undelivered = publisher.close(LONG).undelivered;
+        let bodies: Vec<_> = undelivered.iter().map(|m| m.message().body()).collect();
+        assert_eq!(bodies, [b"early"]);
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! Queued messages, encoded once into pooled buffers.
 
-use std::fmt;
+use std::{
+    fmt,
+    thread::{self, ThreadId},
+};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
@@ -16,17 +19,23 @@ use crate::{
     wire::{Field, Headers, StreamId, hash_of},
 };
 
+thread_local! {
+    /// Cached, because `thread::current` updates a reference count.
+    static THREAD_ID: ThreadId = thread::current().id();
+}
+
 /// Determines a message's partition.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 enum Route {
     Partition(u32),
     /// The key hash. The partition count may not be known yet.
     Key(u64),
+    #[default]
     RoundRobin,
 }
 
 /// A reusable buffer holding one encoded message.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct QueuedMessage {
     /// The entry's fields, encoded as RESP arguments.
     fields: Vec<u8>,
@@ -36,6 +45,7 @@ pub(super) struct QueuedMessage {
     route: Route,
     /// Enqueue time on the coarse clock.
     queued_ms: u64,
+    queued_by: Option<ThreadId>,
     /// Number of connection failures while this message was being sent.
     pub(super) failed_sends: u32,
     encode_buffers: EncodeBuffers,
@@ -49,19 +59,6 @@ const FIELD_OVERHEAD: usize = 32;
 pub(super) type BoxedMessage = Box<QueuedMessage>;
 
 impl QueuedMessage {
-    pub(super) fn new() -> Box<Self> {
-        Box::new(Self {
-            fields: Vec::new(),
-            pairs: 0,
-            body_len: 0,
-            route: Route::RoundRobin,
-            queued_ms: 0,
-            failed_sends: 0,
-            encode_buffers: EncodeBuffers::default(),
-            receipt: None,
-        })
-    }
-
     /// Validates and encodes a message.
     pub(super) fn fill(
         &mut self,
@@ -82,6 +79,7 @@ impl QueuedMessage {
             None => Route::Key(hash_of(m.key)),
         };
         self.queued_ms = clock::coarse_ms();
+        self.queued_by = Some(THREAD_ID.with(|id| *id));
         self.failed_sends = 0;
         self.receipt = receipt;
         Ok(())
@@ -143,6 +141,10 @@ impl QueuedMessage {
         self.fields.len()
     }
 
+    pub(super) fn is_from_current_thread(&self) -> bool {
+        self.queued_by == Some(THREAD_ID.with(|id| *id))
+    }
+
     pub(super) fn age_ms(&self) -> u64 {
         clock::coarse_ms().saturating_sub(self.queued_ms)
     }
@@ -178,9 +180,7 @@ impl BufferPool {
     }
 
     pub(super) fn take(&self) -> BoxedMessage {
-        self.take
-            .try_recv()
-            .unwrap_or_else(|_| QueuedMessage::new())
+        self.take.try_recv().unwrap_or_default()
     }
 
     pub(super) fn put(&self, queued: BoxedMessage) {
@@ -232,7 +232,7 @@ mod tests {
     fn pool_limits_retained_memory() {
         let pool = BufferPool::new(100);
         let of = |bytes| {
-            let mut queued = QueuedMessage::new();
+            let mut queued = BoxedMessage::default();
             queued.fields.reserve_exact(bytes);
             queued
         };

@@ -102,15 +102,15 @@ impl SharedQueue {
             return Err(self.record_rejection(e));
         }
         if self.notifier.on_enqueue(|| self.queue.len()) {
-            return self.take_late();
+            return self.reject_if_late();
         }
         Ok(())
     }
 
-    /// Rejects a message that was enqueued after the sender's final drain.
+    /// Rejects the caller's message if it was enqueued after the sender's final drain.
     #[cold]
-    fn take_late(&self) -> Result<()> {
-        let late = self.accounting.lock().take_late();
+    pub(super) fn reject_if_late(&self) -> Result<()> {
+        let late = self.accounting.lock().withdraw();
         let Some(mut queued) = late else {
             return Ok(());
         };
@@ -206,17 +206,19 @@ impl SharedQueue {
         }
     }
 
-    /// Drains the queue and stores the messages for `close` to return.
-    pub(super) fn drain_to_unsent(&self) {
-        let back = self.drain();
-        self.accounting.lock().store_unsent(back);
+    /// Drains the queue for the last time and stores the messages for `close` to return.
+    pub(super) fn seal(&self, accounting: &mut Accounting) {
+        self.notifier.mark_exited();
+        let mut unsent = accounting.seal();
+        self.mark_returned(&mut unsent);
+        accounting.store_unsent(unsent);
+        self.completed.notify_all();
     }
 
     /// Records that the sender has exited, leaving the given messages unsent.
     pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = Undelivered>) {
         let mut unsent: Vec<_> = unsent.collect();
         self.closing.store(true, Ordering::Relaxed);
-        self.notifier.mark_exited();
         self.mark_returned(&mut unsent);
         let returned = Totals {
             returned: unsent.len() as u64,
@@ -225,13 +227,8 @@ impl SharedQueue {
         let mut accounting = self.accounting.lock();
         accounting.complete(returned, None, None);
         accounting.store_unsent(unsent);
-        // Final drain. Later messages are rejected by `take_late`.
-        let mut back = accounting.drain();
-        self.mark_returned(&mut back);
-        accounting.store_unsent(back);
         accounting.ended = true;
-        drop(accounting);
-        self.completed.notify_all();
+        self.seal(&mut accounting);
     }
 
     /// Returns the last send error, or the current outage if the first attempt is still in
