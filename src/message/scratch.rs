@@ -152,6 +152,9 @@ impl Scratch {
     ///
     /// Does not allocate once the buffer is large enough.
     ///
+    /// NaN and infinity are written as `null`; see
+    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
+    ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Argument`] if serialization fails.

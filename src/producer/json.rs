@@ -102,6 +102,10 @@ impl Publisher {
     /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Blocks like
     /// [`publish`](Self::publish) and does not allocate in steady state.
     ///
+    /// **NaN and infinity are written as `null`**, as in `serde_json`, and the call succeeds. A
+    /// consumer cannot decode `null` as a float, so by default it logs and **skips the message**.
+    /// Check `is_finite` before publishing, or decode the field as `Option<f64>`.
+    ///
     /// To set headers or other options, use [`Scratch::encode_json`](crate::message::Scratch::encode_json)
     /// with [`message`](Self::message).
     ///
@@ -139,7 +143,8 @@ impl Publisher {
     /// JSON.
     ///
     /// All values are serialized before sending starts. A serialization error fails only that
-    /// value.
+    /// value. NaN and infinity are written as `null`; see
+    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
     ///
     /// # Panics
     ///
@@ -163,6 +168,9 @@ impl Publisher {
 #[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl DedicatedPublisher {
     /// Serializes a value as JSON, publishes it and returns its stream ID.
+    ///
+    /// NaN and infinity are written as `null`; see
+    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
     ///
     /// # Errors
     ///
@@ -228,6 +236,9 @@ impl BufferedPublisher {
     /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Does not allocate in
     /// steady state. To set headers or use another enqueue method, serialize with
     /// [`Scratch::encode_json`](crate::message::Scratch::encode_json).
+    ///
+    /// NaN and infinity are written as `null`; see
+    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
     ///
     /// # Errors
     ///
