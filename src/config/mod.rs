@@ -26,8 +26,8 @@ pub(crate) use self::display::settings_table;
 pub(crate) use self::{
     codec::{Named, is_list, is_secret},
     root::Settings,
-    url::{Address, ConnectOptions},
     section::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
+    url::{Address, ConnectOptions},
 };
 pub use self::{
     consumer::{

@@ -8,9 +8,10 @@ use redis::Value;
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
+    outbox::Reply,
     producer::{
-        EncodeBuffers, Encoder, ExclusiveConnection, ExternalPayloads, PublishConfig, Record,
-        check_marker, check_ttl, requires_reconnect,
+        EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, check_marker,
+        check_ttl, lock_until, protocol_error, requires_reconnect,
     },
     resp,
     runtime::{Deadline, LogThrottle, clock, log},
@@ -240,11 +241,8 @@ impl Forwarder {
         let config = &*self.shared.config;
         let deadline = Deadline::after(config.timeout);
         let result = self.check(source, messages).and_then(|()| {
-            let Some(mut state) = self.shared.state.try_lock_for(deadline.remaining()) else {
-                let ms = deadline.timeout().as_millis();
-                let description = format!("waited {ms} ms for other callers of this forwarder");
-                return Err(Error::new(ErrorKind::Timeout, "forward", description));
-            };
+            let holders = "other callers of this forwarder";
+            let mut state = lock_until(&self.shared.state, deadline, holders)?;
             let forward = || state.forward(self, source, messages, deadline);
             let result = config.target.follow_redirects(deadline, forward);
             state.exclusive.mark_idle();
@@ -324,12 +322,12 @@ impl ForwardState {
             config.entry(m, &mut self.encode_buffers)?;
         }
         let encoder = self.exclusive.ensure_ready(deadline)?;
-        let routes = messages
+        let partitions = messages
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
         let reply = with_eval_fallback(|mode| {
-            self.encode(forwarder, &encoder, mode, source, messages, &routes)?;
+            self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
             match self.exchange(deadline) {
                 // The connection was already closed and nothing was sent, so a retry is safe.
                 Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
@@ -348,7 +346,7 @@ impl ForwardState {
             FORWARD.with_acl_hint(e, prefixes)
         })?;
         let result = parse_reply(reply, messages.len())?;
-        for p in &routes {
+        for p in &partitions {
             match result {
                 ForwardResult::Forwarded(_) => encoder.count_stored(*p),
                 ForwardResult::AlreadyForwarded => encoder.count_repeated(),
@@ -365,32 +363,41 @@ impl ForwardState {
         mode: EvalMode,
         source: &SourcePosition<'_>,
         messages: &[Record<'_>],
-        routes: &[u32],
+        partitions: &[u32],
     ) -> Result<()> {
         let config = &forwarder.shared.config;
-        let (mut appends, mut payloads) = (Vec::new(), ExternalPayloads::default());
+        let (mut appends, mut payloads) = (Vec::new(), Vec::new());
         let mut args = 5;
-        for (m, p) in messages.iter().zip(routes) {
+        for (m, p) in messages.iter().zip(partitions) {
             let entry = config.entry(m, &mut self.encode_buffers)?;
-            args += 1 + encoder.encode_counted_args(&mut appends, &mut payloads, &entry, *p);
+            let payload = encoder.claim_check().payload(m.body, *p);
+            let count = encoder.script_arg_count(&entry);
+            resp::arg_number(&mut appends, count as u64);
+            encoder.script_args(&mut appends, &entry, payload.as_ref());
+            payloads.extend(payload.map(|payload| (payload, m.body)));
+            args += 1 + count;
         }
         let out = self.exclusive.out();
         out.clear();
-        let keys = 2 + payloads.n + messages.len();
-        FORWARD.begin(out, mode, keys, args + payloads.n);
+        let keys = 2 + payloads.len() + messages.len();
+        FORWARD.begin(out, mode, keys, args + payloads.len());
         resp::arg(out, forwarder.marks_key.as_bytes());
         let prefix = config.keys.idempotency_prefix(&config.topic);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
-        out.extend_from_slice(&payloads.keys);
-        for p in routes {
+        for (payload, _) in &payloads {
+            payload.encode_key(out);
+        }
+        for p in partitions {
             resp::arg(out, encoder.stream(*p));
         }
         resp::arg(out, source.name.as_bytes());
         resp::arg(out, source.position.to_string().as_bytes());
         resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
-        resp::arg_number(out, payloads.n as u64);
-        resp::arg_number(out, encoder.payloads().ttl_ms());
-        out.extend_from_slice(&payloads.bodies);
+        resp::arg_number(out, payloads.len() as u64);
+        resp::arg_number(out, encoder.claim_check().ttl_ms());
+        for (_, body) in payloads {
+            resp::arg(out, body);
+        }
         out.extend_from_slice(&appends);
         Ok(())
     }
@@ -410,37 +417,20 @@ impl ForwardState {
 }
 
 fn parse_reply(reply: Value, messages: usize) -> Result<ForwardResult> {
-    let Value::Array(items) = reply else {
-        return Err(unexpected_reply());
+    let reply = Reply::from_value(reply);
+    let id = |item: &Reply| StreamId::parse(item.text()?);
+    let parse = || {
+        let (status, rest) = reply.items().split_first()?;
+        Some(match (status.text()?, rest) {
+            (b"forwarded", _) if rest.len() == messages => {
+                ForwardResult::Forwarded(rest.iter().map(id).collect::<Option<_>>()?)
+            }
+            (b"already", []) => ForwardResult::AlreadyForwarded,
+            (b"behind", [mark]) => ForwardResult::OutOfOrder { mark: id(mark)? },
+            _ => return None,
+        })
     };
-    let texts = items.iter().map(|item| match item {
-        Value::BulkString(text) => Some(&**text),
-        _ => None,
-    });
-    let texts: Vec<&[u8]> = texts.collect::<Option<_>>().ok_or_else(unexpected_reply)?;
-    let ids = |texts: &[&[u8]]| {
-        texts
-            .iter()
-            .map(|t| StreamId::parse(t))
-            .collect::<Option<Vec<_>>>()
-    };
-    match texts.split_first() {
-        Some((&b"forwarded", rest)) if rest.len() == messages => ids(rest)
-            .map(ForwardResult::Forwarded)
-            .ok_or_else(unexpected_reply),
-        Some((&b"already", [])) => Ok(ForwardResult::AlreadyForwarded),
-        Some((&b"behind", [mark])) => match StreamId::parse(mark) {
-            Some(mark) => Ok(ForwardResult::OutOfOrder { mark }),
-            None => Err(unexpected_reply()),
-        },
-        _ => Err(unexpected_reply()),
-    }
-}
-
-#[cold]
-fn unexpected_reply() -> Error {
-    let reason = "unexpected reply from the forward script";
-    Error::new(ErrorKind::Protocol, "forward", reason).with_outcome(Outcome::Unknown)
+    parse().ok_or_else(|| protocol_error("forward", "unexpected reply from the forward script"))
 }
 
 impl fmt::Debug for Forwarder {

@@ -1,6 +1,6 @@
 //! Idempotency keys: detects the first use of an ID.
 
-pub(crate) mod forwarder;
+mod forwarder;
 
 use std::{
     fmt,
@@ -14,9 +14,9 @@ use redis::{Cmd, Value};
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     commands,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     net::{LazyConnection, Target},
-    producer::{check_marker, check_ttl, dial, requires_reconnect},
+    producer::{check_marker, check_ttl, dial, lock_until, requires_reconnect},
     runtime::{Deadline, clock, log},
     scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
     wire::InstanceId,
@@ -99,12 +99,12 @@ impl Idempotency {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Argument`] if `id` is blank or longer than 1024 bytes, or if `ttl` is
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument)
+    /// if `id` is blank or longer than 1024 bytes, or if `ttl` is
     /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
     /// [`Error::outcome`] then indicates whether the ID may have been marked.
     pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
-        let deadline = Deadline::after(self.shared.timeout);
-        let before = self.shared.mark(id.as_ref(), DONE, ttl, deadline)?;
+        let before = self.shared.mark(id.as_ref(), DONE, ttl)?;
         Ok(before.is_none())
     }
 
@@ -144,11 +144,10 @@ impl Idempotency {
     /// See [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
     /// the ID may stay claimed until `ttl` expires.
     pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<ClaimResult> {
-        let deadline = Deadline::after(self.shared.timeout);
         let token = InstanceId::random().to_string();
         let requested_at = clock::now();
         let id = id.as_ref();
-        Ok(match self.shared.mark(id, &token, ttl, deadline)? {
+        Ok(match self.shared.mark(id, &token, ttl)? {
             None => ClaimResult::Acquired(Claim {
                 shared: Arc::clone(&self.shared),
                 key: self.shared.key(id),
@@ -263,10 +262,10 @@ impl Claim {
     ///
     /// Fails if Redis is unreachable or rejects the command. The claim still expires after its TTL.
     pub fn release(mut self) -> Result<bool> {
-        self.free()
+        self.release_now()
     }
 
-    fn free(&mut self) -> Result<bool> {
+    fn release_now(&mut self) -> Result<bool> {
         self.release_on_drop = false;
         self.run("release", &RELEASE_LOCK, &[self.token.as_bytes()])
     }
@@ -287,7 +286,7 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         if self.release_on_drop
-            && let Err(e) = self.free()
+            && let Err(e) = self.release_now()
         {
             log::warn!(
                 "failed to release an idempotency claim: {e} (event=claim_release_failed \
@@ -313,17 +312,11 @@ impl IdempotencyShared {
     }
 
     /// Sets the marker if it is absent. Otherwise returns its current value.
-    fn mark(
-        &self,
-        id: &[u8],
-        value: &str,
-        ttl: Duration,
-        deadline: Deadline,
-    ) -> Result<Option<Vec<u8>>> {
+    fn mark(&self, id: &[u8], value: &str, ttl: Duration) -> Result<Option<Vec<u8>>> {
         check_marker("claim", id, ttl).map_err(|e| self.add_context(e))?;
         let cmd = commands::set_nx_get(self.key(id), value, clock::ceil_ms(ttl));
         let reply = self
-            .call(&cmd, deadline)
+            .call(&cmd, Deadline::after(self.timeout))
             .map_err(|e| e.with_operation("claim"))?;
         Ok(match reply {
             Value::Nil => None,
@@ -333,30 +326,19 @@ impl IdempotencyShared {
     }
 
     fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
-        let Some(mut connection) = self.connection.try_lock_for(deadline.remaining()) else {
-            let ms = deadline.timeout().as_millis();
-            let description = format!("waited {ms} ms for other callers");
-            return Err(self.add_context(Error::new(ErrorKind::Timeout, "claim", description)));
-        };
-        self.target
-            .follow_redirects(deadline, || self.call_on(&mut connection, cmd, deadline))
-    }
-
-    fn call_on(
-        &self,
-        connection: &mut LazyConnection,
-        cmd: &Cmd,
-        deadline: Deadline,
-    ) -> Result<Value> {
-        let c = connection.get_or_connect(|| {
-            let (name, timeout) = (&self.client_name, self.connect_timeout);
-            dial(&self.target, name, timeout, None, deadline).map_err(|e| self.add_context(e))
-        })?;
-        let reply = c.call(cmd, deadline.remaining());
-        if reply.as_ref().is_err_and(requires_reconnect) {
-            connection.close();
-        }
-        reply
+        let lock = lock_until(&self.connection, deadline, "other callers");
+        let mut connection = lock.map_err(|e| self.add_context(e))?;
+        self.target.follow_redirects(deadline, || {
+            let c = connection.get_or_connect(|| {
+                let (name, timeout) = (&self.client_name, self.connect_timeout);
+                dial(&self.target, name, timeout, None, deadline).map_err(|e| self.add_context(e))
+            })?;
+            let reply = c.call(cmd, deadline.remaining());
+            if reply.as_ref().is_err_and(requires_reconnect) {
+                connection.close();
+            }
+            reply
+        })
     }
 
     fn add_context(&self, e: Error) -> Error {

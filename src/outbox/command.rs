@@ -78,19 +78,18 @@ impl Command {
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let keys = self.args.iter().filter(|w| w.is_key);
-        keys.map(|w| &self.packed[w.at.clone()])
+        let keys = self.args.iter().filter(|arg| arg.is_key);
+        keys.map(|arg| &self.packed[arg.at.clone()])
     }
 
     fn args(&self) -> impl Iterator<Item = &[u8]> {
-        self.args.iter().map(|w| &self.packed[w.at.clone()])
+        self.args.iter().map(|arg| &self.packed[arg.at.clone()])
     }
 
     /// Rejects commands that end the transaction, change connection state, or block.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let name = self.name();
         let reason = match &*name {
-            "" => "the command name is empty",
             "MULTI" | "EXEC" | "DISCARD" | "WATCH" | "UNWATCH" => {
                 "the outbox issues transaction commands itself"
             }
@@ -98,39 +97,31 @@ impl Command {
             "BLPOP" | "BRPOP" | "BRPOPLPUSH" | "BLMOVE" | "BLMPOP" | "BZPOPMIN" | "BZPOPMAX"
             | "BZMPOP" | "WAIT" | "WAITAOF" => "blocking commands are not allowed",
             "XREAD" | "XREADGROUP" if self.has_arg(b"BLOCK") => "blocking commands are not allowed",
-            _ => return self.check_keys(&name),
+            _ if self.keys().any(<[u8]>::is_empty) => "one of its keys is empty",
+            _ => return Ok(()),
         };
-        Err(not_allowed(&name, reason))
+        let description = format!("command {name:?} cannot be part of a transaction: {reason}");
+        Err(Error::new(ErrorKind::Argument, "outbox", description))
     }
 
     /// Rejects commands that would make the connection unusable afterwards.
     pub(crate) fn check_standalone(&self) -> Result<(), Error> {
         let name = self.name();
-        let reason = match &*name {
-            "" => Some("the command name is empty"),
-            name => forbidden_reason(name),
-        };
-        reason.map_or(Ok(()), |reason| {
+        forbidden_reason(&name).map_or(Ok(()), |reason| {
             let description = format!("command {name:?} cannot be called: {reason}");
             Err(Error::new(ErrorKind::Argument, "call", description))
         })
     }
 
-    fn check_keys(&self, name: &str) -> Result<(), Error> {
-        if self.keys().any(<[u8]>::is_empty) {
-            return Err(not_allowed(name, "one of its keys is empty"));
-        }
-        Ok(())
-    }
-
-    fn has_arg(&self, word: &[u8]) -> bool {
-        self.args().any(|w| w.eq_ignore_ascii_case(word))
+    fn has_arg(&self, name: &[u8]) -> bool {
+        self.args().any(|arg| arg.eq_ignore_ascii_case(name))
     }
 }
 
 /// Returns the reason a command is never allowed, if any.
 fn forbidden_reason(name: &str) -> Option<&'static str> {
     match name {
+        "" => Some("the command name is empty"),
         "SUBSCRIBE" | "PSUBSCRIBE" | "SSUBSCRIBE" | "UNSUBSCRIBE" | "PUNSUBSCRIBE"
         | "SUNSUBSCRIBE" | "MONITOR" | "SYNC" | "PSYNC" => {
             Some("it switches the connection to streaming replies")
@@ -141,11 +132,6 @@ fn forbidden_reason(name: &str) -> Option<&'static str> {
     }
 }
 
-fn not_allowed(name: &str, reason: &str) -> Error {
-    let description = format!("command {name:?} cannot be part of a transaction: {reason}");
-    Error::new(ErrorKind::Argument, "outbox", description)
-}
-
 /// Shows the name and keys. Other arguments are hidden because they may be secret.
 impl fmt::Debug for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,7 +139,7 @@ impl fmt::Debug for Command {
         for key in self.keys() {
             write!(f, " {}", key.escape_ascii())?;
         }
-        match self.args.iter().skip(1).filter(|w| !w.is_key).count() {
+        match self.args.iter().skip(1).filter(|arg| !arg.is_key).count() {
             0 => Ok(()),
             n => write!(f, " (+ {n} arguments)"),
         }

@@ -88,12 +88,12 @@ impl Condition {
         Self { read, test }
     }
 
-    pub(crate) fn read(&self) -> &Command {
+    pub(super) fn read(&self) -> &Command {
         &self.read
     }
 
     /// Rejects a condition whose command is not allowed or has no key.
-    pub(crate) fn check_read(&self) -> Result<(), Error> {
+    pub(super) fn check_read(&self) -> Result<(), Error> {
         self.read.check()?;
         if self.read.keys().next().is_some() {
             return Ok(());
@@ -105,7 +105,7 @@ impl Condition {
         Err(Error::new(ErrorKind::Argument, "outbox", description))
     }
 
-    pub(crate) fn holds(&self, reply: &Reply) -> bool {
+    pub(super) fn holds(&self, reply: &Reply) -> bool {
         match &self.test {
             Expectation::Text(value) => reply.text() == Some(value),
             Expectation::NotText(value) => reply.text() != Some(value),

@@ -6,14 +6,14 @@ use super::{command::Reply, condition::Condition};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 
 /// The result of the first round trip.
-pub(crate) struct BeginResult {
+pub(super) struct BeginResult {
     /// Whether all conditions hold, or the first error.
-    pub(crate) holds: Result<bool>,
-    pub(crate) in_multi: bool,
+    pub(super) holds: Result<bool>,
+    pub(super) in_multi: bool,
 }
 
 /// Interprets the replies to `WATCH` (if there are conditions), the condition reads and `MULTI`.
-pub(crate) fn parse_begin_replies(
+pub(super) fn parse_begin_replies(
     conditions: &[Condition],
     replies: Vec<Result<Value>>,
 ) -> BeginResult {
@@ -52,7 +52,7 @@ pub(crate) fn parse_begin_replies(
 
 /// The result of the second round trip.
 #[derive(Debug)]
-pub(crate) enum ExecResult {
+pub(super) enum ExecResult {
     /// The transaction ran. Contains each command's reply.
     Done(Vec<Value>),
     /// A watched key changed, so nothing ran.
@@ -62,7 +62,7 @@ pub(crate) enum ExecResult {
 }
 
 /// Interprets the replies to the queued commands and the final `EXEC`.
-pub(crate) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult {
+pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult {
     const ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of: ";
     let exec = replies.pop().unwrap_or(Ok(Value::Nil));
     let queued = |a: &Result<Value>| match a {
@@ -70,8 +70,8 @@ pub(crate) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
         response => response.is_err(),
     };
     if !replies.iter().all(queued) {
-        let why = "a command in the transaction was not queued";
-        return ExecResult::Failed(None, protocol_error(why));
+        let reason = "a command in the transaction was not queued";
+        return ExecResult::Failed(None, protocol_error(reason));
     }
     let n = replies.len();
     let mut rejections = replies.into_iter().enumerate();
@@ -97,15 +97,15 @@ pub(crate) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
 
 /// Prefixes an error message with the failed step.
 #[cold]
-pub(crate) fn in_step(step: &str, e: Error) -> Error {
+pub(super) fn in_step(step: &str, e: Error) -> Error {
     let description = format!("{step}: {}", e.message());
     e.with_message(description)
 }
 
 /// Creates a protocol error with an unknown outcome.
 #[cold]
-pub(crate) fn protocol_error(why: &'static str) -> Error {
-    Error::new(ErrorKind::Protocol, "outbox", why).with_outcome(Outcome::Unknown)
+pub(super) fn protocol_error(reason: &'static str) -> Error {
+    Error::new(ErrorKind::Protocol, "outbox", reason).with_outcome(Outcome::Unknown)
 }
 
 #[cfg(test)]

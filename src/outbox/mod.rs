@@ -1,5 +1,8 @@
 //! The transactional outbox: updates state and publishes messages in one `MULTI`/`EXEC`.
 
+// `transaction` sends the `command`s and `condition`s, and `exec_reply` interprets the replies.
+// `state_store` builds an event store on top.
+
 mod command;
 mod condition;
 mod exec_reply;
@@ -20,7 +23,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCounts},
     net::Connection,
-    producer::{PublishConfig, Record, error_of},
+    producer::{PublishConfig, Record, error_of, lock_until},
     runtime::Deadline,
     wire::StreamId,
 };
@@ -61,14 +64,14 @@ use crate::{
 #[derive(Clone)]
 pub struct Outbox {
     config: Arc<PublishConfig>,
-    session: Arc<Mutex<TransactionConnection>>,
+    connection: Arc<Mutex<TransactionConnection>>,
 }
 
 impl Outbox {
     pub(crate) fn new(config: PublishConfig) -> Self {
         let config = Arc::new(config);
         Self {
-            session: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&config)))),
+            connection: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&config)))),
             config,
         }
     }
@@ -128,18 +131,7 @@ impl Outbox {
     }
 
     fn lock(&self, deadline: Deadline) -> Result<MutexGuard<'_, TransactionConnection>> {
-        if let Some(session) = self.session.try_lock() {
-            return Ok(session);
-        }
-        self.session
-            .try_lock_for(deadline.remaining())
-            .ok_or_else(|| {
-                let description = format!(
-                    "waited {} ms for other callers of this outbox",
-                    deadline.timeout().as_millis()
-                );
-                Error::new(ErrorKind::Timeout, "outbox", description)
-            })
+        lock_until(&self.connection, deadline, "other callers of this outbox")
     }
 }
 

@@ -26,15 +26,15 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(crate) struct TransactionParts<'a> {
-    pub(crate) conditions: Vec<Condition>,
-    pub(crate) commands: Vec<Command>,
-    pub(crate) messages: Vec<Record<'a>>,
+pub(super) struct TransactionParts<'a> {
+    pub(super) conditions: Vec<Condition>,
+    pub(super) commands: Vec<Command>,
+    pub(super) messages: Vec<Record<'a>>,
 }
 
 impl TransactionParts<'_> {
     /// Runs the checks that need no server.
-    pub(crate) fn check(&self, config: &PublishConfig) -> Result<()> {
+    pub(super) fn check(&self, config: &PublishConfig) -> Result<()> {
         if self.messages.is_empty() {
             let reason = "an outbox transaction must publish at least one message; use a regular Redis \
              client to run only commands";
@@ -103,7 +103,7 @@ impl Routes<'_> {
 
 /// A connection that runs one transaction at a time.
 #[derive(Debug)]
-pub(crate) struct TransactionConnection {
+pub(super) struct TransactionConnection {
     config: Arc<PublishConfig>,
     /// Its send buffer holds the second round trip.
     exclusive: ExclusiveConnection,
@@ -113,7 +113,7 @@ pub(crate) struct TransactionConnection {
 }
 
 impl TransactionConnection {
-    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
+    pub(super) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
             exclusive: ExclusiveConnection::new(Arc::clone(&config)),
             config,
@@ -123,7 +123,7 @@ impl TransactionConnection {
     }
 
     /// Runs read-only commands.
-    pub(crate) fn read<T>(
+    pub(super) fn read<T>(
         &mut self,
         deadline: Deadline,
         mut f: impl FnMut(&mut Connection) -> Result<T>,
@@ -131,15 +131,15 @@ impl TransactionConnection {
         let target = Arc::clone(&self.config.target);
         target.follow_redirects(deadline, || {
             let mut c = self.exclusive.take_connection(deadline)?;
-            let answer = f(&mut c).map_err(|e| e.with_outcome(Outcome::NotApplied));
-            if !answer.as_ref().is_err_and(requires_reconnect) {
+            let reply = f(&mut c).map_err(|e| e.with_outcome(Outcome::NotApplied));
+            if !reply.as_ref().is_err_and(requires_reconnect) {
                 self.exclusive.return_connection(c);
             }
-            answer
+            reply
         })
     }
 
-    pub(crate) fn commit(
+    pub(super) fn commit(
         &mut self,
         parts: &TransactionParts<'_>,
         deadline: Deadline,
@@ -194,15 +194,7 @@ impl TransactionConnection {
             self.exclusive.return_connection(c);
         }
         match executed {
-            ExecResult::Done(values) => {
-                let commit = split_exec_reply(parts, &routes, values)?;
-                if let CommitResult::Committed(Committed { ids, .. }) = &commit
-                    && let (Some(p), Some(id)) = (routes.partitions.last(), ids.last())
-                {
-                    self.config.trace.record_stored(*p, *id);
-                }
-                Ok(commit)
-            }
+            ExecResult::Done(values) => split_exec_reply(parts, &routes, values),
             ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
             ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, &routes)),
             ExecResult::Failed(None, e) => Err(e),
@@ -319,7 +311,10 @@ fn split_exec_reply(
         }
     }
     let Some((command, e)) = failed else {
-        let ids = published.into_iter().flatten().collect();
+        let ids: Vec<_> = published.into_iter().flatten().collect();
+        if let (Some(p), Some(id)) = (routes.partitions.last(), ids.last()) {
+            routes.encoder.config().trace.record_stored(*p, *id);
+        }
         return Ok(CommitResult::Committed(Committed { ids, replies }));
     };
     let e = parts.add_command_context(e, command, routes);

@@ -2,21 +2,22 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
+
 use super::{
-    dedupe::{Dedupe, check_marker},
-    encoder::Encoder,
-    message::Record,
+    marker::{Dedupe, check_marker},
+    record::Record,
 };
 use crate::{
     config::TopicSettings,
     delay::SchedulerHandle,
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target, Worker},
     runtime::Deadline,
-    topic::{ClientRole, PartitionCount, TopicRef, ensure_topic},
+    topic::{ClientRole, PartitionCount, StreamKeys, TopicRef, ensure_topic},
     trace::Tracing,
-    wire::{Entry, Keys, MAX_ATTEMPTS_LEN, Traceparent, XXH3},
+    wire::{self, Entry, Keys, MAX_ATTEMPTS_LEN, Traceparent, XXH3},
 };
 
 /// The configuration and shared services of a publisher.
@@ -49,7 +50,7 @@ pub(crate) struct EncodeBuffers {
 }
 
 impl EncodeBuffers {
-    pub(crate) fn capacity(&self) -> usize {
+    pub(super) fn capacity(&self) -> usize {
         self.headers.capacity()
     }
 }
@@ -93,7 +94,7 @@ impl PublishConfig {
 
     /// Builds the entry and validates its dedupe options.
     #[inline]
-    pub(crate) fn entry_with_dedupe<'a>(
+    pub(super) fn entry_with_dedupe<'a>(
         &self,
         m: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
@@ -114,7 +115,7 @@ impl PublishConfig {
         self.target.process().check()?;
         encode_buffers.headers.clear();
         match m.max_attempts {
-            None => crate::wire::pack(&mut encode_buffers.headers, m.headers.iter().copied()),
+            None => wire::pack(&mut encode_buffers.headers, m.headers.iter().copied()),
             Some(attempts) => pack_with_max_attempts(&mut encode_buffers.headers, m, attempts),
         }
         .map_err(|e| self.add_context(e))?;
@@ -157,7 +158,7 @@ impl PublishConfig {
         Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
     }
 
-    pub(crate) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
+    pub(super) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
         if p < partitions {
             return Ok(());
         }
@@ -167,11 +168,7 @@ impl PublishConfig {
     }
 
     /// Connects to the topic's server. See [`dial`].
-    pub(crate) fn dial(&self, deadline: Deadline) -> Result<Connection> {
-        self.dial_interruptible(None, deadline)
-    }
-
-    pub(crate) fn dial_interruptible(
+    pub(super) fn dial(
         &self,
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
@@ -181,41 +178,21 @@ impl PublishConfig {
         c.map_err(|e| self.add_context(e))
     }
 
-    /// Creates and registers the topic if necessary.
-    pub(crate) fn ensure(
-        self: &Arc<Self>,
+    /// Creates and registers the topic if necessary, and returns its streams.
+    pub(super) fn ensure_topic(
+        &self,
         c: &mut Connection,
         deadline: Deadline,
-    ) -> Result<Arc<Encoder>> {
-        let streams = ensure_topic(c, self.topic_ref(), ClientRole::Publisher, deadline).and_then(
-            |streams| {
-                self.partitions
-                    .limits
-                    .load(c, streams.len() as u32, deadline)?;
-                self.partitions.register(c, &self.topic, deadline)?;
-                Ok(streams)
-            },
-        );
-        let streams = streams.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        self.partitions.update_and_notify(streams.len() as u32);
-        Ok(Arc::new(Encoder::new(self, streams)))
+    ) -> Result<StreamKeys> {
+        let streams = ensure_topic(c, self.topic_ref(), ClientRole::Publisher, deadline)?;
+        let count = streams.len() as u32;
+        self.partitions.limits.load(c, count, deadline)?;
+        self.partitions.register(c, &self.topic, deadline)?;
+        self.partitions.update_and_notify(count);
+        Ok(streams)
     }
 
-    /// Whether the topic's partition count or retention limits have changed since the encoder was built.
-    #[inline]
-    pub(crate) fn is_encoder_stale(&self, encoder: &Encoder) -> bool {
-        encoder.partitions() < self.partitions.count()
-            || encoder.limits_generation != self.partitions.limits.generation()
-    }
-
-    pub(crate) fn refresh_encoder(self: &Arc<Self>, encoder: &mut Arc<Encoder>) {
-        if self.is_encoder_stale(encoder) {
-            let streams = self.topic_ref().streams(0..self.partitions.count());
-            *encoder = Arc::new(Encoder::new(self, streams));
-        }
-    }
-
-    fn topic_ref(&self) -> TopicRef<'_> {
+    pub(super) fn topic_ref(&self) -> TopicRef<'_> {
         TopicRef {
             keys: &self.keys,
             name: &self.topic,
@@ -252,6 +229,18 @@ pub(crate) fn dial(
 /// name.
 fn pack_with_max_attempts(out: &mut Vec<u8>, m: &Record<'_>, attempts: u32) -> Result<()> {
     let mut buf = [0; MAX_ATTEMPTS_LEN];
-    let cap = crate::wire::max_attempts(attempts, &mut buf);
-    crate::wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
+    let cap = wire::max_attempts(attempts, &mut buf);
+    wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
+}
+
+/// Locks a shared connection. On timeout, the error says that the call waited for `holders`.
+pub(crate) fn lock_until<'a, T>(
+    mutex: &'a Mutex<T>,
+    deadline: Deadline,
+    holders: &str,
+) -> Result<MutexGuard<'a, T>> {
+    mutex.try_lock_for(deadline.remaining()).ok_or_else(|| {
+        let reason = format!("waited {} ms for {holders}", deadline.timeout().as_millis());
+        Error::new(ErrorKind::Timeout, "publish", reason)
+    })
 }

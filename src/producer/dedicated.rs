@@ -3,11 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
+    builder::{Publish, PublishBuilder},
     config::PublishConfig,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     exclusive_connection::ExclusiveConnection,
-    message::{Publish, PublishBuilder, Record},
+    record::Record,
 };
 use crate::{error::Result, runtime::Deadline, wire::StreamId};
 
@@ -32,13 +33,13 @@ pub struct DedicatedPublisher {
 }
 
 impl DedicatedPublisher {
-    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
+    pub(super) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
             exclusive: ExclusiveConnection::new(config),
         }
     }
 
-    pub(crate) fn config(&self) -> &Arc<PublishConfig> {
+    pub(super) fn config(&self) -> &Arc<PublishConfig> {
         self.exclusive.config()
     }
 
@@ -120,8 +121,8 @@ impl Publish for &mut DedicatedPublisher {
         self.exclusive.publish(message, deadline)
     }
 
-    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+    fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let deadline = Deadline::after(self.exclusive.config().timeout);
-        self.exclusive.delay(message, when, deadline)
+        self.exclusive.schedule(message, when, deadline)
     }
 }

@@ -7,13 +7,12 @@ use std::{
 };
 
 use super::{
-    dedupe::Dedupe,
-    encoder::Encoder,
-    message::{Publish, PublishBuilder},
+    encoder::{Encoder, protocol_error},
+    marker::{Dedupe, invalid_marker},
 };
 use crate::{
     delay::{DelayQueueKeys, LEASE_TTL, item},
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     resp,
     resp::Head,
@@ -34,17 +33,17 @@ const MAX_DELAY: Duration = Duration::from_hours(87_660);
 
 impl DeliveryTime {
     /// Returns the script arguments: `after` or `at`, and milliseconds.
-    pub(crate) fn encode(self) -> Result<(&'static [u8], u64)> {
+    pub(super) fn encode(self) -> Result<(&'static [u8], u64)> {
         let (mode, time) = match self {
             Self::After(delay) if delay > MAX_DELAY => return Err(delay_too_long()),
             Self::After(delay) => (&b"after"[..], delay),
-            Self::At(moment) => match moment.duration_since(UNIX_EPOCH) {
+            Self::At(time) => match time.duration_since(UNIX_EPOCH) {
                 // Keep the value within the range that the script can check.
                 Ok(time) if time > MAX_DELAY * 100 => return Err(delay_too_long()),
                 Ok(time) => (&b"at"[..], time),
                 Err(_) => {
-                    let why = "delivery time is before 1970";
-                    return Err(Error::new(ErrorKind::Argument, "publish", why));
+                    let reason = "delivery time is before 1970";
+                    return Err(Error::new(ErrorKind::Argument, "publish", reason));
                 }
             },
         };
@@ -54,11 +53,12 @@ impl DeliveryTime {
 
 #[cold]
 fn delay_too_long() -> Error {
-    let why = "delivery time is more than 10 years in the future";
-    Error::new(ErrorKind::Argument, "publish", why)
+    let reason = "delivery time is more than 10 years in the future";
+    Error::new(ErrorKind::Argument, "publish", reason)
 }
 
-/// A handle to a message scheduled for later delivery. See [`PublishBuilder::deliver_after`].
+/// A handle to a message scheduled for later delivery. See
+/// [`PublishBuilder::deliver_after`](super::PublishBuilder::deliver_after).
 ///
 /// Use it to [cancel](crate::Publisher::cancel) the message. To cancel from another process,
 /// convert it to a string and parse it there.
@@ -92,7 +92,7 @@ impl ScheduledMessage {
     }
 
     /// Parses the dedupe marker of a scheduled message.
-    pub(crate) fn parse_marker(found: &[u8], partition: u32) -> Option<Self> {
+    pub(super) fn parse_marker(found: &[u8], partition: u32) -> Option<Self> {
         let delayed = Self::parse(found.strip_prefix(b"~")?, partition)?;
         Some(Self {
             repeated: true,
@@ -106,25 +106,25 @@ impl ScheduledMessage {
         let (us, token) = id.split_once('-')?;
         Some(Self {
             partition,
-            due_ms: number(due)?,
-            added_us: number(us)?,
-            token: hexadecimal(token)?,
+            due_ms: parse_decimal(due)?,
+            added_us: parse_decimal(us)?,
+            token: parse_hex(token)?,
             repeated: false,
         })
     }
 
     /// Returns the item ID in the delay queue.
-    pub(crate) fn id(&self) -> String {
+    pub(super) fn id(&self) -> String {
         format!("{:016}-{:016x}", self.added_us, self.token)
     }
 }
 
-fn number(text: &str) -> Option<u64> {
+fn parse_decimal(text: &str) -> Option<u64> {
     let digits = text.bytes().all(|b| b.is_ascii_digit());
     text.parse().ok().filter(|_| digits)
 }
 
-fn hexadecimal(text: &str) -> Option<u64> {
+fn parse_hex(text: &str) -> Option<u64> {
     let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
     u64::from_str_radix(text, 16).ok().filter(|_| digits)
 }
@@ -143,218 +143,151 @@ impl FromStr for ScheduledMessage {
     fn from_str(text: &str) -> Result<Self> {
         let read = || {
             let (partition, rest) = text.split_once(' ')?;
-            let partition = u32::try_from(number(partition)?).ok()?;
+            let partition = u32::try_from(parse_decimal(partition)?).ok()?;
             Self::parse(rest.as_bytes(), partition)
         };
         read().ok_or_else(|| {
-            let why =
+            let reason =
                 format!("invalid scheduled message {text:?}: expected `<partition> <due ms> <id>`");
-            Error::new(ErrorKind::Argument, "read", why)
+            Error::new(ErrorKind::Argument, "read", reason)
         })
     }
 }
 
-/// A builder for a delayed message. See [`PublishBuilder::deliver_after`].
-#[derive(Debug)]
-#[must_use = "nothing is sent before `publish` is called"]
-pub struct DelayBuilder<'a, P> {
-    draft: PublishBuilder<'a, P>,
-    when: DeliveryTime,
-}
-
-impl<'a, P> DelayBuilder<'a, P> {
-    pub(crate) fn new(draft: PublishBuilder<'a, P>, when: DeliveryTime) -> Self {
-        Self { draft, when }
-    }
-}
-
-#[expect(
-    private_bounds,
-    reason = "only this crate's publishers implement the bound"
-)]
-impl<P: Publish> DelayBuilder<'_, P> {
-    /// Stores the message in Redis for delivery when it is due.
-    ///
-    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run
-    /// scripts.
-    ///
-    /// A running process must publish the message when it is due. That process needs ACL
-    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
-    /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
-    /// keys. This process logs a warning if it lacks any of them.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Publisher::publish`](crate::Publisher::publish), or if the time is before 1970
-    /// or more than 10 years ahead. After an unknown outcome the message may be scheduled. Set a
-    /// [dedupe ID](PublishBuilder::dedupe) to make retries safe.
-    pub fn publish(self) -> Result<ScheduledMessage> {
-        let Self { draft, when } = self;
-        draft.publisher.delay(&draft.message, when)
-    }
-}
-
 #[derive(Clone, Copy)]
-pub(crate) struct ScheduleRequest<'a> {
-    pub(crate) entry: &'a Entry<'a>,
-    pub(crate) dedupe: Option<Dedupe<'a>>,
-    pub(crate) partition: u32,
+pub(super) struct ScheduleRequest<'a> {
+    pub(super) entry: &'a Entry<'a>,
+    pub(super) dedupe: Option<Dedupe<'a>>,
+    pub(super) partition: u32,
     /// The result of [`DeliveryTime::encode`].
-    pub(crate) when: (&'static [u8], u64),
+    pub(super) when: (&'static [u8], u64),
 }
 
-impl Encoder {
-    fn delay_queue_keys(&self, partition: u32) -> DelayQueueKeys {
-        DelayQueueKeys::new(&self.config().keys, &self.hash_tag(partition))
-    }
+fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueKeys {
+    DelayQueueKeys::new(&encoder.config().keys, &encoder.hash_tag(partition))
+}
 
-    /// Returns the partition's index among its delay queue's target streams.
-    fn target(&self, partition: u32) -> u32 {
-        if self.config().settings.co_locate_partitions {
-            partition
-        } else {
-            0
-        }
+/// Encodes the schedule command into `out`, using the second buffer as scratch space.
+pub(super) fn encode_schedule(
+    encoder: &Encoder,
+    out: &mut Vec<u8>,
+    scratch: &mut Vec<u8>,
+    request: ScheduleRequest<'_>,
+    mode: EvalMode,
+) {
+    let ScheduleRequest {
+        entry,
+        dedupe,
+        partition,
+        when: (time_base, ms),
+    } = request;
+    // Only older releases read this; the scheduler applies the limits in effect on delivery.
+    let trim = item::ItemTrim {
+        mode: encoder.limits().trim,
+        max_len: encoder.limits().max_len,
+    };
+    // The partition's index among the delay queue's target streams.
+    let co_located = encoder.config().settings.co_locate_partitions;
+    let target = if co_located { partition } else { 0 };
+    scratch.clear();
+    item::write_header(scratch, target, trim, entry.pair_count());
+    entry.each_pair(|name, value| {
+        item::write_string(scratch, name);
+        item::write_string(scratch, value);
+    });
+    let markers = usize::from(dedupe.is_some());
+    let keys = delay_queue_keys(encoder, partition);
+    SCHEDULE.begin(out, mode, 3 + markers, 5 + markers);
+    resp::arg(out, keys.queue.as_bytes());
+    resp::arg(out, keys.items.as_bytes());
+    resp::arg(out, keys.lease.as_bytes());
+    if let Some(dedupe) = dedupe {
+        encoder.encode_marker_key(out, dedupe.id, partition);
     }
+    resp::arg(out, time_base);
+    resp::arg_number(out, ms);
+    resp::arg(out, scratch);
+    resp::arg(out, encoder.config().scheduler.token().as_bytes());
+    resp::arg_number(out, clock::ceil_ms(LEASE_TTL));
+    if let Some(dedupe) = dedupe {
+        resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
+    }
+}
 
-    /// Encodes the schedule command into `out`, using the second buffer as scratch space.
-    pub(crate) fn encode_schedule(
-        &self,
-        out: &mut Vec<u8>,
-        scratch: &mut Vec<u8>,
-        request: ScheduleRequest<'_>,
-        form: EvalMode,
-    ) {
-        let ScheduleRequest {
-            entry,
-            dedupe,
+/// Parses the reply to [`encode_schedule`], counts the message, and wakes the
+/// scheduler if it took the lease.
+pub(super) fn parse_schedule_reply(
+    encoder: &Encoder,
+    head: Head,
+    text: &[u8],
+    partition: u32,
+) -> Result<ScheduledMessage> {
+    let config = encoder.config();
+    if let Head::Error(_) = head {
+        let e = Error::server("publish", text);
+        return Err(encoder.with_acl_hint(e, &SCHEDULE, ["dl:", "di:", "once:"]));
+    }
+    if text == b"far" {
+        return Err(delay_too_long());
+    }
+    if let Some(marker) = text.strip_prefix(b"=") {
+        let from_published = |id: StreamId| ScheduledMessage {
             partition,
-            when: (mode, ms),
-        } = request;
-        // Only older releases read this; the mover applies the limits in effect on delivery.
-        let trimmed = item::ItemTrim {
-            mode: self.limits.trim,
-            max_len: self.limits.max_len,
+            due_ms: id.ms(),
+            added_us: 0,
+            token: 0,
+            repeated: true,
         };
-        scratch.clear();
-        item::write_header(scratch, self.target(partition), trimmed, entry.pair_count());
-        entry.each_pair(|name, value| {
-            item::write_string(scratch, name);
-            item::write_string(scratch, value);
-        });
-        let more = usize::from(dedupe.is_some());
-        let keys = self.delay_queue_keys(partition);
-        SCHEDULE.begin(out, form, 3 + more, 5 + more);
-        resp::arg(out, keys.queue.as_bytes());
-        resp::arg(out, keys.items.as_bytes());
-        resp::arg(out, keys.lease.as_bytes());
-        if let Some(dedupe) = dedupe {
-            resp::arg_joined(out, self.marker_prefix(partition), dedupe.id);
-        }
-        resp::arg(out, mode);
-        resp::arg_number(out, ms);
-        resp::arg(out, scratch);
-        resp::arg(out, self.config().scheduler.token().as_bytes());
-        resp::arg_number(out, clock::ceil_ms(LEASE_TTL));
-        if let Some(dedupe) = dedupe {
-            resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
-        }
+        let marker = ScheduledMessage::parse_marker(marker, partition)
+            .or_else(|| StreamId::parse(marker).map(from_published));
+        encoder.count_repeated();
+        return marker.ok_or_else(invalid_marker);
     }
-
-    /// Parses the reply to [`encode_schedule`](Self::encode_schedule), counts the message, and wakes the
-    /// scheduler if it took the lease.
-    pub(crate) fn parse_schedule_reply(
-        &self,
-        head: Head,
-        text: &[u8],
-        partition: u32,
-    ) -> Result<ScheduledMessage> {
-        let config = self.config();
-        if let Head::Error(_) = head {
-            let prefix = config.keys.prefix();
-            let keys = ["dl:", "di:", "once:"].map(|family| format!("{prefix}{family}"));
-            let e = Error::server("publish", text);
-            let e = SCHEDULE.with_acl_hint(e, &keys.each_ref().map(|k| &**k));
-            return Err(self.add_context(e, partition));
-        }
-        if text == b"far" {
-            return Err(self.add_context(delay_too_long(), partition));
-        }
-        if let Some(found) = text.strip_prefix(b"=") {
-            let from_published = |id: StreamId| ScheduledMessage {
-                partition,
-                due_ms: id.ms(),
-                added_us: 0,
-                token: 0,
-                repeated: true,
-            };
-            let found = ScheduledMessage::parse_marker(found, partition)
-                .or_else(|| StreamId::parse(found).map(from_published));
-            self.count_repeated();
-            return found.ok_or_else(|| {
-                let why =
-                    "the dedupe marker has an invalid value; delete it or use another dedupe id";
-                let e = Error::config(why).with_outcome(Outcome::NotApplied);
-                self.add_context(e, partition)
-            });
-        }
-        let (text, first) = match text.strip_suffix(b" !") {
-            Some(text) => (text, true),
-            None => (text, false),
-        };
-        let Some(delayed) = ScheduledMessage::parse(text, partition) else {
-            let why = "unexpected reply from the schedule script";
-            let e = Error::new(ErrorKind::Protocol, "publish", why);
-            return Err(self.add_context(e.with_outcome(Outcome::Unknown), partition));
-        };
-        config.counts.add(PublishCounter::Scheduled, 1);
-        if first {
-            config.scheduler.wake();
-        }
-        Ok(delayed)
+    let (text, took_lease) = match text.strip_suffix(b" !") {
+        Some(text) => (text, true),
+        None => (text, false),
+    };
+    let delayed = ScheduledMessage::parse(text, partition)
+        .ok_or_else(|| protocol_error("publish", "unexpected reply from the schedule script"))?;
+    config.counts.add(PublishCounter::Scheduled, 1);
+    if took_lease {
+        config.scheduler.wake();
     }
+    Ok(delayed)
+}
 
-    pub(crate) fn encode_cancel(
-        &self,
-        out: &mut Vec<u8>,
-        delayed: &ScheduledMessage,
-        form: EvalMode,
-    ) {
-        let keys = self.delay_queue_keys(delayed.partition);
-        CANCEL_SCHEDULED.begin(out, form, 2, 1);
-        resp::arg(out, keys.queue.as_bytes());
-        resp::arg(out, keys.items.as_bytes());
-        resp::arg(out, delayed.id().as_bytes());
-    }
+pub(super) fn encode_cancel(
+    encoder: &Encoder,
+    out: &mut Vec<u8>,
+    delayed: &ScheduledMessage,
+    mode: EvalMode,
+) {
+    let keys = delay_queue_keys(encoder, delayed.partition);
+    CANCEL_SCHEDULED.begin(out, mode, 2, 1);
+    resp::arg(out, keys.queue.as_bytes());
+    resp::arg(out, keys.items.as_bytes());
+    resp::arg(out, delayed.id().as_bytes());
+}
 
-    pub(crate) fn parse_cancel_reply(
-        &self,
-        head: Head,
-        text: &[u8],
-        partition: u32,
-    ) -> Result<bool> {
-        match (head, text) {
-            (Head::Scalar(_), b"0") => Ok(false),
-            (Head::Scalar(_), b"1") => Ok(true),
-            (Head::Error(_), _) => {
-                let prefix = self.config().keys.prefix();
-                let keys = ["dl:", "di:"].map(|family| format!("{prefix}{family}"));
-                let e = Error::server("cancel", text);
-                Err(CANCEL_SCHEDULED.with_acl_hint(e, &keys.each_ref().map(|k| &**k)))
-            }
-            _ => {
-                let why = "unexpected reply from the cancel script";
-                let e = Error::new(ErrorKind::Protocol, "cancel", why);
-                Err(e.with_outcome(Outcome::Unknown))
-            }
+pub(super) fn parse_cancel_reply(encoder: &Encoder, head: Head, text: &[u8]) -> Result<bool> {
+    match (head, text) {
+        (Head::Scalar(_), b"0") => Ok(false),
+        (Head::Scalar(_), b"1") => Ok(true),
+        (Head::Error(_), _) => {
+            let e = Error::server("cancel", text);
+            Err(encoder.with_acl_hint(e, &CANCEL_SCHEDULED, ["dl:", "di:"]))
         }
-        .map_err(|e| self.add_context(e, partition).with_operation("cancel"))
+        _ => Err(protocol_error(
+            "cancel",
+            "unexpected reply from the cancel script",
+        )),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Outcome;
 
     #[test]
     fn delivery_time_is_bounded_and_rounded_up() {

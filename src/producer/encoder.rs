@@ -8,15 +8,22 @@ use std::{
     },
 };
 
-use super::{claim_check::ClaimCheckConfig, config::PublishConfig, message::Record};
+use super::{
+    claim_check::{ClaimCheck, ExternalPayload},
+    config::PublishConfig,
+    record::Record,
+};
 use crate::{
     config::Trim,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
+    net::Connection,
     resp,
     resp::Head,
+    runtime::Deadline,
+    scripts::{EvalMode, PUBLISH_EXTERNAL, Script},
     topic::{RetentionLimits, StreamKeys},
-    wire::{Entry, Keys, StreamId, partition_of, partition_of_hash},
+    wire::{Entry, Keys, StreamId, partition_of},
 };
 
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
@@ -24,22 +31,54 @@ use crate::{
 pub(crate) struct Encoder {
     config: Arc<PublishConfig>,
     streams: StreamKeys,
-    pub(crate) limits: RetentionLimits,
-    pub(crate) limits_generation: u32,
+    limits: RetentionLimits,
+    limits_generation: u32,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
     trim: Vec<u8>,
     trim_args: usize,
     /// The encoded `XADD <key> … *` prefix for each partition.
     heads: Vec<Vec<u8>>,
     /// The dedupe marker key prefix for each partition.
-    markers: Vec<Box<[u8]>>,
-    payloads: ClaimCheckConfig,
+    markers: Vec<String>,
+    claim_check: ClaimCheck,
     /// Stored-message counters by partition.
     stored: Vec<Arc<AtomicU64>>,
 }
 
 impl Encoder {
-    pub(crate) fn new(config: &Arc<PublishConfig>, streams: StreamKeys) -> Self {
+    /// Creates the topic if necessary and returns an encoder for it.
+    pub(super) fn load(
+        config: &Arc<PublishConfig>,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<Arc<Self>> {
+        match config.ensure_topic(c, deadline) {
+            Ok(streams) => Ok(Arc::new(Self::new(config, streams))),
+            Err(e) => Err(e.with_outcome(Outcome::NotApplied)),
+        }
+    }
+
+    /// Returns whether the topic's partition count or retention limits have changed.
+    #[inline]
+    pub(super) fn is_stale(&self) -> bool {
+        let current = &self.config.partitions;
+        self.partitions() < current.count() || self.limits_generation != current.limits.generation()
+    }
+
+    /// Replaces a stale encoder.
+    pub(super) fn refresh(self: &mut Arc<Self>) {
+        if self.is_stale() {
+            let config = &self.config;
+            let streams = config.topic_ref().streams(0..config.partitions.count());
+            *self = Arc::new(Self::new(config, streams));
+        }
+    }
+
+    pub(super) fn limits(&self) -> &RetentionLimits {
+        &self.limits
+    }
+
+    fn new(config: &Arc<PublishConfig>, streams: StreamKeys) -> Self {
         // Read first, so that a concurrent change causes another rebuild.
         let limits_generation = config.partitions.limits.generation();
         let limits = config.partitions.limits.current();
@@ -63,19 +102,15 @@ impl Encoder {
             head
         };
         let prefixes = |prefix: fn(&Keys, &str) -> String| {
-            let of = |key: &[u8]| {
-                prefix(&config.keys, &hash_tag(config, key))
-                    .into_bytes()
-                    .into()
-            };
-            streams.iter().map(|key| of(key)).collect()
+            let tags = streams.iter().map(|key| hash_tag(config, key));
+            tags.map(|tag| prefix(&config.keys, &tag)).collect()
         };
         let (max_inline, ttl) = (config.settings.max_inline(), config.settings.payload_ttl);
         // An external body must not expire before its message does.
         let ttl = ttl.max(limits.retention.unwrap_or_default());
         Self {
             markers: prefixes(Keys::dedupe_marker_prefix),
-            payloads: ClaimCheckConfig::new(max_inline, ttl, || prefixes(Keys::payload)),
+            claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
             heads: streams.iter().map(|key| head(key)).collect(),
             stored: config.counts.stored(streams.len()),
             config: Arc::clone(config),
@@ -92,11 +127,11 @@ impl Encoder {
     }
 
     /// Returns the hash tag that places a key in the same slot as the partition's stream.
-    pub(crate) fn hash_tag(&self, partition: u32) -> Cow<'_, str> {
+    pub(super) fn hash_tag(&self, partition: u32) -> Cow<'_, str> {
         hash_tag(&self.config, self.stream(partition))
     }
 
-    pub(crate) fn partitions(&self) -> u32 {
+    pub(super) fn partitions(&self) -> u32 {
         self.streams.len() as u32
     }
 
@@ -104,22 +139,12 @@ impl Encoder {
         &self.streams[partition as usize]
     }
 
-    pub(crate) fn marker_prefix(&self, partition: u32) -> &[u8] {
-        &self.markers[partition as usize]
+    pub(super) fn encode_marker_key(&self, out: &mut Vec<u8>, id: &[u8], partition: u32) {
+        resp::arg_joined(out, self.markers[partition as usize].as_bytes(), id);
     }
 
-    pub(crate) fn payloads(&self) -> &ClaimCheckConfig {
-        &self.payloads
-    }
-
-    /// Returns the key prefix shared by all external payloads.
-    pub(crate) fn payload_key_prefix(&self) -> String {
-        format!("{}x:", self.config.keys.prefix())
-    }
-
-    /// Returns the key prefix shared by all dedupe markers.
-    pub(crate) fn marker_key_prefix(&self) -> String {
-        format!("{}once:", self.config.keys.prefix())
+    pub(crate) fn claim_check(&self) -> &ClaimCheck {
+        &self.claim_check
     }
 
     /// Returns the next round-robin partition.
@@ -142,70 +167,105 @@ impl Encoder {
         }
     }
 
-    pub(crate) fn partition_for_hash(&self, hash: u64) -> u32 {
-        partition_of_hash(hash, self.partitions())
-    }
-
-    pub(crate) fn check_partition(&self, partition: u32) -> Result<u32> {
+    pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
         self.config.check_partition(partition, self.partitions())?;
         Ok(partition)
     }
 
     #[inline]
-    pub(crate) fn xadd(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+    pub(super) fn xadd(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         self.head(out, entry.pair_count(), partition);
         encode_fields(out, entry);
     }
 
     /// Encodes the part of an `XADD` that precedes its `pairs` fields.
     #[inline]
-    pub(crate) fn head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
+    pub(super) fn head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
         resp::command(out, 2 + self.trim_args + 2 * pairs);
         out.extend_from_slice(&self.heads[partition as usize]);
     }
 
-    /// Returns the encoded `XADD` arguments after the key, up to and including `*`.
-    pub(crate) fn trim(&self) -> &[u8] {
-        &self.trim
+    /// Encodes an `XADD`, or the claim check script for a large body.
+    #[inline(never)]
+    pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        if self.claim_check.is_external(entry.body.len()) {
+            self.append_external(out, entry, partition);
+        } else {
+            self.xadd(out, entry, partition);
+        }
     }
 
-    /// Returns the number of arguments in [`trim`](Self::trim).
-    pub(crate) fn trim_args(&self) -> usize {
-        self.trim_args
+    /// Always uses `EVAL`: the script is small compared with the body, and a `NOSCRIPT` retry would
+    /// reorder a pipeline.
+    #[cold]
+    #[inline(never)]
+    fn append_external(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        let payload = self.claim_check.new_payload(entry.body, partition);
+        PUBLISH_EXTERNAL.begin(out, EvalMode::Eval, 2, 2 + self.script_arg_count(entry));
+        resp::arg(out, self.stream(partition));
+        payload.encode_key(out);
+        resp::arg_number(out, self.claim_check.ttl_ms());
+        resp::arg(out, entry.body);
+        self.script_args(out, entry, Some(&payload));
     }
 
-    /// How many arguments [`after_key`](Self::after_key) adds.
-    pub(crate) fn args_after_key(&self, entry: &Entry<'_>) -> usize {
-        self.trim_args + 2 * entry.pair_count()
+    /// Returns the number of arguments that [`script_args`](Self::script_args) encodes.
+    pub(crate) fn script_arg_count(&self, entry: &Entry<'_>) -> usize {
+        let references = usize::from(self.claim_check.is_external(entry.body.len()));
+        self.trim_args + 2 * (entry.pair_count() + references)
     }
 
-    /// Encodes the `XADD` arguments after the key, for passing to a script.
-    pub(crate) fn after_key(&self, out: &mut Vec<u8>, entry: &Entry<'_>) {
+    /// Encodes the `XADD` arguments after the key, for passing to a script. `payload` must be the
+    /// result of [`ClaimCheck::payload`].
+    pub(crate) fn script_args(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        payload: Option<&ExternalPayload<'_>>,
+    ) {
         out.extend_from_slice(&self.trim);
-        encode_fields(out, entry);
+        let body = if payload.is_some() { b"" } else { entry.body };
+        encode_fields(out, &Entry { body, ..*entry });
+        if let Some(payload) = payload {
+            payload.encode_reference(out);
+        }
+    }
+
+    /// Converts an `XADD` error reply.
+    #[cold]
+    #[inline(never)]
+    fn server_error(&self, reply: &[u8], partition: u32) -> Error {
+        let mut e = Error::server("publish", reply);
+        if self.config.settings.claim_check {
+            e = self.with_acl_hint(e, &PUBLISH_EXTERNAL, ["x:"]);
+        }
+        self.add_context(e, partition)
+    }
+
+    /// Adds the permissions that `script` needs on these key families to a permission error.
+    #[cold]
+    pub(super) fn with_acl_hint<const N: usize>(
+        &self,
+        e: Error,
+        script: &Script,
+        families: [&str; N],
+    ) -> Error {
+        let prefixes = families.map(|family| format!("{}{family}", self.config.keys.prefix()));
+        script.with_acl_hint(e, &prefixes.each_ref().map(String::as_str))
     }
 
     /// Parses an `XADD` reply and counts the stored message.
     #[inline]
-    pub(crate) fn parse_id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
+    pub(super) fn parse_id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
         let id = match head {
             Head::Text(_) => StreamId::parse(text).ok_or("the reply is not a valid stream id"),
-            Head::Error(_) => {
-                let e = self.with_acl_hint(Error::server("publish", text));
-                return Err(self.add_context(e, partition));
-            }
+            Head::Error(_) => return Err(self.server_error(text, partition)),
             _ => Err("unexpected reply type, expected a stream id"),
         };
-        match id {
-            Ok(id) => {
-                self.count_stored(partition);
-                Ok(id)
-            }
-            Err(reason) => {
-                let e = Error::new(ErrorKind::Protocol, "publish", reason);
-                Err(self.add_context(e.with_outcome(Outcome::Unknown), partition))
-            }
-        }
+        let id =
+            id.map_err(|reason| self.add_context(protocol_error("publish", reason), partition))?;
+        self.count_stored(partition);
+        Ok(id)
     }
 
     #[inline]
@@ -233,6 +293,12 @@ fn hash_tag<'a>(config: &'a PublishConfig, stream: &'a [u8]) -> Cow<'a, str> {
 }
 
 #[inline]
-pub(crate) fn encode_fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
+pub(super) fn encode_fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
     entry.each_pair(|name, value| resp::pair(out, *name, value));
+}
+
+/// Creates the error for an unexpected reply to a write, whose outcome is therefore unknown.
+#[cold]
+pub(crate) fn protocol_error(operation: &'static str, reason: &'static str) -> Error {
+    Error::new(ErrorKind::Protocol, operation, reason).with_outcome(Outcome::Unknown)
 }

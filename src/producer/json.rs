@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 
 use super::{
     buffered::BufferedPublisher, config::PublishConfig, dedicated::DedicatedPublisher,
-    message::Record, publisher::Publisher,
+    publisher::Publisher, record::Record,
 };
 use crate::{
     error::{Error, Result},

@@ -1,6 +1,12 @@
-//! Publishers, the outbox and idempotency. A plain publish is one `XADD`: one write and one read.
+//! Publishers and the messages they send. A plain publish is one `XADD`: one write and one read.
+
+// Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
+// are not multiplexed use an `exclusive_connection`.
+// Input: `record`, `builder` and `json`, validated by `config` and `marker`.
+// Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe` and `delayed`.
 
 mod buffered;
+mod builder;
 mod claim_check;
 mod config;
 mod dedicated;
@@ -9,24 +15,25 @@ mod delayed;
 mod encoder;
 mod exclusive_connection;
 mod json;
-mod message;
+mod marker;
 mod multiplexer;
 pub(crate) mod publisher;
+mod record;
 
 pub(crate) use self::{
     buffered::SenderHandle,
-    claim_check::ExternalPayloads,
-    config::{EncodeBuffers, PublishConfig, dial},
-    dedupe::{check_marker, check_ttl},
-    encoder::Encoder,
+    config::{EncodeBuffers, PublishConfig, dial, lock_until},
+    encoder::{Encoder, protocol_error},
     exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
+    marker::{check_marker, check_ttl},
     publisher::Publisher,
 };
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt, Undelivered},
+    builder::{DedupeBuilder, DelayBuilder, PublishBuilder},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
-    delayed::{DelayBuilder, ScheduledMessage},
+    delayed::ScheduledMessage,
     json::{MessageType, WithType},
-    message::{DedupeBuilder, PublishBuilder, Record},
+    record::Record,
 };

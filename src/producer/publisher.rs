@@ -5,18 +5,19 @@ use std::{cell::Cell, fmt, slice, sync::Arc, time::Duration};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    config::{EncodeBuffers, PublishConfig},
+    builder::{Publish, PublishBuilder},
+    config::{EncodeBuffers, PublishConfig, lock_until},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     encoder::Encoder,
     exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
-    message::{Publish, PublishBuilder, Record},
     multiplexer::{Multiplexer, Transport, Waiter},
+    record::Record,
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Duplex, is_redirect},
+    net::{Duplex, LazyConnection, is_redirect},
     resp::Head,
     runtime::Deadline,
     wire::StreamId,
@@ -52,7 +53,7 @@ struct PublisherShared {
     /// The current multiplexer, and the encoder, which survives reconnects.
     current: Mutex<CurrentConnection>,
     /// Serializes connection attempts. Keeps the connection if topic creation failed.
-    dialling: Mutex<Option<Connection>>,
+    connecting: Mutex<LazyConnection>,
     /// For requests that are not multiplexed.
     exclusive: Mutex<ExclusiveConnection>,
 }
@@ -75,7 +76,7 @@ impl Publisher {
                 max_multiplexed_bytes: MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()),
                 config,
                 current: Mutex::default(),
-                dialling: Mutex::default(),
+                connecting: Mutex::default(),
             }),
         }
     }
@@ -228,12 +229,12 @@ impl Publish for &Publisher {
             .inspect_err(|e| shared.config.counts.count_failure(e))
     }
 
-    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+    fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.config.timeout);
         let exclusive = shared.exclusive(deadline);
         let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
-        exclusive.delay(message, when, deadline)
+        exclusive.schedule(message, when, deadline)
     }
 }
 
@@ -244,20 +245,15 @@ impl PublisherShared {
         state: &mut CallState,
         deadline: Deadline,
     ) -> Result<StreamId> {
-        let CallState {
-            waiter: seat,
-            encode_buffers: packing,
-            command,
-        } = state;
-        let entry = self.config.entry(m, packing)?;
+        let entry = self.config.entry(m, &mut state.encode_buffers)?;
         let mut may_retry = true;
         loop {
             let multiplexer = self.multiplexer(deadline)?;
             let encoder = &*multiplexer.transport().encoder;
             let p = encoder.route(m, || encoder.next_partition())?;
-            command.clear();
-            encoder.xadd(command, &entry, p);
-            let id = multiplexer.call(seat, command, p, deadline);
+            state.command.clear();
+            encoder.xadd(&mut state.command, &entry, p);
+            let id = multiplexer.call(&state.waiter, &state.command, p, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
                 self.discard(&multiplexer);
             }
@@ -267,7 +263,7 @@ impl PublisherShared {
                 Some(Err(e))
                     if may_retry && was_not_sent(&e) && !deadline.remaining().is_zero() =>
                 {
-                    may_retry = false
+                    may_retry = false;
                 }
                 Some(id) => return id.inspect(|id| self.config.trace.record_stored(p, *id)),
             }
@@ -298,41 +294,38 @@ impl PublisherShared {
         self.current
             .lock()
             .multiplexer
-            .take_if(|l| Arc::ptr_eq(l, multiplexer));
+            .take_if(|m| Arc::ptr_eq(m, multiplexer));
     }
 
     /// Returns the current multiplexer, connecting if necessary.
     fn multiplexer(&self, deadline: Deadline) -> Result<Arc<Multiplexer<TopicTransport>>> {
         // The multiplexer owns its encoder, so it is replaced when the topic grows.
-        let fits = |multiplexer: &Arc<Multiplexer<TopicTransport>>| {
-            !self
-                .config
-                .is_encoder_stale(&multiplexer.transport().encoder)
+        let current = || {
+            let multiplexer = self.current.lock().multiplexer.clone();
+            multiplexer.filter(|m| !m.transport().encoder.is_stale())
         };
-        let in_use = || self.current.lock().multiplexer.clone().filter(fits);
-        if let Some(multiplexer) = in_use() {
+        if let Some(multiplexer) = current() {
             return Ok(multiplexer);
         }
-        let guard = self.dialling.try_lock_for(deadline.remaining());
-        let mut spare = guard.ok_or_else(|| self.lock_timeout(deadline))?;
-        if let Some(multiplexer) = in_use() {
+        let mut spare = self.lock(&self.connecting, deadline)?;
+        if let Some(multiplexer) = current() {
             return Ok(multiplexer);
         }
-        let kept = spare
-            .take()
-            .and_then(|mut c| c.check_idle().is_ok().then_some(c));
-        let mut connection = kept.map_or_else(|| self.config.dial(deadline), Ok)?;
+        let connect = || self.config.dial(None, deadline);
+        let mut connection = spare.take().map_or_else(connect, Ok)?;
         let known = self.current.lock().encoder.clone();
         let encoder = match known {
             Some(mut encoder) => {
-                self.config.refresh_encoder(&mut encoder);
+                encoder.refresh();
                 encoder
             }
-            None => match self.config.ensure(&mut connection, deadline) {
+            None => match Encoder::load(&self.config, &mut connection, deadline) {
                 Ok(encoder) => encoder,
                 // Errors are not cached, so the next call retries.
                 Err(e) => {
-                    *spare = Some(connection).filter(|_| !requires_reconnect(&e));
+                    if !requires_reconnect(&e) {
+                        spare.set(connection);
+                    }
                     return Err(e);
                 }
             },
@@ -349,17 +342,12 @@ impl PublisherShared {
     }
 
     fn exclusive(&self, deadline: Deadline) -> Result<MutexGuard<'_, ExclusiveConnection>> {
-        self.exclusive
-            .try_lock_for(deadline.remaining())
-            .ok_or_else(|| self.lock_timeout(deadline))
+        self.lock(&self.exclusive, deadline)
     }
 
-    #[cold]
-    fn lock_timeout(&self, deadline: Deadline) -> Error {
-        let ms = deadline.timeout().as_millis();
-        let description = format!("waited {ms} ms for other callers of this publisher");
-        self.config
-            .add_context(Error::new(ErrorKind::Timeout, "publish", description))
+    fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {
+        lock_until(mutex, deadline, "other callers of this publisher")
+            .map_err(|e| self.config.add_context(e))
     }
 }
 
@@ -422,8 +410,8 @@ impl Transport for TopicTransport {
 
     fn parse_reply(&self, reply: Head, text: &[u8], partition: u32) -> (Result<StreamId>, bool) {
         let id = self.encoder.parse_id(reply, text, partition);
-        let is_last = id.as_ref().is_err_and(requires_reconnect);
-        (id, is_last)
+        let should_close = id.as_ref().is_err_and(requires_reconnect);
+        (id, should_close)
     }
 
     fn add_context(&self, e: Error, partition: u32) -> Error {

@@ -109,7 +109,7 @@ pub(super) struct Accounting {
     sealed: bool,
     /// Uncounted messages that missed the final drain, until their callers withdraw them.
     late: Vec<BoxedMessage>,
-    pub(super) ended: bool,
+    pub(super) sender_exited: bool,
 }
 
 impl Accounting {
@@ -126,7 +126,7 @@ impl Accounting {
             unsent: Vec::new(),
             sealed: false,
             late: Vec::new(),
-            ended: false,
+            sender_exited: false,
         }
     }
 
@@ -194,14 +194,14 @@ impl Accounting {
 
     /// Drains the queue and counts the messages as returned.
     pub(super) fn drain(&mut self) -> Vec<Undelivered> {
-        let back: Vec<_> = self.queue.try_iter().map(Undelivered).collect();
-        self.taken += back.len() as u64;
+        let messages: Vec<_> = self.queue.try_iter().map(Undelivered).collect();
+        self.taken += messages.len() as u64;
         let returned = Totals {
-            returned: back.len() as u64,
+            returned: messages.len() as u64,
             ..Totals::default()
         };
         self.record_outcomes(returned, None);
-        back
+        messages
     }
 
     /// Stores unsent messages for `close` to return.

@@ -1,15 +1,18 @@
 //! A publisher that queues messages in memory and sends them from a background thread.
+//!
+//! Callers encode a `queued_message` and push it to the `queue`. The `notifier` wakes the `sender`,
+//! which records each outcome in `accounting` and in the message's `receipt`.
 
 mod accounting;
 mod notifier;
+mod queue;
 mod queued_message;
 mod receipt;
 mod sender;
-mod shared;
 
 use std::{
     fmt,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
     thread,
     time::Duration,
 };
@@ -18,21 +21,17 @@ use parking_lot::Mutex;
 
 use self::{
     accounting::{FlushResult, Totals},
+    queue::{OverflowPolicy, SharedQueue},
     sender::BatchSender,
-    shared::{OverflowPolicy, SharedQueue},
 };
 pub use self::{queued_message::Undelivered, receipt::Receipt};
-use super::{config::PublishConfig, message::Record};
+use super::{config::PublishConfig, record::Record};
 use crate::{
     config::ProducerSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
-    net::STOP,
-    runtime::{clock, fork, log, thread::spawn},
+    runtime::{fork, log, thread::spawn},
 };
-
-/// Extra time `close` waits for the sender after interrupting it.
-const GRACE: Duration = Duration::from_millis(400);
 
 /// A publisher that queues messages in memory and sends them in batches from a background thread.
 ///
@@ -173,7 +172,7 @@ impl BufferedPublisher {
     pub(crate) fn start(config: PublishConfig, settings: ProducerSettings) -> Result<Self> {
         let shared = Arc::new(SharedQueue::new(config, settings));
         let sender = BatchSender::new(Arc::clone(&shared));
-        let name = format!("pump-{}", shared.config.topic);
+        let name = format!("sender-{}", shared.config.topic);
         let thread = spawn(&name, move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
         Ok(Self::from_handle(Arc::new(SenderHandle {
@@ -274,23 +273,7 @@ impl BufferedPublisher {
         if let Some(report) = self.report_after_fork() {
             return report;
         }
-        let shared = self.shared();
-        let until = clock::after(timeout);
-        let number = shared.accounting.lock().flush();
-        shared.notifier.wake();
-        let mut accounting = shared.accounting.lock();
-        while !accounting.is_flush_complete(number) && !accounting.ended {
-            if shared
-                .completed
-                .wait_until(&mut accounting, until)
-                .timed_out()
-            {
-                break;
-            }
-        }
-        let result = accounting.finish_flush(number);
-        drop(accounting);
-        self.report(result)
+        self.report(self.shared().flush(timeout))
     }
 
     /// Removes and returns all queued messages, oldest first, without blocking.
@@ -396,27 +379,14 @@ impl fmt::Debug for BufferedPublisher {
 
 impl SenderHandle {
     fn close(&self, timeout: Duration) -> (FlushResult, Vec<Undelivered>) {
-        let shared = &*self.shared;
-        shared.closing.store(true, Ordering::Relaxed);
-        shared.notifier.wake();
-        if !shared.wait_for_exit(timeout) {
-            shared.interrupt.abort(STOP);
-            if !shared.wait_for_exit(GRACE) {
-                log::error!(
-                    "sender thread did not stop in time (event=buffered_stop_timeout \
-                     topic={})",
-                    shared.config.topic
-                );
-                shared.seal(&mut shared.accounting.lock());
-            }
-        }
-        let mut accounting = shared.accounting.lock();
-        let (unsent, ended) = (accounting.take_unsent(), accounting.ended);
+        self.shared.close(timeout);
+        let mut accounting = self.shared.accounting.lock();
+        let (unsent, sender_exited) = (accounting.take_unsent(), accounting.sender_exited);
         let queued = accounting.queued();
         let result = accounting.snapshot(queued);
         drop(accounting);
         let thread = self.thread.lock().take();
-        if let Some(thread) = thread.filter(|_| ended) {
+        if let Some(thread) = thread.filter(|_| sender_exited) {
             // A panic has already been logged.
             let _ = thread.join();
         }
@@ -444,14 +414,6 @@ impl Drop for SenderHandle {
                 reason.unwrap_or_default()
             );
         }
-    }
-}
-
-impl fmt::Debug for SenderHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Handle")
-            .field("topic", &self.shared.config.topic)
-            .finish_non_exhaustive()
     }
 }
 

@@ -12,11 +12,11 @@ use crate::{
     producer::{
         config::{EncodeBuffers, PublishConfig},
         encoder::{Encoder, encode_fields},
-        message::Record,
+        record::Record,
     },
     resp::Cursor,
     runtime::clock,
-    wire::{Field, Headers, StreamId, hash_of},
+    wire::{Entry, Headers, StreamId, hash_of, partition_of_hash},
 };
 
 thread_local! {
@@ -88,52 +88,27 @@ impl QueuedMessage {
     pub(super) fn partition(&self, encoder: &Encoder) -> Result<u32> {
         match self.route {
             Route::Partition(p) => encoder.check_partition(p),
-            Route::Key(hash) => Ok(encoder.partition_for_hash(hash)),
+            Route::Key(hash) => Ok(partition_of_hash(hash, encoder.partitions())),
             Route::RoundRobin => Ok(encoder.next_partition()),
         }
     }
 
     /// Encodes the command that appends this message to `partition`.
     pub(super) fn write(&self, out: &mut Vec<u8>, encoder: &Encoder, partition: u32) {
-        if encoder.payloads().is_external(self.body_len) {
-            let mut c = Cursor::new(&self.fields, 0);
-            // The first field is the body: skip its name, then find the end of its value.
-            let mut end = || c.text().map_or(0, |_| c.at());
-            let (start, end) = (end(), end());
-            let parts = (&self.fields[start..end], &self.fields[end..]);
-            return encoder.append_external_encoded(
-                out,
-                self.body_len,
-                parts,
-                self.pairs,
-                partition,
-            );
+        if encoder.claim_check().is_external(self.body_len) {
+            return encoder.append(out, &self.entry(), partition);
         }
         encoder.head(out, self.pairs, partition);
         out.extend_from_slice(&self.fields);
     }
 
-    fn fields(&self) -> impl Iterator<Item = (Field, &[u8])> {
-        let mut c = Cursor::new(&self.fields, 0);
-        std::iter::from_fn(move || match (c.text(), c.text()) {
-            (Ok(Some(name)), Ok(Some(value))) => {
-                Some((Field::of(name.of(&self.fields)), value.of(&self.fields)))
-            }
-            _ => None,
-        })
-    }
-
-    /// Returns the message type and `traceparent`, each empty if absent.
-    pub(super) fn type_and_trace(&self) -> [&[u8]; 2] {
-        let mut found = [&b""[..]; 2];
-        for (field, value) in self.fields() {
-            match field {
-                Field::Type => found[0] = value,
-                Field::Traceparent => found[1] = value,
-                _ => {}
-            }
-        }
-        found
+    /// Decodes the fields again.
+    #[cold]
+    pub(super) fn entry(&self) -> Entry<'_> {
+        let mut cursor = Cursor::new(&self.fields, 0);
+        let mut next = || Some(cursor.text().ok()??.of(&self.fields));
+        let pairs = std::iter::from_fn(|| next().zip(next()));
+        Entry::from_pairs(pairs).expect("`fill` encodes a body and a type")
     }
 
     /// Returns the encoded size in bytes.
@@ -199,18 +174,12 @@ impl Undelivered {
     /// Returns the original message for republishing, including any trace context captured when it
     /// was enqueued.
     pub fn message(&self) -> Record<'_> {
-        let mut m = Record::default();
-        for (field, value) in self.0.fields() {
-            match field {
-                Field::Body => m.body = value,
-                Field::Type => m.message_type = value,
-                Field::Key => m.key = value,
-                Field::CorrelationId => m.correlation_id = value,
-                Field::Traceparent => m.traceparent = Some(value),
-                Field::Headers => m.headers.extend(Headers::new(value).iter().flatten()),
-                Field::Reference | Field::Other => {}
-            }
-        }
+        let entry = self.0.entry();
+        let mut m = Record::new(entry.message_type, entry.body)
+            .key(entry.key)
+            .correlation_id(entry.correlation_id);
+        m.traceparent = entry.traceparent;
+        m.headers = Headers::new(entry.headers).iter().flatten().collect();
         if let Route::Partition(p) = self.0.route {
             m.partition = Some(p);
         }

@@ -6,8 +6,8 @@ use parking_lot::Mutex;
 
 use super::{
     accounting::Totals,
+    queue::SharedQueue,
     queued_message::{BoxedMessage, Undelivered},
-    shared::SharedQueue,
 };
 use crate::{
     config::Address,
@@ -21,7 +21,7 @@ use crate::{
             CHUNK_BYTES, ExclusiveConnection, is_chunk_full, requires_reconnect,
         },
     },
-    runtime::{Deadline, IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
+    runtime::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
     trace::SpanError,
     wire::StreamId,
 };
@@ -47,7 +47,7 @@ enum SendResult {
 impl SendResult {
     fn from_error(e: Error) -> Self {
         // Connection and authentication errors are not specific to a message and can be fixed while
-        // it waits. Interrupted messages are kept so that `close` can return them.
+        // it cause. Interrupted messages are kept so that `close` can return them.
         let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
             || e.server_error_kind() == Some(Auth);
         if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
@@ -65,7 +65,7 @@ pub(super) struct BatchSender {
     batch: Vec<BoxedMessage>,
     /// Results for the prefix of the batch that is being sent.
     results: Vec<SendResult>,
-    routes: Vec<u32>,
+    partitions: Vec<u32>,
     /// Scratch buffers, reused between attempts.
     retries: Vec<BoxedMessage>,
     has_later_write: Vec<bool>,
@@ -78,11 +78,10 @@ impl BatchSender {
     pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
         let (config, interrupt) = (Arc::clone(&shared.config), Arc::clone(&shared.interrupt));
         Self {
-            exclusive: ExclusiveConnection::interruptible(config, interrupt)
-                .on_connect(report_stalls),
+            exclusive: ExclusiveConnection::background(config, interrupt, report_stalls),
             batch: Vec::with_capacity(shared.settings.max_batch as usize),
             results: Vec::new(),
-            routes: Vec::new(),
+            partitions: Vec::new(),
             retries: Vec::new(),
             has_later_write: Vec::new(),
             backoff: IdleBackoff::new(MAX_BACKOFF),
@@ -105,14 +104,13 @@ impl BatchSender {
                 "{reason} (event=buffered_sender_panicked topic={})",
                 self.shared.config.topic
             );
-            let lost = self.add_context(Error::new(ErrorKind::Stopped, "publish", reason));
+            let lost =
+                self.shared
+                    .config
+                    .add_context(Error::new(ErrorKind::Stopped, "publish", reason));
             let lost = lost.with_outcome(Outcome::Unknown);
-            self.results.clear();
-            self.results.extend(
-                self.batch
-                    .iter()
-                    .map(|_| SendResult::Failed(lost.duplicate())),
-            );
+            let fail = |_| SendResult::Failed(lost.duplicate());
+            self.results = self.batch.iter().map(fail).collect();
             self.complete();
         }
         self.shared
@@ -167,7 +165,7 @@ impl BatchSender {
     fn send_chunk(&mut self) {
         let deadline = Deadline::after(self.shared.config.timeout);
         self.results.clear();
-        self.routes.clear();
+        self.partitions.clear();
         match self.exclusive.ensure_ready(deadline) {
             Ok(encoder) => {
                 self.write(&encoder);
@@ -177,7 +175,11 @@ impl BatchSender {
                 } else {
                     self.exchange(&encoder, deadline);
                 }
-                preserve_order(&mut self.results, &self.routes, &mut self.has_later_write);
+                preserve_order(
+                    &mut self.results,
+                    &self.partitions,
+                    &mut self.has_later_write,
+                );
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
             // Nothing was sent. Retry unless the settings conflict with the topic: other problems,
@@ -202,7 +204,7 @@ impl BatchSender {
     /// `PublishTimeoutMs` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
     fn reply_deadline(&self) -> Deadline {
         let newest = self.batch[..self.results.len()].last();
-        let age = Duration::from_millis(newest.map_or(0, |parcel| parcel.age_ms()));
+        let age = Duration::from_millis(newest.map_or(0, |message| message.age_ms()));
         let left = self.shared.settings.retry_for.saturating_sub(age);
         Deadline::after(left.max(self.shared.config.timeout))
     }
@@ -211,19 +213,19 @@ impl BatchSender {
     fn write(&mut self, encoder: &Encoder) {
         let out = self.exclusive.out();
         out.clear();
-        for parcel in &self.batch {
-            if is_chunk_full(out, self.routes.len(), parcel.len()) {
+        for message in &self.batch {
+            if is_chunk_full(out, self.partitions.len(), message.len()) {
                 break;
             }
-            let (result, route) = match parcel.partition(encoder) {
+            let (result, partition) = match message.partition(encoder) {
                 Ok(p) => {
-                    parcel.write(out, encoder, p);
+                    message.write(out, encoder, p);
                     (SendResult::Sent, p)
                 }
                 Err(e) => (SendResult::Failed(e), 0),
             };
             self.results.push(result);
-            self.routes.push(route);
+            self.partitions.push(partition);
         }
     }
 
@@ -233,12 +235,13 @@ impl BatchSender {
         let shared = Arc::clone(&self.shared);
         let (topic, trace) = (&shared.config.topic, &shared.config.trace);
         let chunk = self.batch[..self.results.len()].iter();
-        let trace_info = chunk.map(|parcel| parcel.type_and_trace());
-        let message_type = trace_info.clone().next().map_or(&[][..], |[t, _]| t);
-        let span = trace.start_send(topic, message_type, &trace_info.map(|[_, trace]| trace));
+        let entries = chunk.map(|message| message.entry());
+        let message_type = entries.clone().next().unwrap_or_default().message_type;
+        let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
+        let span = trace.start_send(topic, message_type, &parents);
         exchange(self);
         let mut failed = None;
-        for (result, partition) in self.results.iter().zip(&self.routes) {
+        for (result, partition) in self.results.iter().zip(&self.partitions) {
             match result {
                 SendResult::Stored(id) => trace.record_stored(*partition, *id),
                 SendResult::Retry(e) | SendResult::Failed(e) => failed = failed.or(Some(e)),
@@ -257,14 +260,17 @@ impl BatchSender {
         }
         if let Err(e) = self.exclusive.send(deadline) {
             self.exclusive.disconnect();
-            return self.fail_unsent(&self.add_context(e));
+            return self.fail_unsent(&self.shared.config.add_context(e));
         }
         let mut should_disconnect = false;
         for i in 0..self.results.len() {
             if !matches!(self.results[i], SendResult::Sent) {
                 continue;
             }
-            self.results[i] = match self.exclusive.receive_id(encoder, self.routes[i], deadline) {
+            self.results[i] = match self
+                .exclusive
+                .receive_id(encoder, self.partitions[i], deadline)
+            {
                 Ok(id) => SendResult::Stored(id),
                 Err(e) if e.kind() == ErrorKind::Server => {
                     should_disconnect |= requires_reconnect(&e);
@@ -272,7 +278,7 @@ impl BatchSender {
                 }
                 Err(e) => {
                     self.exclusive.disconnect();
-                    return self.fail_unanswered(&self.add_context(e));
+                    return self.fail_unanswered(&self.shared.config.add_context(e));
                 }
             };
         }
@@ -284,12 +290,13 @@ impl BatchSender {
     /// Records the results of a partially written chunk.
     fn fail_unsent(&mut self, e: &Error) {
         let mut sent = self.results.iter_mut().zip(&mut self.batch).rev();
-        let mut sent = sent.by_ref().filter(|(f, _)| matches!(f, SendResult::Sent));
+        let mut sent = sent.by_ref().filter(|(r, _)| matches!(r, SendResult::Sent));
         // The last command is incomplete, so the server cannot have executed it.
-        if let Some((result, parcel)) = sent.next() {
+        if let Some((result, message)) = sent.next() {
             let not_applied = e.duplicate().with_outcome(Outcome::NotApplied);
-            parcel.failed_sends += 1;
-            let too_large = parcel.len() >= CHUNK_BYTES && parcel.failed_sends >= MAX_FAILED_SENDS;
+            message.failed_sends += 1;
+            let too_large =
+                message.len() >= CHUNK_BYTES && message.failed_sends >= MAX_FAILED_SENDS;
             *result = if too_large {
                 let description = format!(
                     "{}; the connection failed {MAX_FAILED_SENDS} times while sending this \
@@ -306,17 +313,11 @@ impl BatchSender {
 
     /// Marks every message still awaiting a reply as having an unknown outcome.
     fn fail_unanswered(&mut self, e: &Error) {
-        let sent = self
-            .results
-            .iter_mut()
-            .filter(|f| matches!(f, SendResult::Sent));
-        sent.for_each(|result| {
-            *result = SendResult::Failed(e.duplicate().with_outcome(Outcome::Unknown))
-        });
-    }
-
-    fn add_context(&self, e: Error) -> Error {
-        self.shared.config.add_context(e)
+        for result in &mut self.results {
+            if matches!(result, SendResult::Sent) {
+                *result = SendResult::Failed(e.duplicate().with_outcome(Outcome::Unknown));
+            }
+        }
     }
 
     /// Completes the attempted messages, keeping retryable ones in order. Returns the first
@@ -326,17 +327,17 @@ impl BatchSender {
         let retry_ms = clock::ceil_ms(shared.settings.retry_for);
         let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
         let tried = self.batch.drain(..self.results.len());
-        for (mut parcel, result) in tried.zip(self.results.drain(..)) {
+        for (mut message, result) in tried.zip(self.results.drain(..)) {
             let e = match result {
                 SendResult::Stored(id) => {
                     totals.stored += 1;
-                    parcel.complete(|| Ok(id));
-                    shared.pool.put(parcel);
+                    message.complete(|| Ok(id));
+                    shared.pool.put(message);
                     continue;
                 }
-                SendResult::Retry(e) if parcel.age_ms() < retry_ms => {
+                SendResult::Retry(e) if message.age_ms() < retry_ms => {
                     retry_error.get_or_insert(e);
-                    self.retries.push(parcel);
+                    self.retries.push(message);
                     continue;
                 }
                 SendResult::Retry(e) | SendResult::Failed(e) => e,
@@ -344,8 +345,8 @@ impl BatchSender {
             };
             totals.count_failure(e.outcome());
             shared.config.counts.count_failure(&e);
-            parcel.complete(|| Err(e.duplicate()));
-            shared.pool.put(parcel);
+            message.complete(|| Err(e.duplicate()));
+            shared.pool.put(message);
             lost = Some(e);
         }
         if !self.retries.is_empty() {
@@ -371,44 +372,44 @@ impl BatchSender {
         let tried = retry_error
             .as_ref()
             .filter(|e| e.kind() != ErrorKind::Stopped);
-        let waits = tried.map(Error::duplicate);
-        shared.accounting.lock().complete(totals, lost, waits);
+        let cause = tried.map(Error::duplicate);
+        shared.accounting.lock().complete(totals, lost, cause);
         shared.completed.notify_all();
         retry_error
     }
 
     fn back_off(&mut self, e: &Error) {
-        if let Some(n) = self.retry_log.permit() {
-            // Release the lock before logging: the logger may block or publish to this queue.
-            let queued = self.shared.accounting.lock().queued();
-            log::warn!(
-                "failed to publish buffered messages, retrying: {e} \
-                 (event=buffered_publish_retry topic={} queued={queued}){}",
-                self.shared.config.topic,
-                Suppressed(n)
-            );
-        }
-        let pause = jittered(self.backoff.next_delay());
-        self.shared.interrupt.sleep(pause, STOP);
+        // Release the lock before logging: the logger may block or publish to this queue.
+        let queued = self.shared.accounting.lock().queued();
+        log::warn_throttled!(
+            self.retry_log,
+            "failed to publish buffered messages, retrying: {e} \
+             (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
+            self.shared.config.topic
+        );
+        let delay = jittered(self.backoff.next_delay());
+        self.shared.interrupt.sleep(delay, STOP);
     }
 }
 
 /// Preserves ordering by failing retryable messages if a later message for the same partition may
 /// have been stored.
-fn preserve_order(results: &mut [SendResult], routes: &[u32], has_later_write: &mut Vec<bool>) {
-    if !results.iter().any(|f| matches!(f, SendResult::Retry(_))) {
+fn preserve_order(results: &mut [SendResult], partitions: &[u32], has_later_write: &mut Vec<bool>) {
+    if !results.iter().any(|r| matches!(r, SendResult::Retry(_))) {
         return;
     }
     has_later_write.clear();
-    for (result, route) in results.iter_mut().zip(routes).rev() {
-        let route = *route as usize;
-        if has_later_write.len() <= route {
-            has_later_write.resize(route + 1, false);
+    for (result, partition) in results.iter_mut().zip(partitions).rev() {
+        let partition = *partition as usize;
+        if has_later_write.len() <= partition {
+            has_later_write.resize(partition + 1, false);
         }
         match result {
-            SendResult::Stored(_) => has_later_write[route] = true,
-            SendResult::Failed(e) => has_later_write[route] |= e.outcome() != Outcome::NotApplied,
-            SendResult::Retry(e) if has_later_write[route] => {
+            SendResult::Stored(_) => has_later_write[partition] = true,
+            SendResult::Failed(e) => {
+                has_later_write[partition] |= e.outcome() != Outcome::NotApplied
+            }
+            SendResult::Retry(e) if has_later_write[partition] => {
                 let description = format!(
                     "{}; not retried because a later message for the partition may already \
                      be stored",
@@ -424,7 +425,7 @@ fn preserve_order(results: &mut [SendResult], routes: &[u32], has_later_write: &
 /// Logs and records overdue replies. Stops waiting for them after a failover.
 fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
     let (interval, config) = (config.timeout, Arc::clone(config));
-    let quiet = Mutex::new(LogThrottle::default());
+    let throttle = Mutex::new(LogThrottle::default());
     let report = move |endpoint: &Address| {
         if !config.target.is_served_by(endpoint) {
             return false;
@@ -434,7 +435,7 @@ fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
             .counts
             .record_failure(format_args!("no reply from {endpoint}"));
         log::warn_throttled!(
-            quiet.lock(),
+            throttle.lock(),
             "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
              endpoint={endpoint}); check whether Redis is paused or overloaded{suppressed}",
             config.topic
@@ -473,14 +474,14 @@ mod tests {
             'u' => SendResult::Failed(lost(Outcome::Unknown)),
             _ => unreachable!(),
         };
-        let short = |f: &SendResult| match f {
+        let short = |r: &SendResult| match r {
             SendResult::Stored(_) => 's',
             SendResult::Retry(_) => 'a',
             SendResult::Failed(e) if e.outcome() == Outcome::Unknown => 'u',
             SendResult::Failed(_) => 'r',
             SendResult::Sent => '?',
         };
-        for (results, routes, kept) in [
+        for (results, partitions, kept) in [
             ("ass", [0, 0, 0], "rss"),
             ("saa", [0, 0, 0], "saa"),
             ("asa", [0, 0, 0], "rsa"),
@@ -491,9 +492,9 @@ mod tests {
             ("", [0, 0, 0], ""),
         ] {
             let mut all: Vec<_> = results.chars().map(result).collect();
-            preserve_order(&mut all, &routes, &mut vec![true; 2]);
+            preserve_order(&mut all, &partitions, &mut vec![true; 2]);
             let now: String = all.iter().map(short).collect();
-            assert_eq!(now, kept, "{results} on {routes:?}");
+            assert_eq!(now, kept, "{results} on {partitions:?}");
         }
     }
 }

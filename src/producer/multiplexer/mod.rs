@@ -25,9 +25,9 @@
 mod state;
 mod waiter;
 
-use std::{fmt, mem, sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
-pub(crate) use self::waiter::Waiter;
+pub(super) use self::waiter::Waiter;
 use self::{
     state::{ConnectionStatus, MultiplexerState, PendingRequest},
     waiter::WaiterState,
@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// The connection under a multiplexer. A trait so that tests can replace it.
-pub(crate) trait Transport {
+pub(super) trait Transport {
     /// The parsed reply.
     type Reply;
 
@@ -77,17 +77,17 @@ const IDLE_CHECK_MS: u64 = 5;
 /// Larger queue buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
-pub(crate) struct Multiplexer<F: Transport> {
-    transport: F,
-    state: Mutex<MultiplexerState<F::Reply>>,
+pub(super) struct Multiplexer<T: Transport> {
+    transport: T,
+    state: Mutex<MultiplexerState<T::Reply>>,
     /// Locked only by the reader.
-    reader_state: Mutex<ReaderState<F::Reply>>,
+    reader_state: Mutex<ReaderState<T::Reply>>,
     /// Number of callers that have their result but have not returned yet. Only a batching hint.
     returning: AtomicU32,
 }
 
 struct ReaderState<A> {
-    inbox: ShortReplyReader,
+    replies: ShortReplyReader,
     /// Waiters to wake after releasing the state lock.
     to_wake: Vec<Arc<Waiter<A>>>,
 }
@@ -101,25 +101,25 @@ struct Call<'a, A> {
 
 type Guard<'a, A> = MutexGuard<'a, MultiplexerState<A>>;
 
-impl<F: Transport> Multiplexer<F> {
-    pub(crate) fn new(transport: F) -> Self {
+impl<T: Transport> Multiplexer<T> {
+    pub(super) fn new(transport: T) -> Self {
         Self {
             transport,
             state: Mutex::new(MultiplexerState::new()),
             reader_state: Mutex::new(ReaderState {
-                inbox: ShortReplyReader::default(),
+                replies: ShortReplyReader::default(),
                 to_wake: Vec::with_capacity(16),
             }),
             returning: AtomicU32::new(0),
         }
     }
 
-    pub(crate) fn transport(&self) -> &F {
+    pub(super) fn transport(&self) -> &T {
         &self.transport
     }
 
     /// Returns whether new calls are rejected.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         !matches!(self.state.lock().status, ConnectionStatus::Open)
     }
 
@@ -127,15 +127,15 @@ impl<F: Transport> Multiplexer<F> {
     ///
     /// # Errors
     ///
-    /// Returns errors from [`Transport::answer`], connection failures and timeouts. The outcome is
+    /// Returns errors from [`Transport::parse_reply`], connection failures and timeouts. The outcome is
     /// [`NotApplied`](Outcome::NotApplied) if the command was not fully written.
-    pub(crate) fn call(
+    pub(super) fn call(
         &self,
-        waiter: &Arc<Waiter<F::Reply>>,
+        waiter: &Arc<Waiter<T::Reply>>,
         command: &[u8],
         tag: u32,
         deadline: Deadline,
-    ) -> Option<Result<F::Reply>> {
+    ) -> Option<Result<T::Reply>> {
         let mut s = self.state.lock();
         if !matches!(s.status, ConnectionStatus::Open) {
             return None;
@@ -177,11 +177,11 @@ impl<F: Transport> Multiplexer<F> {
     /// connection.
     fn write<'a>(
         &'a self,
-        mut s: Guard<'a, F::Reply>,
+        mut s: Guard<'a, T::Reply>,
         bytes: &[u8],
         deadline: Deadline,
         check_idle: bool,
-    ) -> Guard<'a, F::Reply> {
+    ) -> Guard<'a, T::Reply> {
         s.submitted += bytes.len() as u64;
         drop(s);
         let alive = if check_idle {
@@ -209,9 +209,9 @@ impl<F: Transport> Multiplexer<F> {
     /// can take over.
     fn write_queue<'a>(
         &'a self,
-        mut s: Guard<'a, F::Reply>,
-        call: &Call<'_, F::Reply>,
-    ) -> Guard<'a, F::Reply> {
+        mut s: Guard<'a, T::Reply>,
+        call: &Call<'_, T::Reply>,
+    ) -> Guard<'a, T::Reply> {
         while !s.queue.is_empty() {
             if (call.waiter.is_done() || call.deadline.remaining().is_zero())
                 && let Some(next) = s.parked_in_queue()
@@ -235,9 +235,9 @@ impl<F: Transport> Multiplexer<F> {
     /// Waits for the reply, acting as reader or writer when required.
     fn wait_for_reply<'a>(
         &'a self,
-        mut s: Guard<'a, F::Reply>,
-        call: &Call<'_, F::Reply>,
-    ) -> Result<F::Reply> {
+        mut s: Guard<'a, T::Reply>,
+        call: &Call<'_, T::Reply>,
+    ) -> Result<T::Reply> {
         loop {
             if let WaiterState::Done(result) = call.waiter.take() {
                 return result;
@@ -261,7 +261,7 @@ impl<F: Transport> Multiplexer<F> {
     }
 
     /// Handles a parked caller's timeout, which may race with a reply or a role assignment.
-    fn on_wait_timeout(&self, call: &Call<'_, F::Reply>) -> Result<F::Reply> {
+    fn on_wait_timeout(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
         let mut s = self.state.lock();
         let waiter_state = call.waiter.take();
         if let WaiterState::Done(result) = waiter_state {
@@ -278,19 +278,19 @@ impl<F: Transport> Multiplexer<F> {
     }
 
     /// Reads until this caller's reply arrives, then passes on the reader role.
-    fn read(&self, call: &Call<'_, F::Reply>) -> Result<F::Reply> {
+    fn read(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
         let mut reader_state = self.reader_state.lock();
         loop {
-            let got = match reader_state.inbox.spare() {
+            let received = match reader_state.replies.spare() {
                 Ok(buf) => self.transport.receive(buf, call.deadline.io_timeout()),
                 Err(e) => Err(e),
             };
             let mut s = self.state.lock();
             let mut own_reply = None;
-            let failed = match got {
+            let failed = match received {
                 Ok(None) => None,
                 Ok(Some(n)) => {
-                    reader_state.inbox.advance(n);
+                    reader_state.replies.advance(n);
                     s.last_active_ms = clock::coarse_ms();
                     let done = self.dispatch_replies(
                         &mut s,
@@ -298,7 +298,7 @@ impl<F: Transport> Multiplexer<F> {
                         call.waiter,
                         &mut own_reply,
                     );
-                    s.half_read = !reader_state.inbox.is_drained();
+                    s.has_partial_reply = !reader_state.replies.is_drained();
                     done.err()
                 }
                 Err(e) => Some(e),
@@ -336,9 +336,9 @@ impl<F: Transport> Multiplexer<F> {
 
     fn complete(
         &self,
-        waiter: &Waiter<F::Reply>,
-        result: Result<F::Reply>,
-    ) -> WaiterState<F::Reply> {
+        waiter: &Waiter<T::Reply>,
+        result: Result<T::Reply>,
+    ) -> WaiterState<T::Reply> {
         self.returning.fetch_add(1, Ordering::Relaxed);
         waiter.set(WaiterState::Done(result))
     }
@@ -347,20 +347,20 @@ impl<F: Transport> Multiplexer<F> {
     /// last argument.
     fn dispatch_replies(
         &self,
-        s: &mut MultiplexerState<F::Reply>,
-        reader_state: &mut ReaderState<F::Reply>,
-        reader: &Arc<Waiter<F::Reply>>,
-        own_reply: &mut Option<Result<F::Reply>>,
+        s: &mut MultiplexerState<T::Reply>,
+        reader_state: &mut ReaderState<T::Reply>,
+        reader: &Arc<Waiter<T::Reply>>,
+        own_reply: &mut Option<Result<T::Reply>>,
     ) -> Result<()> {
-        while let Some(reply) = reader_state.inbox.take()? {
-            let begun = s.submitted;
-            let Some(request) = s.pending.pop_front_if(|t| t.end <= begun) else {
+        while let Some(reply) = reader_state.replies.take()? {
+            let submitted = s.submitted;
+            let Some(request) = s.pending.pop_front_if(|t| t.end <= submitted) else {
                 return Err(unsolicited_reply());
             };
             let Some(waiter) = request.waiter else {
                 continue;
             };
-            let text = reader_state.inbox.bytes_of(reply);
+            let text = reader_state.replies.bytes_of(reply);
             let (result, should_close) = self.transport.parse_reply(reply, text, request.tag);
             let error = result.as_ref().err();
             // After a protocol error, later replies cannot be matched to requests.
@@ -384,14 +384,14 @@ impl<F: Transport> Multiplexer<F> {
                 return Err(e);
             }
         }
-        if s.pending.is_empty() && !reader_state.inbox.is_drained() {
+        if s.pending.is_empty() && !reader_state.replies.is_drained() {
             return Err(unsolicited_reply());
         }
         Ok(())
     }
 
     /// Gives up the reader role after a timeout.
-    fn stop_reading(&self, s: &mut MultiplexerState<F::Reply>, call: &Call<'_, F::Reply>) {
+    fn stop_reading(&self, s: &mut MultiplexerState<T::Reply>, call: &Call<'_, T::Reply>) {
         if let Some(next) = s.pass_reader_role() {
             next.condvar.notify_one();
         }
@@ -399,14 +399,14 @@ impl<F: Transport> Multiplexer<F> {
         // is only slow.
         let is_silent = call.deadline.is_mostly_after(s.last_active_ms);
         let is_empty = s.pending.iter().all(|t| t.waiter.is_none());
-        if is_empty && !s.is_dead() && (s.half_read || is_silent) {
+        if is_empty && !s.is_dead() && (s.has_partial_reply || is_silent) {
             let e = self.transport.close_on_timeout(call.deadline.timeout());
             self.fail(s, e);
         }
     }
 
     #[cold]
-    fn timeout_error(&self, call: &Call<'_, F::Reply>, outcome: Outcome) -> Error {
+    fn timeout_error(&self, call: &Call<'_, T::Reply>, outcome: Outcome) -> Error {
         self.returning.fetch_add(1, Ordering::Relaxed);
         let description = format!(
             "no reply within {} ms",
@@ -418,7 +418,7 @@ impl<F: Transport> Multiplexer<F> {
     }
 
     /// Marks the connection as failed, keeping the first error.
-    fn fail(&self, s: &mut MultiplexerState<F::Reply>, reason: Error) {
+    fn fail(&self, s: &mut MultiplexerState<T::Reply>, reason: Error) {
         if !s.is_dead() {
             s.status = ConnectionStatus::Dead(reason);
             // Unblock the reader and writer.
@@ -429,7 +429,7 @@ impl<F: Transport> Multiplexer<F> {
 
     /// Fails all pending requests except those in the current write, whose outcome only the writer
     /// knows.
-    fn fail_pending(&self, s: &mut MultiplexerState<F::Reply>) {
+    fn fail_pending(&self, s: &mut MultiplexerState<T::Reply>) {
         let in_flight = s.written..s.submitted;
         let ConnectionStatus::Dead(reason) = &s.status else {
             return;
@@ -458,8 +458,8 @@ impl<F: Transport> Multiplexer<F> {
 
 impl<A> ReaderState<A> {
     fn wake(&mut self) {
-        for seat in self.to_wake.drain(..) {
-            seat.condvar.notify_one();
+        for waiter in self.to_wake.drain(..) {
+            waiter.condvar.notify_one();
         }
     }
 }
@@ -467,12 +467,6 @@ impl<A> ReaderState<A> {
 fn unsolicited_reply() -> Error {
     let description = "received an unsolicited reply";
     Error::new(ErrorKind::Protocol, "publish", description)
-}
-
-impl<F: Transport> fmt::Debug for Multiplexer<F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Line").finish_non_exhaustive()
-    }
 }
 
 #[cfg(all(test, loom))]

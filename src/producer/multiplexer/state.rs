@@ -25,7 +25,7 @@ pub(super) struct MultiplexerState<A> {
     /// Coarse time of the last read, or of the first request after an idle period.
     pub(super) last_active_ms: u64,
     /// Whether a partial reply is buffered.
-    pub(super) half_read: bool,
+    pub(super) has_partial_reply: bool,
     pub(super) status: ConnectionStatus,
 }
 
@@ -58,7 +58,7 @@ impl<A> MultiplexerState<A> {
             has_writer: false,
             has_reader: false,
             last_active_ms: clock::coarse_ms(),
-            half_read: false,
+            has_partial_reply: false,
             status: ConnectionStatus::Open,
         }
     }

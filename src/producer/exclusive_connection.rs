@@ -1,14 +1,13 @@
 //! A publisher's connection to one topic, used by one caller at a time.
 
-mod delay;
-
 use std::{mem, slice, sync::Arc, time::Duration};
 
 use super::{
     config::{EncodeBuffers, PublishConfig},
-    dedupe::PublishAck,
+    dedupe::{self, PublishAck},
+    delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
     encoder::Encoder,
-    message::Record,
+    record::Record,
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
@@ -21,12 +20,12 @@ use crate::{
 
 /// Pipelines are sent in chunks, each answered before the next, to bound memory on the client and
 /// server.
-pub(crate) const CHUNK_BYTES: usize = 128 * 1024;
+pub(super) const CHUNK_BYTES: usize = 128 * 1024;
 const CHUNK_MESSAGES: usize = 512;
 
 /// Returns whether a message of `next` bytes must start a new chunk. Large messages are sent alone,
 /// so that a disconnect caused by their size affects no others.
-pub(crate) fn is_chunk_full(chunk: &[u8], messages: usize, next: usize) -> bool {
+pub(super) fn is_chunk_full(chunk: &[u8], messages: usize, next: usize) -> bool {
     messages == CHUNK_MESSAGES
         || chunk.len() >= CHUNK_BYTES
         || next >= CHUNK_BYTES && !chunk.is_empty()
@@ -83,21 +82,21 @@ impl ExclusiveConnection {
         }
     }
 
-    /// Creates a connection whose blocking calls can be aborted by `interrupt`.
-    pub(crate) fn interruptible(config: Arc<PublishConfig>, interrupt: Arc<Interrupt>) -> Self {
+    /// Creates a connection for a background thread. `interrupt` aborts blocking calls, and `setup`
+    /// runs after every connect.
+    pub(super) fn background(
+        config: Arc<PublishConfig>,
+        interrupt: Arc<Interrupt>,
+        setup: fn(&mut Connection, &Arc<PublishConfig>),
+    ) -> Self {
         Self {
+            setup,
             interrupt: Some(interrupt),
             ..Self::new(config)
         }
     }
 
-    /// Calls `setup` on every new connection.
-    pub(crate) fn on_connect(mut self, setup: fn(&mut Connection, &Arc<PublishConfig>)) -> Self {
-        self.setup = setup;
-        self
-    }
-
-    pub(crate) fn set_spin(&mut self, spin: Duration) {
+    pub(super) fn set_spin(&mut self, spin: Duration) {
         self.reader.set_spin(spin);
     }
 
@@ -105,7 +104,7 @@ impl ExclusiveConnection {
         &self.config
     }
 
-    pub(crate) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+    pub(super) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
         if self.config.trace.has_spans() {
             let config = Arc::clone(&self.config);
             return config.with_span(
@@ -127,22 +126,92 @@ impl ExclusiveConnection {
         published.inspect_err(|e| self.config.counts.count_failure(e))
     }
 
-    /// Runs `f`, retrying on cluster redirects.
-    pub(crate) fn follow_redirects<T>(
+    /// Adds a message to its delay queue.
+    pub(super) fn schedule(
+        &mut self,
+        m: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        let config = Arc::clone(&self.config);
+        let attempt = || self.try_schedule(m, when, deadline);
+        let schedule = || config.target.follow_redirects(deadline, attempt);
+        let scheduled = config.with_span(slice::from_ref(m), schedule, error_of);
+        self.mark_idle();
+        scheduled.inspect_err(|e| config.counts.count_failure(e))
+    }
+
+    fn try_schedule(
+        &mut self,
+        m: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        let when = when.encode().map_err(|e| self.config.add_context(e))?;
+        let mut encode_buffers = mem::take(&mut self.encode_buffers);
+        let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut encode_buffers)?;
+        let encoder = self.ensure_ready(deadline)?;
+        let partition = encoder.route(m, || encoder.next_partition())?;
+        let request = ScheduleRequest {
+            entry: &entry,
+            dedupe,
+            partition,
+            when,
+        };
+        let mut scratch = mem::take(&mut self.item);
+        let scheduled = self.run_script(
+            deadline,
+            |out, mode| delayed::encode_schedule(&encoder, out, &mut scratch, request, mode),
+            |head, text| delayed::parse_schedule_reply(&encoder, head, text, partition),
+        );
+        if scratch.capacity() <= MAX_RETAINED_BYTES {
+            self.item = scratch;
+        }
+        self.encode_buffers = encode_buffers;
+        scheduled.map_err(|e| encoder.add_context(e, partition))
+    }
+
+    /// Removes a message from its delay queue and returns whether it was present.
+    pub(super) fn cancel(
+        &mut self,
+        message: &ScheduledMessage,
+        deadline: Deadline,
+    ) -> Result<bool> {
+        let cancelled = Arc::clone(&self.config.target).follow_redirects(deadline, || {
+            let encoder = self.ensure_ready(deadline)?;
+            let partition = encoder.check_partition(message.partition())?;
+            self.run_script(
+                deadline,
+                |out, mode| delayed::encode_cancel(&encoder, out, message, mode),
+                |head, text| delayed::parse_cancel_reply(&encoder, head, text),
+            )
+            .map_err(|e| encoder.add_context(e, partition))
+        });
+        self.mark_idle();
+        cancelled.map_err(|e| e.with_operation("cancel"))
+    }
+
+    fn run_script<T>(
         &mut self,
         deadline: Deadline,
-        mut f: impl FnMut(&mut Self) -> Result<T>,
+        mut encode: impl FnMut(&mut Vec<u8>, EvalMode),
+        parse: impl Fn(Head, &[u8]) -> Result<T>,
     ) -> Result<T> {
-        let mut redirects = RedirectState::default();
-        loop {
-            let e = match f(self) {
-                Err(e) => e,
-                done => return done,
-            };
-            if let Some(e) = redirects.on_error(e, &self.config.target, deadline) {
-                return Err(e);
-            }
-        }
+        let result = with_eval_fallback(|mode| {
+            self.out.clear();
+            encode(&mut self.out, mode);
+            // Redis never executes a partially written command.
+            self.send(deadline)
+                .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+            let head = self.read_reply(deadline)?;
+            parse(head, self.reader.bytes_of(head))
+        });
+        result.inspect_err(|e| self.on_error(e))
+    }
+
+    /// Closes the connection unless it is reusable after `e`.
+    fn on_error(&mut self, e: &Error) {
+        self.connection.take_if(|_| requires_reconnect(e));
     }
 
     fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
@@ -163,15 +232,14 @@ impl ExclusiveConnection {
             }
             Some(dedupe) => with_eval_fallback(|mode| {
                 self.out.clear();
-                encoder.append_deduped(&mut self.out, &entry, dedupe, partition, mode);
+                dedupe::encode(&encoder, &mut self.out, &entry, dedupe, partition, mode);
                 self.exchange(&encoder, route, deadline)
             }),
         };
         self.encode_buffers = encode_buffers;
         match &published {
             Ok(p) => self.config.trace.record_stored(partition, p.id),
-            Err(e) if requires_reconnect(e) => self.connection = None,
-            Err(_) => {}
+            Err(e) => self.on_error(e),
         }
         published
     }
@@ -192,7 +260,7 @@ impl ExclusiveConnection {
     }
 
     /// Publishes messages in one pipeline and appends one result for each to `results`.
-    pub(crate) fn publish_batch<R: From<PublishAck>>(
+    pub(super) fn publish_batch<R: From<PublishAck>>(
         &mut self,
         messages: &[Record<'_>],
         deadline: Deadline,
@@ -218,10 +286,7 @@ impl ExclusiveConnection {
         results: &mut Vec<Result<R>>,
     ) {
         let first = results.len();
-        if let Err(e) = self.try_publish_batch(messages, deadline, results) {
-            self.connection = None;
-            fail_rest(results, first + messages.len(), &self.config.add_context(e));
-        }
+        self.publish_chunks(messages, deadline, results);
         self.retry_redirected(messages, deadline, &mut results[first..]);
         self.mark_idle();
         for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
@@ -231,7 +296,7 @@ impl ExclusiveConnection {
 
     /// Republishes a message if `e` is a cluster redirect.
     #[cold]
-    pub(crate) fn retry_if_redirected<R: From<PublishAck>>(
+    pub(super) fn retry_if_redirected<R: From<PublishAck>>(
         &mut self,
         e: Error,
         m: &Record<'_>,
@@ -265,10 +330,7 @@ impl ExclusiveConnection {
             }
             let messages: Vec<_> = retries.iter().map(|i| messages[*i].clone()).collect();
             let mut done = Vec::with_capacity(retries.len());
-            if let Err(e) = self.try_publish_batch(&messages, deadline, &mut done) {
-                self.connection = None;
-                fail_rest(&mut done, retries.len(), &self.config.add_context(e));
-            }
+            self.publish_chunks(&messages, deadline, &mut done);
             // Keep the redirect error, which is more informative than a timeout.
             let is_late = |e: &Error| {
                 e.outcome() == Outcome::NotApplied
@@ -283,21 +345,27 @@ impl ExclusiveConnection {
         }
     }
 
-    fn try_publish_batch<R: From<PublishAck>>(
+    /// Appends one result per message. After a connection error, the remaining messages fail unsent.
+    fn publish_chunks<R: From<PublishAck>>(
         &mut self,
         messages: &[Record<'_>],
         mut deadline: Deadline,
         results: &mut Vec<Result<R>>,
-    ) -> Result<()> {
+    ) {
         let (mut rest, mut keyless_partition) = (messages, None);
         while !rest.is_empty() {
-            let encoder = self.ensure_ready(deadline)?;
-            // All keyless messages in a batch go to the same partition.
-            let keyless = || *keyless_partition.get_or_insert_with(|| encoder.next_partition());
-            self.publish_chunk(&encoder, &mut rest, keyless, deadline, results)?;
+            let sent = self.ensure_ready(deadline).and_then(|encoder| {
+                // All keyless messages in a batch go to the same partition.
+                let keyless = || *keyless_partition.get_or_insert_with(|| encoder.next_partition());
+                self.publish_chunk(&encoder, &mut rest, keyless, deadline, results)
+            });
+            if let Err(e) = sent {
+                self.connection = None;
+                let e = self.config.add_context(e).with_outcome(Outcome::NotApplied);
+                return results.extend(rest.iter().map(|_| Err(e.duplicate())));
+            }
             deadline = Deadline::after(self.config.timeout);
         }
-        Ok(())
     }
 
     /// Publishes one chunk and appends its results. An error means the rest of the batch must not
@@ -385,7 +453,7 @@ impl ExclusiveConnection {
         };
         match dedupe {
             None => encoder.append(&mut self.out, &entry, partition),
-            Some(dedupe) => encoder.append_deduped(&mut self.out, &entry, dedupe, partition, mode),
+            Some(dedupe) => dedupe::encode(encoder, &mut self.out, &entry, dedupe, partition, mode),
         }
         Ok(MessageRoute {
             partition,
@@ -407,7 +475,7 @@ impl ExclusiveConnection {
         }
     }
 
-    pub(crate) fn disconnect(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }
 
@@ -423,35 +491,25 @@ impl ExclusiveConnection {
         let c = if let Some(c) = &mut self.connection {
             c
         } else {
-            let mut c = self
-                .config
-                .dial_interruptible(self.interrupt.as_ref(), deadline)?;
+            let mut c = self.config.dial(self.interrupt.as_ref(), deadline)?;
             (self.setup)(&mut c, &self.config);
             self.reader.clear();
             self.connection.insert(c)
         };
         if let Some(encoder) = &mut self.encoder {
-            self.config.refresh_encoder(encoder);
+            encoder.refresh();
             return Ok(Arc::clone(encoder));
         }
         // Errors are not cached, so the next call retries.
-        match self.config.ensure(c, deadline) {
-            Ok(encoder) => Ok(Arc::clone(self.encoder.insert(encoder))),
-            Err(e) => {
-                if requires_reconnect(&e) {
-                    self.connection = None;
-                }
-                Err(e)
-            }
-        }
+        let encoder = Encoder::load(&self.config, c, deadline).inspect_err(|e| self.on_error(e))?;
+        Ok(Arc::clone(self.encoder.insert(encoder)))
     }
 
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
     /// replies are outstanding.
     pub(crate) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
         self.ensure_ready(deadline)?;
-        let c = self.connection.take();
-        c.ok_or_else(|| Error::new(ErrorKind::Io, "publish", "not connected"))
+        self.connection.take().ok_or_else(not_connected)
     }
 
     pub(crate) fn return_connection(&mut self, c: Connection) {
@@ -462,7 +520,7 @@ impl ExclusiveConnection {
     /// Sends the buffer. Reconnects and retries once if the connection failed before any byte was
     /// written.
     #[inline]
-    pub(crate) fn send(&mut self, deadline: Deadline) -> Result<()> {
+    pub(super) fn send(&mut self, deadline: Deadline) -> Result<()> {
         match self.try_send(deadline) {
             Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
                 self.connection = None;
@@ -475,28 +533,19 @@ impl ExclusiveConnection {
 
     #[inline]
     fn try_send(&mut self, deadline: Deadline) -> Result<()> {
-        let Some(c) = &mut self.connection else {
-            return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
-        };
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
         c.send(&self.out, deadline.io_timeout())
     }
 
-    pub(crate) fn receive_id(
+    pub(super) fn receive_id(
         &mut self,
         encoder: &Encoder,
         partition: u32,
         deadline: Deadline,
     ) -> Result<StreamId> {
-        let deduplicated = false;
-        let published = self.receive(
-            encoder,
-            MessageRoute {
-                partition,
-                deduplicated,
-            },
-            deadline,
-        );
-        published.map(|p| p.id)
+        let head = self.read_reply(deadline);
+        let head = head.map_err(|e| encoder.add_context(e, partition))?;
+        encoder.parse_id(head, self.reader.bytes_of(head), partition)
     }
 
     #[inline]
@@ -506,31 +555,22 @@ impl ExclusiveConnection {
         route: MessageRoute,
         deadline: Deadline,
     ) -> Result<PublishAck> {
-        let Some(c) = &mut self.connection else {
-            return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
-        };
-        let MessageRoute {
-            partition,
-            deduplicated: once,
-        } = route;
-        let head = self
-            .reader
-            .next(c, deadline)
-            .map_err(|e| encoder.add_context(e.with_outcome(Outcome::Unknown), partition))?;
+        let partition = route.partition;
+        let head = self.read_reply(deadline);
+        let head = head.map_err(|e| encoder.add_context(e, partition))?;
         let text = self.reader.bytes_of(head);
-        if once {
-            encoder.parse_dedupe_reply(head, text, partition)
+        if route.deduplicated {
+            dedupe::parse_reply(encoder, head, text, partition)
         } else {
             encoder.parse_id(head, text, partition).map(PublishAck::new)
         }
     }
 
-    fn receive_raw(&mut self, deadline: Deadline) -> Result<(Head, &[u8])> {
-        let Some(c) = &mut self.connection else {
-            return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
-        };
-        let head = self.reader.next(c, deadline)?;
-        Ok((head, self.reader.bytes_of(head)))
+    #[inline]
+    fn read_reply(&mut self, deadline: Deadline) -> Result<Head> {
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        let head = self.reader.next(c, deadline);
+        head.map_err(|e| e.with_outcome(Outcome::Unknown))
     }
 }
 
@@ -568,11 +608,9 @@ pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {
     result.as_ref().err().map(Error::duplicate)
 }
 
-/// Fails all remaining, unsent messages with `e`.
-fn fail_rest<R>(results: &mut Vec<Result<R>>, until: usize, e: &Error) {
-    while results.len() < until {
-        results.push(Err(e.duplicate().with_outcome(Outcome::NotApplied)));
-    }
+#[cold]
+fn not_connected() -> Error {
+    Error::new(ErrorKind::Io, "publish", "not connected")
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The queue shared by callers and the sender thread, with overflow and shutdown handling.
 
 use std::{
+    borrow::Cow,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -9,10 +10,10 @@ use std::{
 };
 
 use crossbeam_channel::{SendTimeoutError, Sender, TrySendError, bounded};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    accounting::{Accounting, Totals},
+    accounting::{Accounting, FlushResult, Totals},
     notifier::Notifier,
     queued_message::{BoxedMessage, BufferPool, Undelivered},
 };
@@ -20,11 +21,14 @@ use crate::{
     config::ProducerSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
-    net::Interrupt,
-    producer::{config::PublishConfig, message::Record},
+    net::{Interrupt, STOP},
+    producer::{config::PublishConfig, record::Record},
     runtime::{LogThrottle, clock, fork::Condvar, log},
     wire::StreamId,
 };
+
+/// Extra time `close` waits for the sender after interrupting it.
+const GRACE: Duration = Duration::from_millis(400);
 
 /// Extra pool capacity for buffers held by concurrent `enqueue` calls.
 const SPARE_BUFFERS: usize = 64;
@@ -40,8 +44,8 @@ pub(super) struct SharedQueue {
     pub(super) accounting: Mutex<Accounting>,
     /// Notified when messages complete or the sender exits.
     pub(super) completed: Condvar,
-    pub(super) closing: AtomicBool,
-    pub(super) drop_log: Mutex<LogThrottle>,
+    closing: AtomicBool,
+    drop_log: Mutex<LogThrottle>,
 }
 
 /// The action to take when the queue is full.
@@ -126,7 +130,7 @@ impl SharedQueue {
         }
         if m.message_type.is_empty() {
             let description = "a buffered message needs a type";
-            return Err(self.add_context(Error::new(ErrorKind::Argument, "enqueue", description)));
+            return Err(self.error(ErrorKind::Argument, description));
         }
         Ok(())
     }
@@ -188,10 +192,10 @@ impl SharedQueue {
 
     /// Drains the queue and fails the receipts of the drained messages.
     pub(super) fn drain(&self) -> Vec<Undelivered> {
-        let mut back = self.accounting.lock().drain();
+        let mut messages = self.accounting.lock().drain();
         self.completed.notify_all();
-        self.mark_returned(&mut back);
-        back
+        self.mark_returned(&mut messages);
+        messages
     }
 
     fn mark_returned(&self, messages: &mut [Undelivered]) {
@@ -201,13 +205,13 @@ impl SharedQueue {
         for m in messages {
             m.0.complete(|| {
                 let description = "message was returned unsent";
-                Err(self.add_context(Error::new(ErrorKind::Stopped, "publish", description)))
+                Err(self.error(ErrorKind::Stopped, description))
             });
         }
     }
 
     /// Drains the queue for the last time and stores the messages for `close` to return.
-    pub(super) fn seal(&self, accounting: &mut Accounting) {
+    fn seal(&self, accounting: &mut Accounting) {
         self.notifier.mark_exited();
         let mut unsent = accounting.seal();
         self.mark_returned(&mut unsent);
@@ -227,7 +231,7 @@ impl SharedQueue {
         let mut accounting = self.accounting.lock();
         accounting.complete(returned, None, None);
         accounting.store_unsent(unsent);
-        accounting.ended = true;
+        accounting.sender_exited = true;
         self.seal(&mut accounting);
     }
 
@@ -236,21 +240,18 @@ impl SharedQueue {
     pub(super) fn reason(&self, retry_error: Option<Error>) -> Option<Error> {
         retry_error.or_else(|| {
             let down = self.config.target.outage()?;
-            Some(self.add_context(Error::new(ErrorKind::Connect, "publish", down)))
+            Some(self.error(ErrorKind::Connect, down))
         })
     }
 
-    fn add_context(&self, e: Error) -> Error {
-        self.config.add_context(e)
+    #[cold]
+    fn error(&self, kind: ErrorKind, reason: impl Into<Cow<'static, str>>) -> Error {
+        self.config.add_context(Error::new(kind, "publish", reason))
     }
 
     #[cold]
     fn closed_error(&self) -> Error {
-        self.add_context(Error::new(
-            ErrorKind::Stopped,
-            "enqueue",
-            "the publisher was closed",
-        ))
+        self.error(ErrorKind::Stopped, "the publisher was closed")
     }
 
     #[cold]
@@ -260,7 +261,7 @@ impl SharedQueue {
             self.settings.max_queue,
             waited.as_millis()
         );
-        self.add_context(Error::new(ErrorKind::Full, "enqueue", description))
+        self.error(ErrorKind::Full, description)
     }
 
     #[cold]
@@ -269,22 +270,43 @@ impl SharedQueue {
             "message dropped because the queue is full ({} messages) and DropOldest is set",
             self.settings.max_queue
         );
-        self.add_context(Error::new(ErrorKind::Full, "publish", description))
+        self.error(ErrorKind::Full, description)
     }
 
-    /// Waits for the sender to exit. Returns `false` on timeout.
-    pub(super) fn wait_for_exit(&self, time: Duration) -> bool {
-        let until = clock::after(time);
-        let mut accounting = self.accounting.lock();
-        while !accounting.ended {
-            if self
-                .completed
-                .wait_until(&mut accounting, until)
-                .timed_out()
-            {
-                return accounting.ended;
-            }
+    /// Waits until the messages queued so far have completed.
+    pub(super) fn flush(&self, timeout: Duration) -> FlushResult {
+        let number = self.accounting.lock().flush();
+        self.notifier.wake();
+        self.wait_until(timeout, |a| a.is_flush_complete(number) || a.sender_exited)
+            .finish_flush(number)
+    }
+
+    /// Rejects new messages and waits for the sender to exit, interrupting it after `timeout`.
+    pub(super) fn close(&self, timeout: Duration) {
+        let exits_within = |timeout| self.wait_until(timeout, |a| a.sender_exited).sender_exited;
+        self.closing.store(true, Ordering::Relaxed);
+        self.notifier.wake();
+        if exits_within(timeout) {
+            return;
         }
-        true
+        self.interrupt.abort(STOP);
+        if !exits_within(GRACE) {
+            log::error!(
+                "sender thread did not stop in time (event=buffered_stop_timeout topic={})",
+                self.config.topic
+            );
+            self.seal(&mut self.accounting.lock());
+        }
+    }
+
+    fn wait_until(
+        &self,
+        timeout: Duration,
+        is_done: impl Fn(&Accounting) -> bool,
+    ) -> MutexGuard<'_, Accounting> {
+        let until = clock::after(timeout);
+        let mut state = self.accounting.lock();
+        while !is_done(&state) && !self.completed.wait_until(&mut state, until).timed_out() {}
+        state
     }
 }

@@ -1,170 +1,21 @@
-//! Outgoing messages and their builders.
+//! Builders for publishing one message with options.
+#![expect(private_bounds, reason = "only this crate implements `Publish`")]
 
-use std::{
-    fmt,
-    time::{Duration, SystemTime},
-};
-
-use smallvec::SmallVec;
+use std::time::{Duration, SystemTime};
 
 use super::{
-    dedupe::{Dedupe, PublishAck},
-    delayed::{DelayBuilder, DeliveryTime, ScheduledMessage},
+    dedupe::PublishAck,
+    delayed::{DeliveryTime, ScheduledMessage},
+    record::Record,
 };
 use crate::{error::Result, wire::StreamId};
-
-/// A message to publish. It borrows its contents and allocates only if it has more than four
-/// headers.
-///
-/// ```
-/// use streamlane::producer::Record;
-///
-/// let m = Record::new("OrderPlaced", br#"{"id":1}"#).key("order-1").header("source", "web");
-/// assert_eq!(m.body().len(), 8);
-/// ```
-#[derive(Clone, Default)]
-pub struct Record<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) message_type: &'a [u8],
-    pub(crate) body: &'a [u8],
-    pub(crate) correlation_id: &'a [u8],
-    pub(crate) traceparent: Option<&'a [u8]>,
-    pub(crate) headers: SmallVec<[(&'a [u8], &'a [u8]); 4]>,
-    pub(crate) partition: Option<u32>,
-    pub(crate) dedupe: Option<Dedupe<'a>>,
-    pub(crate) max_attempts: Option<u32>,
-}
-
-impl<'a> Record<'a> {
-    /// Creates a message with the given type and body, and no key.
-    pub fn new<T, B>(message_type: &'a T, body: &'a B) -> Self
-    where
-        T: AsRef<[u8]> + ?Sized,
-        B: AsRef<[u8]> + ?Sized,
-    {
-        Self {
-            message_type: message_type.as_ref(),
-            body: body.as_ref(),
-            ..Self::default()
-        }
-    }
-
-    /// Sets the partitioning key.
-    ///
-    /// Messages with the same key go to the same partition, in order. Messages with an empty key
-    /// are distributed round-robin.
-    #[must_use]
-    pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
-        self.key = key.as_ref();
-        self
-    }
-
-    /// Adds a header. Publishing fails if there are more than 64 headers or they encode to more
-    /// than 8192 bytes.
-    #[must_use]
-    pub fn header<N, V>(mut self, name: &'a N, value: &'a V) -> Self
-    where
-        N: AsRef<[u8]> + ?Sized,
-        V: AsRef<[u8]> + ?Sized,
-    {
-        self.headers.push((name.as_ref(), value.as_ref()));
-        self
-    }
-
-    /// Sets the correlation ID, which links related messages. An empty ID means none.
-    #[must_use]
-    pub fn correlation_id<C: AsRef<[u8]> + ?Sized>(mut self, id: &'a C) -> Self {
-        self.correlation_id = id.as_ref();
-        self
-    }
-
-    /// Sets the W3C trace context, such as `00-4bf9…-00f0…-01`.
-    #[must_use]
-    pub fn traceparent<T: AsRef<[u8]> + ?Sized>(mut self, traceparent: &'a T) -> Self {
-        self.traceparent = Some(traceparent.as_ref());
-        self
-    }
-
-    /// Sets the partition, overriding key-based routing. The key is still stored.
-    #[must_use]
-    pub fn partition(mut self, partition: u32) -> Self {
-        self.partition = Some(partition);
-        self
-    }
-
-    /// Limits how many times the message is retried after a handler failure.
-    ///
-    /// Applies to consumers using [`OnError::DeadLetter`](crate::config::OnError::DeadLetter) or
-    /// [`OnError::Retry`](crate::config::OnError::Retry), and can only lower their configured limit. With
-    /// 0, the first failure dead-letters the message. If a whole batch fails, the lowest limit in
-    /// it applies.
-    ///
-    /// The value is stored in decimal in the `streamlane-max-attempts` header, which counts towards
-    /// the header limits.
-    #[must_use]
-    pub fn max_attempts(mut self, attempts: u32) -> Self {
-        self.max_attempts = Some(attempts);
-        self
-    }
-
-    /// Returns a copy with a shorter lifetime. Needed because `SmallVec` is invariant.
-    pub(crate) fn reborrow(&self) -> Record<'_> {
-        Record {
-            key: self.key,
-            message_type: self.message_type,
-            body: self.body,
-            correlation_id: self.correlation_id,
-            traceparent: self.traceparent,
-            headers: self.headers.iter().copied().collect(),
-            partition: self.partition,
-            dedupe: self.dedupe,
-            max_attempts: self.max_attempts,
-        }
-    }
-
-    /// Suppresses duplicates with the same `id` for `ttl`. See [`PublishBuilder::dedupe`] for the limits.
-    ///
-    /// In a batch, collect [`PublishAck`] results to see which messages were duplicates. Buffered
-    /// publishers and transactions reject messages with a dedupe ID.
-    #[must_use]
-    pub fn dedupe<I: AsRef<[u8]> + ?Sized>(mut self, id: &'a I, ttl: Duration) -> Self {
-        let id = id.as_ref();
-        self.dedupe = Some(Dedupe { id, ttl });
-        self
-    }
-
-    /// Returns the body.
-    pub fn body(&self) -> &'a [u8] {
-        self.body
-    }
-
-    /// Returns the approximate size in bytes, excluding headers.
-    pub(crate) fn size(&self) -> usize {
-        let traceparent = self.traceparent.unwrap_or_default();
-        let parts = [self.body, self.message_type, self.key, self.correlation_id];
-        parts.iter().map(|part| part.len()).sum::<usize>() + traceparent.len()
-    }
-}
-
-/// Shows only the type and body length, because keys and bodies may contain personal data.
-impl fmt::Debug for Record<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Outgoing")
-            .field(
-                "message_type",
-                &self.message_type.escape_ascii().to_string(),
-            )
-            .field("body_len", &self.body.len())
-            .finish_non_exhaustive()
-    }
-}
 
 /// A builder for publishing one message. See [`Publisher::message`](crate::Publisher::message).
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct PublishBuilder<'a, P> {
-    pub(crate) publisher: P,
-    pub(crate) message: Record<'a>,
+    pub(super) publisher: P,
+    pub(super) message: Record<'a>,
 }
 
 /// The publisher operations that the message builders need.
@@ -172,13 +23,9 @@ pub(crate) trait Publish {
     fn send(self, message: &Record<'_>) -> Result<PublishAck>;
 
     /// Schedules the message for later delivery.
-    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
+    fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
 }
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's publishers implement the bound"
-)]
 impl<'a, P: Publish> PublishBuilder<'a, P> {
     /// See [`Record::key`].
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
@@ -306,7 +153,7 @@ impl<'a, P: Publish> PublishBuilder<'a, P> {
     /// # Ok(()) }
     /// ```
     pub fn deliver_after(self, delay: Duration) -> DelayBuilder<'a, P> {
-        DelayBuilder::new(self, DeliveryTime::After(delay))
+        DelayBuilder(self, DeliveryTime::After(delay))
     }
 
     /// Like [`deliver_after`](Self::deliver_after), but takes a timestamp, which is compared with
@@ -314,7 +161,7 @@ impl<'a, P: Publish> PublishBuilder<'a, P> {
     ///
     /// The time is rounded up to milliseconds. A time in the past is due immediately.
     pub fn deliver_at(self, time: SystemTime) -> DelayBuilder<'a, P> {
-        DelayBuilder::new(self, DeliveryTime::At(time))
+        DelayBuilder(self, DeliveryTime::At(time))
     }
 }
 
@@ -323,10 +170,6 @@ impl<'a, P: Publish> PublishBuilder<'a, P> {
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct DedupeBuilder<'a, P>(PublishBuilder<'a, P>);
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's publishers implement the bound"
-)]
 impl<P: Publish> DedupeBuilder<'_, P> {
     /// Publishes the message unless it is a duplicate, and returns the ID of the stored message.
     ///
@@ -346,11 +189,38 @@ impl<'a, P> DedupeBuilder<'a, P> {
     /// publishing with the same ID and no delay fails. Cancelling does not remove the marker. The
     /// TTL starts at scheduling, so it should exceed the delay plus any retries.
     pub fn deliver_after(self, delay: Duration) -> DelayBuilder<'a, P> {
-        DelayBuilder::new(self.0, DeliveryTime::After(delay))
+        DelayBuilder(self.0, DeliveryTime::After(delay))
     }
 
     /// Like [`deliver_after`](Self::deliver_after), but takes a timestamp.
     pub fn deliver_at(self, time: SystemTime) -> DelayBuilder<'a, P> {
-        DelayBuilder::new(self.0, DeliveryTime::At(time))
+        DelayBuilder(self.0, DeliveryTime::At(time))
+    }
+}
+
+/// A builder for a delayed message. See [`PublishBuilder::deliver_after`].
+#[derive(Debug)]
+#[must_use = "nothing is sent before `publish` is called"]
+pub struct DelayBuilder<'a, P>(PublishBuilder<'a, P>, DeliveryTime);
+
+impl<P: Publish> DelayBuilder<'_, P> {
+    /// Stores the message in Redis for delivery when it is due.
+    ///
+    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run
+    /// scripts.
+    ///
+    /// A running process must publish the message when it is due. That process needs ACL
+    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
+    /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
+    /// keys. This process logs a warning if it lacks any of them.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Publisher::publish`](crate::Publisher::publish), or if the time is before 1970
+    /// or more than 10 years ahead. After an unknown outcome the message may be scheduled. Set a
+    /// [dedupe ID](PublishBuilder::dedupe) to make retries safe.
+    pub fn publish(self) -> Result<ScheduledMessage> {
+        let Self(builder, when) = self;
+        builder.publisher.schedule(&builder.message, when)
     }
 }
