@@ -4,7 +4,6 @@ mod assignor;
 mod config;
 mod conflict;
 mod faults;
-mod fence;
 mod grace;
 mod lease;
 mod mailbox;
@@ -31,3 +30,4 @@ pub(crate) use self::{
     range_assignor::InstanceSlot,
     static_heartbeat::{ConflictConfig, StaticAssignor},
 };
+use crate::runtime::fence;

@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn documented_settings_table_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/settings/keys.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/config/keys.md");
         if std::env::var_os("STREAMLANE_WRITE").is_some() {
             std::fs::write(path, settings_table()).unwrap();
         }

@@ -15,10 +15,10 @@ use serde::Deserialize;
 
 use super::{index::IndexEntry, scratch::Scratch};
 use crate::{
-    assignment::Fence,
     error::{Error, ErrorKind, Result},
     net::{Interrupt, STOP},
     resp::{Cursor, Span},
+    runtime::fence::Fence,
     wire::{DecodeError, Field, Headers, StreamId},
 };
 

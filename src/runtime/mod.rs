@@ -3,6 +3,7 @@
 mod backoff;
 pub(crate) mod clock;
 mod deadline;
+pub(crate) mod fence;
 pub(crate) mod fork;
 pub(crate) mod log;
 mod log_throttle;
