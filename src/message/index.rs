@@ -2,7 +2,7 @@
 //! messages.
 
 use crate::{
-    resp::{Cursor, Head, ParseError, ParseResult, Span},
+    resp::{Cursor, Head, ParseError, ParseError::Invalid, ParseResult, Span},
     wire::{DecodeError, Field, Headers, PayloadRef, REFERENCE, StreamId},
 };
 
@@ -10,7 +10,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexEntry {
     pub(crate) id: StreamId,
-    /// For an external payload, this is the reference until the body is [fetched](Body::InArena).
+    /// For an external payload, this is the reference until the body is [fetched](BodyLocation::InArena).
     pub(crate) body: Span,
     pub(crate) message_type: Span,
     pub(crate) key: Span,
@@ -65,14 +65,14 @@ pub(crate) enum ParseProgress {
 }
 
 /// The messages of one read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Index {
     records: Vec<IndexEntry>,
     at: usize,
-    part: ParseState,
-    streams: ReplyLayout,
+    state: ParseState,
+    layout: ReplyLayout,
     /// Whether the reply has several streams, so that keys must be compared.
-    several: bool,
+    multi_stream: bool,
     found: bool,
     last: Option<StreamId>,
     read: u32,
@@ -94,18 +94,25 @@ pub(crate) enum SkipReason {
 }
 
 /// The next element that the parser expects.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 enum ParseState {
+    #[default]
     Top,
-    Stream { left: usize },
-    Entries { left: usize, streams_left: usize },
+    Stream {
+        left: usize,
+    },
+    Entries {
+        left: usize,
+        streams_left: usize,
+    },
     End,
 }
 
 /// How the streams of the reply are laid out.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 enum ReplyLayout {
     /// An array of pairs, each an array of its own.
+    #[default]
     Nested,
     /// A map, or the same flattened: key, entries, key, entries.
     Flat,
@@ -115,17 +122,7 @@ impl Index {
     pub(crate) fn with_capacity(messages: usize) -> Self {
         Self {
             records: Vec::with_capacity(messages),
-            at: 0,
-            part: ParseState::Top,
-            streams: ReplyLayout::Nested,
-            several: false,
-            found: false,
-            last: None,
-            read: 0,
-            nils: 0,
-            filtered: 0,
-            external: 0,
-            skipped: None,
+            ..Self::default()
         }
     }
 
@@ -141,7 +138,7 @@ impl Index {
     pub(crate) fn clear(&mut self, at: usize) {
         self.records.clear();
         self.at = at;
-        self.part = ParseState::Top;
+        self.state = ParseState::Top;
         self.found = false;
         self.last = None;
         self.read = 0;
@@ -223,7 +220,7 @@ impl Index {
         match self.run(bytes, key, cursor, filter) {
             Ok(progress) => Ok(progress),
             Err(ParseError::Incomplete(need)) => Ok(ParseProgress::Partial(need)),
-            Err(ParseError::Invalid(reason)) => Err(reason),
+            Err(Invalid(reason)) => Err(reason),
         }
     }
 
@@ -236,21 +233,17 @@ impl Index {
     ) -> ParseResult<ParseProgress> {
         loop {
             let mut c = Cursor::new(bytes, self.at);
-            self.part = match self.part {
+            self.state = match self.state {
                 ParseState::Top => match self.top(&mut c, bytes)? {
-                    Ok(part) => part,
+                    Ok(state) => state,
                     Err(rejection) => return Ok(ParseProgress::ErrorReply(rejection)),
                 },
                 ParseState::Stream { left: 0 } => {
-                    if self.several && !self.found {
-                        return Err(ParseError::Invalid(
-                            "several streams, but not the requested one",
-                        ));
+                    if self.multi_stream && !self.found {
+                        return Err(Invalid("several streams, but not the requested one"));
                     }
                     if self.nils > 0 && self.read == 0 {
-                        return Err(ParseError::Invalid(
-                            "only nil entries, so the cursor cannot advance",
-                        ));
+                        return Err(Invalid("only nil entries, so the cursor cannot advance"));
                     }
                     ParseState::End
                 }
@@ -262,7 +255,7 @@ impl Index {
                 ParseState::Entries { left, streams_left } => {
                     for left in (0..left).rev() {
                         self.entry(&mut c, bytes, cursor, filter).inspect_err(|_| {
-                            self.part = ParseState::Entries {
+                            self.state = ParseState::Entries {
                                 left: left + 1,
                                 streams_left,
                             };
@@ -283,19 +276,19 @@ impl Index {
                 Head::Nil => return Ok(Ok(ParseState::End)),
                 Head::Error(text) => return Ok(Err(text)),
                 Head::Array(n) => {
-                    self.streams = ReplyLayout::Nested;
+                    self.layout = ReplyLayout::Nested;
                     // A flattened map starts with a key instead of a pair.
                     if n > 0 && !matches!(Cursor::new(bytes, c.at()).head()?, Head::Array(_)) {
                         if n % 2 != 0 {
-                            return Err(ParseError::Invalid("a stream key without its entries"));
+                            return Err(Invalid("a stream key without its entries"));
                         }
-                        self.streams = ReplyLayout::Flat;
+                        self.layout = ReplyLayout::Flat;
                         break n / 2;
                     }
                     break n;
                 }
                 Head::Map(n) => {
-                    self.streams = ReplyLayout::Flat;
+                    self.layout = ReplyLayout::Flat;
                     break n;
                 }
                 Head::Push(n) => {
@@ -309,11 +302,11 @@ impl Index {
                     }
                 }
                 Head::Text(_) | Head::Scalar(_) => {
-                    return Err(ParseError::Invalid("a scalar instead of a list of streams"));
+                    return Err(Invalid("a scalar instead of a list of streams"));
                 }
             }
         };
-        self.several = streams > 1;
+        self.multi_stream = streams > 1;
         Ok(Ok(ParseState::Stream { left: streams }))
     }
 
@@ -324,16 +317,12 @@ impl Index {
         key: &[u8],
         left: usize,
     ) -> ParseResult<ParseState> {
-        if matches!(self.streams, ReplyLayout::Nested) && c.head()? != Head::Array(2) {
-            return Err(ParseError::Invalid(
-                "a stream that is not a pair of key and entries",
-            ));
+        if matches!(self.layout, ReplyLayout::Nested) && c.head()? != Head::Array(2) {
+            return Err(Invalid("a stream that is not a pair of key and entries"));
         }
-        let name = c
-            .text()?
-            .ok_or(ParseError::Invalid("a stream without a key"))?;
+        let name = c.text()?.ok_or(Invalid("a stream without a key"))?;
         // Accept a single stream under any name, because a proxy may rewrite keys.
-        if self.several && name.of(bytes) != key {
+        if self.multi_stream && name.of(bytes) != key {
             c.skip()?;
             return Ok(ParseState::Stream { left: left - 1 });
         }
@@ -344,7 +333,7 @@ impl Index {
                 streams_left: left - 1,
             }),
             Head::Nil => Ok(ParseState::Stream { left: left - 1 }),
-            _ => Err(ParseError::Invalid("something other than entries")),
+            _ => Err(Invalid("something other than entries")),
         }
     }
 
@@ -363,17 +352,13 @@ impl Index {
                 return Ok(());
             }
             _ => {
-                return Err(ParseError::Invalid(
-                    "an entry that is not a pair of id and fields",
-                ));
+                return Err(Invalid("an entry that is not a pair of id and fields"));
             }
         }
-        let id = c
-            .text()?
-            .ok_or(ParseError::Invalid("an entry without an id"))?;
-        let id = StreamId::parse(id.of(bytes)).ok_or(ParseError::Invalid("an invalid entry id"))?;
+        let id = c.text()?.ok_or(Invalid("an entry without an id"))?;
+        let id = StreamId::parse(id.of(bytes)).ok_or(Invalid("an invalid entry id"))?;
         if id <= self.last.unwrap_or(cursor) {
-            return Err(ParseError::Invalid("an id at or before one already read"));
+            return Err(Invalid("an id at or before one already read"));
         }
         let (fields, odd) = match c.aggregate()? {
             Head::Array(n) => (n / 2, n % 2 != 0),
@@ -387,7 +372,7 @@ impl Index {
                 }
                 (0, false)
             }
-            _ => return Err(ParseError::Invalid("something other than fields")),
+            _ => return Err(Invalid("something other than fields")),
         };
         let mut r = IndexEntry {
             id,

@@ -18,7 +18,7 @@ use crate::{
     resp::Head,
     runtime::clock,
     scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
-    wire::{Entry, StreamId},
+    wire::{Entry, StreamId, decimal},
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,8 +106,8 @@ impl ScheduledMessage {
         let (us, token) = id.split_once('-')?;
         Some(Self {
             partition,
-            due_ms: parse_decimal(due)?,
-            added_us: parse_decimal(us)?,
+            due_ms: decimal::parse(due.as_bytes())?,
+            added_us: decimal::parse(us.as_bytes())?,
             token: parse_hex(token)?,
             repeated: false,
         })
@@ -117,11 +117,6 @@ impl ScheduledMessage {
     pub(super) fn id(&self) -> String {
         format!("{:016}-{:016x}", self.added_us, self.token)
     }
-}
-
-fn parse_decimal(text: &str) -> Option<u64> {
-    let digits = text.bytes().all(|b| b.is_ascii_digit());
-    text.parse().ok().filter(|_| digits)
 }
 
 fn parse_hex(text: &str) -> Option<u64> {
@@ -143,7 +138,7 @@ impl FromStr for ScheduledMessage {
     fn from_str(text: &str) -> Result<Self> {
         let read = || {
             let (partition, rest) = text.split_once(' ')?;
-            let partition = u32::try_from(parse_decimal(partition)?).ok()?;
+            let partition = u32::try_from(decimal::parse(partition.as_bytes())?).ok()?;
             Self::parse(rest.as_bytes(), partition)
         };
         read().ok_or_else(|| {

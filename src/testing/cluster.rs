@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use super::{PrivateServer, Reply, ServerBuilder, eventually, io_error};
+use super::{PrivateServer, Reply, eventually, info_field, io_error};
 
 /// The timeout for the nodes to converge, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -28,17 +28,13 @@ impl PrivateCluster {
     /// Fails if a server does not start or the cluster does not converge.
     pub fn start(primaries: usize, replicas: usize) -> io::Result<Self> {
         let node = || {
-            let lines = [
-                "cluster-enabled yes",
-                "cluster-node-timeout 1000",
-                "cluster-replica-validity-factor 0",
-                "repl-diskless-sync-delay 0",
-                "repl-ping-replica-period 1",
-            ];
-            let builder = PrivateServer::builder().tcp();
-            lines
-                .into_iter()
-                .fold(builder, ServerBuilder::config)
+            PrivateServer::builder()
+                .tcp()
+                .config("cluster-enabled yes")
+                .config("cluster-node-timeout 1000")
+                .config("cluster-replica-validity-factor 0")
+                .config("repl-diskless-sync-delay 0")
+                .config("repl-ping-replica-period 1")
                 .start()
         };
         let nodes = (0..primaries * (1 + replicas)).map(|_| node());
@@ -64,22 +60,16 @@ impl PrivateCluster {
             info.contains(&format!("cluster_known_nodes:{}\r", self.nodes.len()))
         })?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {
-            let id = self.nodes[i % primaries]
-                .command(&["CLUSTER", "MYID"])?
-                .text();
+            let id = node_id(&self.nodes[i % primaries])?;
             let follows = || run(replica, &["CLUSTER", "REPLICATE", &id]).is_ok();
-            if !eventually(TIMEOUT, follows) {
-                return Err(io_error("timed out configuring a replica"));
-            }
+            wait("configuring a replica", follows)?;
         }
         let is_linked = |replica: &PrivateServer| {
             let info = replica.command(&["INFO", "replication"]);
             info.is_ok_and(|info| info.text().contains("master_link_status:up"))
         };
         let linked = || self.nodes[primaries..].iter().all(is_linked);
-        if !eventually(TIMEOUT, linked) {
-            return Err(io_error("timed out waiting for the replication links"));
-        }
+        wait("waiting for the replication links", linked)?;
         self.wait_converged(|_| true)
     }
 
@@ -90,16 +80,10 @@ impl PrivateCluster {
             let info = node.command(&["CLUSTER", "INFO"]);
             info.is_ok_and(|i| i.text().contains("cluster_state:ok") && holds(&i.text()))
         };
-        let all = || {
-            self.nodes
-                .iter()
-                .filter(|n| n.pid().is_some())
-                .all(is_healthy)
-        };
-        if eventually(TIMEOUT, all) {
-            return Ok(());
-        }
-        Err(io_error("timed out waiting for the cluster to converge"))
+        wait("waiting for the cluster to converge", || {
+            let mut running = self.nodes.iter().filter(|n| n.pid().is_some());
+            running.all(is_healthy)
+        })
     }
 
     /// Waits until all slots are served, for example after a [`kill`](PrivateServer::kill).
@@ -169,20 +153,14 @@ impl PrivateCluster {
         halfway: impl FnOnce(),
     ) -> io::Result<()> {
         let from = self.owner(key)?;
-        let id =
-            |node: &PrivateServer| Ok::<_, io::Error>(node.command(&["CLUSTER", "MYID"])?.text());
-        let (source, target) = (id(from)?, id(to)?);
+        let (source, target) = (node_id(from)?, node_id(to)?);
         // The target must know the source's epoch in order to take the slot with a higher one.
         let knows_epoch =
             || Some(epoch(to, "cluster_current_epoch")? >= epoch(from, "cluster_my_epoch")?);
-        if !eventually(TIMEOUT, || knows_epoch() == Some(true)) {
-            return Err(io_error("timed out waiting for the epoch to propagate"));
-        }
-        let slot = from
-            .command(&["CLUSTER", "KEYSLOT", key])?
-            .int()
-            .unwrap_or_default();
-        let slot = slot.to_string();
+        wait("waiting for the epoch to propagate", || {
+            knows_epoch() == Some(true)
+        })?;
+        let slot = from.command(&["CLUSTER", "KEYSLOT", key])?.text();
         run(to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
         run(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
         let port = to.port().to_string();
@@ -207,8 +185,7 @@ impl PrivateCluster {
 /// Reads an epoch field from `CLUSTER INFO`.
 fn epoch(node: &PrivateServer, name: &str) -> Option<u64> {
     let info = node.command(&["CLUSTER", "INFO"]).ok()?.text();
-    let line = info.lines().find_map(|line| line.strip_prefix(name))?;
-    line.strip_prefix(':')?.trim().parse().ok()
+    info_field(&info, name)?.parse().ok()
 }
 
 fn run(node: &PrivateServer, command: &[&str]) -> io::Result<()> {
@@ -216,4 +193,15 @@ fn run(node: &PrivateServer, command: &[&str]) -> io::Result<()> {
         Reply::Error(e) => Err(io_error(format!("{}: {e}", command.join(" ")))),
         _ => Ok(()),
     }
+}
+
+fn node_id(node: &PrivateServer) -> io::Result<String> {
+    Ok(node.command(&["CLUSTER", "MYID"])?.text())
+}
+
+fn wait(activity: &str, is_done: impl FnMut() -> bool) -> io::Result<()> {
+    if eventually(TIMEOUT, is_done) {
+        return Ok(());
+    }
+    Err(io_error(format!("timed out {activity}")))
 }

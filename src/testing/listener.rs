@@ -1,7 +1,7 @@
 //! Port reservation and a TCP accept thread.
 
 use std::{
-    fmt, io,
+    io,
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, UdpSocket},
     sync::{
         Arc,
@@ -55,6 +55,7 @@ impl Port {
 
 /// Accepts connections on a loopback port. Dropping it closes the port but not existing
 /// connections.
+#[derive(Debug)]
 pub(super) struct Listener {
     socket: Arc<Socket>,
     stopping: Arc<AtomicBool>,
@@ -103,12 +104,6 @@ impl Drop for Listener {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-impl fmt::Debug for Listener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Listener")
     }
 }
 

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::{
-    io_error,
+    info_field, io_error,
     listener::Port,
     resp::{Client, Reply},
     sleep,
@@ -116,8 +116,8 @@ impl ServerBuilder {
             if self.tcp {
                 server.port = Some(Port::free()?);
             }
-            fs::write(server.dir().join("server.conf"), self.text(&server))?;
-            match server.launch(&[], Client::is_ready) {
+            fs::write(server.dir().join("server.conf"), self.config_file(&server))?;
+            match server.launch(&[], is_ready) {
                 // Another process took the port first.
                 Err(e) if left > 0 && e.kind() == ErrorKind::AddrInUse => {}
                 done => return done.map(|()| server),
@@ -126,7 +126,7 @@ impl ServerBuilder {
         unreachable!("the last attempt returns")
     }
 
-    fn text(&self, server: &PrivateServer) -> String {
+    fn config_file(&self, server: &PrivateServer) -> String {
         let mut t = String::from("bind 127.0.0.1\ndaemonize no\nenable-debug-command yes\n");
         let mut line = |name: &str, value: &str| {
             let value = value.replace('\\', "\\\\").replace('"', "\\\"");
@@ -217,7 +217,7 @@ impl PrivateServer {
     /// Returns the `redis+unix:` URL, including the password.
     pub fn url(&self) -> String {
         let path = self.socket_path();
-        let pass = self.password.as_deref().map(escaped);
+        let pass = self.escaped_password();
         let query = pass.map_or_else(String::new, |p| format!("?pass={p}"));
         format!("redis+unix://{}{query}", path.display())
     }
@@ -228,7 +228,7 @@ impl PrivateServer {
     ///
     /// Panics if the server was started without [`ServerBuilder::tcp`].
     pub fn tcp_url(&self) -> String {
-        let pass = self.password.as_deref().map(escaped);
+        let pass = self.escaped_password();
         let auth = pass.map_or_else(String::new, |p| format!(":{p}@"));
         format!("redis://{auth}127.0.0.1:{}", self.port())
     }
@@ -342,7 +342,7 @@ impl PrivateServer {
     ///
     /// See [`ServerBuilder::start`].
     pub fn restart(&self) -> io::Result<()> {
-        self.relaunch(&[], Client::is_ready)
+        self.relaunch(&[], is_ready)
     }
 
     /// Like [`restart`](Self::restart), with extra arguments for this run. Returns as soon as the
@@ -384,10 +384,7 @@ impl PrivateServer {
     /// See [`command`](Self::command).
     pub fn engine(&self) -> io::Result<Engine> {
         let info = self.command(&["INFO", "server"])?.text();
-        let find = |name: &str| {
-            let line = info.lines().find_map(|l| l.strip_prefix(name))?;
-            line.strip_prefix(':').map(str::trim)
-        };
+        let find = |name: &str| info_field(&info, name);
         let name = find("server_name").unwrap_or("redis");
         let version = find(&format!("{name}_version")).or_else(|| find("redis_version"));
         let mut numbers = version.unwrap_or_default().split('.').map(str::parse);
@@ -396,6 +393,11 @@ impl PrivateServer {
             name: name.to_owned(),
             version: (next(), next(), next()),
         })
+    }
+
+    fn escaped_password(&self) -> Option<impl fmt::Display> {
+        let password = self.password.as_ref()?;
+        Some(utf8_percent_encode(password, NON_ALPHANUMERIC))
     }
 
     fn log_path(&self) -> PathBuf {
@@ -479,12 +481,10 @@ impl Drop for PrivateServer {
     }
 }
 
-impl Client {
-    /// Returns `false` only for `LOADING`. Any other reply means that the server is up.
-    fn is_ready(&mut self) -> io::Result<bool> {
-        self.send(&["PING"])?;
-        Ok(!matches!(self.receive()?, Reply::Error(e) if e.starts_with("LOADING")))
-    }
+/// Returns `false` only for `LOADING`. Any other reply means that the server is up.
+fn is_ready(client: &mut Client) -> io::Result<bool> {
+    client.send(&["PING"])?;
+    Ok(!matches!(client.receive()?, Reply::Error(e) if e.starts_with("LOADING")))
 }
 
 /// The server and its guard. Dropping it kills both.

@@ -58,8 +58,8 @@ impl ReceivedCommand {
 
     /// Returns the name and arguments, separated by spaces.
     pub fn text(&self) -> String {
-        let words = self.args.iter().map(|a| String::from_utf8_lossy(a));
-        words.collect::<Vec<_>>().join(" ")
+        let args = self.args.iter().map(|a| String::from_utf8_lossy(a));
+        args.collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -150,12 +150,8 @@ impl Stub {
     /// Returns the number of received commands with this name, ignoring case.
     pub fn count(&self, name: &str) -> usize {
         let received = self.shared.received.lock();
-        let is = |s: &&ReceivedCommand| {
-            s.args
-                .first()
-                .is_some_and(|a| a.eq_ignore_ascii_case(name.as_bytes()))
-        };
-        received.iter().filter(is).count()
+        let names = received.iter().map(ReceivedCommand::name);
+        names.filter(|n| n.eq_ignore_ascii_case(name)).count()
     }
 
     /// Returns the total number of accepted connections.
@@ -214,7 +210,7 @@ impl Shared {
     fn serve(&self, mut socket: &Socket, connection: u64) -> io::Result<()> {
         let mut from = BufReader::new(socket);
         loop {
-            let args = words(Reply::read(&mut from)?);
+            let args = command_args(Reply::read(&mut from)?);
             // Record under the script lock, so that both see the same order.
             let mut script = self.script.lock();
             self.received.lock().push(ReceivedCommand {
@@ -247,9 +243,9 @@ impl Shared {
     }
 }
 
-fn words(command: Reply) -> Vec<Vec<u8>> {
+fn command_args(command: Reply) -> Vec<Vec<u8>> {
     match command {
-        Reply::Array(words) => words
+        Reply::Array(args) => args
             .into_iter()
             .map(|w| match w {
                 Reply::Bulk(bytes) => bytes,

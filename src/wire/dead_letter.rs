@@ -15,7 +15,7 @@
 //! | `!error` | The error message, truncated to 1 KiB |
 //! | `!consumer` | The consumer name |
 //! | `!reason` | A [`DeadLetterReason`] |
-//! | `!payload` | Optional. The [`Reference`](super::Reference) of an external body, which the dead letter stores inline |
+//! | `!payload` | Optional. The [`PayloadRef`](super::PayloadRef) of an external body, which the dead letter stores inline |
 //! | `!omitted` | Optional. Number of original fields dropped because of the field limit |
 
 use super::id::StreamId;

@@ -24,7 +24,7 @@ pub(crate) enum Field {
     CorrelationId,
     Traceparent,
     Headers,
-    /// A [`Reference`](super::Reference) to an externally stored body.
+    /// A [`PayloadRef`](super::PayloadRef) to an externally stored body.
     Reference,
     /// An unknown field, which readers ignore.
     Other,

@@ -269,6 +269,11 @@ pub(crate) struct KeyName<'a> {
 }
 
 impl KeyRow {
+    /// Returns the key pattern shown in the documentation.
+    pub(crate) fn pattern(&self) -> String {
+        self.pattern.into()
+    }
+
     pub(crate) fn for_kind(kind: KeyKind) -> &'static Self {
         let found = KEY_TABLE.iter().find(|row| row.kind == kind);
         found.unwrap_or(&KEY_TABLE[0]) // A test checks that every kind has a row.
@@ -369,7 +374,7 @@ pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
         .map(|name| {
             let row = KeyRow::for_kind(name.kind);
             let expires = row.lifetime == Lifetime::Expires;
-            (row.pattern.into(), row.redis_type, expires)
+            (row.pattern(), row.redis_type, expires)
         })
         .collect()
 }

@@ -254,7 +254,6 @@ fn check_characters(label: &str, name: &str) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::key_table::{KeyName, parse_key};
     use super::*;
     use crate::error::ErrorKind;
 

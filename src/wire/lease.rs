@@ -1,6 +1,7 @@
 //! The fields and values of the partition ownership hash.
 
 use super::identity::InstanceId;
+use crate::runtime::random;
 
 /// The value of a lease or heartbeat: `<instance id>|<pod>`.
 ///
@@ -13,8 +14,7 @@ const INCARNATION_SEPARATOR: char = '#';
 impl LeaseHolder {
     /// Creates a value with a new random incarnation.
     pub(crate) fn new(instance: InstanceId, pod: &str) -> Self {
-        let fresh = InstanceId::random().to_string();
-        let incarnation = fresh.split('-').next().unwrap_or_default();
+        let incarnation = hex::encode(random::bytes::<4>());
         Self(format!("{instance}|{pod}{INCARNATION_SEPARATOR}{incarnation}").into())
     }
 

@@ -20,13 +20,11 @@ pub struct Receipt {
 impl Receipt {
     pub(super) fn new() -> (Sender<Result<StreamId>>, Self) {
         let (sender, receiver) = bounded(1);
-        (
-            sender,
-            Self {
-                receiver,
-                cached: None,
-            },
-        )
+        let receipt = Self {
+            receiver,
+            cached: None,
+        };
+        (sender, receipt)
     }
 
     /// Blocks for up to `timeout` and returns the message's stream ID or error.
