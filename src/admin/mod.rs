@@ -1,24 +1,42 @@
 //! The operator API: inspects and manages topics, consumers and dead letters.
 
+#[path = "topics/alter.rs"]
 mod alter;
+#[path = "consumers/mod.rs"]
 mod consumers;
 mod count;
+#[path = "dead_letters/mod.rs"]
 mod dead_letters;
+#[path = "topics/delete.rs"]
 mod delete;
+#[path = "entries/mod.rs"]
 mod entries;
+#[path = "reset/group.rs"]
 mod group_reset;
+#[path = "members.rs"]
 mod groups;
+#[path = "client.rs"]
 mod layout;
+#[path = "consumers/ownership.rs"]
 mod ownership;
+#[path = "entries/payloads.rs"]
 mod payloads;
+#[path = "groups.rs"]
 mod pending;
+#[path = "reset/preview.rs"]
 mod preview;
+#[path = "consumers/progress.rs"]
 mod progress;
+#[path = "dead_letters/replay.rs"]
 mod replay;
+#[path = "reset/mod.rs"]
 mod reset;
 mod session;
+#[path = "entries/stored.rs"]
 mod stored;
+#[path = "entries/tail.rs"]
 mod tail;
+#[path = "topics/mod.rs"]
 mod topics;
 mod trim;
 
