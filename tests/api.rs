@@ -12,7 +12,10 @@ use std::{
 };
 
 use streamlane::{
-    admin::{Admin, PartitionPreview, Reset, ResetPreview, ResetTo},
+    admin::{
+        Admin,
+        reset::{PartitionPreview, Reset, ResetPreview, ResetTo},
+    },
     config::{ConnectionString, ConsumerSettings, ProducerSettings, Secret, TopicSettings},
     consumer::{
         ConsumerBuilder, Gap, GapCause, HasHandler, LaneState, NoHandler, Position, ShutdownReport,

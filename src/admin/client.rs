@@ -1,21 +1,46 @@
-//! Looks up the metadata and stream keys of a topic.
+//! Queries about one topic that several admin calls need.
 
-use std::time::SystemTime;
-
-use super::AdminContext;
-use crate::{
-    config::TopicSettings,
-    error::Result,
-    net::Connection,
-    runtime::{Deadline, clock::parse_timestamp},
-    topic::{ClientRole, TopicRef, count_streams, infer_partition_count},
-    wire::topic::{TopicRecord, field},
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::{Duration, SystemTime},
 };
+
+use super::{
+    context::AdminContext,
+    paging::{INITIAL_COUNT, fields_size, next_count},
+};
+use crate::{
+    commands::{self, GroupInfo, Request, StreamInfo},
+    config::TopicSettings,
+    error::{Error, ErrorKind, Result},
+    net::{Connection, Interrupt},
+    runtime::{
+        Deadline,
+        clock::{self, parse_timestamp},
+        log,
+    },
+    topic::{
+        ClientRole, CommitMode, ConsumerScan, TopicRef, count_streams, infer_partition_count,
+        read_positions, registered,
+    },
+    wire::{
+        Keys, StreamId,
+        topic::{TopicRecord, field},
+    },
+};
+
+/// Requests per round trip.
+const PIPELINE_SIZE: usize = 64;
+/// Requests per round trip if their replies include whole entries.
+pub(super) const ENTRY_PIPELINE_SIZE: usize = 32;
 
 /// The layout of a topic as stored in Redis.
 pub(super) struct StoredLayout {
     /// 0 if neither metadata nor streams exist.
     pub(super) partitions: u32,
+    /// The key of each partition.
+    pub(super) streams: Vec<String>,
     /// Whether the partition count comes from metadata rather than from counting streams.
     pub(super) has_metadata: bool,
     pub(super) co_located: bool,
@@ -24,41 +49,109 @@ pub(super) struct StoredLayout {
     pub(super) max_len: Option<u64>,
 }
 
-impl AdminContext {
-    /// Loads the layout of a topic in a few round trips.
-    pub(super) fn layout(
-        &self,
-        c: &mut Connection,
-        topic: &str,
+/// A connection to a topic's server, with the time limit of the current call.
+pub(super) struct TopicClient<'a> {
+    pub(super) context: &'a AdminContext,
+    pub(super) keys: &'a Keys,
+    pub(super) topic: &'a str,
+    pub(super) connection: &'a mut Connection,
+    deadline: Deadline,
+    per_round_trip: bool,
+}
+
+impl<'a> TopicClient<'a> {
+    /// With `per_round_trip`, the deadline restarts for each request.
+    pub(super) fn new(
+        context: &'a AdminContext,
+        topic: &'a str,
+        connection: &'a mut Connection,
         deadline: Deadline,
-    ) -> Result<StoredLayout> {
-        const FIELDS: [&str; 5] = [
-            field::PARTITIONS,
-            field::VERSION,
-            field::PARTITIONER,
-            field::CREATED,
-            field::MAX_LEN,
-        ];
-        let mut cmd = redis::cmd("HMGET");
-        cmd.arg(self.keys.topic_meta(topic)).arg(&FIELDS);
-        let values = c.query_fields(&cmd, FIELDS.len(), deadline.remaining())?;
+        per_round_trip: bool,
+    ) -> Self {
+        Self {
+            context,
+            keys: &context.keys,
+            topic,
+            connection,
+            deadline,
+            per_round_trip,
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Deadline {
+        if self.per_round_trip {
+            Deadline::after(self.deadline.timeout())
+        } else {
+            self.deadline
+        }
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.deadline().remaining()
+    }
+
+    pub(super) fn run<T: 'static>(&mut self, request: &Request<T>) -> Result<T> {
+        request.run(self.connection, self.deadline())
+    }
+
+    pub(super) fn pipeline<P: commands::Pipeline>(&mut self, requests: P) -> Result<P::Replies> {
+        requests.run(self.connection, self.deadline())
+    }
+
+    /// Runs one request per item, in pipelines of limited size.
+    pub(super) fn run_each<'i, I, T: 'static>(
+        &mut self,
+        items: &'i [I],
+        request: impl Fn(&'i I) -> Request<T>,
+    ) -> Result<Vec<Result<T>>> {
+        let mut replies = Vec::with_capacity(items.len());
+        for chunk in items.chunks(PIPELINE_SIZE) {
+            let (requests, deadline) = (chunk.iter().map(&request), self.deadline());
+            replies.extend(commands::run_each(self.connection, requests, deadline)?);
+        }
+        Ok(replies)
+    }
+
+    /// Like [`run_each`](Self::run_each), but fails if any request fails.
+    pub(super) fn run_all<'i, I, T: 'static>(
+        &mut self,
+        items: &'i [I],
+        request: impl Fn(&'i I) -> Request<T>,
+    ) -> Result<Vec<T>> {
+        self.run_each(items, request)?.into_iter().collect()
+    }
+
+    /// Runs a request on the topic registry, which may be on another cluster node.
+    pub(super) fn run_on_registry<T: 'static>(&mut self, request: &Request<T>) -> Result<T> {
+        if self.context.target.is_served_by(self.connection.address()) {
+            return self.run(request);
+        }
+        let deadline = self.deadline();
+        request.run(&mut self.context.connect_to_registry(deadline)?, deadline)
+    }
+
+    /// Loads the layout of the topic in a few round trips.
+    pub(super) fn layout(&mut self) -> Result<StoredLayout> {
+        let (keys, topic, deadline) = (self.keys, self.topic, self.deadline());
+        let fields = TopicRecord::FIELDS
+            .iter()
+            .chain(&[field::CREATED, field::MAX_LEN]);
+        let values = self.run(&commands::hmget(keys.topic_meta(topic), fields))?;
         let get = |i: usize| values[i].as_deref();
         let text = |i| str::from_utf8(get(i)?).ok();
         let record = TopicRecord::parse([get(0), get(1), get(2)]);
-        let co_located = self.is_co_located(c, topic, deadline)?;
+        let co_located = self.is_co_located()?;
+        let stream = |p| keys.stream(topic, p, co_located);
         let partitions = if let Some(n) = record.partitions {
-            count_streams(c, |p| self.keys.stream(topic, p, co_located), n, deadline)?
+            count_streams(self.connection, stream, n, deadline)?
         } else {
             let settings = TopicSettings::default().co_locate_partitions(co_located);
-            let subject = TopicRef {
-                keys: &self.keys,
-                name: topic,
-                settings: &settings,
-            };
-            infer_partition_count(c, subject, ClientRole::Operator, deadline)?.unwrap_or(0)
+            let (topic, role) = (TopicRef::new(keys, topic, &settings), ClientRole::Operator);
+            infer_partition_count(self.connection, topic, role, deadline)?.unwrap_or(0)
         };
         Ok(StoredLayout {
             partitions,
+            streams: (0..partitions).map(stream).collect(),
             has_metadata: record.partitions.is_some(),
             co_located,
             created: text(3).and_then(|t| parse_timestamp(t).ok()),
@@ -68,44 +161,178 @@ impl AdminContext {
     }
 
     /// Detects co-location from the existing stream keys, falling back to the settings.
-    pub(super) fn is_co_located(
-        &self,
-        c: &mut Connection,
-        topic: &str,
-        deadline: Deadline,
-    ) -> Result<bool> {
-        if c.is_in_cluster() {
+    fn is_co_located(&mut self) -> Result<bool> {
+        if self.connection.is_in_cluster() {
             return Ok(true); // a cluster supports only co-located partitions
         }
-        let exists = [true, false].map(|co_located| {
-            let mut cmd = redis::cmd("EXISTS");
-            cmd.arg(self.keys.stream(topic, 0, co_located));
-            cmd
-        });
-        let mut found = Vec::with_capacity(2);
-        for reply in c.pipeline(&exists, deadline.remaining())? {
-            found.push(matches!(reply?, redis::Value::Int(1)));
-        }
-        Ok(match found[..] {
+        let streams = [true, false].map(|co_located| self.keys.stream(self.topic, 0, co_located));
+        Ok(match self.run_all(&streams, commands::exists)?[..] {
             [false, true] => false,
-            [false, false] => self.settings.topic(topic).co_locate_partitions,
+            [false, false] => self.context.settings.topic(self.topic).co_locate_partitions,
             _ => true,
         })
     }
 
-    /// Loads the layout and returns the stream keys; empty if the topic does not exist.
-    pub(super) fn streams_of(
-        &self,
-        c: &mut Connection,
-        topic: &str,
-        deadline: Deadline,
-    ) -> Result<Vec<String>> {
-        let layout = self.layout(c, topic, deadline)?;
-        Ok(self.streams(topic, &layout))
+    /// Returns the key of each partition. Fails if the topic does not exist.
+    pub(super) fn streams(&mut self) -> Result<Vec<String>> {
+        let layout = self.layout()?;
+        self.select(layout.partitions, None)?;
+        Ok(layout.streams)
     }
 
-    pub(super) fn streams(&self, topic: &str, layout: &StoredLayout) -> Vec<String> {
-        let key = |p| self.keys.stream(topic, p, layout.co_located);
-        (0..layout.partitions).map(key).collect()
+    /// Selects one or all of `count` partitions. Fails if the topic or partition does not exist.
+    pub(super) fn select(&self, count: u32, only: Option<u32>) -> Result<Range<u32>> {
+        let topic = self.topic;
+        let message = match only {
+            _ if count == 0 => format!("topic {topic:?} does not exist"),
+            None => return Ok(0..count),
+            Some(p) if p < count => return Ok(p..p + 1),
+            Some(p) => format!(
+                "partition {p} does not exist: topic {topic:?} has {count}, numbered from 0"
+            ),
+        };
+        Err(Error::new(ErrorKind::NotFound, "look up a topic", message))
+    }
+
+    /// Runs `XINFO STREAM`. Returns `None` for each stream that does not exist.
+    pub(super) fn stream_infos(&mut self, streams: &[String]) -> Result<Vec<Option<StreamInfo>>> {
+        let mut infos = Vec::with_capacity(streams.len());
+        for chunk in streams.chunks(ENTRY_PIPELINE_SIZE) {
+            let timeout = self.timeout();
+            infos.extend(StreamInfo::fetch_all(self.connection, chunk, timeout)?);
+        }
+        Ok(infos)
+    }
+
+    pub(super) fn stream_info(&mut self, stream: &str) -> Result<StreamInfo> {
+        StreamInfo::fetch(self.connection, stream.as_bytes(), self.timeout())
+    }
+
+    /// Returns the named group of each stream.
+    pub(super) fn group(
+        &mut self,
+        streams: &[String],
+        name: &str,
+    ) -> Result<Vec<Option<GroupInfo>>> {
+        let find = |all: Vec<GroupInfo>| all.into_iter().find(|g| g.name == name.as_bytes());
+        let groups = self.run_all(streams, commands::xinfo_groups)?;
+        Ok(groups.into_iter().map(find).collect())
+    }
+
+    pub(super) fn registered(&mut self) -> Result<BTreeMap<String, CommitMode>> {
+        registered(self.connection, self.keys, self.topic, self.timeout())
+    }
+
+    /// Returns a consumer's position in each partition.
+    pub(super) fn positions(
+        &mut self,
+        consumer: &str,
+        partitions: Range<u32>,
+    ) -> Result<Vec<Option<StreamId>>> {
+        let key = self.keys.positions(self.topic, consumer);
+        self.run(&read_positions(key.as_bytes(), partitions))
+    }
+
+    /// Reads and parses a metadata field of a consumer's position in each partition.
+    pub(super) fn position_metadata<T>(
+        &mut self,
+        consumer: &str,
+        partitions: usize,
+        field: &str,
+        parse: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<Vec<Option<T>>> {
+        let key = self.keys.positions_meta(self.topic, consumer);
+        let fields = (0..partitions).map(|p| format!("{p}:{field}"));
+        let values = self.run(&commands::hmget(key, fields))?;
+        Ok(values.into_iter().map(|value| parse(&value?)).collect())
+    }
+
+    /// Returns `true` if an entry lies strictly between two IDs.
+    pub(super) fn has_entry_between(
+        &mut self,
+        key: &str,
+        (after, before): (StreamId, StreamId),
+    ) -> Result<bool> {
+        let first = commands::first_id(key, after.next(), before.before());
+        Ok(self.run(&first)?.is_some())
+    }
+
+    /// Counts the entries in `(after, upto]` and returns whether the count is exact. Stops at `cap`
+    /// entries or at `until`.
+    pub(super) fn count(
+        &mut self,
+        key: &str,
+        (mut after, upto): (StreamId, StreamId),
+        stream: &StreamInfo,
+        cap: u64,
+        until: Deadline,
+    ) -> Result<(u64, bool)> {
+        let Some((oldest, newest)) = stream.first.zip(stream.newest) else {
+            return Ok((0, true));
+        };
+        if after < oldest && upto >= newest {
+            return Ok((stream.length(), true));
+        }
+        let (mut found, mut page) = (0, INITIAL_COUNT);
+        while after < upto {
+            if found >= cap || until.remaining().is_zero() {
+                return Ok((found, false));
+            }
+            let requested = page.min(usize::try_from(cap - found).unwrap_or(page));
+            let entries = self.run(&commands::xrange(key, after.next(), upto, requested))?;
+            found += entries.len() as u64;
+            match entries.last() {
+                Some((last, _)) if entries.len() == requested => after = *last,
+                _ => break,
+            }
+            let bytes = entries.iter().map(|(_, fields)| fields_size(fields)).sum();
+            page = next_count(bytes, requested);
+        }
+        Ok((found, true))
+    }
+
+    /// Finds the consumers that have positions or leases with a throttled `SCAN`. `hint` is
+    /// appended to the timeout error.
+    pub(super) fn scan_consumers(&mut self, hint: &str) -> Result<BTreeSet<String>> {
+        let (mut names, deadline) = (BTreeSet::new(), self.deadline());
+        let mut scan = ConsumerScan::new(self.keys, Some(self.topic));
+        while !scan.done {
+            let pause = clock::until(scan.next);
+            if deadline.remaining() <= pause {
+                let message =
+                    format!("timed out scanning the keyspace for unregistered consumers{hint}");
+                return Err(Error::new(
+                    ErrorKind::Timeout,
+                    "scan for consumers",
+                    message,
+                ));
+            }
+            Interrupt::default().pause(pause);
+            let found = scan.step(self.connection, self.keys, deadline.remaining())?;
+            let own = found.into_iter().filter(|(topic, _)| topic == self.topic);
+            names.extend(own.map(|(_, consumer)| consumer));
+        }
+        Ok(names)
+    }
+
+    /// Like [`scan_consumers`](Self::scan_consumers), for listings. By default, a denied or slow
+    /// scan logs an error and returns no names.
+    pub(super) fn discover_consumers(&mut self) -> Result<BTreeSet<String>> {
+        let (context, topic) = (self.context, self.topic);
+        if context.require_complete_scan {
+            return self.scan_consumers("");
+        }
+        // A timeout makes a connection unusable, so the scan has its own.
+        let mut connection = context.connect(topic, self.deadline())?;
+        let half = Deadline::after(self.timeout() / 2);
+        let mut client = TopicClient::new(context, topic, &mut connection, half, false);
+        Ok(client.scan_consumers("").unwrap_or_else(|e| {
+            log::error!(
+                "RedisEvents consumers may be missing from the result: {e} \
+                 (event=consumer_scan_failed topic={topic}); grant +scan, or query the consumer \
+                 by name"
+            );
+            BTreeSet::new()
+        }))
     }
 }

@@ -1,23 +1,9 @@
 //! Lists pending entries and describes consumer groups.
 
-use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, fmt, time::Duration};
 
-use redis::Value;
-
-use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT, count,
-    groups::{MAX_LISTED_MEMBERS, groups_of, members_of},
-    topics::{PIPELINE_SIZE, no_such_partition, topic_not_found},
-};
-use crate::{
-    commands::StreamInfo,
-    commands::is_group_missing,
-    consumer::RETRIES,
-    error::{Error, ErrorKind, Result},
-    net::Connection,
-    runtime::Deadline,
-    wire::{StreamId, check_consumer, check_topic},
-};
+use super::{Admin, client::TopicClient, members::MAX_LISTED_MEMBERS, operation::Operation};
+use crate::{commands, consumer::RETRIES, error::Result, wire::StreamId};
 
 /// Entries per `XPENDING`.
 const XPENDING_COUNT: usize = 500;
@@ -35,7 +21,7 @@ impl Admin {
     /// ```no_run
     /// use std::time::Duration;
     /// use streamlane::Streams;
-    /// use streamlane::admin::PendingOrder;
+    /// use streamlane::admin::groups::PendingOrder;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -52,14 +38,12 @@ impl Admin {
         topic: impl Into<String>,
         consumer: impl Into<String>,
     ) -> PendingMessages {
+        let operation = Operation::new(self, topic).with_consumer(consumer);
         PendingMessages {
-            shared: Arc::clone(&self.shared),
-            topic: topic.into(),
-            consumer: consumer.into(),
+            operation: operation.per_round_trip(),
             partition: None,
             member: None,
             min_idle: Duration::ZERO,
-            timeout: DEFAULT_TIMEOUT,
         }
     }
 
@@ -77,13 +61,10 @@ impl Admin {
         topic: impl AsRef<str>,
         consumer: impl AsRef<str>,
     ) -> Result<Option<GroupDescription>> {
-        let (topic, consumer) = (topic.as_ref(), consumer.as_ref());
-        check_topic(topic)?;
-        check_consumer(consumer)?;
-        let deadline = Deadline::after(DEFAULT_TIMEOUT);
-        let mut c = self.shared.connect(topic, deadline)?;
-        let described = self.shared.group(&mut c, topic, consumer, deadline);
-        described.map_err(|e| e.with_operation("describe a group"))
+        let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
+        operation.run("describe a group", |client| {
+            describe_group(client, consumer.as_ref())
+        })
     }
 }
 
@@ -91,16 +72,13 @@ impl Admin {
 ///
 /// Each call opens its own connection. Each round trip requests at most 500 entries and has its own
 /// timeout (default 30 s).
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` or `count` is called"]
 pub struct PendingMessages {
-    shared: Arc<AdminContext>,
-    topic: String,
-    consumer: String,
+    operation: Operation,
     partition: Option<u32>,
     member: Option<String>,
     min_idle: Duration,
-    timeout: Duration,
 }
 
 /// A message that was delivered to a group member and is not yet acknowledged.
@@ -117,6 +95,18 @@ pub struct PendingMessage {
     pub idle: Duration,
     /// The delivery count.
     pub deliveries: u64,
+}
+
+impl PendingMessage {
+    fn new(partition: u32, entry: commands::PendingEntry) -> Self {
+        Self {
+            partition,
+            id: entry.id,
+            member: entry.member,
+            idle: entry.idle,
+            deliveries: entry.deliveries,
+        }
+    }
 }
 
 impl fmt::Display for PendingMessage {
@@ -186,7 +176,7 @@ impl PendingMessages {
 
     /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -201,11 +191,9 @@ impl PendingMessages {
     /// Fails if a name is invalid, the topic or partition does not exist, or Redis is unreachable
     /// or returns an error.
     pub fn page(&self, from: Option<(u32, StreamId)>, limit: usize) -> Result<PendingPage> {
-        let page = self.connect().and_then(|mut c| {
-            let streams = self.streams(&mut c)?;
-            self.read(&mut c, &streams, from, limit.clamp(1, MAX_PAGE_LEN))
-        });
-        page.map_err(|e| e.with_operation("list pending messages"))
+        self.operation.run("list pending messages", |client| {
+            self.read(client, from, limit.clamp(1, MAX_PAGE_LEN))
+        })
     }
 
     /// Counts the pending messages, ignoring [`member`](Self::member) and
@@ -215,52 +203,30 @@ impl PendingMessages {
     ///
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
-        let count = self.connect().and_then(|mut c| {
-            let deadline = || Deadline::after(self.timeout);
-            let streams: Vec<_> = self.streams(&mut c)?.into_iter().map(|(_, s)| s).collect();
-            let mut n = 0;
-            for window in streams.chunks(PIPELINE_SIZE) {
-                let groups = groups_of(&mut c, window, deadline())?.into_iter().flatten();
-                let ours = groups.filter(|g| g.name == self.consumer.as_bytes());
-                n += ours.map(|g| g.pending).sum::<u64>();
-            }
-            Ok(n)
-        });
-        count.map_err(|e| e.with_operation("count pending messages"))
-    }
-
-    fn connect(&self) -> Result<Connection> {
-        check_topic(&self.topic)?;
-        check_consumer(&self.consumer)?;
-        self.shared
-            .connect(&self.topic, Deadline::after(self.timeout))
-    }
-
-    /// Returns the selected streams in paging order.
-    fn streams(&self, c: &mut Connection) -> Result<Vec<(u32, String)>> {
-        let deadline = Deadline::after(self.timeout);
-        let mut all = group_streams(&self.shared, c, &self.topic, &self.consumer, deadline)?;
-        if let Some(p) = self.partition {
-            let partitions = all.len() as u32 - 1; // exclude the retry stream
-            all.retain(|(partition, _)| *partition == p);
-            if all.is_empty() {
-                return Err(no_such_partition(&self.topic, p, partitions));
-            }
-        }
-        Ok(all)
+        self.operation.run("count pending messages", |client| {
+            let consumer = self.operation.consumer();
+            let (_, streams) = group_streams(client, consumer, self.partition)?;
+            let groups = client.group(&streams, consumer)?;
+            Ok(groups.iter().flatten().map(|g| g.pending).sum())
+        })
     }
 
     fn read(
         &self,
-        c: &mut Connection,
-        streams: &[(u32, String)],
+        client: &mut TopicClient<'_>,
         from: Option<(u32, StreamId)>,
         limit: usize,
     ) -> Result<PendingPage> {
+        let (consumer, member) = (self.operation.consumer(), self.member.as_deref());
+        let (numbers, streams) = group_streams(client, consumer, self.partition)?;
         let (partition, mut at) = from.unwrap_or((0, StreamId::MIN));
         let mut messages = Vec::new();
         let mut steps = 0;
-        for (p, stream) in streams.iter().filter(|(p, _)| *p >= partition) {
+        for (p, stream) in numbers
+            .iter()
+            .zip(&streams)
+            .filter(|(p, _)| **p >= partition)
+        {
             if *p != partition {
                 at = StreamId::MIN;
             }
@@ -270,12 +236,10 @@ impl PendingMessages {
                     return Ok(PendingPage { messages, next });
                 }
                 steps += 1;
-                let source = (
-                    stream.as_str(),
-                    self.consumer.as_str(),
-                    self.member.as_deref(),
-                );
-                let found = pending_from(c, source, *p, at, XPENDING_COUNT, self.timeout)?;
+                // Avoid the IDLE option: it can scan the whole pending entries list in one call.
+                let range = (at, StreamId::MAX);
+                let request = commands::xpending(stream, consumer, range, XPENDING_COUNT, member);
+                let found = client.run(&request.allow_missing())?;
                 let is_last = found.len() < XPENDING_COUNT;
                 let Some(last) = found.last().map(|m| m.id) else {
                     break;
@@ -287,7 +251,7 @@ impl PendingMessages {
                         (at, is_full) = (m.id, true);
                         break;
                     }
-                    messages.push(m);
+                    messages.push(PendingMessage::new(*p, m));
                 }
                 if is_last && !is_full {
                     break;
@@ -301,69 +265,19 @@ impl PendingMessages {
     }
 }
 
-impl fmt::Debug for PendingMessages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PendingMessages")
-            .field("topic", &self.topic)
-            .field("consumer", &self.consumer)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Returns the partition streams followed by the retry stream.
+/// Returns the numbers and keys of the partitions followed by the retry stream, or of only one.
 fn group_streams(
-    shared: &AdminContext,
-    c: &mut Connection,
-    topic: &str,
+    client: &mut TopicClient<'_>,
     consumer: &str,
-    deadline: Deadline,
-) -> Result<Vec<(u32, String)>> {
-    let layout = shared.layout(c, topic, deadline)?;
-    if layout.partitions == 0 {
-        return Err(topic_not_found(topic));
-    }
-    let mut all: Vec<_> = (0..).zip(shared.streams(topic, &layout)).collect();
-    all.push((RETRIES, shared.keys.retries(topic, consumer)));
-    Ok(all)
-}
-
-/// Runs `XPENDING` starting at `from`. Returns no entries if the group does not exist.
-fn pending_from(
-    c: &mut Connection,
-    (stream, group, member): (&str, &str, Option<&str>),
-    partition: u32,
-    from: StreamId,
-    limit: usize,
-    timeout: Duration,
-) -> Result<Vec<PendingMessage>> {
-    // Avoid the IDLE option: it can scan the whole pending entries list in one call.
-    let mut cmd = redis::cmd("XPENDING");
-    cmd.arg(stream).arg(group);
-    cmd.arg(from.to_string()).arg("+").arg(limit);
-    if let Some(member) = member {
-        cmd.arg(member);
-    }
-    let found: Vec<(Vec<u8>, Vec<u8>, u64, u64)> = match c.query(&cmd, timeout) {
-        Ok(found) => found,
-        Err(e) if is_group_missing(&e) => return Ok(Vec::new()),
-        Err(e) => return Err(e),
-    };
-    let read = |(id, member, idle, deliveries): (Vec<u8>, Vec<u8>, u64, u64)| {
-        Some(PendingMessage {
-            partition,
-            id: StreamId::parse(&id)?,
-            member: String::from_utf8_lossy(&member).into(),
-            idle: Duration::from_millis(idle),
-            deliveries,
-        })
-    };
-    let n = found.len();
-    let read: Vec<_> = found.into_iter().map_while(read).collect();
-    if read.len() < n {
-        let message = "the reply contains an invalid entry ID";
-        return Err(Error::new(ErrorKind::Protocol, "XPENDING", message).with_key(stream));
-    }
-    Ok(read)
+    only: Option<u32>,
+) -> Result<(Vec<u32>, Vec<String>)> {
+    let layout = client.layout()?;
+    client.select(layout.partitions, only.filter(|p| *p != RETRIES))?;
+    let retries = (RETRIES, client.keys.retries(client.topic, consumer));
+    let all = (0..).zip(layout.streams).chain([retries]);
+    Ok(all
+        .filter(|(p, _)| only.is_none_or(|only| only == *p))
+        .unzip())
 }
 
 /// The state of a consumer group, returned by [`Admin::group`].
@@ -387,7 +301,7 @@ pub struct GroupDescription {
 }
 
 /// The state of a consumer group in one partition.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct GroupPartition {
     /// The partition, or [`RETRIES`](crate::health::PartitionStatus::RETRIES).
@@ -427,126 +341,69 @@ impl GroupDescription {
     }
 }
 
-impl AdminContext {
-    fn group(
-        &self,
-        c: &mut Connection,
-        topic: &str,
-        consumer: &str,
-        deadline: Deadline,
-    ) -> Result<Option<GroupDescription>> {
-        let group_streams = group_streams(self, c, topic, consumer, deadline)?;
-        let mut partitions = Vec::with_capacity(group_streams.len());
-        let mut members: Option<BTreeMap<String, GroupMember>> = Some(BTreeMap::new());
-        let (numbers, keys): (Vec<u32>, Vec<String>) = group_streams.into_iter().unzip();
-        let streams = numbers
-            .chunks(PIPELINE_SIZE)
-            .zip(keys.chunks(PIPELINE_SIZE));
-        for (numbers, keys) in streams {
-            let groups = groups_of(c, keys, deadline)?;
-            for ((partition, key), groups) in numbers.iter().zip(keys).zip(groups) {
-                let group = groups.into_iter().find(|g| g.name == consumer.as_bytes());
-                let Some(group) = group else {
-                    if *partition != RETRIES {
-                        partitions.push(GroupPartition::missing(*partition));
-                    }
-                    continue;
-                };
-                let (lag, lag_exact) = count_lag(c, key, group.delivered, deadline)?;
-                let mut oldest = Vec::new();
-                if group.pending > 0 {
-                    let source = (key.as_str(), consumer, None);
-                    oldest = pending_from(
-                        c,
-                        source,
-                        *partition,
-                        StreamId::MIN,
-                        1,
-                        deadline.remaining(),
-                    )?;
-                }
-                if group.members > MAX_LISTED_MEMBERS {
-                    members = None;
-                } else if let Some(members) = &mut members {
-                    for m in members_of(c, key, consumer, deadline)? {
-                        let all = members.entry(m.name.clone()).or_insert(GroupMember {
-                            name: m.name,
-                            pending: 0,
-                            idle: m.idle,
-                        });
-                        all.pending += m.pending;
-                        all.idle = all.idle.min(m.idle);
-                    }
-                }
+fn describe_group(
+    client: &mut TopicClient<'_>,
+    consumer: &str,
+) -> Result<Option<GroupDescription>> {
+    let (numbers, streams) = group_streams(client, consumer, None)?;
+    let groups = client.group(&streams, consumer)?;
+    if groups.iter().all(Option::is_none) {
+        return Ok(None);
+    }
+    let (mut partitions, mut members) = (Vec::new(), Some(BTreeMap::new()));
+    for ((partition, key), group) in numbers.into_iter().zip(&streams).zip(groups) {
+        let Some(group) = group else {
+            if partition != RETRIES {
                 partitions.push(GroupPartition {
-                    partition: *partition,
-                    delivered: Some(group.delivered),
-                    lag,
-                    lag_exact,
-                    pending: group.pending,
-                    oldest: oldest.pop(),
-                    members: group.members,
+                    partition,
+                    ..GroupPartition::default()
                 });
             }
+            continue;
+        };
+        let info = client.stream_info(key)?;
+        let unread = (group.delivered, info.last);
+        let (lag, lag_exact) = client.count(key, unread, &info, COUNT_LIMIT, client.deadline())?;
+        let mut oldest = None;
+        if group.pending > 0 {
+            let first = commands::xpending(key, consumer, (StreamId::MIN, StreamId::MAX), 1, None);
+            oldest = client.run(&first.allow_missing())?.pop();
         }
-        if partitions.iter().all(|p| p.delivered.is_none()) {
-            return Ok(None);
-        }
-        let mut sizes = [redis::cmd("ZCARD"), redis::cmd("XLEN")];
-        sizes[0].arg(self.keys.retry_queue(topic, consumer));
-        sizes[1].arg(self.keys.dead_letters(topic, consumer));
-        let mut counted = [0; 2];
-        for (n, reply) in counted
-            .iter_mut()
-            .zip(c.pipeline(&sizes, deadline.remaining())?)
-        {
-            if let Value::Int(found) = reply? {
-                *n = u64::try_from(found).unwrap_or(0);
+        if group.members > MAX_LISTED_MEMBERS {
+            members = None;
+        } else if let Some(members) = &mut members {
+            for m in client.run(&commands::xinfo_consumers(key, consumer))? {
+                let total = members.entry(m.name.clone()).or_insert(GroupMember {
+                    name: m.name,
+                    pending: 0,
+                    idle: m.idle,
+                });
+                total.pending += m.pending;
+                total.idle = total.idle.min(m.idle);
             }
         }
-        let [scheduled_retries, dead_letters] = counted;
-        Ok(Some(GroupDescription {
-            topic: topic.into(),
-            consumer: consumer.into(),
-            partitions,
-            members: members.map(|members| members.into_values().collect()),
-            scheduled_retries,
-            dead_letters,
-        }))
-    }
-}
-
-/// Returns the number of entries after an ID, and whether that count is exact.
-fn count_lag(
-    c: &mut Connection,
-    stream: &str,
-    after: StreamId,
-    deadline: Deadline,
-) -> Result<(u64, bool)> {
-    let extent = StreamInfo::fetch(c, stream.as_bytes(), deadline.remaining())?;
-    let between = (after, extent.last);
-    count::count(
-        c,
-        stream,
-        between,
-        &extent,
-        COUNT_LIMIT,
-        [deadline, deadline],
-    )
-}
-
-impl GroupPartition {
-    fn missing(partition: u32) -> Self {
-        Self {
+        partitions.push(GroupPartition {
             partition,
-            delivered: None,
-            lag: 0,
-            lag_exact: false,
-            pending: 0,
-            oldest: None,
-            members: 0,
-        }
+            delivered: Some(group.delivered),
+            lag,
+            lag_exact,
+            pending: group.pending,
+            oldest: oldest.map(|entry| PendingMessage::new(partition, entry)),
+            members: group.members,
+        });
     }
+    let (scheduled_retries, dead_letters) = client.pipeline((
+        commands::zcard(client.keys.retry_queue(client.topic, consumer)),
+        commands::xlen(client.keys.dead_letters(client.topic, consumer)),
+    ))?;
+    Ok(Some(GroupDescription {
+        topic: client.topic.into(),
+        consumer: consumer.into(),
+        partitions,
+        members: members.map(|members| members.into_values().collect()),
+        scheduled_retries,
+        dead_letters,
+    }))
 }
 
 #[cfg(test)]

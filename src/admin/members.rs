@@ -1,51 +1,66 @@
-//! `XINFO` queries for consumer groups.
+//! Finds the running instances of a consumer, from its leases and its group members.
 
+use std::{collections::BTreeMap, time::Duration};
+
+use super::client::TopicClient;
 use crate::{
-    commands::is_group_missing,
-    commands::{GroupInfo, MemberInfo, parse_groups, parse_members},
+    commands,
+    consumer::is_streamlane_member,
     error::Result,
-    net::Connection,
-    runtime::Deadline,
+    wire::{LeaseHolder, PRESENCE},
 };
 
 /// Members of larger groups are not listed, because `XINFO CONSUMERS` would block the server.
 pub(super) const MAX_LISTED_MEMBERS: u64 = 10_000;
 
-/// Returns the groups of each stream in one round trip. A missing stream has no groups.
-pub(super) fn groups_of(
-    c: &mut Connection,
-    streams: &[String],
-    deadline: Deadline,
-) -> Result<Vec<Vec<GroupInfo>>> {
-    let command = |key: &String| {
-        let mut cmd = redis::cmd("XINFO");
-        cmd.arg("GROUPS").arg(key);
-        cmd
-    };
-    let cmds: Vec<_> = streams.iter().map(command).collect();
-    let replies = c.pipeline(&cmds, deadline.remaining())?.into_iter();
-    replies
-        .map(|reply| match reply {
-            Ok(reply) => parse_groups(reply),
-            Err(e) if is_group_missing(&e) => Ok(Vec::new()),
-            Err(e) => Err(e),
-        })
-        .collect()
+/// A group member that was active within this time is considered alive.
+const MAX_MEMBER_IDLE: Duration = Duration::from_mins(1);
+
+/// The unexpired leases and heartbeats of a consumer.
+#[derive(Default)]
+pub(super) struct Leases {
+    /// The lease holder of each assigned partition.
+    pub(super) owners: BTreeMap<u32, LeaseHolder>,
+    /// The instances that have a heartbeat.
+    pub(super) members: Vec<LeaseHolder>,
+    /// Whether any field of the ownership hash is unexpired.
+    pub(super) exist: bool,
 }
 
-/// Lists the members of a group; empty if it does not exist. The caller must check
-/// [`MAX_LISTED_MEMBERS`].
-pub(super) fn members_of(
-    c: &mut Connection,
+impl Leases {
+    pub(super) fn load(client: &mut TopicClient<'_>, consumer: &str) -> Result<Self> {
+        let (keys, topic) = (client.keys, client.topic);
+        let (fields, expiries, now): (BTreeMap<Vec<u8>, Vec<u8>>, _, _) = client.pipeline((
+            commands::hgetall(keys.ownership(topic, consumer)),
+            // On servers without hash field expiry, a sorted set holds the expiry times.
+            commands::zrange_with_scores(keys.expiries(topic, consumer), -1),
+            commands::time(),
+        ))?;
+        let (expiries, mut leases) = (BTreeMap::from_iter(expiries), Self::default());
+        for (field, value) in fields {
+            if expiries.get(&field).is_some_and(|end| *end as u64 <= now) {
+                continue;
+            }
+            leases.exist = true;
+            let (field, holder) = (String::from_utf8_lossy(&field), LeaseHolder::read(&value));
+            if field.starts_with(PRESENCE) {
+                leases.members.push(holder);
+            } else if let Ok(partition) = field.parse() {
+                leases.owners.insert(partition, holder);
+            }
+        }
+        Ok(leases)
+    }
+}
+
+/// Lists the active group members of other libraries. streamlane members are detected by their
+/// heartbeats instead.
+pub(super) fn active_foreign_members(
+    client: &mut TopicClient<'_>,
     stream: &str,
     group: &str,
-    deadline: Deadline,
-) -> Result<Vec<MemberInfo>> {
-    let mut cmd = redis::cmd("XINFO");
-    cmd.arg("CONSUMERS").arg(stream).arg(group);
-    match c.call(&cmd, deadline.remaining()) {
-        Ok(reply) => parse_members(reply),
-        Err(e) if is_group_missing(&e) => Ok(Vec::new()),
-        Err(e) => Err(e),
-    }
+) -> Result<Vec<String>> {
+    let mut members = client.run(&commands::xinfo_consumers(stream, group))?;
+    members.retain(|m| m.idle < MAX_MEMBER_IDLE && !is_streamlane_member(&m.name));
+    Ok(members.into_iter().map(|m| m.name).collect())
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{Admin, AdminContext};
+use super::{Admin, context::AdminContext};
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{ConnectionPool, RedirectState, Target, is_redirect},
@@ -34,7 +34,7 @@ impl Admin {
     ///
     /// Fails if Redis is unreachable or authentication fails.
     pub fn session(&self) -> Result<Session> {
-        Session::open(&self.shared, &self.shared.target)
+        Session::open(&self.context, &self.context.target)
     }
 
     /// Opens one session per primary node, or a single session outside a cluster.
@@ -47,11 +47,11 @@ impl Admin {
     /// Fails if any node is unreachable or authentication fails.
     pub fn sessions(&self) -> Result<Vec<Session>> {
         let first = self.session()?;
-        let nodes = self.shared.target.nodes();
+        let nodes = self.context.target.nodes();
         if nodes.len() == 1 {
             return Ok(vec![first]);
         }
-        let each = nodes.iter().map(|node| Session::open(&self.shared, node));
+        let each = nodes.iter().map(|node| Session::open(&self.context, node));
         each.collect()
     }
 }
@@ -68,9 +68,9 @@ pub struct Session {
 }
 
 impl Session {
-    fn open(shared: &AdminContext, node: &Arc<Target>) -> Result<Self> {
-        let timeout = shared.settings.connect_timeout;
-        let mut pool = ConnectionPool::new(&shared.client_name, &Arc::default(), timeout);
+    fn open(context: &AdminContext, node: &Arc<Target>) -> Result<Self> {
+        let timeout = context.settings.connect_timeout;
+        let mut pool = ConnectionPool::new(&context.client_name, &Arc::default(), timeout);
         Ok(Self {
             endpoint: pool.get(node)?.endpoint().to_owned(),
             node: Arc::clone(node),

@@ -1,25 +1,22 @@
-//! Manual trimming of a topic.
+//! Trims a topic on request.
 
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
-use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT, count,
-    topics::{no_such_partition, topic_not_found},
-};
+use super::{Admin, client::TopicClient, operation::Operation};
+pub use crate::retention::RetentionReport;
 use crate::{
-    commands::{StreamInfo, TrimOptions, TrimStrategy, trim, trim_oldest},
+    commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     error::{Error, ErrorKind, Result},
     metrics::TrimReason,
-    net::{Connection, Interrupt},
     retention::{
-        PartitionRef, RetentionPolicy, RetentionReport, TrimJob, UnregisteredConsumers,
-        all_readers, is_any_between, server_ms, slowest, sweep,
+        PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, slowest, sweep,
     },
-    runtime::{Deadline, clock, log},
-    topic::{ConsumerScan, LimitsCache},
-    wire::{StreamId, check_topic},
+    runtime::{Deadline, log},
+    topic::LimitsCache,
+    wire::StreamId,
 };
 
+const SCAN_HINT: &str = "; increase the timeout, or use `force` to trim without this check";
 /// Maximum entries that a preview counts per partition.
 const COUNT_LIMIT: u64 = 250_000;
 
@@ -42,56 +39,51 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// A topic with no recorded or configured `RetentionSeconds`, or `Trim` `None`; a server that cannot be reached or refuses,
-    /// or that has more keys than can be looked through: some partitions may have been trimmed.
+    /// Fails if the topic has no `RetentionSeconds` or has `Trim` `None`, the scan times out, or
+    /// Redis is unreachable or returns an error. Some partitions may already be trimmed.
     pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<RetentionReport>> {
         let topic = topic.as_ref();
-        check_topic(topic)?;
-        let shared = &*self.shared;
-        let settings = shared.settings.topic(topic);
-        let limits = LimitsCache::new(&shared.keys, topic, &settings).read_only();
+
+        let context = &*self.context;
+        let settings = context.settings.topic(topic);
+        let limits = LimitsCache::new(&context.keys, topic, &settings).read_only();
         let no_age_limit = || {
             Error::config(format!(
                 "Streams:Topics:{topic}:RetentionSeconds: topic {topic:?} has no retention \
                  period; set one, or trim to an explicit age or length"
             ))
         };
-        let deadline = Deadline::after(DEFAULT_TIMEOUT);
-        let work = || -> Result<Vec<RetentionReport>> {
-            let mut c = shared.connect(topic, deadline)?;
-            let (partitions, co_located) =
-                select_partitions(shared, &mut c, topic, None, deadline)?;
-            let limits = limits.load(&mut c, partitions.len() as u32, deadline)?;
+        Operation::new(self, topic).run("trim", |client| {
+            let (streams, deadline) = (client.streams()?, client.deadline());
+            let limits = limits.load(client.connection, streams.len() as u32, deadline)?;
             let policy = RetentionPolicy::from_settings(limits).ok_or_else(no_age_limit)?;
-            let names = scan_consumers(shared, &mut c, topic, deadline)?;
+            let names = client.scan_consumers("")?;
             let unregistered = UnregisteredConsumers {
                 names: &names,
                 complete: true,
             };
-            let cutoff = policy.cutoff(server_ms(&mut c, deadline.remaining())?);
+            let cutoff = policy.cutoff(client.run(&commands::time())?);
             let mut done = Vec::new();
-            for partition in partitions {
-                let stream = shared.keys.stream(topic, partition, co_located);
-                let place = PartitionRef {
-                    keys: &shared.keys,
+            for (partition, stream) in (0..).zip(streams) {
+                let source = PartitionRef {
+                    keys: &context.keys,
                     topic,
                     partition,
                     stream: stream.as_bytes(),
                 };
-                let cut = TrimJob {
-                    connection: &mut c,
+                let job = TrimJob {
+                    connection: client.connection,
                     stream: stream.as_bytes(),
-                    counts: &shared.trims.for_partition(topic, partition),
+                    counts: &context.trims.for_partition(topic, partition),
                     timeout: deadline.remaining(),
                     should_continue: &mut |_| !deadline.remaining().is_zero(),
                     trimmed: 0,
                 };
-                let swept = sweep(cut, &place, (&policy, cutoff), unregistered);
+                let swept = sweep(job, &source, (&policy, cutoff), unregistered);
                 done.push(swept.map_err(|e| e.with_key(stream.as_bytes()))?);
             }
             Ok(done)
-        };
-        work().map_err(|e| e.with_operation("trim"))
+        })
     }
 
     /// Returns a builder that trims a topic to a length or age.
@@ -101,7 +93,7 @@ impl Admin {
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
     /// use streamlane::Streams;
-    /// use streamlane::admin::TrimTo;
+    /// use streamlane::admin::trim::TrimTo;
     ///
     /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let trim = streams.admin().trim("orders", TrimTo::Length(10_000));
@@ -113,12 +105,9 @@ impl Admin {
     /// ```
     pub fn trim(&self, topic: impl Into<String>, to: TrimTo) -> TrimTopic {
         TrimTopic {
-            shared: Arc::clone(&self.shared),
-            topic: topic.into(),
+            operation: Operation::new(self, topic),
             to,
             partition: None,
-            force: false,
-            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -128,15 +117,12 @@ impl Admin {
 /// Unread entries are kept unless the trim is [forced](Self::force). A throttled `SCAN` finds the
 /// positions of unregistered consumers. Entries are deleted in small steps to avoid blocking the
 /// server.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct TrimTopic {
-    shared: Arc<AdminContext>,
-    topic: String,
+    operation: Operation,
     to: TrimTo,
     partition: Option<u32>,
-    force: bool,
-    timeout: Duration,
 }
 
 /// The expected or actual effect of a trim on one partition.
@@ -161,12 +147,7 @@ pub struct PartitionTrim {
 impl fmt::Display for PartitionTrim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let least = if self.exact { "" } else { "at least " };
-        let Self {
-            partition,
-            length,
-            trimmed,
-            ..
-        } = self;
+        let (partition, length, trimmed) = (self.partition, self.length, self.trimmed);
         write!(f, "partition {partition}: {least}{trimmed} of {length}")?;
         if let [first, ..] = &self.held_by[..] {
             let committed = self.committed.unwrap_or_default();
@@ -184,7 +165,7 @@ impl fmt::Display for PartitionTrim {
 pub(super) struct TrimBounds {
     partition: u32,
     pub(super) stream: String,
-    pub(super) extent: StreamInfo,
+    pub(super) info: StreamInfo,
     /// The lowest committed position of all consumers.
     pub(super) low_watermark: Option<StreamId>,
     held_by: Vec<String>,
@@ -203,13 +184,13 @@ impl TrimTopic {
 
     /// Also deletes unread entries. The affected consumers report a gap.
     pub fn force(mut self) -> Self {
-        self.force = true;
+        self.operation.force = true;
         self
     }
 
     /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -223,21 +204,15 @@ impl TrimTopic {
     /// Fails if the topic or partition does not exist, the keyspace scan times out, or Redis is
     /// unreachable or returns an error.
     pub fn preview(&self) -> Result<Vec<PartitionTrim>> {
-        self.run("preview a trim", |c, deadline| {
-            let until = Deadline::after(self.timeout / 2);
+        self.operation.run("preview a trim", |client| {
+            let until = Deadline::after(self.operation.timeout / 2);
             let mut all = Vec::new();
-            for plan in self.plan(c, deadline)? {
+            for plan in self.plan(client, SCAN_HINT)? {
                 let upto = plan.from.before();
                 let limit = plan.limit.min(COUNT_LIMIT);
                 let between = (StreamId::MIN, upto);
-                let (trimmed, counted) = count::count(
-                    c,
-                    &plan.stream,
-                    between,
-                    &plan.extent,
-                    limit,
-                    [until, deadline],
-                )?;
+                let (trimmed, counted) =
+                    client.count(&plan.stream, between, &plan.info, limit, until)?;
                 let exact = counted || trimmed >= plan.limit;
                 let trimmed = trimmed.min(plan.limit);
                 all.push(plan.into_report(trimmed, exact));
@@ -252,17 +227,17 @@ impl TrimTopic {
     ///
     /// Same as [`preview`](Self::preview). Some entries may already be deleted. Safe to retry.
     pub fn apply(&self) -> Result<Vec<PartitionTrim>> {
-        self.run("trim", |c, deadline| {
+        self.operation.run("trim", |client| {
             let mut all = Vec::new();
-            let done = self.trim_each(c, deadline, &mut all);
+            let done = self.trim_each(client, &mut all);
             // Log even after an error, so that operators can trace the deleted messages.
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
                 "topic trimmed on request (event=topic_trimmed topic={} count={deleted} \
                  to={:?} forced={}){}",
-                self.topic,
+                client.topic,
                 self.to,
-                self.force,
+                self.operation.force,
                 if done.is_err() {
                     "; the trim failed partway and may have deleted more"
                 } else {
@@ -274,53 +249,39 @@ impl TrimTopic {
     }
 
     /// Trims each partition and appends its result to `all`, including a partial result on timeout.
-    fn trim_each(
-        &self,
-        c: &mut Connection,
-        deadline: Deadline,
-        all: &mut Vec<PartitionTrim>,
-    ) -> Result<()> {
+    fn trim_each(&self, client: &mut TopicClient<'_>, all: &mut Vec<PartitionTrim>) -> Result<()> {
+        let deadline = client.deadline();
         let reason = match self.to {
             TrimTo::Length(_) => TrimReason::MaxLen,
             TrimTo::Age(_) => TrimReason::Age,
         };
         let (mut before, mut is_cancelled) = (0, false);
-        for plan in self.plan(c, deadline)? {
-            if !self.shared.report_progress(before) {
+        for plan in self.plan(client, SCAN_HINT)? {
+            if !client.context.report_progress(before) {
                 break;
             }
             let mut should_continue = |deleted| {
-                is_cancelled = !self.shared.report_progress(before + deleted);
+                is_cancelled = !client.context.report_progress(before + deleted);
                 !is_cancelled && !deadline.remaining().is_zero()
             };
             let (stream, timeout) = (plan.stream.as_bytes(), deadline.remaining());
             let exact = true;
             let options = TrimOptions { exact, timeout };
+            let (c, proceed) = (&mut *client.connection, &mut should_continue);
+            let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
             let trimmed = match self.to {
-                TrimTo::Length(n) if self.force || plan.low_watermark.is_none() => trim(
-                    c,
-                    stream,
-                    TrimStrategy::MaxLen(n),
-                    options,
-                    &mut should_continue,
-                ),
-                TrimTo::Length(_) => trim_oldest(
-                    c,
-                    stream,
-                    (plan.from, plan.limit),
-                    timeout,
-                    &mut should_continue,
-                ),
-                TrimTo::Age(_) => trim(
-                    c,
-                    stream,
-                    TrimStrategy::MinId(plan.from),
-                    options,
-                    &mut should_continue,
-                ),
+                // A forced trim has no low watermark.
+                TrimTo::Length(n) if plan.low_watermark.is_none() => trim(TrimStrategy::MaxLen(n)),
+                TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),
+                TrimTo::Length(_) => {
+                    trim_oldest(c, stream, (plan.from, plan.limit), timeout, proceed)
+                }
             };
             let trimmed = trimmed.map_err(|e| e.with_key(stream))?;
-            let counts = self.shared.trims.for_partition(&self.topic, plan.partition);
+            let counts = client
+                .context
+                .trims
+                .for_partition(client.topic, plan.partition);
             counts.add(reason, trimmed);
             let partition = plan.partition;
             before += trimmed;
@@ -336,52 +297,45 @@ impl TrimTopic {
         Ok(())
     }
 
-    fn run<T>(
-        &self,
-        operation: &'static str,
-        f: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
-    ) -> Result<T> {
-        check_topic(&self.topic)?;
-        let deadline = Deadline::after(self.timeout);
-        let mut connection = self.shared.connect(&self.topic, deadline)?;
-        f(&mut connection, deadline).map_err(|e| e.with_operation(operation))
-    }
-
     /// Computes the trim bounds of each selected partition.
-    pub(super) fn plan(&self, c: &mut Connection, deadline: Deadline) -> Result<Vec<TrimBounds>> {
-        let (shared, topic) = (&*self.shared, &*self.topic);
-        let (partitions, co_located) =
-            select_partitions(shared, c, topic, self.partition, deadline)?;
-        let names = if self.force {
+    pub(super) fn plan(
+        &self,
+        client: &mut TopicClient<'_>,
+        scan_hint: &str,
+    ) -> Result<Vec<TrimBounds>> {
+        let (context, topic, deadline) = (client.context, client.topic, client.deadline());
+        let layout = client.layout()?;
+        let partitions = client.select(layout.partitions, self.partition)?;
+        let names = if self.operation.force {
             BTreeSet::new()
         } else {
-            scan_consumers(shared, c, topic, deadline)?
+            client.scan_consumers(scan_hint)?
         };
-        let now = server_ms(c, deadline.remaining())?;
+        let now = client.run(&commands::time())?;
         let mut plans = Vec::new();
         for partition in partitions {
-            let stream = shared.keys.stream(topic, partition, co_located);
-            let extent = StreamInfo::fetch(c, stream.as_bytes(), deadline.remaining())?;
-            let end = extent.newest.map_or(StreamId::MIN, StreamId::next);
+            let stream = layout.streams[partition as usize].clone();
+            let info = client.stream_info(&stream)?;
+            let end = info.newest.map_or(StreamId::MIN, StreamId::next);
             let (wanted, limit) = match self.to {
-                TrimTo::Length(n) => (end, extent.length().saturating_sub(n)),
+                TrimTo::Length(n) => (end, info.length().saturating_sub(n)),
                 TrimTo::Age(age) => {
                     let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                    (StreamId::new(now.saturating_sub(age), 0), extent.length())
+                    (StreamId::new(now.saturating_sub(age), 0), info.length())
                 }
             };
             let mut plan = TrimBounds {
                 partition,
                 stream,
-                extent,
+                info,
                 low_watermark: None,
                 held_by: Vec::new(),
                 from: wanted,
                 limit,
             };
-            if !self.force {
-                let place = PartitionRef {
-                    keys: &shared.keys,
+            if !self.operation.force {
+                let source = PartitionRef {
+                    keys: &context.keys,
                     topic,
                     partition,
                     stream: plan.stream.as_bytes(),
@@ -390,14 +344,19 @@ impl TrimTopic {
                     names: &names,
                     complete: true,
                 };
-                let readers = all_readers(c, &place, unregistered, deadline.remaining())?;
+                let readers = all_readers(
+                    client.connection,
+                    &source,
+                    unregistered,
+                    deadline.remaining(),
+                )?;
                 if let Some((low_watermark, names)) = slowest(&readers) {
                     plan.low_watermark = Some(low_watermark);
-                    let stream = plan.stream.as_bytes();
+
                     // A consumer limits the trim only if it has unread entries in the trimmed
                     // range.
                     if low_watermark < wanted
-                        && is_any_between(c, stream, (low_watermark, wanted), deadline.remaining())?
+                        && client.has_entry_between(&plan.stream, (low_watermark, wanted))?
                     {
                         plan.from = low_watermark;
                         plan.held_by = names.into_iter().map(String::from).collect();
@@ -415,97 +374,11 @@ impl TrimBounds {
         let is_held = trimmed < self.limit;
         PartitionTrim {
             partition: self.partition,
-            length: self.extent.length(),
+            length: self.info.length(),
             trimmed,
             exact,
             committed: self.low_watermark,
             held_by: if is_held { self.held_by } else { Vec::new() },
         }
     }
-}
-
-impl fmt::Debug for TrimTopic {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TrimTopic")
-            .field("topic", &self.topic)
-            .field("to", &self.to)
-            .field("partition", &self.partition)
-            .field("force", &self.force)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Returns the selected partitions and whether they are co-located.
-pub(super) fn select_partitions(
-    shared: &AdminContext,
-    c: &mut Connection,
-    topic: &str,
-    only: Option<u32>,
-    deadline: Deadline,
-) -> Result<(Vec<u32>, bool)> {
-    let layout = shared.layout(c, topic, deadline)?;
-    let (n, co_located) = (layout.partitions, layout.co_located);
-    if n == 0 {
-        return Err(topic_not_found(topic));
-    }
-    match only {
-        None => Ok(((0..n).collect(), co_located)),
-        Some(p) if p < n => Ok((vec![p], co_located)),
-        Some(p) => Err(no_such_partition(topic, p, n)),
-    }
-}
-
-/// Everybody who has positions or leases on a topic, by their keys. Goes through all keys of the server, with pauses.
-pub(super) fn scan_consumers(
-    shared: &AdminContext,
-    c: &mut Connection,
-    topic: &str,
-    deadline: Deadline,
-) -> Result<BTreeSet<String>> {
-    let mut names = BTreeSet::new();
-    let (mut search, idle) = (
-        ConsumerScan::new(&shared.keys, Some(topic)),
-        Interrupt::default(),
-    );
-    while !search.done {
-        let pause = search.next.saturating_duration_since(clock::now());
-        if deadline.remaining() <= pause {
-            let message = "timed out scanning the keyspace for unregistered consumers; increase the \
-             timeout, or use `force` to trim without this check";
-            return Err(Error::new(
-                ErrorKind::Timeout,
-                "scan for consumers",
-                message,
-            ));
-        }
-        idle.pause(pause);
-        let found = search
-            .step(c, &shared.keys, deadline.remaining())?
-            .into_iter();
-        names.extend(found.filter_map(|(t, consumer)| (t == topic).then_some(consumer)));
-    }
-    Ok(names)
-}
-
-/// Like [`strangers`], for listings: if `SCAN` is denied or too slow, logs an error and returns no names.
-pub(super) fn discover_or_log(
-    shared: &AdminContext,
-    topic: &str,
-    deadline: Deadline,
-) -> Result<BTreeSet<String>> {
-    // A timeout makes a connection unusable, so the scan has its own.
-    let mut c = shared.connect(topic, deadline)?;
-    let found = scan_consumers(
-        shared,
-        &mut c,
-        topic,
-        Deadline::after(deadline.remaining() / 2),
-    );
-    Ok(found.unwrap_or_else(|e| {
-        log::error!(
-            "RedisEvents consumers may be missing from the result: {e} (event=consumer_scan_failed \
-             topic={topic}); grant +scan, or query the consumer by name"
-        );
-        BTreeSet::new()
-    }))
 }

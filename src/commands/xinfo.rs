@@ -26,6 +26,12 @@ pub(crate) struct GroupInfo {
     pub(crate) read: Option<u64>,
 }
 
+impl GroupInfo {
+    pub(crate) fn display_name(&self) -> String {
+        String::from_utf8_lossy(&self.name).into()
+    }
+}
+
 /// A member of a group, in one stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MemberInfo {
@@ -59,7 +65,7 @@ pub(super) fn max_deleted_id(key: &[u8]) -> Request<Option<StreamId>> {
 }
 
 /// Parses an `XINFO GROUPS` reply.
-pub(crate) fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
+fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
     parse_list(reply, "group", |fields| {
         Some(GroupInfo {
             name: fields.text("name")?.to_vec(),
@@ -72,7 +78,7 @@ pub(crate) fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
 }
 
 /// Parses an `XINFO CONSUMERS` reply.
-pub(crate) fn parse_members(reply: Value) -> Result<Vec<MemberInfo>> {
+fn parse_members(reply: Value) -> Result<Vec<MemberInfo>> {
     parse_list(reply, "group member", |fields| {
         Some(MemberInfo {
             name: String::from_utf8_lossy(fields.text("name")?).into_owned(),

@@ -6,11 +6,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
+    commands,
     config::{AckDelete, Delivery, Persist},
     error::{Error, ErrorKind, Result},
     net::Connection,
     runtime::log,
-    scripts::{REGISTER_CONSUMER, with_eval_fallback},
+    scripts::REGISTER_CONSUMER,
     wire::Keys,
 };
 
@@ -86,13 +87,8 @@ pub(crate) fn register(
     timeout: Duration,
 ) -> Result<()> {
     let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
-    let reply = with_eval_fallback(|form| {
-        let (name, script) = REGISTER_CONSUMER.command_and_script(form);
-        let mut cmd = redis::cmd(name);
-        cmd.arg(script).arg(2).arg(&key).arg(&positions);
-        cmd.arg(consumer).arg(mode.texts().0);
-        connection.query::<String>(&cmd, timeout)
-    });
+    let args = (consumer, mode.texts().0);
+    let reply = REGISTER_CONSUMER.invoke::<String>(connection, (&key, &positions), args, timeout);
     let reply = match reply {
         // Ordered consumers delete nothing, so they may run unregistered.
         Err(e) if e.is_connection_reusable() && !e.is_retryable() && !mode.is_group() => {
@@ -133,9 +129,8 @@ pub(crate) fn registered(
     topic: &str,
     timeout: Duration,
 ) -> Result<BTreeMap<String, CommitMode>> {
-    let mut cmd = redis::cmd("HGETALL");
-    cmd.arg(keys.consumers(topic));
-    let all: BTreeMap<String, String> = connection.query(&cmd, timeout)?;
+    let all: BTreeMap<String, String> =
+        commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
     let all = all.into_iter();
     Ok(all
         .filter_map(|(name, mode)| Some((name, CommitMode::parse(&mode)?)))

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    commands,
     error::Result,
     net::Connection,
     runtime::clock,
@@ -25,7 +26,7 @@ const MIN_DELAY: Duration = Duration::from_millis(2);
 /// An incremental `SCAN` for position keys.
 #[derive(Debug)]
 pub(crate) struct ConsumerScan {
-    cursor: Vec<u8>,
+    cursor: u64,
     pattern: String,
     calls: u32,
     /// The earliest time for the next step.
@@ -37,7 +38,7 @@ impl ConsumerScan {
     /// Scans for the consumers of one topic, or of all topics.
     pub(crate) fn new(keys: &Keys, topic: Option<&str>) -> Self {
         Self {
-            cursor: b"0".to_vec(),
+            cursor: 0,
             pattern: keys.consumers_pattern(topic),
             next: clock::now(),
             done: false,
@@ -61,11 +62,9 @@ impl ConsumerScan {
         let began = clock::now();
         let mut found = Vec::new();
         for _ in 0..MAX_CALLS_PER_STEP {
-            let mut cmd = redis::cmd("SCAN");
-            cmd.arg(&self.cursor).arg("MATCH").arg(&self.pattern);
-            cmd.arg("COUNT").arg(SCAN_COUNT);
-            let (cursor, page): (Vec<u8>, Vec<Vec<u8>>) = connection.query(&cmd, timeout)?;
-            self.done = cursor == b"0";
+            let request = commands::scan_page(self.cursor, &self.pattern, SCAN_COUNT);
+            let (cursor, page) = request.run(connection, timeout)?;
+            self.done = cursor == 0;
             self.cursor = cursor;
             self.calls += 1;
             found.extend(page);

@@ -1,63 +1,24 @@
 //! Creates topics and validates them against the settings.
 
-use std::ops::Range;
-
-use redis::Value;
-
-use super::{limits::RetentionRecord, shrink_check};
+use super::{
+    limits::RetentionRecord,
+    metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata},
+    shrink_check,
+};
 use crate::{
-    config::TopicSettings,
+    commands,
     error::{Error, Result, ServerErrorKind},
     net::Connection,
     runtime::{Deadline, clock, clock::IsoTimestamp, log},
-    scripts::{RAISE_PARTITIONS, with_eval_fallback},
+    scripts::RAISE_PARTITIONS,
     wire::{
-        InstanceId, Keys, topic,
+        InstanceId, topic,
         topic::{PartitionDecision, TopicRecord, check_partitioner, field, resolve_partitions},
     },
 };
 
-/// The stream key of each partition of a topic.
-pub(crate) type StreamKeys = Vec<Box<[u8]>>;
-
-/// The kind of client that opens a topic.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ClientRole<'a> {
-    /// Routes by key, so its partitioner must match the topic's.
-    Publisher,
-    /// The named consumer. Accepts any partitioner.
-    Consumer(&'a str),
-    /// An admin client. Accepts any partitioner.
-    Operator,
-}
-
 /// Partitions are probed in windows of this size until a window is empty.
 const PROBE_WINDOW: u32 = 64;
-pub(crate) const MAX_PARTITIONS: u32 = 65_536;
-
-/// A topic's name, key layout and local settings.
-#[derive(Clone, Copy)]
-pub(crate) struct TopicRef<'a> {
-    pub(crate) keys: &'a Keys,
-    pub(crate) name: &'a str,
-    pub(crate) settings: &'a TopicSettings,
-}
-
-impl TopicRef<'_> {
-    pub(crate) fn streams(&self, partitions: Range<u32>) -> StreamKeys {
-        let co_located = self.settings.co_locate_partitions;
-        partitions
-            .map(|p| {
-                let key = self.keys.stream(self.name, p, co_located);
-                key.into_bytes().into()
-            })
-            .collect()
-    }
-
-    fn meta(&self) -> String {
-        self.keys.topic_meta(self.name)
-    }
-}
 
 /// Creates missing topic metadata and streams, and validates them against the settings.
 ///
@@ -81,14 +42,15 @@ pub(crate) fn ensure_topic(
              one cluster node; set it to true or remove it"
         )));
     }
-    let mut record = read(connection, topic, deadline)?;
+    let metadata = read_metadata(topic.keys, name);
+    let mut record = metadata.run(connection, deadline)?;
     if record.partitions.is_none() || record.version.is_none() {
         let wanted = resolve_partitions(name, settings.partitions, &record)?.partitions();
         let mut inferred = match record.partitions {
             Some(_) => None,
             None => infer_partition_count(connection, topic, role, deadline)?,
         };
-        if inferred.is_some() && read(connection, topic, deadline)?.partitions.is_some() {
+        if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
             inferred = None; // Another process created the topic concurrently.
         }
         record = create_metadata(connection, topic, inferred.unwrap_or(wanted), deadline)?;
@@ -139,7 +101,9 @@ pub(crate) fn restore_metadata(
     seen: u32,
     deadline: Deadline,
 ) -> Result<u32> {
-    let found = read(connection, topic, deadline)?.partitions;
+    let found = read_metadata(topic.keys, topic.name)
+        .run(connection, deadline)?
+        .partitions;
     if let Some(n) = found.filter(|n| *n >= seen) {
         return Ok(n);
     }
@@ -160,18 +124,6 @@ pub(crate) fn restore_metadata(
     Ok(n)
 }
 
-fn read(
-    connection: &mut Connection,
-    topic: TopicRef<'_>,
-    deadline: Deadline,
-) -> Result<TopicRecord> {
-    let mut cmd = redis::cmd("HMGET");
-    cmd.arg(topic.meta()).arg(&TopicRecord::FIELDS);
-    let values = connection.query_fields(&cmd, TopicRecord::FIELDS.len(), deadline.remaining())?;
-    let get = |i: usize| values[i].as_deref();
-    Ok(TopicRecord::parse([get(0), get(1), get(2)]))
-}
-
 /// Sets missing metadata fields and returns the stored record, which another process may have
 /// written first.
 fn create_metadata(
@@ -180,7 +132,7 @@ fn create_metadata(
     partitions: u32,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
-    let (meta, settings) = (topic.meta(), topic.settings);
+    let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
     // Write the partitioner first, so that any reader of the partition count also sees it.
     let fields = [
         (field::PARTITIONER, settings.partitioner.clone()),
@@ -192,19 +144,10 @@ fn create_metadata(
         max_len: Some(settings.max_len),
         ..RetentionRecord::configured(settings)
     };
-    let cmds: Vec<_> = fields
-        .iter()
-        .chain(&limits.fields())
-        .map(|(field, value)| {
-            let mut cmd = redis::cmd("HSETNX");
-            cmd.arg(&meta).arg(field).arg(value);
-            cmd
-        })
-        .collect();
-    for result in connection.pipeline(&cmds, deadline.remaining())? {
-        result?;
-    }
-    read(connection, topic, deadline)
+    let fields = fields.into_iter().chain(limits.fields());
+    let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
+    commands::run_all(connection, requests, deadline)?;
+    read_metadata(topic.keys, topic.name).run(connection, deadline)
 }
 
 /// Raises the stored partition count to at least `n`.
@@ -214,18 +157,12 @@ fn raise_partitions(
     n: u32,
     deadline: Deadline,
 ) -> Result<()> {
-    let (meta, n) = (topic.meta(), n.to_string());
-    let raised = with_eval_fallback(|mode| {
-        let cmd = RAISE_PARTITIONS.on_key(mode, meta.as_bytes(), &[n.as_bytes()]);
-        connection.query::<u8>(&cmd, deadline.remaining())
-    });
-    match raised {
+    let meta = topic.keys.topic_meta(topic.name);
+    match RAISE_PARTITIONS.invoke::<u8>(connection, &meta, n, deadline.remaining()) {
         // Fall back to `HSET`, as other RedisEvents clients do. If a race lowers the count, the
         // process that saw the larger count restores it.
         Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => {
-            let mut cmd = redis::cmd("HSET");
-            cmd.arg(&meta).arg(field::PARTITIONS).arg(n);
-            connection.call(&cmd, deadline.remaining()).map(drop)
+            commands::hset(&meta, (field::PARTITIONS, n)).run(connection, deadline)
         }
         raised => raised.map(drop),
     }
@@ -242,7 +179,8 @@ pub(crate) fn infer_partition_count(
     let mut found = None;
     for first in (0..MAX_PARTITIONS).step_by(PROBE_WINDOW as usize) {
         let window = topic.streams(first..(first + PROBE_WINDOW).min(MAX_PARTITIONS));
-        let exists = exist(connection, &window, deadline)?;
+        let probes = window.iter().map(|key| commands::exists(&**key));
+        let exists = commands::run_all(connection, probes, deadline)?;
         let Some(highest) = exists.iter().rposition(|exists| *exists) else {
             break;
         };
@@ -254,9 +192,7 @@ pub(crate) fn infer_partition_count(
             topic.keys.ownership(topic.name, consumer),
         ];
         for key in hash_keys {
-            let mut cmd = redis::cmd("HKEYS");
-            cmd.arg(key);
-            let fields = match connection.query::<Vec<Vec<u8>>>(&cmd, deadline.remaining()) {
+            let fields = match commands::hkeys(key).run(connection, deadline) {
                 Ok(fields) => fields,
                 // Skip keys that cannot be read.
                 Err(e) if e.is_connection_reusable() => continue,
@@ -276,59 +212,24 @@ fn partition(field: &[u8]) -> Option<u32> {
     (digits && p < MAX_PARTITIONS).then_some(p)
 }
 
-fn exist(
-    connection: &mut Connection,
-    streams: &[Box<[u8]>],
-    deadline: Deadline,
-) -> Result<Vec<bool>> {
-    let cmds: Vec<_> = streams
-        .iter()
-        .map(|key| {
-            let mut cmd = redis::cmd("EXISTS");
-            cmd.arg(&**key);
-            cmd
-        })
-        .collect();
-    let exists = connection
-        .pipeline(&cmds, deadline.remaining())?
-        .into_iter();
-    exists
-        .map(|exists| Ok(matches!(exists?, Value::Int(1))))
-        .collect()
-}
-
 /// Creates empty streams with `XGROUP CREATE … MKSTREAM` and a temporary group.
 fn create_streams(
     connection: &mut Connection,
     streams: &[Box<[u8]>],
     deadline: Deadline,
 ) -> Result<()> {
-    let exists = exist(connection, streams, deadline)?;
+    let probes = streams.iter().map(|key| commands::exists(&**key));
+    let exists = commands::run_all(connection, probes, deadline)?;
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
-    let mut cmds = Vec::new();
-    for key in streams
-        .iter()
-        .zip(exists)
-        .filter_map(|(key, exists)| (!exists).then_some(key))
-    {
-        let mut create = redis::cmd("XGROUP");
-        create
-            .arg("CREATE")
-            .arg(&**key)
-            .arg(&group)
-            .arg("$")
-            .arg("MKSTREAM");
-        let mut drop_group = redis::cmd("XGROUP");
-        drop_group.arg("DESTROY").arg(&**key).arg(&group);
-        cmds.extend([create, drop_group]);
+    let mut requests = Vec::new();
+    for (key, _) in streams.iter().zip(exists).filter(|(_, exists)| !exists) {
+        requests.push(commands::xgroup_create(key, &group, "$"));
+        requests.push(commands::xgroup_destroy(key, &group));
     }
-    if cmds.is_empty() {
-        return Ok(());
-    }
-    for result in connection.pipeline(&cmds, deadline.remaining())? {
+    for result in commands::run_each(connection, requests, deadline)? {
         match result {
             Err(e) if e.server_code() == Some("BUSYGROUP") => {}
-            other => drop(other?),
+            other => other?,
         }
     }
     Ok(())

@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use super::create::MAX_PARTITIONS;
-use crate::{error::Result, net::Connection, resp, runtime::Deadline};
+use super::metadata::MAX_PARTITIONS;
+use crate::{commands, error::Result, net::Connection, resp, runtime::Deadline};
 
 /// The search ends after this many consecutive missing streams.
 const WINDOW: u32 = 64;
@@ -27,9 +27,9 @@ pub(crate) fn count_streams(
 ) -> Result<u32> {
     let mut any_exists = |partitions: Range<u32>| {
         let keys: Vec<_> = partitions.map(&key).collect();
-        match connection.query::<u32>(redis::cmd("EXISTS").arg(keys), by.remaining()) {
+        match commands::exists(keys).run(connection, by) {
             Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
-            count => count.map(|count| count > 0),
+            exists => exists,
         }
     };
     while known < MAX_PARTITIONS && any_exists(window(known))? {

@@ -12,14 +12,15 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::create::TopicRef;
+use super::metadata::TopicRef;
 use crate::{
+    commands,
     config::{Section, TopicSettings, Trim},
     error::{Error, Result, ServerErrorKind},
     net::{Connection, ShortReplyReader},
     resp,
     runtime::{Deadline, LogThrottle, log},
-    scripts::{RAISE_LIMITS, with_eval_fallback},
+    scripts::RAISE_LIMITS,
     wire::{Keys, topic::field},
 };
 
@@ -113,7 +114,7 @@ impl RetentionRecord {
     pub(crate) fn read(
         c: &mut Connection,
         meta: &str,
-        (out, inbox): Buffers<'_>,
+        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<Self> {
         out.clear();
@@ -122,7 +123,7 @@ impl RetentionRecord {
             resp::arg(out, arg.as_bytes());
         }
         let mut record = Self::default();
-        let read = inbox.query_fields(c, out, FIELDS.len(), by.remaining(), |i, value| {
+        let read = reader.query_fields(c, out, FIELDS.len(), by.remaining(), |i, value| {
             let text = str::from_utf8(value).unwrap_or_default().trim();
             let positive = text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
             match i {
@@ -312,12 +313,12 @@ impl LimitsCache {
         &self,
         c: &mut Connection,
         partitions: u32,
-        (out, inbox): Buffers<'_>,
+        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<()> {
         let known_version = self.state.lock().record.map(|r| r.version);
-        let stored = RetentionRecord::read(c, &self.meta, (out, inbox), by)?;
-        let longest = self.longest_stream(c, partitions, (out, inbox), by)?;
+        let stored = RetentionRecord::read(c, &self.meta, (out, reader), by)?;
+        let longest = self.longest_stream(c, partitions, (out, reader), by)?;
 
         let mut state = self.state.lock();
         let (previous, before) = (state.record, state.current());
@@ -377,7 +378,7 @@ impl LimitsCache {
         &self,
         c: &mut Connection,
         partitions: u32,
-        (out, inbox): Buffers<'_>,
+        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<Option<u64>> {
         let mut state = self.state.lock();
@@ -385,12 +386,8 @@ impl LimitsCache {
         {
             return Ok(None);
         }
-        let subject = TopicRef {
-            keys: &self.keys,
-            name: &self.topic,
-            settings: &self.settings,
-        };
-        let added = subject.streams(state.streams.len() as u32..partitions);
+        let topic = TopicRef::new(&self.keys, &self.topic, &self.settings);
+        let added = topic.streams(state.streams.len() as u32..partitions);
         state.streams.extend(added);
         out.clear();
         for stream in &state.streams {
@@ -399,7 +396,7 @@ impl LimitsCache {
         let count = state.streams.len();
         drop(state);
         let mut longest = None;
-        let read = inbox.exchange(c, out, count, by.remaining(), |_, length| {
+        let read = reader.exchange(c, out, count, by.remaining(), |_, length| {
             longest = longest.max(str::from_utf8(length).ok().and_then(|n| n.parse().ok()));
         });
         match read {
@@ -423,23 +420,15 @@ impl LimitsCache {
     /// Stores `record`. A rejected write is logged, and the next refresh retries it.
     fn raise(&self, c: &mut Connection, record: RetentionRecord, by: Deadline) -> Result<()> {
         let fields = record.fields();
-        let mut written = with_eval_fallback(|form| {
-            let mut cmd = RAISE_LIMITS.on_key(form, self.meta.as_bytes(), &[]);
-            c.call(
-                cmd.arg(record.version.unwrap_or(0)).arg(&fields),
-                by.remaining(),
-            )
-        });
+        let args = (record.version.unwrap_or(0), &fields);
+        let mut written = RAISE_LIMITS.invoke(c, &self.meta, args, by.remaining());
         if written.as_ref().is_err_and(is_denied) {
             // Not atomic. If two processes collide, the one with the larger value restores it.
-            written = c.call(
-                redis::cmd("HSET").arg(&self.meta).arg(&fields),
-                by.remaining(),
-            );
+            written = commands::hset(&self.meta, &fields).run(c, by);
         }
         let (topic, limits) = (&self.topic, record.limits());
         match written {
-            Ok(_) => log::info!(
+            Ok(()) => log::info!(
                 "raised the topic's retention (event=retention_raised topic={topic} {limits})"
             ),
             Err(e) if e.is_connection_reusable() => {

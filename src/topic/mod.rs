@@ -1,10 +1,18 @@
 //! Topic metadata: creation, partition counts, and the topic and consumer registries.
+//!
+//! - `metadata` reads a topic's record; `create` writes and repairs it.
+//! - `partitions` caches the partition count. `extra_partitions` finds streams beyond it, and
+//!   `shrink_check` reports the entries that a lower count would lose.
+//! - `limits` stores and caches the retention limits.
+//! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
+//!   finds the unregistered ones.
 
 mod consumer_registry;
 mod consumer_scan;
-pub(crate) mod create;
+mod create;
 mod extra_partitions;
-pub(crate) mod limits;
+mod limits;
+mod metadata;
 mod partitions;
 mod registry;
 mod shrink_check;
@@ -13,12 +21,10 @@ pub use self::limits::RetentionLimits;
 pub(crate) use self::{
     consumer_registry::{CommitMode, register, registered},
     consumer_scan::ConsumerScan,
-    create::{
-        ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, ensure_topic, infer_partition_count,
-        restore_metadata,
-    },
+    create::{ensure_topic, infer_partition_count, restore_metadata},
     extra_partitions::{StreamProbe, count_streams},
     limits::{LimitsCache, RetentionRecord},
+    metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},
     partitions::{GROWN, PartitionCount},
     registry::TopicRegistry,
     shrink_check::PartitionList,

@@ -9,6 +9,7 @@ use std::{
 };
 
 use crate::{
+    commands,
     error::{Result, ServerErrorKind},
     net::{Connection, Target},
     runtime::{Deadline, log},
@@ -54,8 +55,7 @@ impl TopicRegistry {
         topic: &str,
         deadline: Deadline,
     ) -> Result<bool> {
-        let mut cmd = redis::cmd("ZADD");
-        cmd.arg(&self.key).arg(0).arg(topic);
+        let cmd = commands::zadd(&self.key, (0, topic));
         let same_node = self.server.is_served_by(c.address());
         let result = if same_node {
             c.call(&cmd, deadline.remaining())

@@ -2,12 +2,13 @@
 
 use std::{fmt, ops::Range, time::Duration};
 
-use super::create::{ClientRole, TopicRef};
+use super::metadata::{ClientRole, TopicRef, read_positions};
 use crate::{
+    commands,
     error::Result,
     net::Connection,
     runtime::Deadline,
-    wire::{PositionValue, StreamId, escape_glob},
+    wire::{StreamId, escape_glob},
 };
 
 /// Time limit for finding consumers, which scans the whole keyspace.
@@ -74,17 +75,8 @@ fn last_entries(
 ) -> Result<Vec<Option<StreamId>>> {
     let mut last = Vec::with_capacity(partitions.len());
     for window in topic.streams(partitions).chunks(PARTITIONS_PER_PIPELINE) {
-        let last_entry_cmd = |key: &[u8]| {
-            let mut cmd = redis::cmd("XREVRANGE");
-            cmd.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
-            cmd
-        };
-        let cmds: Vec<_> = window.iter().map(|key| last_entry_cmd(key)).collect();
-        for reply in connection.pipeline(&cmds, deadline.remaining())? {
-            let entries: Vec<(Vec<u8>, redis::Value)> =
-                redis::from_redis_value(reply?).unwrap_or_default();
-            last.push(entries.first().and_then(|(id, _)| StreamId::parse(id)));
-        }
+        let requests = window.iter().map(commands::last_id);
+        last.extend(commands::run_all(connection, requests, deadline)?);
     }
     Ok(last)
 }
@@ -101,13 +93,8 @@ fn positions(
     let pattern = format!("{}*", escape_glob(&all));
     let (mut cursor, mut found) = (0_u64, Vec::new());
     loop {
-        let mut cmd = redis::cmd("SCAN");
-        cmd.arg(cursor)
-            .arg("MATCH")
-            .arg(&pattern)
-            .arg("COUNT")
-            .arg(SCAN_COUNT);
-        let (next, keys): (u64, Vec<Vec<u8>>) = connection.query(&cmd, deadline.remaining())?;
+        let (next, keys) =
+            commands::scan_page(cursor, &pattern, SCAN_COUNT).run(connection, deadline)?;
         found.extend(keys.into_iter().filter(|key| !key.ends_with(b":meta")));
         cursor = next;
         if cursor == 0 {
@@ -122,14 +109,8 @@ fn positions(
     found.dedup();
     let mut read = Vec::with_capacity(found.len());
     for key in found {
-        let mut cmd = redis::cmd("HMGET");
-        cmd.arg(&key).arg(partitions.clone().collect::<Vec<u32>>());
-        let values = connection.query_fields(&cmd, partitions.len(), deadline.remaining())?;
-        let at = |value: Option<Vec<u8>>| Some(PositionValue::parse(&value?)?.id);
-        let ids = values
-            .into_iter()
-            .map(|value| at(value).unwrap_or_default());
-        read.push(ids.collect());
+        let ids = read_positions(&key, partitions.clone()).run(connection, deadline)?;
+        read.push(ids.into_iter().map(Option::unwrap_or_default).collect());
     }
     Ok(Some(read))
 }

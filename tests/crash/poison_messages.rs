@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
 use streamlane::{
     Publisher, StreamId,
-    admin::{DeadLetter, DeadLetterReason},
+    admin::dead_letters::{DeadLetter, DeadLetterReason},
     testing::{Event, Kind, PrivateServer, Recorder, Rules, eventually},
 };
 

@@ -1,7 +1,7 @@
 //! Reads the dead letters of consumer `c`.
 
 use streamlane::{
-    admin::{DeadLetter, DeadLetters, ReplayTo},
+    admin::dead_letters::{DeadLetter, DeadLetters, ReplayTo},
     *,
 };
 

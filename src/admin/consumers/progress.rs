@@ -2,27 +2,24 @@
 
 use std::{
     cmp::Ordering,
-    collections::BTreeMap,
     time::{Duration, SystemTime},
 };
 
-use redis::Value;
-
-use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT, count, groups::groups_of, ownership::live_leases,
-};
 use crate::{
+    admin::{
+        Admin,
+        client::{ENTRY_PIPELINE_SIZE, TopicClient},
+        members::Leases,
+        operation::Operation,
+    },
     assignment::Member,
-    commands::{GroupInfo, StreamInfo},
-    error::{Error, ErrorKind, Result},
-    net::Connection,
+    commands::{self, GroupInfo, StreamInfo},
+    error::Result,
     runtime::Deadline,
-    topic::registered,
-    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, StreamId, check_consumer, check_topic},
+    topic::CommitMode,
+    wire::{Ordinal, StreamId},
 };
 
-/// Partitions per round trip. Small because each `XINFO STREAM` reply includes two full entries.
-const PIPELINE_SIZE: usize = 32;
 /// Limits for counting lag: entries per partition, and total time.
 const COUNT_LIMIT: u64 = 10_000;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -170,255 +167,128 @@ impl Admin {
         topic: impl AsRef<str>,
         consumer: impl AsRef<str>,
     ) -> Result<ConsumerProgress> {
-        let (topic, consumer) = (topic.as_ref(), consumer.as_ref());
-        check_topic(topic)?;
-        check_consumer(consumer)?;
-        let deadline = Deadline::after(DEFAULT_TIMEOUT);
-        let mut c = self.shared.connect(topic, deadline)?;
-        let query = ProgressQuery {
-            shared: &self.shared,
-            topic,
-            consumer,
-            deadline,
-        };
-        query
-            .run(&mut c)
-            .map_err(|e| e.with_operation("read consumer progress"))
+        let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
+        operation.run("read consumer progress", |client| {
+            load_progress(client, consumer.as_ref())
+        })
     }
 }
 
-struct ProgressQuery<'a> {
-    shared: &'a AdminContext,
-    topic: &'a str,
-    consumer: &'a str,
-    deadline: Deadline,
-}
-
-impl ProgressQuery<'_> {
-    fn run(&self, c: &mut Connection) -> Result<ConsumerProgress> {
-        let Self {
-            topic, consumer, ..
-        } = *self;
-        let keys = &self.shared.keys;
-        let mut owners = BTreeMap::new();
-        let mut members = Vec::new();
-        for (field, value) in live_leases(c, keys, topic, consumer, self.deadline)? {
-            let member = Member::from(&LeaseHolder::read(value.as_bytes()));
-            if field.starts_with(PRESENCE) {
-                members.push(member);
-            } else if let Ok(p) = field.parse::<u32>() {
-                owners.insert(p, member);
-            }
-        }
-        let streams = self.shared.streams_of(c, topic, self.deadline)?;
-        let registered = registered(c, keys, topic, self.deadline.remaining())?;
-        let commit_mode = registered.get(consumer);
-        let mut is_group = commit_mode.is_some_and(|commit_mode| commit_mode.is_group());
-        let (retries, dead_letters, at) = self.counts_and_time(c)?;
-
-        let mut found = Vec::with_capacity(streams.len());
-        for (n, window) in streams.chunks(PIPELINE_SIZE).enumerate() {
-            let first = (n * PIPELINE_SIZE) as u32;
-            let mut stored = if is_group {
-                self.groups(c, first, window)?
-            } else {
-                self.positions(c, first, window.len())?
-            };
-            // An unregistered consumer may use either positions or a group.
-            if commit_mode.is_none() && stored.iter().all(|s| s.position.is_none()) && n == 0 {
-                let groups = self.groups(c, first, window)?;
-                if groups.iter().any(|g| g.position.is_some()) {
-                    (is_group, stored) = (true, groups);
-                }
-            }
-            let extents = StreamInfo::fetch_all(c, window, self.deadline.remaining())?;
-            found.extend((first..).zip(stored.into_iter().zip(extents)));
-        }
-        let assignment = |owned| AssignmentFacts {
+fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<ConsumerProgress> {
+    let (keys, topic) = (client.keys, client.topic);
+    let leases = Leases::load(client, consumer)?;
+    let members: Vec<_> = leases.members.iter().map(Member::from).collect();
+    let streams = client.layout()?.streams;
+    let (scheduled, due, dead_letters, now) = client.pipeline((
+        commands::zcard(keys.retry_queue(topic, consumer)),
+        commands::xlen(keys.retries(topic, consumer)),
+        commands::xlen(keys.dead_letters(topic, consumer)),
+        commands::time(),
+    ))?;
+    let retries = scheduled + due;
+    let (is_group, stored) = load_stored(client, consumer, &streams)?;
+    let infos = client.stream_infos(&streams)?;
+    let until = Deadline::after(COUNT_TIMEOUT);
+    let mut partitions = Vec::with_capacity(streams.len());
+    for (((p, stream), stored), info) in (0..).zip(&streams).zip(stored).zip(infos) {
+        let owner = leases.owners.get(&p).map(Member::from);
+        let assignment = AssignmentFacts {
             // Work queues have no partition owners.
-            exclusive: !is_group || !owners.is_empty(),
-            owned,
+            exclusive: !is_group || !leases.owners.is_empty(),
+            owned: owner.as_ref().is_some_and(|o| !o.is_gone(&members)),
             members: !members.is_empty(),
         };
-        let until = Deadline::after(COUNT_TIMEOUT);
-        let mut partitions = Vec::with_capacity(found.len());
-        for ((p, (stored, extent)), stream) in found.into_iter().zip(&streams) {
-            let owner = owners.get(&p).cloned();
-            let assignment = assignment(owner.as_ref().is_some_and(|o| !o.is_gone(&members)));
-            let mut progress = progress_of(p, owner, stored, extent.as_ref(), assignment);
-            if let (None, Some(after), Some(extent)) = (progress.lag, stored.position, extent) {
-                (progress.lag, progress.lag_above) =
-                    self.count(c, stream, after, &extent, until)?;
-            }
-            if retries > 0 && progress.state == ProgressState::CaughtUp {
-                progress.state = ProgressState::Retrying;
-            }
-            partitions.push(progress);
-        }
-        self.find_oldest(c, &mut partitions, &streams)?;
-        Ok(ConsumerProgress {
-            topic: topic.into(),
-            consumer: consumer.into(),
-            is_group,
-            at,
-            partitions,
-            members,
-            retries,
-            dead_letters,
-        })
-    }
-
-    /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error
-    /// replies are ignored.
-    fn find_oldest(
-        &self,
-        c: &mut Connection,
-        partitions: &mut [PartitionProgress],
-        streams: &[String],
-    ) -> Result<()> {
-        let command = |(p, stream): (&PartitionProgress, &String)| {
-            let after = p.position?;
-            let mut cmd = redis::cmd("XPENDING");
-            if p.pending.unwrap_or(0) > 0 {
-                cmd.arg(stream).arg(self.consumer).arg("-").arg("+").arg(1);
-            } else if p.tail.is_some_and(|tail| after < tail) {
-                cmd = redis::cmd("XRANGE");
-                cmd.arg(stream).arg(after.next().to_string()).arg("+");
-                cmd.arg("COUNT").arg(1);
-            } else {
-                return None;
-            }
-            Some((p.partition as usize, cmd))
-        };
-        let queried = partitions.iter().zip(streams).filter_map(command);
-        let (queried, cmds): (Vec<_>, Vec<_>) = queried.unzip();
-        for (queried, cmds) in queried
-            .chunks(PIPELINE_SIZE)
-            .zip(cmds.chunks(PIPELINE_SIZE))
-        {
-            let replies = c.pipeline(cmds, self.deadline.remaining())?;
-            for (p, reply) in queried.iter().zip(replies) {
-                partitions[*p].oldest = reply.ok().and_then(|reply| first_id(&reply));
+        let mut progress = progress_of(p, owner, stored, info.as_ref(), assignment);
+        if let (None, Some(after), Some(info)) = (progress.lag, stored.position, info) {
+            let range = (after, info.newest.unwrap_or(after));
+            match client.count(stream, range, &info, COUNT_LIMIT, until)? {
+                (n, true) => progress.lag = Some(n),
+                (n, false) => progress.lag_above = (n > 0).then_some(n),
             }
         }
-        Ok(())
-    }
-
-    /// Counts the entries after an ID. Returns `(exact count, lower bound)`.
-    fn count(
-        &self,
-        c: &mut Connection,
-        stream: &str,
-        after: StreamId,
-        extent: &StreamInfo,
-        until: Deadline,
-    ) -> Result<(Option<u64>, Option<u64>)> {
-        let between = (after, extent.newest.unwrap_or(after));
-        let deadlines = [until, self.deadline];
-        let counted = count::count(c, stream, between, extent, COUNT_LIMIT, deadlines)?;
-        Ok(match counted {
-            (n, true) => (Some(n), None),
-            (n, false) => (None, Some(n).filter(|n| *n > 0)),
-        })
-    }
-
-    fn positions(&self, c: &mut Connection, first: u32, n: usize) -> Result<Vec<StoredProgress>> {
-        let (topic, keys) = (self.topic, &self.shared.keys);
-        let mut positions = redis::cmd("HMGET");
-        positions.arg(keys.positions(topic, self.consumer));
-        for p in (first..).take(n) {
-            positions.arg(p);
+        if retries > 0 && progress.state == ProgressState::CaughtUp {
+            progress.state = ProgressState::Retrying;
         }
-        let positions = c.query_fields(&positions, n, self.deadline.remaining())?;
-        let both = positions.into_iter().zip(self.ordinals(c, first, n)?);
-        Ok(both
-            .map(|(position, ordinal)| {
-                let position = position.and_then(|v| Some(PositionValue::parse(&v)?.id));
-                StoredProgress {
-                    position,
-                    ordinal: ordinal
-                        .filter(|o| Some(o.id) == position)
-                        .map(|o| o.entries),
-                    ..StoredProgress::default()
-                }
-            })
-            .collect())
+        partitions.push(progress);
     }
-
-    fn groups(
-        &self,
-        c: &mut Connection,
-        first: u32,
-        streams: &[String],
-    ) -> Result<Vec<StoredProgress>> {
-        let all = groups_of(c, streams, self.deadline)?;
-        let both = all.iter().zip(self.ordinals(c, first, streams.len())?);
-        Ok(both
-            .map(|(groups, ordinal)| group_of(groups, self.consumer, ordinal))
-            .collect())
-    }
-
-    /// Reads the stored ordinals: the number of entries added up to each committed position.
-    fn ordinals(&self, c: &mut Connection, first: u32, n: usize) -> Result<Vec<Option<Ordinal>>> {
-        let keys = &self.shared.keys;
-        let mut cmd = redis::cmd("HMGET");
-        cmd.arg(keys.positions_meta(self.topic, self.consumer));
-        for p in (first..).take(n) {
-            cmd.arg(format!("{p}:ordinal"));
-        }
-        let ordinals = c.query_fields(&cmd, n, self.deadline.remaining())?;
-        let read = |text: Option<Vec<u8>>| Ordinal::parse(&text?);
-        Ok(ordinals.into_iter().map(read).collect())
-    }
-
-    /// Returns the retry count, the dead-letter count and the server time.
-    fn counts_and_time(&self, c: &mut Connection) -> Result<(u64, u64, SystemTime)> {
-        let Self {
-            topic, consumer, ..
-        } = *self;
-        let keys = &self.shared.keys;
-        let command = |name: &str, key: Option<String>| {
-            let mut cmd = redis::cmd(name);
-            cmd.arg(key);
-            cmd
-        };
-        let cmds = [
-            command("ZCARD", Some(keys.retry_queue(topic, consumer))),
-            command("XLEN", Some(keys.retries(topic, consumer))),
-            command("XLEN", Some(keys.dead_letters(topic, consumer))),
-            command("TIME", None),
-        ];
-        let mut replies = c.pipeline(&cmds, self.deadline.remaining())?.into_iter();
-        let mut number = || -> Result<u64> {
-            match replies.next() {
-                Some(Ok(Value::Int(n))) => Ok(n.unsigned_abs()),
-                Some(Err(e)) => Err(e),
-                _ => Err(Error::new(
-                    ErrorKind::Protocol,
-                    "call",
-                    "expected an integer",
-                )),
-            }
-        };
-        let (waiting, due, letters) = (number()?, number()?, number()?);
-        let time = replies.next().transpose()?.unwrap_or(Value::Nil);
-        let (s, us): (u64, u64) = redis::from_redis_value(time)
-            .map_err(|e| Error::new(ErrorKind::Protocol, "TIME", e.to_string()))?;
-        let at = StreamId::new(s * 1000 + us / 1000, 0).timestamp();
-        Ok((waiting + due, letters, at))
-    }
+    find_oldest(client, consumer, &mut partitions, &streams)?;
+    Ok(ConsumerProgress {
+        topic: topic.into(),
+        consumer: consumer.into(),
+        is_group,
+        at: StreamId::new(now, 0).timestamp(),
+        partitions,
+        members,
+        retries,
+        dead_letters,
+    })
 }
 
-/// Returns the first ID of an `XPENDING` or `XRANGE` reply.
-fn first_id(reply: &Value) -> Option<StreamId> {
-    let first = |value: &Value| match value {
-        Value::Array(values) => values.first().cloned(),
-        _ => None,
-    };
-    match first(&first(reply)?)? {
-        Value::BulkString(id) => StreamId::parse(&id),
-        _ => None,
+/// Returns whether the consumer uses a group, and its stored progress in each partition.
+fn load_stored(
+    client: &mut TopicClient<'_>,
+    consumer: &str,
+    streams: &[String],
+) -> Result<(bool, Vec<StoredProgress>)> {
+    let mode = client.registered()?.remove(consumer);
+    let (mut is_group, n) = (mode.is_some_and(CommitMode::is_group), streams.len());
+    if n == 0 {
+        return Ok((is_group, Vec::new()));
     }
+    let (mut positions, mut groups) = (Vec::new(), Vec::new());
+    if !is_group {
+        positions = client.positions(consumer, 0..n as u32)?;
+    }
+    // An unregistered consumer may use either positions or a group.
+    if is_group || mode.is_none() && positions.iter().all(Option::is_none) {
+        groups = client.run_all(streams, commands::xinfo_groups)?;
+        is_group |= groups
+            .iter()
+            .flatten()
+            .any(|g| g.name == consumer.as_bytes());
+    }
+    let ordinals = client.position_metadata(consumer, n, "ordinal", Ordinal::parse)?;
+    let stored = ordinals.into_iter().enumerate().map(|(i, ordinal)| {
+        if is_group {
+            return group_of(&groups[i], consumer, ordinal);
+        }
+        let ordinal = ordinal.filter(|o| Some(o.id) == positions[i]);
+        StoredProgress {
+            position: positions[i],
+            ordinal: ordinal.map(|o| o.entries),
+            ..StoredProgress::default()
+        }
+    });
+    Ok((is_group, stored.collect()))
+}
+
+/// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
+/// are ignored.
+fn find_oldest(
+    client: &mut TopicClient<'_>,
+    consumer: &str,
+    partitions: &mut [PartitionProgress],
+    streams: &[String],
+) -> Result<()> {
+    let is_behind = |p: &&mut PartitionProgress| {
+        p.position.is_some() && (p.pending > Some(0) || p.position < p.tail)
+    };
+    let mut behind: Vec<_> = partitions.iter_mut().filter(is_behind).collect();
+    for chunk in behind.chunks_mut(ENTRY_PIPELINE_SIZE) {
+        let replies = client.run_each(chunk, |p| {
+            let stream = &streams[p.partition as usize];
+            if p.pending > Some(0) {
+                commands::xpending(stream, consumer, (StreamId::MIN, StreamId::MAX), 1, None)
+                    .map(|pending| Some(pending.first()?.id))
+            } else {
+                commands::first_id(stream, p.position.unwrap_or_default().next(), StreamId::MAX)
+            }
+        })?;
+        for (partition, reply) in chunk.iter_mut().zip(replies) {
+            partition.oldest = reply.ok().flatten();
+        }
+    }
+    Ok(())
 }
 
 /// Returns the progress of the named group, or the default if it does not exist.
@@ -444,15 +314,15 @@ fn progress_of(
     stream: Option<&StreamInfo>,
     assignment: AssignmentFacts,
 ) -> PartitionProgress {
-    let extent = stream.copied().unwrap_or_default();
+    let info = stream.copied().unwrap_or_default();
     PartitionProgress {
         partition,
         owner,
         position: stored.position,
-        tail: extent.newest,
-        length: extent.length(),
-        added: extent.added,
-        lag: stored.position.and_then(|id| lag(&extent, id, &stored)),
+        tail: info.newest,
+        length: info.length(),
+        added: info.added,
+        lag: stored.position.and_then(|id| lag(&info, id, &stored)),
         lag_above: None,
         pending: stored.pending,
         oldest: None,
@@ -550,14 +420,14 @@ mod tests {
             owned: false,
             ..OWNED
         };
-        let shared = AssignmentFacts {
+        let context = AssignmentFacts {
             exclusive: false,
             owned: false,
             members: true,
         };
         let no_members = AssignmentFacts {
             members: false,
-            ..shared
+            ..context
         };
         let pending = |n, pending| StoredProgress {
             pending: Some(pending),
@@ -601,8 +471,14 @@ mod tests {
                 None,
             ),
             (StoredProgress::default(), None, OWNED, NoStream, None),
-            (pending(5, 0), Some(stream(1, 5)), shared, CaughtUp, Some(0)),
-            (pending(5, 2), Some(stream(1, 5)), shared, Behind, Some(0)),
+            (
+                pending(5, 0),
+                Some(stream(1, 5)),
+                context,
+                CaughtUp,
+                Some(0),
+            ),
+            (pending(5, 2), Some(stream(1, 5)), context, Behind, Some(0)),
             (
                 pending(5, 0),
                 Some(stream(1, 5)),
@@ -610,11 +486,11 @@ mod tests {
                 Unassigned,
                 Some(0),
             ),
-            (pending(4, 0), Some(stream(1, 5)), shared, Behind, Some(1)),
-            (pending(2, 0), Some(stream(3, 5)), shared, Behind, Some(3)),
+            (pending(4, 0), Some(stream(1, 5)), context, Behind, Some(1)),
+            (pending(2, 0), Some(stream(3, 5)), context, Behind, Some(3)),
             (pending(1, 0), Some(stream(3, 5)), no_members, Gap, Some(3)),
-            (read(4), Some(stream(1, 5)), shared, Behind, Some(1)),
-            (read(4), Some(stream(3, 5)), shared, Behind, None),
+            (read(4), Some(stream(1, 5)), context, Behind, Some(1)),
+            (read(4), Some(stream(3, 5)), context, Behind, None),
         ] {
             let p = progress_of(0, None, stored, stream.as_ref(), assignment);
             assert_eq!(

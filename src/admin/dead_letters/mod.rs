@@ -1,26 +1,29 @@
 //! Lists, deletes and replays dead letters.
 
+mod replay;
+
 use std::{
     fmt,
-    sync::Arc,
     time::{Duration, SystemTime},
 };
 
+pub use self::replay::{ReplayRecord, ReplayResult, ReplayTo};
 use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT,
-    payloads::{MAX_PAGE_BYTES, PayloadState},
-    replay::{ReplayRecord, ReplayResult, ReplayTo},
-    stored::size,
+    Admin,
+    client::TopicClient,
+    entries::PayloadState,
+    operation::Operation,
+    paging::{MAX_PAGE_BYTES, fields_size, next_count},
 };
+pub use crate::wire::DeadLetterReason;
 use crate::{
+    commands::{self, StreamEntry},
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt},
-    runtime::{Deadline, clock, clock::IsoTimestamp},
-    wire::{DeadLetterReason, ParsedDeadLetter, StreamId, check_consumer, check_topic},
+    net::Interrupt,
+    runtime::clock::{self, IsoTimestamp},
+    wire::{ParsedDeadLetter, StreamId},
 };
 
-/// Target size of one `XRANGE` reply.
-const PAGE_BYTES: usize = 1 << 20;
 const INITIAL_COUNT: usize = 4;
 const MAX_COUNT: usize = 500;
 
@@ -34,7 +37,7 @@ impl Admin {
     /// ```no_run
     /// use std::time::Duration;
     /// use streamlane::Streams;
-    /// use streamlane::admin::{DeadLetterReason, ReplayTo};
+    /// use streamlane::admin::dead_letters::{DeadLetterReason, ReplayTo};
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -43,7 +46,7 @@ impl Admin {
     /// for letter in &page.letters {
     ///     println!("{letter}");
     /// }
-    /// // After fixing the cause, republish the messages to every consumer from_entry the topic.
+    /// // After fixing the cause, republish the messages to every consumer of the topic.
     /// let fixed = letters.reason(DeadLetterReason::Retries).message_type("OrderPlaced");
     /// let replayed = fixed.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?; // 50 per second
     /// println!("{replayed:?}");
@@ -54,13 +57,11 @@ impl Admin {
         topic: impl Into<String>,
         consumer: impl Into<String>,
     ) -> DeadLetters {
+        let operation = Operation::new(self, topic).with_consumer(consumer);
         DeadLetters {
-            shared: Arc::clone(&self.shared),
-            topic: topic.into(),
-            consumer: consumer.into(),
+            operation: operation.per_round_trip(),
             filter: DeadLetterFilter::default(),
             allow_missing_payload: false,
-            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -69,18 +70,15 @@ impl Admin {
 ///
 /// Each call opens its own connection, and the timeout (default 30 s) applies to each round trip.
 /// No call scans the keyspace.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "this handle does nothing until one of its methods is called"]
 pub struct DeadLetters {
-    pub(super) shared: Arc<AdminContext>,
-    pub(super) topic: String,
-    pub(super) consumer: String,
+    operation: Operation,
     filter: DeadLetterFilter,
-    pub(super) allow_missing_payload: bool,
-    pub(super) timeout: Duration,
+    allow_missing_payload: bool,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone, PartialEq, Default, Debug)]
 struct DeadLetterFilter {
     message_type: Option<Vec<u8>>,
     reason: Option<DeadLetterReason>,
@@ -96,15 +94,6 @@ impl DeadLetterFilter {
         let from = self.since.map_or(StreamId::MIN, StreamId::starting_at);
         let last = |t| StreamId::new(clock::unix_ms(t), u64::MAX);
         (from, self.until.map_or(StreamId::MAX, last))
-    }
-
-    fn is_empty(&self) -> bool {
-        self.message_type.is_none()
-            && self.reason.is_none()
-            && self.partition.is_none()
-            && self.since.is_none()
-            && self.until.is_none()
-            && !self.unreplayed
     }
 
     fn matches(&self, letter: &DeadLetter) -> bool {
@@ -153,7 +142,7 @@ pub struct DeadLetter {
     /// The replay record, if the dead letter was replayed.
     pub replayed: Option<ReplayRecord>,
     /// Whether the body was stored externally.
-    pub(super) had_external_payload: bool,
+    had_external_payload: bool,
 }
 
 impl DeadLetter {
@@ -188,7 +177,7 @@ impl DeadLetter {
     }
 
     /// Returns the last field with this name, which is the one that consumers use.
-    pub(super) fn field(&self, name: &[u8]) -> Option<&[u8]> {
+    fn field(&self, name: &[u8]) -> Option<&[u8]> {
         let found = self.fields.iter().rfind(|(n, _)| n == name);
         found.map(|(_, value)| &value[..])
     }
@@ -308,7 +297,7 @@ impl DeadLetters {
 
     /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -322,24 +311,20 @@ impl DeadLetters {
     /// Fails if Redis is unreachable or returns an error, or if an entry is not a valid dead
     /// letter.
     pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<DeadLetterPage> {
-        let (mut letters, mut bytes) = (Vec::new(), 0);
-        let mut cursor = self.cursor("list dead letters", from)?;
-        while letters.len() < limit && bytes < MAX_PAGE_BYTES {
-            match cursor.next()? {
-                Some(letter) => {
-                    bytes += size(&letter.fields);
-                    letters.push(letter);
+        self.operation.run("list dead letters", |client| {
+            let (mut letters, mut bytes) = (Vec::new(), 0);
+            let mut cursor = self.cursor(from);
+            let next = loop {
+                match cursor.next(client)? {
+                    Some(letter) if letters.len() < limit && bytes < MAX_PAGE_BYTES => {
+                        bytes += fields_size(&letter.fields);
+                        letters.push(letter);
+                    }
+                    next => break next.map(|letter| letter.id),
                 }
-                None => {
-                    return Ok(DeadLetterPage {
-                        letters,
-                        next: None,
-                    });
-                }
-            }
-        }
-        let next = cursor.next()?.map(|letter| letter.id);
-        Ok(DeadLetterPage { letters, next })
+            };
+            Ok(DeadLetterPage { letters, next })
+        })
     }
 
     /// Returns the dead letter with this ID, ignoring filters. Blocks for two round trips.
@@ -348,13 +333,9 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page).
     pub fn show(&self, id: StreamId) -> Result<Option<DeadLetter>> {
-        let all = Self {
-            filter: DeadLetterFilter::default(),
-            ..self.clone()
-        };
-        let mut cursor = all.cursor("show a dead letter", Some(id))?;
-        (cursor.end, cursor.page) = (id, 1);
-        cursor.next()
+        self.operation.run("show a dead letter", |client| {
+            Ok(self.read(client, (id, id), 1)?.pop())
+        })
     }
 
     /// Counts the matching dead letters.
@@ -366,17 +347,16 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
-        let mut cursor = self.cursor("count dead letters", None)?;
-        if self.filter.is_empty() {
-            let mut cmd = redis::cmd("XLEN");
-            cmd.arg(&*cursor.key);
-            return cursor.connection.query(&cmd, self.timeout);
-        }
-        let mut n = 0;
-        while cursor.next()?.is_some() {
-            n += 1;
-        }
-        Ok(n)
+        self.operation.run("count dead letters", |client| {
+            if self.filter == DeadLetterFilter::default() {
+                return client.run(&commands::xlen(self.keys().0));
+            }
+            let (mut cursor, mut n) = (self.cursor(None), 0);
+            while cursor.next(client)?.is_some() {
+                n += 1;
+            }
+            Ok(n)
+        })
     }
 
     /// Permanently deletes dead letters by ID, ignoring filters, and returns the number deleted.
@@ -387,12 +367,10 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn delete(&self, ids: &[StreamId]) -> Result<u64> {
-        let mut cursor = self.cursor("delete dead letters", None)?;
-        let mut n = 0;
-        for ids in ids.chunks(MAX_COUNT) {
-            n += cursor.delete(ids)?;
-        }
-        Ok(n)
+        self.operation.run("delete dead letters", |client| {
+            let chunks = ids.chunks(MAX_COUNT);
+            chunks.map(|ids| self.delete_chunk(client, ids)).sum()
+        })
     }
 
     /// Permanently deletes all matching dead letters and returns the number deleted.
@@ -403,23 +381,25 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page). The deletion may be incomplete, and is safe to retry.
     pub fn delete_all(&self) -> Result<u64> {
-        let mut cursor = self.bounded_cursor("delete dead letters")?;
-        let (mut n, mut ids) = (0, Vec::with_capacity(MAX_COUNT));
-        loop {
-            let letter = cursor.next()?;
-            if !self.shared.report_progress(n) {
-                return Ok(n);
+        self.operation.run("delete dead letters", |client| {
+            let mut cursor = self.bounded_cursor(client)?;
+            let (mut n, mut ids) = (0, Vec::with_capacity(MAX_COUNT));
+            loop {
+                let letter = cursor.next(client)?;
+                if !client.context.report_progress(n) {
+                    return Ok(n);
+                }
+                let at_end = letter.is_none();
+                ids.extend(letter.map(|letter| letter.id));
+                if ids.len() == MAX_COUNT || at_end && !ids.is_empty() {
+                    n += self.delete_chunk(client, &ids)?;
+                    ids.clear();
+                }
+                if at_end {
+                    return Ok(n);
+                }
             }
-            let at_end = letter.is_none();
-            ids.extend(letter.map(|letter| letter.id));
-            if ids.len() == MAX_COUNT || at_end && !ids.is_empty() {
-                n += cursor.delete(&ids)?;
-                ids.clear();
-            }
-            if at_end {
-                return Ok(n);
-            }
-        }
+        })
     }
 
     /// Republishes the message of a dead letter to the consumers selected by `to`.
@@ -441,8 +421,9 @@ impl DeadLetters {
             return Ok(ReplayResult::NotFound);
         };
         self.require_co_located()?;
-        let mut cursor = self.cursor("replay a dead letter", Some(id))?;
-        self.replay_counted(&mut cursor.connection, &letter, to)
+        self.operation.run("replay a dead letter", |client| {
+            self.replay_counted(client, &letter, to)
+        })
     }
 
     /// Calls [`replay`](Self::replay) for each matching dead letter, at most `per_second` times per
@@ -464,185 +445,132 @@ impl DeadLetters {
             ));
         }
         self.require_co_located()?;
-        let mut cursor = self.bounded_cursor("replay dead letters")?;
-        let interval = Duration::from_secs(1) / per_second;
-        let (pause, mut due) = (Interrupt::default(), clock::now());
-        let mut done = ReplaySummary::default();
-        while let Some(letter) = cursor.next()? {
-            let was_replayed = letter.replayed.is_some();
-            if !was_replayed {
-                pause.sleep(due.saturating_duration_since(clock::now()), 0);
-            }
-            if !self.shared.report_progress(done.total()) {
-                break;
-            }
-            if was_replayed {
-                done.already_replayed += 1;
-                continue;
-            }
-            match self.replay_counted(&mut cursor.connection, &letter, to)? {
-                ReplayResult::Replayed(_) => {
-                    done.replayed += 1;
-                    due = clock::now().max(due) + interval;
+        self.operation.run("replay dead letters", |client| {
+            let mut cursor = self.bounded_cursor(client)?;
+            let interval = Duration::from_secs(1) / per_second;
+            let (pause, mut due) = (Interrupt::default(), clock::now());
+            let mut done = ReplaySummary::default();
+            while let Some(letter) = cursor.next(client)? {
+                let was_replayed = letter.replayed.is_some();
+                if !was_replayed {
+                    pause.sleep(due.saturating_duration_since(clock::now()), 0);
                 }
-                ReplayResult::AlreadyReplayed(_) | ReplayResult::NotFound => {
-                    done.already_replayed += 1
+                if !client.context.report_progress(done.total()) {
+                    break;
                 }
-                ReplayResult::Malformed => done.malformed += 1,
-                ReplayResult::PayloadMissing => done.payload_missing += 1,
+                if was_replayed {
+                    done.already_replayed += 1;
+                    continue;
+                }
+                match self.replay_counted(client, &letter, to)? {
+                    ReplayResult::Replayed(_) => {
+                        done.replayed += 1;
+                        due = clock::now().max(due) + interval;
+                    }
+                    ReplayResult::AlreadyReplayed(_) | ReplayResult::NotFound => {
+                        done.already_replayed += 1;
+                    }
+                    ReplayResult::Malformed => done.malformed += 1,
+                    ReplayResult::PayloadMissing => done.payload_missing += 1,
+                }
             }
-        }
-        Ok(done)
-    }
-
-    /// Opens a cursor over the matching dead letters.
-    fn cursor(
-        &self,
-        operation: &'static str,
-        from: Option<StreamId>,
-    ) -> Result<DeadLetterCursor<'_>> {
-        check_topic(&self.topic)?;
-        check_consumer(&self.consumer)?;
-        let keys = &self.shared.keys;
-        let (first, end) = self.filter.range();
-        let connection = self
-            .shared
-            .connect(&self.topic, Deadline::after(self.timeout));
-        Ok(DeadLetterCursor {
-            connection: connection.map_err(|e| e.with_operation(operation))?,
-            key: keys.dead_letters(&self.topic, &self.consumer),
-            replay_records: keys.dead_letters_meta(&self.topic, &self.consumer),
-            letters: self,
-            operation,
-            from: Some(from.map_or(first, |from| from.max(first))),
-            end,
-            page: INITIAL_COUNT,
-            read: Vec::new().into_iter(),
+            Ok(done)
         })
     }
 
-    /// Like [`cursor`](Self::cursor), but stops at the current end of the stream.
-    fn bounded_cursor(&self, operation: &'static str) -> Result<DeadLetterCursor<'_>> {
-        let mut cursor = self.cursor(operation, None)?;
-        let mut cmd = redis::cmd("XREVRANGE");
-        cmd.arg(&*cursor.key).arg("+").arg("-").arg("COUNT").arg(1);
-        let last: Vec<DeadLetterEntry> = cursor.query(&cmd)?;
-        match last.first().map(|(id, _)| StreamId::parse(id)) {
-            Some(Some(last)) => cursor.end = cursor.end.min(last),
-            _ => cursor.from = None,
+    /// Returns the keys of the dead-letter stream and of its replay records.
+    fn keys(&self) -> (String, String) {
+        let keys = &self.operation.admin.context.keys;
+        let (topic, consumer) = (&self.operation.topic, self.operation.consumer());
+        (
+            keys.dead_letters(topic, consumer),
+            keys.dead_letters_meta(topic, consumer),
+        )
+    }
+
+    fn cursor(&self, from: Option<StreamId>) -> DeadLetterCursor<'_> {
+        let (first, end) = self.filter.range();
+        DeadLetterCursor {
+            query: self,
+            from: from.max(Some(first)),
+            end: Some(end),
+            count: INITIAL_COUNT,
+            buffered: Vec::new().into_iter(),
         }
+    }
+
+    /// Like [`cursor`](Self::cursor), but stops at the current end of the stream.
+    fn bounded_cursor(&self, client: &mut TopicClient<'_>) -> Result<DeadLetterCursor<'_>> {
+        let mut cursor = self.cursor(None);
+        let last = client.run(&commands::last_id(self.keys().0))?;
+        cursor.end = cursor.end.min(last);
         Ok(cursor)
     }
-}
 
-impl fmt::Debug for DeadLetters {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeadLetters")
-            .field("topic", &self.topic)
-            .field("consumer", &self.consumer)
-            .finish_non_exhaustive()
-    }
-}
-
-/// The ID and fields of an entry in an `XRANGE` reply.
-type DeadLetterEntry = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
-
-/// A paging cursor over the matching dead letters, oldest first.
-struct DeadLetterCursor<'a> {
-    connection: Connection,
-    key: String,
-    replay_records: String,
-    letters: &'a DeadLetters,
-    operation: &'static str,
-    /// The start of the next page, or `None` at the end.
-    from: Option<StreamId>,
-    end: StreamId,
-    /// The `COUNT` of the next `XRANGE`.
-    page: usize,
-    read: std::vec::IntoIter<DeadLetter>,
-}
-
-impl DeadLetterCursor<'_> {
-    fn next(&mut self) -> Result<Option<DeadLetter>> {
-        loop {
-            if let Some(letter) = self.read.next() {
-                if self.letters.filter.matches(&letter) {
-                    return Ok(Some(letter));
-                }
-                continue;
-            }
-            let Some(from) = self.from.filter(|from| *from <= self.end) else {
-                return Ok(None);
-            };
-            self.read(from)?;
-        }
-    }
-
-    fn read(&mut self, from: StreamId) -> Result<()> {
-        let mut cmd = redis::cmd("XRANGE");
-        cmd.arg(&*self.key).arg(from.to_string());
-        cmd.arg(self.end.to_string()).arg("COUNT").arg(self.page);
-        let entries: Vec<DeadLetterEntry> = self.query(&cmd)?;
-        self.from = None;
+    /// Reads dead letters and their replay records, ignoring filters.
+    fn read(
+        &self,
+        client: &mut TopicClient<'_>,
+        (min, max): (StreamId, StreamId),
+        count: usize,
+    ) -> Result<Vec<DeadLetter>> {
+        let (stream, records) = self.keys();
+        let entries = client.run(&commands::xrange(&stream, min, max, count))?;
         if entries.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let mut replay_records = redis::cmd("HMGET");
-        replay_records.arg(&*self.replay_records);
-        let mut ids = Vec::with_capacity(entries.len());
-        for (id, _) in &entries {
-            replay_records.arg(id);
-            ids.push(
-                StreamId::parse(id).ok_or_else(|| self.protocol_error("an invalid entry ID"))?,
-            );
-        }
-        let timeout = self.letters.timeout;
-        let replay_records = self
-            .connection
-            .query_fields(&replay_records, ids.len(), timeout);
-        let replay_records = replay_records.map_err(|e| e.with_operation(self.operation))?;
-        if entries.len() == self.page {
-            self.from = ids.last().map(|last| last.next());
-        }
-        let bytes: usize = entries.iter().map(|(_, fields)| size(fields)).sum();
-        self.page = (PAGE_BYTES / (bytes / entries.len()).max(1)).clamp(1, MAX_COUNT);
-        let mut letters = Vec::with_capacity(entries.len());
-        for ((id, (_, fields)), replay_record) in ids.into_iter().zip(entries).zip(replay_records) {
+        let ids = entries.iter().map(|(id, _)| id.to_string());
+        let records = client.run(&commands::hmget(records, ids))?;
+        let parse = |((id, fields), record): (StreamEntry, Option<Vec<u8>>)| {
             let Some(letter) = ParsedDeadLetter::parse(fields) else {
-                return Err(self.protocol_error("an entry that is not a dead letter"));
+                let message = "the reply contains an entry that is not a dead letter";
+                return Err(Error::new(ErrorKind::Protocol, "XRANGE", message).with_key(&stream));
             };
-            letters.push(DeadLetter::from_entry(id, letter, replay_record.as_deref()));
-        }
-        self.read = letters.into_iter();
-        Ok(())
+            Ok(DeadLetter::from_entry(id, letter, record.as_deref()))
+        };
+        entries.into_iter().zip(records).map(parse).collect()
     }
 
     /// Deletes dead letters, then their replay records.
-    fn delete(&mut self, ids: &[StreamId]) -> Result<u64> {
-        let ids: Vec<_> = ids.iter().map(StreamId::to_string).collect();
-        if ids.is_empty() {
-            return Ok(0);
-        }
-        let mut letters = redis::cmd("XDEL");
-        letters.arg(&*self.key).arg(&ids);
-        let n: u64 = self.query(&letters)?;
+    fn delete_chunk(&self, client: &mut TopicClient<'_>, ids: &[StreamId]) -> Result<u64> {
+        let (stream, records) = self.keys();
+        let n = client.run(&commands::xdel(stream, ids))?;
         if n > 0 {
-            self.letters.update_metrics(|counts| counts.deleted += n);
+            self.update_metrics(|counts| counts.deleted += n);
         }
-        let mut replay_records = redis::cmd("HDEL");
-        replay_records.arg(&*self.replay_records).arg(&ids);
-        let _: u64 = self.query(&replay_records)?;
+        client.run(&commands::hdel(records, commands::id_args(ids)))?;
         Ok(n)
     }
+}
 
-    fn query<T: redis::FromRedisValue>(&mut self, cmd: &redis::Cmd) -> Result<T> {
-        let reply = self.connection.query(cmd, self.letters.timeout);
-        reply.map_err(|e| e.with_operation(self.operation).with_key(&*self.key))
-    }
+/// A paging cursor over the matching dead letters, oldest first.
+struct DeadLetterCursor<'a> {
+    query: &'a DeadLetters,
+    /// The start of the next read, or `None` at the end.
+    from: Option<StreamId>,
+    /// The last ID to read, or `None` if the stream is empty.
+    end: Option<StreamId>,
+    /// The `COUNT` of the next `XRANGE`.
+    count: usize,
+    buffered: std::vec::IntoIter<DeadLetter>,
+}
 
-    #[cold]
-    fn protocol_error(&self, message: &str) -> Error {
-        let message = format!("the reply contains {message}");
-        Error::new(ErrorKind::Protocol, self.operation, message).with_key(&*self.key)
+impl DeadLetterCursor<'_> {
+    fn next(&mut self, client: &mut TopicClient<'_>) -> Result<Option<DeadLetter>> {
+        loop {
+            if let Some(letter) = self.buffered.find(|l| self.query.filter.matches(l)) {
+                return Ok(Some(letter));
+            }
+            let Some(range) = self.from.zip(self.end).filter(|(from, end)| from <= end) else {
+                return Ok(None);
+            };
+            let letters = self.query.read(client, range, self.count)?;
+            self.from = letters.get(self.count - 1).map(|last| last.id.next());
+            let sizes = letters
+                .iter()
+                .map(|l| fields_size(&l.fields) + l.error.len());
+            self.count = next_count(sizes.sum(), self.count).min(MAX_COUNT);
+            self.buffered = letters.into_iter();
+        }
     }
 }

@@ -2,14 +2,14 @@
 
 use std::{borrow::Cow, time::SystemTime};
 
-use super::dead_letters::{DeadLetter, DeadLetters};
+use super::{DeadLetter, DeadLetters};
 use crate::{
+    admin::{client::TopicClient, operation::Operation},
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
-    net::Connection,
     runtime::clock,
-    scripts::{REPLAY_DEAD_LETTER, with_eval_fallback},
+    scripts::REPLAY_DEAD_LETTER,
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
         pack_one,
@@ -78,12 +78,12 @@ impl DeadLetters {
 
     /// Returns a configuration error if the topic's partitions are not co-located.
     pub(super) fn require_co_located(&self) -> Result<()> {
-        match self.shared.settings.topics.get(&self.topic) {
-            Some(topic) if !topic.co_locate_partitions => Err(Error::config(format!(
-                "cannot replay atomically: topic {:?} has CoLocatePartitions false, so its \
+        let Operation { admin, topic, .. } = &self.operation;
+        match admin.context.settings.topics.get(topic) {
+            Some(settings) if !settings.co_locate_partitions => Err(Error::config(format!(
+                "cannot replay atomically: topic {topic:?} has CoLocatePartitions false, so its \
                  partitions and dead letters are in different hash slots; republish the \
-                 message manually",
-                self.topic
+                 message manually"
             ))),
             _ => Ok(()),
         }
@@ -91,18 +91,18 @@ impl DeadLetters {
 
     /// Updates this process's dead-letter metrics.
     pub(super) fn update_metrics(&self, change: impl FnOnce(&mut DeadLetterCounts)) {
-        let counts = &self.shared.counts;
-        counts.count(&self.topic, &self.consumer, change);
+        let counts = &self.operation.admin.context.dead_letters;
+        counts.count(&self.operation.topic, self.operation.consumer(), change);
     }
 
     pub(super) fn replay_counted(
         &self,
-        connection: &mut Connection,
+        client: &mut TopicClient<'_>,
         letter: &DeadLetter,
         to: ReplayTo,
     ) -> Result<ReplayResult> {
         let since = clock::now();
-        let done = self.replay_one(connection, letter, to);
+        let done = self.replay_one(client, letter, to);
         match done {
             Ok(ReplayResult::Replayed(_)) => {
                 let took = since.elapsed().as_nanos() as u64;
@@ -118,52 +118,41 @@ impl DeadLetters {
 
     fn replay_one(
         &self,
-        connection: &mut Connection,
+        client: &mut TopicClient<'_>,
         letter: &DeadLetter,
         to: ReplayTo,
     ) -> Result<ReplayResult> {
         if letter.lost_body().is_some() && !self.allow_missing_payload {
             return Ok(ReplayResult::PayloadMissing);
         }
-        let keys = &self.shared.keys;
+        let keys = client.keys;
         let (fields, stream) = match to {
             ReplayTo::EveryConsumerOfTheTopic => {
-                let stream = keys.stream(&self.topic, letter.partition, true);
+                let stream = keys.stream(client.topic, letter.partition, true);
                 (fields(letter), stream)
             }
             ReplayTo::ThisConsumer => {
-                let stream = keys.retries(&self.topic, &self.consumer);
+                let stream = keys.retries(client.topic, self.operation.consumer());
                 (retry_fields(letter), stream)
             }
         };
         let Some(mut fields) = fields else {
             return Ok(ReplayResult::Malformed);
         };
-        let payload = self.externalize_body(letter, &mut fields);
-        let reply = with_eval_fallback(|form| {
-            let (name, script) = REPLAY_DEAD_LETTER.command_and_script(form);
-            let mut cmd = redis::cmd(name);
-            cmd.arg(script).arg(3 + usize::from(payload.is_some()));
-            cmd.arg(keys.dead_letters(&self.topic, &self.consumer));
-            cmd.arg(keys.dead_letters_meta(&self.topic, &self.consumer));
-            cmd.arg(&*stream);
-            if let Some(payload) = &payload {
-                cmd.arg(&payload.key).arg(letter.id.to_string());
-                cmd.arg(payload.ttl_ms).arg(&payload.body[..]);
-            } else {
-                cmd.arg(letter.id.to_string());
-            }
-            for (name, value) in &fields {
-                cmd.arg(&name[..]).arg(&value[..]);
-            }
-            connection.query::<Vec<u8>>(&cmd, self.timeout)
-        });
-        let reply = reply.map_err(|e| {
-            let letters = keys.dead_letters(&self.topic, &self.consumer);
-            REPLAY_DEAD_LETTER
-                .with_acl_hint(e, &[&letters, &keys.payload(&self.topic)])
-                .with_operation("replay a dead letter")
-                .with_key(&*stream)
+        let payload = externalize_body(client, letter, &mut fields);
+        let (letters, records) = self.keys();
+        let script_keys = (&letters, records, &stream, payload.as_ref().map(|p| &p.key));
+        let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
+        let fields: Vec<_> = fields
+            .iter()
+            .map(|(name, value)| (*name, &**value))
+            .collect();
+        let args = (letter.id.to_string(), body, fields);
+        let reply =
+            REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout());
+        let reply: Vec<u8> = reply.map_err(|e| {
+            let e = REPLAY_DEAD_LETTER.with_acl_hint(e, &[&letters, &keys.payload(client.topic)]);
+            e.with_key(&stream)
         })?;
         let protocol_error = || {
             let message = "unexpected script reply";
@@ -188,9 +177,7 @@ impl DeadLetters {
                          `ReplayTo::EveryConsumerOfTheTopic` to replay to all consumers"
                     }
                 };
-                Err(Error::config(message)
-                    .with_operation("replay a dead letter")
-                    .with_key(&*stream))
+                Err(Error::config(message).with_key(&*stream))
             }
             _ => Err(protocol_error()),
         }
@@ -217,32 +204,26 @@ struct ReplayPayload<'a> {
     body: Cow<'a, [u8]>,
 }
 
-impl DeadLetters {
-    /// Replaces the body with a reference if it was external before or exceeds the inline limit.
-    fn externalize_body<'a>(
-        &self,
-        letter: &DeadLetter,
-        fields: &mut Vec<Field<'a>>,
-    ) -> Option<ReplayPayload<'a>> {
-        let topic = self.shared.settings.topic(&self.topic);
-        let (_, body) = fields.iter_mut().rfind(|(name, _)| *name == b"b")?;
-        if body.is_empty() || !letter.had_external_payload && body.len() <= topic.max_inline() {
-            return None;
-        }
-        let reference = PayloadRef::generate(body.len());
-        let payload = ReplayPayload {
-            key: [
-                self.shared.keys.payload(&self.topic).as_bytes(),
-                reference.id(),
-            ]
-            .concat(),
-            ttl_ms: clock::ceil_ms(topic.payload_ttl),
-            body: std::mem::take(body),
-        };
-        let reference = reference.encode(&mut [0; MAX_REFERENCE_BYTES]).to_vec();
-        fields.push((REFERENCE, reference.into()));
-        Some(payload)
+/// Replaces the body with a reference if it was external before or exceeds the inline limit.
+fn externalize_body<'a>(
+    client: &TopicClient<'_>,
+    letter: &DeadLetter,
+    fields: &mut Vec<Field<'a>>,
+) -> Option<ReplayPayload<'a>> {
+    let topic = client.context.settings.topic(client.topic);
+    let (_, body) = fields.iter_mut().rfind(|(name, _)| *name == b"b")?;
+    if body.is_empty() || !letter.had_external_payload && body.len() <= topic.max_inline() {
+        return None;
     }
+    let reference = PayloadRef::generate(body.len());
+    let payload = ReplayPayload {
+        key: [client.keys.payload(client.topic).as_bytes(), reference.id()].concat(),
+        ttl_ms: clock::ceil_ms(topic.payload_ttl),
+        body: std::mem::take(body),
+    };
+    let reference = reference.encode(&mut [0; MAX_REFERENCE_BYTES]).to_vec();
+    fields.push((REFERENCE, reference.into()));
+    Some(payload)
 }
 
 /// Name and value.

@@ -1,25 +1,26 @@
-//! Reads entries by ID, range or recency, without a consumer.
+//! Reads and tails the entries of a topic without a consumer.
 
-use std::{cmp::Reverse, fmt, sync::Arc, time::Duration};
+mod payload_fetch;
+mod payloads;
+mod stored;
+mod tail;
 
+use std::{cmp::Reverse, time::Duration};
+
+pub use self::{payload_fetch::PayloadState, stored::StoredEntry, tail::Tail};
+use self::{
+    payloads::{fetch_page, page_len},
+    stored::parse_entry,
+};
 use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT,
-    payloads::{MAX_PAGE_BYTES, fetch_page, page_len},
-    stored::{EntryReply, StoredEntry, parse_entry},
-    topics::{PIPELINE_SIZE, no_such_partition, topic_not_found},
+    Admin,
+    client::TopicClient,
+    context::DEFAULT_TIMEOUT,
+    operation::Operation,
+    paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
-use crate::{
-    commands::StreamInfo,
-    error::{Error, Result},
-    net::Connection,
-    runtime::Deadline,
-    wire::{StreamId, check_topic},
-};
+use crate::{commands, error::Result, wire::StreamId};
 
-/// Target size of one `XRANGE` reply.
-const PAGE_BYTES: usize = 1 << 20;
-const INITIAL_COUNT: usize = 16;
-const MAX_COUNT: usize = 1000;
 const MAX_PAGE_LEN: usize = 10_000;
 const MAX_RECENT: usize = 1000;
 
@@ -49,15 +50,15 @@ impl Admin {
         partition: u32,
         id: StreamId,
     ) -> Result<Option<StoredEntry>> {
-        let entry = || {
-            let only = self.entries(topic, partition).since(id).until(id);
-            let mut found = only.page(None, 1)?.entries.pop();
-            if let Some(entry) = &mut found {
-                self.shared.fetch_full_payload(entry)?;
+        let query = self.entries(topic, partition).since(id).until(id);
+        query.operation.run("read an entry", |client| {
+            let mut entry = query.read_page(client, None, 1)?.entries.pop();
+            let payload = entry.as_mut().and_then(|entry| entry.payload.as_mut());
+            if let Some(payload) = payload.filter(|payload| payload.is_unfetched()) {
+                payload_fetch::fetch(client.connection, vec![payload], DEFAULT_TIMEOUT)?;
             }
-            Ok(found)
-        };
-        entry().map_err(|e: Error| e.with_operation("read an entry"))
+            Ok(entry)
+        })
     }
 
     /// Returns a query for the entries of a partition. By default it selects all entries, oldest
@@ -77,13 +78,11 @@ impl Admin {
     /// ```
     pub fn entries(&self, topic: impl Into<String>, partition: u32) -> Entries {
         Entries {
-            shared: Arc::clone(&self.shared),
-            topic: topic.into(),
+            operation: Operation::new(self, topic).per_round_trip(),
             partition,
             since: StreamId::MIN,
             until: StreamId::MAX,
             newest_first: false,
-            timeout: DEFAULT_TIMEOUT,
         }
     }
 
@@ -97,13 +96,9 @@ impl Admin {
     /// Fails if the topic name is invalid, the topic does not exist, or Redis is unreachable or
     /// returns an error.
     pub fn recent(&self, topic: impl AsRef<str>, limit: usize) -> Result<Vec<StoredEntry>> {
-        let topic = topic.as_ref();
-        let limit = limit.clamp(1, MAX_RECENT);
-        check_topic(topic)?;
-        let deadline = Deadline::after(DEFAULT_TIMEOUT);
-        let mut c = self.shared.connect(topic, deadline)?;
-        let recent = self.shared.recent(&mut c, topic, limit, deadline);
-        recent.map_err(|e| e.with_operation("read recent entries"))
+        Operation::new(self, topic.as_ref()).run("read recent entries", |client| {
+            read_recent(client, limit.clamp(1, MAX_RECENT))
+        })
     }
 }
 
@@ -111,17 +106,15 @@ impl Admin {
 ///
 /// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
 /// server, and has its own timeout (default 30 s). External payloads (`ClaimCheck`) are included
-/// unless they [exceed 1 MiB](crate::admin::PayloadState::NotFetched).
-#[derive(Clone)]
+/// unless they [exceed 1 MiB](crate::admin::entries::PayloadState::NotFetched).
+#[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {
-    shared: Arc<AdminContext>,
-    topic: String,
+    operation: Operation,
     partition: u32,
     since: StreamId,
     until: StreamId,
     newest_first: bool,
-    timeout: Duration,
 }
 
 impl Entries {
@@ -145,7 +138,7 @@ impl Entries {
 
     /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -159,52 +152,32 @@ impl Entries {
     /// Fails if the topic name is invalid, the topic or partition does not exist, or Redis is
     /// unreachable or returns an error.
     pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<EntryPage> {
-        let operation = "read entries";
-        check_topic(&self.topic)?;
-        let deadline = || Deadline::after(self.timeout);
-        let read = || {
-            let mut c = self.shared.connect(&self.topic, deadline())?;
-            let layout = self.shared.layout(&mut c, &self.topic, deadline())?;
-            if layout.partitions == 0 {
-                return Err(topic_not_found(&self.topic));
-            }
-            if self.partition >= layout.partitions {
-                let (topic, n) = (&self.topic, layout.partitions);
-                return Err(no_such_partition(topic, self.partition, n));
-            }
-            let keys = &self.shared.keys;
-            let key = keys.stream(&self.topic, self.partition, layout.co_located);
-            let source = (self.topic.as_str(), self.partition, key.as_str());
-            let mut range = (self.since, self.until);
-            if let Some(from) = from {
-                if self.newest_first {
-                    range.1 = range.1.min(from);
-                } else {
-                    range.0 = range.0.max(from);
-                }
-            }
-            let limit = limit.clamp(1, MAX_PAGE_LEN);
-            let (order, timeout) = (self.newest_first, self.timeout);
-            let mut page = self
-                .shared
-                .read(&mut c, source, range, order, limit, timeout)?;
-            if self.shared.fetch_payloads {
-                let n = fetch_page(&mut c, &mut page.entries, timeout)?;
-                page.next = page.entries.get(n).map(|e| e.id).or(page.next);
-                page.entries.truncate(n);
-            }
-            Ok(page)
-        };
-        read().map_err(|e| e.with_operation(operation))
+        self.operation.run("read entries", |client| {
+            self.read_page(client, from, limit.clamp(1, MAX_PAGE_LEN))
+        })
     }
-}
 
-impl fmt::Debug for Entries {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entries")
-            .field("topic", &self.topic)
-            .field("partition", &self.partition)
-            .finish_non_exhaustive()
+    fn read_page(
+        &self,
+        client: &mut TopicClient<'_>,
+        from: Option<StreamId>,
+        limit: usize,
+    ) -> Result<EntryPage> {
+        let layout = client.layout()?;
+        client.select(layout.partitions, Some(self.partition))?;
+        let source = (self.partition, &*layout.streams[self.partition as usize]);
+        let range = match from {
+            None => (self.since, self.until),
+            Some(from) if self.newest_first => (self.since, self.until.min(from)),
+            Some(from) => (self.since.max(from), self.until),
+        };
+        let mut page = read_range(client, source, range, self.newest_first, limit)?;
+        if client.context.fetch_payloads {
+            let n = fetch_page(client.connection, &mut page.entries, self.operation.timeout)?;
+            page.next = page.entries.get(n).map(|e| e.id).or(page.next);
+            page.entries.truncate(n);
+        }
+        Ok(page)
     }
 }
 
@@ -220,109 +193,64 @@ fn next_cursor(last: StreamId, newest_first: bool) -> Option<StreamId> {
     }
 }
 
-impl AdminContext {
-    /// Reads a page, adapting `COUNT` to keep each reply near `PAGE_BYTES`.
-    fn read(
-        &self,
-        c: &mut Connection,
-        source: (&str, u32, &str),
-        (mut since, mut until): (StreamId, StreamId),
-        newest_first: bool,
-        limit: usize,
-        timeout: Duration,
-    ) -> Result<EntryPage> {
-        let (mut entries, mut bytes, mut step) = (Vec::new(), 0, INITIAL_COUNT);
-        loop {
-            let count = step.min(limit - entries.len());
-            let mut cmd = redis::cmd(if newest_first { "XREVRANGE" } else { "XRANGE" });
-            let (first, second) = if newest_first {
-                (until, since)
-            } else {
-                (since, until)
-            };
-            cmd.arg(source.2)
-                .arg(first.to_string())
-                .arg(second.to_string());
-            cmd.arg("COUNT").arg(count);
-            let raw: Vec<EntryReply> = c.query(&cmd, timeout)?;
-            let got = raw.len();
-            let mut reply_bytes = 0;
-            for raw in raw {
-                let entry = parse_entry(&self.keys, source, raw)?;
-                reply_bytes += entry.size();
-                entries.push(entry);
-            }
-            let next = match entries.last().map(|e| e.id) {
-                Some(last) if got == count => next_cursor(last, newest_first),
-                _ => None,
-            };
-            let Some(next) = next.filter(|next| since <= *next && *next <= until) else {
-                return Ok(EntryPage {
-                    entries,
-                    next: None,
-                });
-            };
-            bytes += reply_bytes;
-            if entries.len() == limit || bytes >= MAX_PAGE_BYTES {
-                let next = Some(next);
-                return Ok(EntryPage { entries, next });
-            }
-            *if newest_first { &mut until } else { &mut since } = next;
-            step = (PAGE_BYTES / (reply_bytes / got).max(1)).clamp(1, MAX_COUNT);
+/// Reads a page, adapting `COUNT` to the size of the entries.
+fn read_range(
+    client: &mut TopicClient<'_>,
+    (partition, key): (u32, &str),
+    (mut since, mut until): (StreamId, StreamId),
+    newest_first: bool,
+    limit: usize,
+) -> Result<EntryPage> {
+    let (mut entries, mut bytes, mut count) = (Vec::new(), 0, INITIAL_COUNT);
+    loop {
+        count = count.min(limit - entries.len());
+        let reply = client.run(&if newest_first {
+            commands::xrevrange(key, until, since, count)
+        } else {
+            commands::xrange(key, since, until, count)
+        })?;
+        let last = reply.last().filter(|_| reply.len() == count);
+        let next = last.and_then(|(id, _)| next_cursor(*id, newest_first));
+        let next = next.filter(|next| (since..=until).contains(next));
+        let reply_bytes: usize = reply.iter().map(|(_, fields)| fields_size(fields)).sum();
+        bytes += reply_bytes;
+        let parse = |entry| parse_entry(client.keys, (client.topic, partition, key), entry);
+        entries.extend(reply.into_iter().map(parse));
+        match next.filter(|_| entries.len() < limit && bytes < MAX_PAGE_BYTES) {
+            None => return Ok(EntryPage { entries, next }),
+            Some(next) if newest_first => until = next,
+            Some(next) => since = next,
         }
+        count = next_count(reply_bytes, count);
     }
+}
 
-    fn recent(
-        &self,
-        c: &mut Connection,
-        topic: &str,
-        limit: usize,
-        deadline: Deadline,
-    ) -> Result<Vec<StoredEntry>> {
-        let layout = self.layout(c, topic, deadline)?;
-        if layout.partitions == 0 {
-            return Err(topic_not_found(topic));
+fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredEntry>> {
+    let streams = client.streams()?;
+    // Get each partition's last ID first, to skip partitions that have only older entries.
+    let infos = client.stream_infos(&streams)?.into_iter().zip(0_u32..);
+    let mut ends: Vec<_> = infos
+        .filter_map(|(info, p)| Some((info?.newest?, p)))
+        .collect();
+    ends.sort_unstable_by_key(|end| Reverse(*end));
+    let (mut newest, mut min_id) = (Vec::new(), StreamId::MIN);
+    for (end, p) in ends {
+        if end <= min_id {
+            break;
         }
-        let streams = self.streams(topic, &layout);
-        // Get each partition's last ID first, to skip partitions that have only older entries.
-        let mut ends = Vec::with_capacity(streams.len());
-        for (i, window) in streams.chunks(PIPELINE_SIZE).enumerate() {
-            for (j, end) in StreamInfo::fetch_all(c, window, deadline.remaining())?
-                .iter()
-                .enumerate()
-            {
-                let newest = end.and_then(|end| end.newest);
-                ends.extend(newest.map(|newest| (newest, i * PIPELINE_SIZE + j)));
-            }
+        let source = (p, &*streams[p as usize]);
+        newest.extend(read_range(client, source, (min_id, StreamId::MAX), true, limit)?.entries);
+        newest.sort_by_key(|e| Reverse((e.id, e.partition)));
+        let n = page_len(&newest, client.context.fetch_payloads).min(limit);
+        if n == limit || n < newest.len() {
+            newest.truncate(n);
+            min_id = newest[n - 1].id;
         }
-        ends.sort_unstable_by_key(|end| Reverse(*end));
-        let (mut newest, mut min_id) = (Vec::new(), StreamId::MIN);
-        for (end, p) in ends {
-            if end <= min_id {
-                break;
-            }
-            let source = (topic, p as u32, streams[p].as_str());
-            let page = self.read(
-                c,
-                source,
-                (min_id, StreamId::MAX),
-                true,
-                limit,
-                deadline.remaining(),
-            )?;
-            newest.extend(page.entries);
-            newest.sort_by_key(|e| Reverse((e.id, e.partition)));
-            let n = page_len(&newest, self.fetch_payloads).min(limit);
-            if n == limit || n < newest.len() {
-                newest.truncate(n);
-                min_id = newest[n - 1].id;
-            }
-        }
-        if self.fetch_payloads {
-            fetch_page(c, &mut newest, deadline.remaining())?;
-        }
-        Ok(newest)
     }
+    if client.context.fetch_payloads {
+        fetch_page(client.connection, &mut newest, client.timeout())?;
+    }
+    Ok(newest)
 }
 
 #[cfg(test)]

@@ -2,9 +2,11 @@
 
 use std::fmt;
 
-use super::payloads::{PayloadFetch, PayloadState};
+use super::{PayloadState, payload_fetch::PayloadFetch};
 use crate::{
-    error::{Error, ErrorKind, Result},
+    admin::paging::fields_size,
+    commands::StreamEntry,
+    error::Result,
     runtime::clock::IsoTimestamp,
     wire::{DecodeError, Entry, Headers, Keys, PayloadRef, REFERENCE, StreamId, hash_tag},
 };
@@ -28,18 +30,11 @@ pub struct StoredEntry {
     pub(super) payload: Option<PayloadFetch>,
 }
 
-/// The ID and fields of an entry in an `XRANGE` or `XREAD` reply.
-pub(super) type EntryReply = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
-
 pub(super) fn parse_entry(
     keys: &Keys,
     (topic, partition, key): (&str, u32, &str),
-    (id, fields): EntryReply,
-) -> Result<StoredEntry> {
-    let Some(id) = StreamId::parse(&id) else {
-        let message = "the reply contains an invalid entry ID";
-        return Err(Error::new(ErrorKind::Protocol, "XRANGE", message).with_key(key));
-    };
+    (id, fields): StreamEntry,
+) -> StoredEntry {
     let mut entry = StoredEntry {
         topic: topic.into(),
         partition,
@@ -53,12 +48,7 @@ pub(super) fn parse_entry(
         let prefix = keys.payload(if is_co_located { topic } else { key });
         entry.payload = Some(PayloadFetch::new(&prefix, reference));
     }
-    Ok(entry)
-}
-
-/// Returns the total size of the fields in bytes.
-pub(super) fn size(fields: &[(Vec<u8>, Vec<u8>)]) -> usize {
-    fields.iter().map(|(n, v)| n.len() + v.len()).sum()
+    entry
 }
 
 impl StoredEntry {
@@ -105,7 +95,7 @@ impl StoredEntry {
     /// Returns the size of the fields and the fetched payload in bytes.
     pub(super) fn size(&self) -> usize {
         let payload = self.payload.as_ref().and_then(PayloadFetch::body);
-        size(&self.fields) + payload.map_or(0, <[u8]>::len)
+        fields_size(&self.fields) + payload.map_or(0, <[u8]>::len)
     }
 
     /// Returns the payload reference in field `x`, which applies only if the body is empty.
@@ -229,11 +219,11 @@ mod tests {
     fn entry(fields: &[(&str, &[u8])]) -> StoredEntry {
         let owned = |(n, v): &(&str, &[u8])| (n.as_bytes().to_vec(), v.to_vec());
         let raw = (
-            b"1700000000000-7".to_vec(),
+            StreamId::new(1_700_000_000_000, 7),
             fields.iter().map(owned).collect(),
         );
         let of = ("orders", 3, "re:s:{orders}:3");
-        parse_entry(&Keys::default(), of, raw).unwrap()
+        parse_entry(&Keys::default(), of, raw)
     }
 
     #[test]

@@ -2,30 +2,25 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT,
-    payloads::fetch_page,
-    reset::ResetTo,
-    stored::{EntryReply, StoredEntry, parse_entry},
-    topics::{PIPELINE_SIZE, topic_not_found},
-};
+use super::{StoredEntry, payloads::fetch_page, stored::parse_entry};
 use crate::{
-    commands::StreamInfo,
+    admin::{
+        Admin,
+        client::TopicClient,
+        context::{AdminContext, DEFAULT_TIMEOUT},
+        paging::next_count,
+        reset::ResetTo,
+    },
+    commands,
     error::Result,
     net::Connection,
-    runtime::{Deadline, clock::ceil_ms},
+    runtime::Deadline,
     wire::{StreamId, check_topic},
 };
 
-/// Target size of one `XREAD` reply.
-const PAGE_BYTES: usize = 1 << 20;
 const INITIAL_COUNT: usize = 4;
-const MAX_COUNT: usize = 1000;
 /// How often to check for new partitions.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The key and entries of each stream that has new entries.
-type TailReply = Option<Vec<(Vec<u8>, Vec<EntryReply>)>>;
 
 impl Admin {
     /// Starts tailing all partitions of a topic at `from`.
@@ -35,7 +30,7 @@ impl Admin {
     /// ```no_run
     /// use std::time::Duration;
     /// use streamlane::Streams;
-    /// use streamlane::admin::ResetTo;
+    /// use streamlane::admin::reset::ResetTo;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -57,28 +52,20 @@ impl Admin {
         check_topic(&topic)?;
         let begin = || -> Result<Tail> {
             let deadline = Deadline::after(DEFAULT_TIMEOUT);
-            let mut c = self.shared.connect(&topic, deadline)?;
-            let keys = self.shared.streams_of(&mut c, &topic, deadline)?;
-            if keys.is_empty() {
-                return Err(topic_not_found(&topic));
-            }
-            let mut partitions = Vec::with_capacity(keys.len());
-            for window in keys.chunks(PIPELINE_SIZE) {
-                let ends = StreamInfo::fetch_all(&mut c, window, deadline.remaining())?.into_iter();
-                let cursors = window.iter().zip(ends).map(|(key, end)| TailCursor {
-                    key: key.clone(),
-                    after: from.in_stream(end.map_or(StreamId::MIN, |end| end.last)),
-                });
-                partitions.extend(cursors);
-            }
+            let mut c = self.context.connect(&topic, deadline)?;
+            let mut client = TopicClient::new(&self.context, &topic, &mut c, deadline, false);
+            let streams = client.streams()?;
+            let infos = client.stream_infos(&streams)?.into_iter();
+            let positions = infos.map(|info| from.in_stream(info.unwrap_or_default().last));
             Ok(Tail {
-                shared: Arc::clone(&self.shared),
+                context: Arc::clone(&self.context),
                 topic: topic.clone(),
                 from,
-                partitions,
+                streams,
+                positions: positions.collect(),
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(c),
-                step: INITIAL_COUNT,
+                count: INITIAL_COUNT,
             })
         };
         begin().map_err(|e| e.with_operation("tail a topic"))
@@ -89,21 +76,18 @@ impl Admin {
 ///
 /// Partitions added later are detected within a few seconds and read from their beginning.
 pub struct Tail {
-    shared: Arc<AdminContext>,
+    context: Arc<AdminContext>,
     topic: String,
     from: ResetTo,
-    /// Indexed by partition.
-    partitions: Vec<TailCursor>,
+    /// The key of each partition.
+    streams: Vec<String>,
+    /// The last ID read from each partition.
+    positions: Vec<StreamId>,
     /// When to check for new partitions.
     next_refresh: Deadline,
     connection: Option<Connection>,
     /// The `COUNT` of the next `XREAD`.
-    step: usize,
-}
-
-struct TailCursor {
-    key: String,
-    after: StreamId,
+    count: usize,
 }
 
 impl Tail {
@@ -111,7 +95,7 @@ impl Tail {
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
     /// most `wait` plus 30 s for the reply. External payloads (`ClaimCheck`) are included unless
-    /// they [exceed 1 MiB](crate::admin::PayloadState::NotFetched).
+    /// they [exceed 1 MiB](crate::admin::entries::PayloadState::NotFetched).
     ///
     /// # Errors
     ///
@@ -133,75 +117,50 @@ impl Tail {
 
     /// Returns the last ID read from a partition, or `None` if the partition does not exist.
     pub fn position(&self, partition: u32) -> Option<StreamId> {
-        Some(self.partitions.get(partition as usize)?.after)
+        self.positions.get(partition as usize).copied()
     }
 
     fn read(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(
-                self.shared
+                self.context
                     .connect(&self.topic, Deadline::after(DEFAULT_TIMEOUT))?,
             ),
         };
         if self.next_refresh.remaining().is_zero() {
             let deadline = Deadline::after(DEFAULT_TIMEOUT);
-            let keys = self.shared.streams_of(connection, &self.topic, deadline)?;
-            let added = keys.into_iter().skip(self.partitions.len());
-            self.partitions.extend(added.map(|key| TailCursor {
-                key,
-                after: self.from.in_stream(StreamId::MIN),
-            }));
+            let mut client =
+                TopicClient::new(&self.context, &self.topic, connection, deadline, false);
+            let streams = client.layout()?.streams.into_iter();
+            self.streams.extend(streams.skip(self.positions.len()));
+            let start = self.from.in_stream(StreamId::MIN);
+            self.positions.resize(self.streams.len(), start);
             self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
-        let reply = xread(connection, &self.partitions, self.step, wait)?;
+        let request = commands::xread(&self.streams, &self.positions, self.count, wait);
         let mut entries = Vec::new();
-        for (key, raw) in reply.into_iter().flatten() {
-            let mut cursors = (0..).zip(&self.partitions);
-            let Some((partition, cursor)) = cursors.find(|(_, p)| p.key.as_bytes() == key) else {
-                continue;
-            };
-            let source = (self.topic.as_str(), partition, cursor.key.as_str());
-            for raw in raw {
-                entries.push(parse_entry(&self.shared.keys, source, raw)?);
+        for (key, reply) in request.run(connection, wait + DEFAULT_TIMEOUT)? {
+            if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
+                let source = (&*self.topic, partition as u32, &*key);
+                let parse = |entry| parse_entry(&self.context.keys, source, entry);
+                entries.extend(reply.into_iter().map(parse));
             }
         }
         entries.sort_by_key(|e| (e.id, e.partition));
-        if self.shared.fetch_payloads {
+        if self.context.fetch_payloads {
             let n = fetch_page(connection, &mut entries, DEFAULT_TIMEOUT)?;
             entries.truncate(n); // the next call rereads the rest
         }
         for entry in &entries {
-            self.partitions[entry.partition as usize].after = entry.id;
+            self.positions[entry.partition as usize] = entry.id;
         }
         if !entries.is_empty() {
             let bytes: usize = entries.iter().map(StoredEntry::size).sum();
-            let each = (bytes / entries.len()).max(1) * self.partitions.len();
-            self.step = (PAGE_BYTES / each).clamp(1, MAX_COUNT);
+            self.count = next_count(bytes * self.streams.len(), entries.len());
         }
         Ok(entries)
     }
-}
-
-fn xread(
-    connection: &mut Connection,
-    partitions: &[TailCursor],
-    count: usize,
-    wait: Duration,
-) -> Result<TailReply> {
-    let mut cmd = redis::cmd("XREAD");
-    cmd.arg("COUNT").arg(count);
-    if !wait.is_zero() {
-        cmd.arg("BLOCK").arg(ceil_ms(wait));
-    }
-    cmd.arg("STREAMS");
-    for cursor in partitions {
-        cmd.arg(&*cursor.key);
-    }
-    for cursor in partitions {
-        cmd.arg(cursor.after.to_string());
-    }
-    connection.query(&cmd, wait.saturating_add(DEFAULT_TIMEOUT))
 }
 
 impl fmt::Debug for Tail {

@@ -1,35 +1,28 @@
-//! Resets the positions of a consumer.
+//! Moves the positions of a consumer, to reprocess or skip messages.
 
-use std::{
-    fmt,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+mod group;
+mod preview;
 
-use super::{
-    AdminContext, DEFAULT_TIMEOUT, count, group_reset,
-    group_reset::PendingPolicy,
-    groups::groups_of,
-    ownership::live_leases,
+use std::time::{Duration, SystemTime};
+
+pub use self::{
+    group::PendingPolicy,
     preview::{PartitionPreview, ResetDirection, ResetPreview},
-    topics::{no_such_partition, topic_not_found},
 };
+use super::{Admin, client::TopicClient, members::Leases, operation::Operation};
 use crate::{
-    commands::StreamInfo,
+    commands::{self, StreamInfo},
     config::StartFrom,
     error::{Error, ErrorKind, Result},
-    net::Connection,
-    retention::{first_pending, is_any_between},
-    runtime::{Deadline, clock, clock::IsoTimestamp, log},
-    topic::{CommitMode, register, registered},
-    wire::{
-        InstanceId, MAX_POSITION_BYTES, PRESENCE, PositionValue, ResetMarker, StreamId,
-        check_consumer, check_topic,
+    runtime::{
+        Deadline,
+        clock::{self, IsoTimestamp},
+        log,
     },
+    topic::{CommitMode, register},
+    wire::{InstanceId, MAX_POSITION_BYTES, PositionValue, ResetMarker, StreamId},
 };
 
-/// Maximum entries to count per partition when computing a group's `ENTRIESREAD`.
-const ORDINAL_COUNT_LIMIT: u64 = 10_000;
 /// Default limit on the entries that a preview counts per partition.
 const DEFAULT_COUNT_LIMIT: u64 = 250_000;
 
@@ -59,12 +52,34 @@ impl ResetTo {
     }
 }
 
-/// A builder that resets a consumer, created by [`Admin::reset`](crate::admin::Admin::reset).
+impl Admin {
+    /// Returns a builder that resets the positions of a consumer.
+    ///
+    /// Call [`preview`](Reset::preview) or [`apply`](Reset::apply) to run it.
+    pub fn reset(
+        &self,
+        topic: impl Into<String>,
+        consumer: impl Into<String>,
+        to: ResetTo,
+    ) -> Reset {
+        Reset {
+            operation: Operation::new(self, topic).with_consumer(consumer),
+            to,
+            partition: None,
+            when_missing: StartFrom::Beginning,
+            count_limit: DEFAULT_COUNT_LIMIT,
+            create: false,
+            pending: None,
+        }
+    }
+}
+
+/// A builder that resets a consumer, created by [`Admin::reset`].
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
 /// use streamlane::Streams;
-/// use streamlane::admin::ResetTo;
+/// use streamlane::admin::reset::ResetTo;
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let reset = streams.admin().reset("orders", "billing", ResetTo::Start).partition(3);
@@ -85,26 +100,24 @@ impl ResetTo {
 /// A consumer group (see [`Delivery`](crate::config::Delivery)) is moved immediately, one partition at a
 /// time, and [`pending`](Self::pending) controls its unacknowledged messages. A consumer with
 /// `Persist: None` ignores resets.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Reset {
-    shared: Arc<AdminContext>,
-    topic: String,
-    consumer: String,
+    operation: Operation,
     to: ResetTo,
     partition: Option<u32>,
     when_missing: StartFrom,
     count_limit: u64,
-    force: bool,
     create: bool,
     pending: Option<PendingPolicy>,
-    timeout: Duration,
 }
 
 struct PartitionReset {
     partition: u32,
     key: String,
     current: Option<StreamId>,
+    /// The current position, or the assumed one if none is stored.
+    baseline: StreamId,
     owner: Option<String>,
     /// The number of pending entries, for a consumer group.
     pending: Option<u64>,
@@ -113,34 +126,13 @@ struct PartitionReset {
 }
 
 impl Reset {
-    pub(super) fn new(
-        shared: Arc<AdminContext>,
-        topic: String,
-        consumer: String,
-        to: ResetTo,
-    ) -> Self {
-        Self {
-            shared,
-            topic,
-            consumer,
-            to,
-            partition: None,
-            when_missing: StartFrom::Beginning,
-            count_limit: DEFAULT_COUNT_LIMIT,
-            force: false,
-            create: false,
-            pending: None,
-            timeout: DEFAULT_TIMEOUT,
-        }
-    }
-
     /// Resets only this partition. Default: all partitions.
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Where the consumer begins in a partition that has no position stored: `Beginning` (the default) or
+    /// Sets the assumed start of a partition without a position: `Beginning` (the default) or
     /// `Now`. The preview and the check for skipped messages count from there.
     pub fn when_missing(mut self, from: StartFrom) -> Self {
         self.when_missing = from;
@@ -167,9 +159,9 @@ impl Reset {
     }
 
     /// Applies the reset even if it skips or drops unprocessed messages, or if an instance owns a partition.
-    /// The owner takes the reset while it runs.
+    /// The owner applies the reset without restarting.
     pub fn force(mut self) -> Self {
-        self.force = true;
+        self.operation.force = true;
         self
     }
 
@@ -186,7 +178,7 @@ impl Reset {
     /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s. A
     /// preview stops counting entries after half of this time.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -194,19 +186,19 @@ impl Reset {
     ///
     /// # Errors
     ///
-    /// An unknown consumer without [`create`](Self::create), or one with `Persist: None`.
-    /// Fails if the topic or partition does not exist, `when_missing` is neither `Beginning` nor
+    /// Fails for an unknown consumer without [`create`](Self::create), and for `Persist: None`.
+    /// Also fails if the topic or partition does not exist, `when_missing` is neither `Beginning` nor
     /// `Now`, or Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<ResetPreview> {
-        self.run("preview a reset", |connection, deadline| {
-            let half = Deadline::after(self.timeout / 2);
-            let (resets, _) = self.plan(connection, deadline)?;
+        self.run("preview a reset", |client| {
+            let half = Deadline::after(self.operation.timeout / 2);
+            let (resets, _) = self.plan(client)?;
             let partitions = resets
                 .into_iter()
-                .map(|reset| self.preview_of(connection, reset, [half, deadline]));
+                .map(|reset| self.preview_of(client, reset, half));
             Ok(ResetPreview {
-                topic: self.topic.clone(),
-                consumer: self.consumer.clone(),
+                topic: self.operation.topic.clone(),
+                consumer: self.operation.consumer().into(),
                 to: self.to,
                 partitions: partitions.collect::<Result<_>>()?,
             })
@@ -220,40 +212,35 @@ impl Reset {
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] under a live owner, or if unprocessed
-    /// messages would be skipped or dropped, unless forced. After
-    /// [`Outcome::Unknown`](crate::Outcome::Unknown) it may be applied again, to the same effect.
+    /// Same as [`preview`](Self::preview). Unless forced, returns [`ErrorKind::Argument`] if a
+    /// partition has an owner or unprocessed messages would be discarded. Safe to retry.
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
-        self.run("reset", |connection, deadline| {
-            let (mut resets, is_new) = self.plan(connection, deadline)?;
-            if !self.force {
+        let operation = &self.operation;
+        self.run("reset", |client| {
+            let (mut resets, is_new) = self.plan(client)?;
+            if !self.operation.force {
                 self.require_no_owners(&resets)?;
                 if !is_new {
-                    self.refuse_discarding(connection, &resets, deadline)?;
+                    self.refuse_discarding(client, &resets)?;
                 }
             }
             if resets.iter().any(|p| p.pending.is_some()) {
                 self.require_pending_policy(&resets)?;
-                let moved = self.reset_groups(connection, &resets, deadline)?;
+                let moved = self.reset_groups(client, &resets)?;
                 resets.truncate(moved);
-            } else if self.shared.report_progress(0) {
+            } else if client.context.report_progress(0) {
                 if is_new {
-                    let names = (&*self.topic, &*self.consumer);
-                    register(
-                        connection,
-                        &self.shared.keys,
-                        names,
-                        CommitMode::Positions,
-                        deadline.remaining(),
-                    )?;
+                    let names = (client.topic, operation.consumer());
+                    let (mode, timeout) = (CommitMode::Positions, client.timeout());
+                    register(client.connection, client.keys, names, mode, timeout)?;
                 }
-                self.write(connection, &resets, deadline)?;
+                self.write(client, &resets)?;
             } else {
                 resets.clear();
             }
             let moved: Vec<_> = resets.iter().map(|p| (p.partition, p.target)).collect();
             log::warn!(
-                "consumer reset requested (event=reset_requested {self} positions={moved:?})"
+                "consumer reset requested (event=reset_requested {operation} positions={moved:?})"
             );
             Ok(moved)
         })
@@ -262,71 +249,64 @@ impl Reset {
     fn run<T>(
         &self,
         operation: &'static str,
-        f: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
+        f: impl FnOnce(&mut TopicClient<'_>) -> Result<T>,
     ) -> Result<T> {
-        check_topic(&self.topic)?;
-        check_consumer(&self.consumer)?;
         if !matches!(self.when_missing, StartFrom::Beginning | StartFrom::Now) {
             let message = "when_missing must be Beginning or Now";
             return Err(Error::new(ErrorKind::Argument, operation, message));
         }
-        let deadline = Deadline::after(self.timeout);
-        let mut connection = self.shared.connect(&self.topic, deadline)?;
-        f(&mut connection, deadline).map_err(|e| e.with_operation(operation))
+        self.operation.run(operation, f)
     }
 
     /// Reads the current state and computes the target of each selected partition.
     /// Also returns whether the consumer has to be created.
-    fn plan(&self, c: &mut Connection, deadline: Deadline) -> Result<(Vec<PartitionReset>, bool)> {
-        let AdminContext { keys, settings, .. } = &*self.shared;
-        let partitions = self.partitions(c, deadline)?;
-        let co_located = match settings.topics.get(&self.topic) {
-            Some(topic) => topic.co_locate_partitions,
-            None => self.shared.is_co_located(c, &self.topic, deadline)?,
+    fn plan(&self, client: &mut TopicClient<'_>) -> Result<(Vec<PartitionReset>, bool)> {
+        let (keys, settings) = (client.keys, &client.context.settings);
+        let consumer = self.operation.consumer();
+        let layout = client.layout()?;
+        let count = match layout.partitions {
+            0 => settings.topic(client.topic).partitions.unwrap_or(0),
+            n => n,
         };
-        let stream_keys: Vec<_> = partitions
-            .iter()
-            .map(|p| keys.stream(&self.topic, *p, co_located))
-            .collect();
-
-        let mut positions = redis::cmd("HMGET");
-        let positions_key = keys.positions(&self.topic, &self.consumer);
-        positions.arg(positions_key).arg(&partitions);
-        let positions = c.query_fields(&positions, partitions.len(), deadline.remaining())?;
-        let mut owners = live_leases(c, keys, &self.topic, &self.consumer, deadline)?;
-        let kind = self.consumer_kind(c, &stream_keys, !owners.is_empty(), deadline)?;
+        let partitions = client.select(count, self.partition)?;
+        let configured = settings.topics.get(client.topic);
+        let co_located = configured.map_or(layout.co_located, |topic| topic.co_locate_partitions);
+        let key = |p| keys.stream(client.topic, p, co_located);
+        let streams: Vec<_> = partitions.clone().map(key).collect();
+        let positions = client.positions(consumer, partitions.clone())?;
+        let leases = Leases::load(client, consumer)?;
+        let kind = self.consumer_kind(client, &streams, leases.exist)?;
+        let infos = client.stream_infos(&streams)?;
         let is_group = kind.is_some_and(CommitMode::is_group);
-        let streams = StreamInfo::fetch_all(c, &stream_keys, deadline.remaining())?;
-
-        let mut resets = Vec::with_capacity(partitions.len());
-        for (((partition, key), position), stream) in partitions
-            .into_iter()
-            .zip(stream_keys)
-            .zip(positions)
-            .zip(streams)
-        {
-            if stream.is_none() && self.to == ResetTo::End {
+        let groups = is_group
+            .then(|| client.group(&streams, consumer))
+            .transpose()?;
+        let mut resets = Vec::with_capacity(streams.len());
+        for (i, (partition, key)) in partitions.zip(streams).enumerate() {
+            if infos[i].is_none() && self.to == ResetTo::End {
                 let message = format!(
                     "cannot reset to the end: partition {partition} has no stream {key}; \
                      start a publisher or consumer to create it, or reset to the start"
                 );
                 return Err(Error::config(message));
             }
-            let stream = stream.unwrap_or_default();
-            let mut owner = owners.remove(&partition.to_string());
-            let mut current = position.and_then(|v| Some(PositionValue::parse(&v)?.id));
-            let mut pending = None;
-            if is_group {
-                let group = group_reset::group_position(c, &key, &self.consumer, deadline)?;
-                (current, pending) = (group.delivered, Some(group.pending));
-                let member = || owners.iter().find(|(field, _)| field.starts_with(PRESENCE));
-                owner = owner.or_else(|| Some(member()?.1.clone()));
+            let stream = infos[i].unwrap_or_default();
+            let mut owner = leases.owners.get(&partition);
+            let (mut current, mut pending) = (positions[i], None);
+            if let Some(groups) = &groups {
+                current = groups[i].as_ref().map(|g| g.delivered);
+                pending = Some(groups[i].as_ref().map_or(0, |g| g.pending));
+                owner = owner.or(leases.members.first());
             }
             resets.push(PartitionReset {
                 partition,
                 key,
                 current,
-                owner,
+                baseline: current.unwrap_or(match self.when_missing {
+                    StartFrom::Now => stream.last,
+                    _ => StreamId::MIN,
+                }),
+                owner: owner.map(|owner| owner.as_str().into()),
                 pending,
                 target: target(self.to, &stream),
                 stream,
@@ -339,13 +319,12 @@ impl Reset {
     /// implementations are not registered; they are recognized by their group, positions or leases.
     fn consumer_kind(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         streams: &[String],
         has_leases: bool,
-        deadline: Deadline,
     ) -> Result<Option<CommitMode>> {
-        let (keys, topic, consumer) = (&self.shared.keys, &self.topic, &self.consumer);
-        match registered(c, keys, topic, deadline.remaining())?.remove(consumer) {
+        let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
+        match client.registered()?.remove(consumer) {
             Some(CommitMode::Untracked) => {
                 let message = format!(
                     "the consumer has Persist: None and would ignore a reset (topic={topic} consumer={consumer}); \
@@ -356,16 +335,11 @@ impl Reset {
             Some(kind) => return Ok(Some(kind)),
             None => {}
         }
-        let groups = groups_of(c, streams, deadline)?;
-        if groups
-            .iter()
-            .flatten()
-            .any(|g| g.name == consumer.as_bytes())
-        {
+        if client.group(streams, consumer)?.iter().any(Option::is_some) {
             return Ok(Some(CommitMode::Group));
         }
         let positions = keys.positions(topic, consumer);
-        if has_leases || c.query(redis::cmd("EXISTS").arg(positions), deadline.remaining())? {
+        if has_leases || client.run(&commands::exists(positions))? {
             return Ok(Some(CommitMode::Positions));
         }
         if self.create {
@@ -381,27 +355,24 @@ impl Reset {
     /// Fails if the reset skips undelivered messages, or drops pending ones that it does not redeliver.
     fn refuse_discarding(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         resets: &[PartitionReset],
-        deadline: Deadline,
     ) -> Result<()> {
+        let (topic, consumer) = (client.topic, self.operation.consumer());
         for reset in resets {
-            let (key, target) = (reset.key.as_bytes(), reset.target);
-            let current = reset.current.unwrap_or(match self.when_missing {
-                StartFrom::Now => reset.stream.last,
-                _ => StreamId::MIN,
-            });
-            let skips = current < target
-                && is_any_between(c, key, (current, target.next()), deadline.remaining())?;
+            let partition = reset.partition;
+            let (key, current, target) = (&reset.key, reset.baseline, reset.target);
+            let skips =
+                current < target && client.has_entry_between(key, (current, target.next()))?;
+            let summary = commands::xpending_summary(key, consumer);
             let drops = self.pending == Some(PendingPolicy::Drop)
                 && reset.pending > Some(0)
-                && first_pending(c, key, self.consumer.as_bytes(), deadline.remaining())?
-                    .is_some_and(|id| id <= target);
+                && client.run(&summary)?.first.is_some_and(|id| id <= target);
             if skips || drops {
                 let message = format!(
-                    "the reset would discard unprocessed messages (topic={} partition={} consumer={}); nothing was \
-                     changed, use --force (Reset::force) to proceed",
-                    self.topic, reset.partition, self.consumer
+                    "the reset would discard unprocessed messages (topic={topic} \
+                     partition={partition} consumer={consumer}); nothing was changed, use --force \
+                     (Reset::force) to proceed"
                 );
                 return Err(Error::new(ErrorKind::Argument, "reset", message));
             }
@@ -409,46 +380,20 @@ impl Reset {
         Ok(())
     }
 
-    fn partitions(&self, c: &mut Connection, deadline: Deadline) -> Result<Vec<u32>> {
-        let topic = &self.topic;
-        let found = Some(self.shared.layout(c, topic, deadline)?.partitions).filter(|n| *n > 0);
-        let Some(n) = found.or(self.shared.settings.topic(topic).partitions) else {
-            return Err(topic_not_found(topic));
-        };
-        match self.partition {
-            None => Ok((0..n).collect()),
-            Some(p) if p < n => Ok(vec![p]),
-            Some(p) => Err(no_such_partition(topic, p, n)),
-        }
-    }
-
     fn preview_of(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         reset: PartitionReset,
-        deadlines: [Deadline; 2],
+        until: Deadline,
     ) -> Result<PartitionPreview> {
-        let PartitionReset {
-            partition,
-            key,
-            current,
-            owner,
-            pending,
-            stream,
-            target,
-        } = reset;
-        let assumed = match self.when_missing {
-            StartFrom::Now => stream.last,
-            _ => StreamId::MIN,
-        };
-        let baseline = current.unwrap_or(assumed);
+        let (stream, baseline, target) = (reset.stream, reset.baseline, reset.target);
         let between = (baseline.min(target), baseline.max(target));
         let (entries, exact) =
-            count::count(c, &key, between, &stream, self.count_limit, deadlines)?;
+            client.count(&reset.key, between, &stream, self.count_limit, until)?;
         Ok(PartitionPreview {
-            partition,
-            current,
-            assumed: current.is_none().then_some(assumed),
+            partition: reset.partition,
+            current: reset.current,
+            assumed: reset.current.is_none().then_some(baseline),
             target,
             direction: ResetDirection::from_to(baseline, target),
             entries,
@@ -457,27 +402,23 @@ impl Reset {
             newest: stream.newest,
             length: stream.length(),
             trimmed_away: stream.first.is_some_and(|id| target < id.before()) && stream.removed > 0,
-            pending,
-            owner,
+            pending: reset.pending,
+            owner: reset.owner,
         })
     }
 
     fn require_no_owners(&self, resets: &[PartitionReset]) -> Result<()> {
-        let owned: Vec<_> = resets
-            .iter()
-            .filter_map(|p| {
-                Some(format!(
-                    "partition {} is owned by {}",
-                    p.partition,
-                    p.owner.as_ref()?
-                ))
-            })
-            .collect();
+        let operation = &self.operation;
+        let describe = |p: &PartitionReset| {
+            let owner = p.owner.as_ref()?;
+            Some(format!("partition {} is owned by {owner}", p.partition))
+        };
+        let owned: Vec<_> = resets.iter().filter_map(describe).collect();
         if owned.is_empty() {
             return Ok(());
         }
         let message = format!(
-            "consumer is running: {} ({self}); stop it and retry after its leases expire, or \
+            "consumer is running: {} ({operation}); stop it and retry after its leases expire, or \
              use `force` to reset it while it runs",
             owned.join(", ")
         );
@@ -485,12 +426,13 @@ impl Reset {
     }
 
     fn require_pending_policy(&self, resets: &[PartitionReset]) -> Result<()> {
+        let operation = &self.operation;
         let pending: u64 = resets.iter().filter_map(|p| p.pending).sum();
         if pending == 0 || self.pending.is_some() {
             return Ok(());
         }
         let message = format!(
-            "the consumer group has {pending} pending messages ({self}); use \
+            "the consumer group has {pending} pending messages ({operation}); use \
              `PendingPolicy::Keep` to process them or `PendingPolicy::Drop` to discard them"
         );
         Err(Error::new(ErrorKind::Argument, "reset", message))
@@ -499,76 +441,56 @@ impl Reset {
     /// Resets the group in each partition in turn and returns the number of partitions moved.
     fn reset_groups(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         resets: &[PartitionReset],
-        deadline: Deadline,
     ) -> Result<usize> {
-        let meta = self.shared.keys.positions_meta(&self.topic, &self.consumer);
         for (i, reset) in resets.iter().enumerate() {
-            if !self.shared.report_progress(i as u64) {
+            if !client.context.report_progress(i as u64) {
                 return Ok(i);
             }
-            let at = (&*reset.key, &*meta, reset.partition);
-            let set = ordinal(c, reset, deadline).and_then(|ordinal| {
-                let id = reset.target;
-                let to = group_reset::GroupResetTarget { id, ordinal };
-                group_reset::set(c, at, &self.consumer, to, self.pending, deadline)
-            });
-            set.map_err(|e| {
-                let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
-                let text = format!(
-                    "failed to reset partition {} after resetting partitions {moved:?}: {}",
-                    reset.partition,
-                    e.message()
-                );
-                e.with_message(text)
-            })?;
+            group::reset_group(client, self.operation.consumer(), reset, self.pending).map_err(
+                |e| {
+                    let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
+                    let text = format!(
+                        "failed to reset partition {} after resetting partitions {moved:?}: {}",
+                        reset.partition,
+                        e.message()
+                    );
+                    e.with_message(text)
+                },
+            )?;
         }
         Ok(resets.len())
     }
 
     /// Writes markers and positions with one `HSET`, so that they become visible together.
-    fn write(
-        &self,
-        c: &mut Connection,
-        resets: &[PartitionReset],
-        deadline: Deadline,
-    ) -> Result<()> {
-        let keys = &self.shared.keys;
-        let now = clock::wall();
-        let mut positions = redis::cmd("HSET");
-        positions.arg(keys.positions(&self.topic, &self.consumer));
-        let mut meta = redis::cmd("HSET");
-        let meta_key = keys.positions_meta(&self.topic, &self.consumer);
-        meta.arg(&meta_key);
-        for PartitionReset {
-            partition, target, ..
-        } in resets
-        {
+    fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
+        let (operation, now) = (&self.operation, clock::wall());
+        let (mut positions, mut meta) = (Vec::new(), Vec::new());
+        for reset in resets {
+            let (partition, target) = (reset.partition, reset.target);
             let marker = ResetMarker {
-                target: *target,
+                target,
                 issued: Some(now),
             };
             let position = PositionValue {
-                id: *target,
+                id: target,
                 writer: InstanceId::ADMIN,
             };
-            positions
-                .arg(format!("{}{partition}", ResetMarker::FIELD))
-                .arg(marker.to_string())
-                .arg(*partition)
-                .arg(position.encode(&mut [0; MAX_POSITION_BYTES]));
-            meta.arg(format!("{partition}:updatedUtc"))
-                .arg(IsoTimestamp(now).to_string())
-                .arg(format!("{partition}:instanceId"))
-                .arg(InstanceId::ADMIN.to_string());
+            let position = position.encode(&mut [0; MAX_POSITION_BYTES]).to_vec();
+            let marker_field = format!("{}{partition}", ResetMarker::FIELD);
+            positions.push((marker_field, marker.to_string(), partition, position));
+            let (updated, writer) = (IsoTimestamp(now).to_string(), InstanceId::ADMIN.to_string());
+            meta.push((format!("{partition}:updatedUtc"), updated));
+            meta.push((format!("{partition}:instanceId"), writer));
         }
-        c.call(&positions, deadline.remaining())?;
+        let (keys, topic, consumer) = (client.keys, client.topic, operation.consumer());
+        client.run(&commands::hset(keys.positions(topic, consumer), positions))?;
         // The metadata is only diagnostic, so a failure here does not fail the reset.
-        if let Err(e) = c.call(&meta, deadline.remaining()) {
+        if let Err(e) = client.run(&commands::hset(keys.positions_meta(topic, consumer), meta)) {
             log::warn!(
                 "reset applied, but writing its metadata failed: {e} \
-             (event=reset_metadata_failed {self})"
+             (event=reset_metadata_failed {operation})"
             );
         }
         Ok(())
@@ -579,39 +501,6 @@ impl Reset {
 /// would look like it came from a different stream.
 fn target(to: ResetTo, stream: &StreamInfo) -> StreamId {
     to.in_stream(stream.last).min(stream.last)
-}
-
-impl fmt::Display for Reset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic={} consumer={}", self.topic, self.consumer)
-    }
-}
-
-impl fmt::Debug for Reset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reset")
-            .field("topic", &self.topic)
-            .field("consumer", &self.consumer)
-            .field("to", &self.to)
-            .field("partition", &self.partition)
-            .field("force", &self.force)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Returns the number of entries added up to the target, or `None` if there are too many to count.
-fn ordinal(c: &mut Connection, reset: &PartitionReset, deadline: Deadline) -> Result<Option<u64>> {
-    let (stream, behind) = (&reset.stream, (reset.target, reset.stream.last));
-    let half = Deadline::after(deadline.remaining() / 2);
-    let (left, exact) = count::count(
-        c,
-        &reset.key,
-        behind,
-        stream,
-        ORDINAL_COUNT_LIMIT,
-        [half, deadline],
-    )?;
-    Ok(exact.then(|| stream.added - left))
 }
 
 #[cfg(test)]

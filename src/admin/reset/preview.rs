@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use super::reset::ResetTo;
+use super::ResetTo;
 use crate::{runtime::clock::IsoTimestamp, wire::StreamId};
 
-/// The expected effect of a [`Reset`](crate::admin::Reset). Displays as one line per partition.
+/// The expected effect of a [`Reset`](crate::admin::reset::Reset). Displays as one line per partition.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct ResetPreview {
@@ -47,10 +47,10 @@ pub struct PartitionPreview {
     /// entries were trimmed or deleted.
     pub trimmed_away: bool,
     /// The number of pending entries, for a consumer group. If nonzero, the reset requires
-    /// [`Reset::pending`](crate::admin::Reset::pending).
+    /// [`Reset::pending`](crate::admin::reset::Reset::pending).
     pub pending: Option<u64>,
     /// The lease holder or a live group member, as `<instance>|<pod>`. If set, the reset requires
-    /// [`force`](crate::admin::Reset::force).
+    /// [`force`](crate::admin::reset::Reset::force).
     pub owner: Option<String>,
 }
 

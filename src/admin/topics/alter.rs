@@ -2,15 +2,13 @@
 
 use std::{fmt, time::Duration};
 
-use super::{
-    Admin, DEFAULT_TIMEOUT, count,
-    trim::{TrimTo, select_partitions},
-};
 use crate::{
+    admin::{Admin, client::TopicClient, operation::Operation, trim::TrimTo},
+    commands,
     config::{Settings, TopicSettings, Trim},
     error::{Error, ErrorKind, Result},
-    net::{Connection, ShortReplyReader},
-    retention::{RetentionPolicy, server_ms},
+    net::ShortReplyReader,
+    retention::RetentionPolicy,
     runtime::{Deadline, log},
     topic::{RetentionLimits, RetentionRecord},
     wire::{StreamId, check_topic},
@@ -34,11 +32,8 @@ impl Admin {
     /// ```
     pub fn alter(&self, topic: impl Into<String>) -> AlterTopic {
         AlterTopic {
-            admin: self.clone(),
-            topic: topic.into(),
+            operation: Operation::new(self, topic),
             changes: RetentionRecord::default(),
-            force: false,
-            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -47,11 +42,8 @@ impl Admin {
 #[derive(Clone, Debug)]
 #[must_use = "does nothing until `preview` or `apply` is called"]
 pub struct AlterTopic {
-    admin: Admin,
-    topic: String,
+    operation: Operation,
     changes: RetentionRecord,
-    force: bool,
-    timeout: Duration,
 }
 
 /// The effect that an [`AlterTopic`] would have.
@@ -109,13 +101,13 @@ impl AlterTopic {
 
     /// Applies the change even if it deletes messages that a consumer has not processed.
     pub fn force(mut self) -> Self {
-        self.force = true;
+        self.operation.force = true;
         self
     }
 
     /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -127,7 +119,7 @@ impl AlterTopic {
     /// [`ErrorKind::Argument`] if a partition is far longer than the recorded limit and no
     /// [`max_len`](Self::max_len) is given. Also fails if Redis is unreachable or rejects a command.
     pub fn preview(&self) -> Result<AlterPreview> {
-        self.run(|c, records, by| self.count(c, records, by))
+        self.run(|client, records| self.count(client, records))
     }
 
     /// Records the new limits and trims the partitions to a new length limit. Returns the number of messages
@@ -138,31 +130,35 @@ impl AlterTopic {
     /// As for [`preview`](Self::preview), and [`ErrorKind::Argument`] if unprocessed messages would be deleted
     /// without [`force`](Self::force). The call is safe to repeat.
     pub fn apply(&self) -> Result<u64> {
-        self.run(|c, [stored, changes], by| {
-            let topic = &self.topic;
-            let preview = self.count(c, [stored, changes], by)?;
-            if preview.unprocessed > 0 && !self.force {
-                let what = format!(
-                    "the new limits would delete unprocessed messages (topic={topic} unprocessed={}); let the \
-                     consumers catch up, or force the change",
+        self.run(|client, [stored, changes]| {
+            let topic = client.topic;
+            let preview = self.count(client, [stored, changes])?;
+            if preview.unprocessed > 0 && !self.operation.force {
+                let message = format!(
+                    "the new limits would delete unprocessed messages (topic={topic} \
+                     unprocessed={}); let the consumers catch up, or force the change",
                     preview.unprocessed
                 );
-                return Err(Error::new(ErrorKind::Argument, OPERATION, what));
+                return Err(Error::new(ErrorKind::Argument, OPERATION, message));
             }
             // A timestamp keeps increasing even if the metadata was lost in between.
-            let version = Some(server_ms(c, by.remaining())?).max(stored.version.map(|v| v + 1));
+            let version = Some(client.run(&commands::time())?).max(stored.version.map(|v| v + 1));
             let fields = RetentionRecord { version, ..changes }.fields();
-            let meta = self.admin.shared.keys.topic_meta(topic);
-            c.call(redis::cmd("HSET").arg(meta).arg(fields), by.remaining())?;
+            client.run(&commands::hset(client.keys.topic_meta(topic), fields))?;
             let after = preview.after;
-            log::warn!("changed the topic's retention (event=retention_altered topic={topic} {after})");
+            log::warn!(
+                "changed the topic's retention \
+                 (event=retention_altered topic={topic} {after})"
+            );
             if preview.deleted == 0 || !self.trims_by_length(after) {
                 return Ok(0);
             }
-            let trim = self.admin.trim(topic, TrimTo::Length(after.max_len));
             // The check above has passed, but consumers may have fallen behind since.
-            let trim = if self.force { trim.force() } else { trim };
-            Ok(trim.timeout(by.remaining()).apply()?.iter().map(|p| p.trimmed).sum())
+            let Operation { admin, force, .. } = &self.operation;
+            let trim = admin.trim(topic, TrimTo::Length(after.max_len));
+            let trim = if *force { trim.force() } else { trim };
+            let partitions = trim.timeout(client.timeout()).apply()?;
+            Ok(partitions.iter().map(|p| p.trimmed).sum())
         })
     }
 
@@ -173,9 +169,9 @@ impl AlterTopic {
     /// Validates the change and calls `f` with the stored record and the fields to write.
     fn run<T>(
         &self,
-        f: impl FnOnce(&mut Connection, [RetentionRecord; 2], Deadline) -> Result<T>,
+        f: impl FnOnce(&mut TopicClient<'_>, [RetentionRecord; 2]) -> Result<T>,
     ) -> Result<T> {
-        let (shared, topic, mut changes) = (&self.admin.shared, &self.topic, self.changes);
+        let (topic, mut changes) = (&self.operation.topic, self.changes);
         check_topic(topic)?;
         let limits = changes.limits();
         let mut ranges = TopicSettings::default()
@@ -183,56 +179,51 @@ impl AlterTopic {
             .clamp_release_threshold(limits.clamp_release_threshold);
         ranges.retention = limits.retention;
         Settings::default().with_topic(topic, ranges).check()?;
-        let by = Deadline::after(self.timeout);
-        let c = &mut shared.connect(topic, by)?;
-        select_partitions(shared, c, topic, None, by)?;
-        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
-        let stored = RetentionRecord::read(c, &shared.keys.topic_meta(topic), buffers, by)?;
-        if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
-            changes.trim.get_or_insert(Trim::Approx);
-        }
-        let sets_limit = changes.max_len.is_some() || limits.retention.is_some();
-        if sets_limit && changes.or(stored).trim == Some(Trim::None) {
-            return Err(Error::config(format!(
-                "limits have no effect on an untrimmed topic (topic={topic} trim=None); choose another trim mode"
-            )));
-        }
-        f(c, [stored, changes], by).map_err(|e| e.with_operation(OPERATION))
+        self.operation.run(OPERATION, |client| {
+            client.streams()?;
+            let meta = client.keys.topic_meta(topic);
+            let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
+            let stored =
+                RetentionRecord::read(client.connection, &meta, buffers, client.deadline())?;
+            if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
+                changes.trim.get_or_insert(Trim::Approx);
+            }
+            let sets_limit = changes.max_len.is_some() || limits.retention.is_some();
+            if sets_limit && changes.or(stored).trim == Some(Trim::None) {
+                return Err(Error::config(format!(
+                    "limits have no effect on an untrimmed topic (topic={topic} trim=None); \
+                     choose another trim mode"
+                )));
+            }
+            f(client, [stored, changes])
+        })
     }
 
     fn count(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         [stored, changes]: [RetentionRecord; 2],
-        by: Deadline,
     ) -> Result<AlterPreview> {
         let (before, after) = (stored.limits(), changes.or(stored).limits());
         let (mut deleted, mut unprocessed, mut exact) = (0, 0, true);
-        let plans = self
-            .admin
-            .trim(&self.topic, TrimTo::Length(after.max_len))
-            .plan(c, by)?;
-        let now = server_ms(c, by.remaining())?;
-        let deadlines = [Deadline::after(by.remaining() / 2), by];
+        let to = TrimTo::Length(after.max_len);
+        let trim = self.operation.admin.trim(client.topic, to);
+        let plans = trim.plan(client, "; increase the timeout")?;
+        let now = client.run(&commands::time())?;
+        let until = Deadline::after(client.timeout() / 2);
         for plan in plans {
-            let length = plan.extent.length();
+            let length = plan.info.length();
             if changes.max_len.is_none() && after.is_far_exceeded_by(length) {
-                let what = format!(
+                let message = format!(
                     "a partition is far longer than the recorded limit (topic={} length={length} max_len={}); give \
                      the intended length limit as well",
-                    self.topic, after.max_len
+                    client.topic, after.max_len
                 );
-                return Err(Error::new(ErrorKind::Argument, OPERATION, what));
+                return Err(Error::new(ErrorKind::Argument, OPERATION, message));
             }
             let mut count_up_to = |id, cap| -> Result<u64> {
-                let (n, all) = count::count(
-                    c,
-                    &plan.stream,
-                    (StreamId::MIN, id),
-                    &plan.extent,
-                    cap,
-                    deadlines,
-                )?;
+                let range = (StreamId::MIN, id);
+                let (n, all) = client.count(&plan.stream, range, &plan.info, cap, until)?;
                 exact &= all || n >= cap;
                 Ok(n)
             };

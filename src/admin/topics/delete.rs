@@ -3,32 +3,26 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
     time::Duration,
 };
 
-use redis::Value;
-
-use super::{
-    Admin, AdminContext, DEFAULT_TIMEOUT,
-    groups::{MAX_LISTED_MEMBERS, groups_of, members_of},
-    layout::StoredLayout,
-    ownership::live_leases,
-    topics::PIPELINE_SIZE,
-};
 use crate::{
-    commands::{GroupInfo, StreamInfo, scan},
-    consumer::is_streamlane_member,
+    admin::{
+        Admin,
+        client::{StoredLayout, TopicClient},
+        members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
+        operation::Operation,
+        unprocessed,
+    },
+    commands::{self, StreamInfo},
     error::{Error, ErrorKind, Result},
     net::Connection,
-    runtime::{Deadline, log},
+    runtime::log,
     topic::PartitionList,
-    wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, PRESENCE, check_topic, escape_glob},
+    wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, escape_glob},
 };
 
-/// A group member of another client is considered dead after this idle time. streamlane members are
-/// detected by their leases.
-const MAX_MEMBER_IDLE: Duration = Duration::from_mins(1);
+const OPERATION: &str = "delete a topic";
 /// Keys deleted per round trip.
 const UNLINK_CHUNK: usize = 100;
 
@@ -50,11 +44,8 @@ impl Admin {
     /// ```
     pub fn delete(&self, topic: impl Into<String>) -> DeleteTopic {
         DeleteTopic {
-            shared: Arc::clone(&self.shared),
-            topic: topic.into(),
+            operation: Operation::new(self, topic).per_round_trip(),
             dead_letters: false,
-            force: false,
-            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -66,14 +57,11 @@ impl Admin {
 ///
 /// **Stop the topic's publishers and consumers first.** Publishers are not detected, and a running
 /// client recreates the topic.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct DeleteTopic {
-    shared: Arc<AdminContext>,
-    topic: String,
+    operation: Operation,
     dead_letters: bool,
-    force: bool,
-    timeout: Duration,
 }
 
 /// The expected effect of deleting a topic.
@@ -109,13 +97,8 @@ impl DeletePreview {
 
 impl fmt::Display for DeletePreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            topic,
-            partitions,
-            entries,
-            pending,
-            ..
-        } = self;
+        let (topic, partitions) = (&self.topic, self.partitions);
+        let (entries, pending) = (self.entries, self.pending);
         write!(
             f,
             "delete {topic}  {partitions} partitions, {entries} entries, {pending} pending, {} keys",
@@ -137,16 +120,6 @@ impl fmt::Display for DeletePreview {
     }
 }
 
-struct TopicInventory {
-    layout: StoredLayout,
-    /// Key counts by kind.
-    keys: BTreeMap<KeyKind, u64>,
-    entries: u64,
-    pending: u64,
-    alive: Vec<String>,
-    unprocessed: Vec<String>,
-}
-
 impl DeleteTopic {
     /// Also deletes the dead letters of all consumers. They are kept by default.
     pub fn dead_letters(mut self) -> Self {
@@ -155,15 +128,15 @@ impl DeleteTopic {
     }
 
     /// Deletes the topic even if it is in use or has [unprocessed](DeletePreview::unprocessed) messages.
-    /// Who reads it makes it anew, or fails.
+    /// Running consumers then recreate the topic or fail.
     pub fn force(mut self) -> Self {
-        self.force = true;
+        self.operation.force = true;
         self
     }
 
     /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.operation.timeout = timeout;
         self
     }
 
@@ -175,28 +148,9 @@ impl DeleteTopic {
     ///
     /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<DeletePreview> {
-        let mut c = self.connect()?;
-        let found = self.inspect(&mut c).map_err(with_operation)?;
-        let (mut deleted, mut kept) = (Vec::new(), Vec::new());
-        for (of, n) in found.keys {
-            let kind = KeyRow::for_kind(of).pattern();
-            let should_delete = self.deletes(of);
-            if should_delete {
-                &mut deleted
-            } else {
-                &mut kept
-            }
-            .push((kind, n));
-        }
-        Ok(DeletePreview {
-            topic: self.topic.clone(),
-            partitions: found.layout.partitions,
-            entries: found.entries,
-            pending: found.pending,
-            deleted,
-            kept,
-            alive: found.alive,
-            unprocessed: found.unprocessed,
+        self.operation.run(OPERATION, |client| {
+            let layout = client.layout()?;
+            self.inspect(client, &layout)
         })
     }
 
@@ -206,26 +160,26 @@ impl DeleteTopic {
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while somebody reads the topic or it has
-    /// unprocessed messages, unless
-    /// [forced](Self::force). After an error some may be deleted. It may be done again.
+    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`] if the topic is in use or
+    /// has unprocessed messages, unless [forced](Self::force). Some keys may already be deleted
+    /// after an error. Safe to retry.
     pub fn apply(&self) -> Result<u64> {
-        let mut c = self.connect()?;
-        let found = self.inspect(&mut c).map_err(with_operation)?;
-        if !self.force && !found.alive.is_empty() {
-            let (topic, alive) = (&self.topic, found.alive.join(", "));
+        self.operation.run(OPERATION, |client| self.delete(client))
+    }
+
+    fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
+        let (topic, layout) = (client.topic, client.layout()?);
+        let found = self.inspect(client, &layout)?;
+        if !self.operation.force && !found.alive.is_empty() {
+            let alive = found.alive.join(", ");
             let message = format!(
                 "topic {topic:?} is in use by {alive}; stop them and retry after their \
                  leases expire, or use `force`"
             );
-            return Err(Error::new(ErrorKind::Argument, "delete a topic", message));
+            return Err(Error::new(ErrorKind::Argument, OPERATION, message));
         }
-        if !self.force {
-            refuse_unprocessed("delete a topic", &self.topic, &found.unprocessed)?;
-        }
-        let deleted = self.delete_keys(&mut c, &found.layout);
-        let n = deleted.map_err(with_operation)?;
-        let topic = &self.topic;
+        unprocessed::require_none(&self.operation, &found.unprocessed)?;
+        let n = self.delete_keys(client, &layout)?;
         log::warn!(
             "topic deleted on request (event=topic_deleted topic={topic} keys={n} entries={})",
             found.entries
@@ -233,210 +187,120 @@ impl DeleteTopic {
         Ok(n)
     }
 
-    fn connect(&self) -> Result<Connection> {
-        check_topic(&self.topic)?;
-        let deadline = Deadline::after(self.timeout);
-        self.shared
-            .connect(&self.topic, deadline)
-            .map_err(with_operation)
-    }
-
     /// Returns whether keys of this kind are deleted with the topic.
-    fn deletes(&self, of: KeyKind) -> bool {
-        let is_letters = matches!(of, KeyKind::DeadLetters | KeyKind::DeadLettersMeta);
-        match KeyRow::for_kind(of).owner {
+    fn deletes(&self, kind: KeyKind) -> bool {
+        let is_dead_letters = matches!(kind, KeyKind::DeadLetters | KeyKind::DeadLettersMeta);
+        match KeyRow::for_kind(kind).owner {
             KeyOwner::Topic | KeyOwner::TopicOrPartition | KeyOwner::Consumer => {
-                self.dead_letters || !is_letters
+                self.dead_letters || !is_dead_letters
             }
             KeyOwner::Prefix | KeyOwner::User => false,
         }
     }
 
-    /// Passes the topic's keys to the callback until it returns `false`. Returns whether the scan
-    /// completed.
-    fn scan_keys(
+    fn inspect(
         &self,
-        c: &mut Connection,
+        client: &mut TopicClient<'_>,
         layout: &StoredLayout,
-        mut visit: impl FnMut(&mut Connection, Vec<(KeyName<'_>, &[u8])>) -> Result<bool>,
-    ) -> Result<bool> {
-        let AdminContext { keys, .. } = &*self.shared;
-        let (prefix, topic) = (escape_glob(keys.prefix()), escape_glob(&self.topic));
-        let together = format!("{prefix}*{{{topic}}}*");
-        let spread = format!("{prefix}*s:{topic}:*");
-        let patterns = [Some(together), (!layout.co_located).then_some(spread)];
-        for pattern in patterns.into_iter().flatten() {
-            let completed = scan(c, &pattern, self.timeout, |c, found| {
-                let ours = |key| parse_topic_key(keys, &self.topic, key).map(|name| (name, key));
-                visit(c, found.iter().filter_map(|key| ours(&**key)).collect())
-            })?;
-            if !completed {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    fn inspect(&self, c: &mut Connection) -> Result<TopicInventory> {
-        let AdminContext { keys, .. } = &*self.shared;
-        let topic = &self.topic;
-        let deadline = || Deadline::after(self.timeout);
-        let layout = self.shared.layout(c, topic, deadline())?;
-        let mut found = TopicInventory {
-            keys: BTreeMap::new(),
-            entries: 0,
-            pending: 0,
-            alive: Vec::new(),
-            unprocessed: Vec::new(),
-            layout,
-        };
-        let mut lease_holders = BTreeSet::new();
-        let mut with_failures = BTreeSet::new();
-        self.scan_keys(c, &found.layout, |_, ours| {
-            for (name, _) in ours {
-                *found.keys.entry(name.kind).or_default() += 1;
-                if matches!(
-                    name.kind,
-                    KeyKind::Retries | KeyKind::RetryQueue | KeyKind::DeadLetters
-                ) {
-                    with_failures.insert(name.consumer.to_owned());
-                }
-                if name.kind == KeyKind::Leases {
-                    lease_holders.insert(name.consumer.to_owned());
-                }
+    ) -> Result<DeletePreview> {
+        let mut key_counts = BTreeMap::<KeyKind, u64>::new();
+        let (mut with_leases, mut with_failures) = (BTreeSet::new(), BTreeSet::new());
+        scan_keys(client, layout, |_, keys| {
+            for (name, _) in keys {
+                *key_counts.entry(name.kind).or_default() += 1;
+                let consumers = match name.kind {
+                    KeyKind::Retries | KeyKind::RetryQueue | KeyKind::DeadLetters => {
+                        &mut with_failures
+                    }
+                    KeyKind::Leases => &mut with_leases,
+                    _ => continue,
+                };
+                consumers.insert(name.consumer.to_owned());
             }
             Ok(true)
         })?;
-        for consumer in &lease_holders {
-            let leases = live_leases(c, keys, topic, consumer, deadline())?;
-            let live_fields = leases.iter().filter(|(field, _)| {
-                field.starts_with(PRESENCE) || field.bytes().all(|b| b.is_ascii_digit())
-            });
-            let members: BTreeSet<&String> = live_fields.map(|(_, value)| value).collect();
-            let labels = members.iter().map(|member| format!("{consumer}: {member}"));
-            found.alive.extend(labels);
+        let (mut alive, mut pending) = (BTreeSet::new(), 0);
+        for consumer in &with_leases {
+            let leases = Leases::load(client, consumer)?;
+            let holders = leases.owners.values().chain(&leases.members);
+            alive.extend(holders.map(|holder| format!("{consumer}: {}", holder.as_str())));
         }
-        let streams = self.shared.streams(topic, &found.layout);
-        for window in streams.chunks(PIPELINE_SIZE) {
-            for stream in StreamInfo::fetch_all(c, window, deadline().remaining())? {
-                found.entries += stream.unwrap_or_default().length();
-            }
-            for (stream, groups) in window.iter().zip(groups_of(c, window, deadline())?) {
-                for group in groups {
-                    found.pending += group.pending;
-                    if group.members > 0 {
-                        found
-                            .alive
-                            .extend(active_members(c, stream, &group, deadline())?);
-                    }
-                }
+        let infos = client.stream_infos(&layout.streams)?;
+        let entries = infos.iter().flatten().map(StreamInfo::length).sum();
+        let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
+        for (stream, groups) in layout.streams.iter().zip(groups) {
+            for group in groups {
+                pending += group.pending;
+                let name = group.display_name();
+                let members = match group.members {
+                    0 => continue,
+                    1..=MAX_LISTED_MEMBERS => active_foreign_members(client, stream, &name)?,
+                    n => vec![format!("{n} members, too many to list")],
+                };
+                alive.extend(members.iter().map(|member| format!("{name}: {member}")));
             }
         }
-        if found.entries > 0 {
-            let unread = self.shared.unread(c, topic, &found.layout, 0, deadline())?;
+        let mut discarded = Vec::new();
+        if entries > 0 {
+            let unread = unprocessed::partitions(client, layout, 0)?;
             if !unread.is_empty() {
-                found.unprocessed.push(format!(
-                    "unprocessed messages in {}",
-                    PartitionList(&unread)
-                ));
+                let list = PartitionList(&unread);
+                discarded.push(format!("unprocessed messages in {list}"));
             }
         }
-        let delayed =
-            self.shared
-                .delayed(c, topic, &streams, found.layout.co_located, deadline())?;
+        let delayed = unprocessed::delayed(client, layout)?;
         if delayed > 0 {
-            found
-                .unprocessed
-                .push(format!("{delayed} delayed messages"));
+            discarded.push(format!("{delayed} delayed messages"));
         }
         for consumer in &with_failures {
-            found.unprocessed.extend(self.shared.failed_messages(
-                c,
-                (topic, consumer),
-                self.dead_letters,
-                deadline(),
-            )?);
+            let admin = &self.operation.admin;
+            let failed = unprocessed::failed_messages(admin, client, consumer, self.dead_letters)?;
+            discarded.extend(failed);
         }
-        found.alive.sort_unstable();
-        found.alive.dedup();
-        Ok(found)
+        let patterns = |deleted| {
+            let kinds = key_counts
+                .iter()
+                .filter(|(kind, _)| self.deletes(**kind) == deleted);
+            kinds
+                .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern(), *n))
+                .collect()
+        };
+        Ok(DeletePreview {
+            topic: client.topic.into(),
+            partitions: layout.partitions,
+            entries,
+            pending,
+            deleted: patterns(true),
+            kept: patterns(false),
+            alive: alive.into_iter().collect(),
+            unprocessed: discarded,
+        })
     }
 
     /// Deletes the metadata last, so that an interrupted deletion can be retried.
-    fn delete_keys(&self, c: &mut Connection, layout: &StoredLayout) -> Result<u64> {
-        let AdminContext { keys, .. } = &*self.shared;
+    fn delete_keys(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
+        let (context, keys, timeout) = (client.context, client.keys, self.operation.timeout);
         let mut n = 0;
-        let completed = self.scan_keys(c, layout, |c, ours| {
-            let should_delete = |of| self.deletes(of) && !matches!(of, KeyKind::TopicMeta);
+        let completed = scan_keys(client, layout, |c, ours| {
+            let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);
             let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));
             let ours: Vec<_> = ours.map(|(_, key)| *key).collect();
             for chunk in ours.chunks(UNLINK_CHUNK) {
-                if !self.shared.report_progress(n) {
+                if !context.report_progress(n) {
                     return Ok(false);
                 }
-                n += unlink(c, chunk, self.timeout)?;
+                let deleted = commands::run_all(c, chunk.iter().map(commands::unlink), timeout)?;
+                n += deleted.iter().sum::<u64>();
             }
-            Ok(self.shared.report_progress(n))
+            Ok(context.report_progress(n))
         })?;
         if !completed {
             return Ok(n);
         }
-        let meta = keys.topic_meta(&self.topic);
-        n += unlink(c, &[meta.as_bytes()], self.timeout)?;
-        let mut cmd = redis::cmd("ZREM");
-        cmd.arg(keys.topics()).arg(&self.topic);
-        self.shared
-            .call_registry(c, &cmd, Deadline::after(self.timeout))?;
+        n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
+        client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
         Ok(n)
     }
-}
-
-impl AdminContext {
-    /// Describes a consumer's outstanding retries and, if requested, its dead letters that were never replayed.
-    pub(super) fn failed_messages(
-        self: &Arc<Self>,
-        c: &mut Connection,
-        (topic, consumer): (&str, &str),
-        dead_letters: bool,
-        deadline: Deadline,
-    ) -> Result<Vec<String>> {
-        let mut found = Vec::new();
-        let mut size =
-            |command, key| c.query::<u64>(redis::cmd(command).arg(key), deadline.remaining());
-        let retries = size("ZCARD", self.keys.retry_queue(topic, consumer))?
-            + size("XLEN", self.keys.retries(topic, consumer))?;
-        if retries > 0 {
-            found.push(format!("{retries} retries of {consumer:?}"));
-        }
-        if dead_letters {
-            let shared = Arc::clone(self);
-            let letters = Admin { shared }.dead_letters(topic, consumer);
-            let count = letters.unreplayed().timeout(deadline.remaining()).count()?;
-            if count > 0 {
-                found.push(format!("{count} unreplayed dead letters of {consumer:?}"));
-            }
-        }
-        Ok(found)
-    }
-}
-
-pub(super) fn refuse_unprocessed(
-    operation: &'static str,
-    topic: &str,
-    unprocessed: &[String],
-) -> Result<()> {
-    if unprocessed.is_empty() {
-        return Ok(());
-    }
-    let message = format!(
-        "this would discard {} (topic={topic}); process them first, or force it",
-        unprocessed.join(", ")
-    );
-    Err(Error::new(ErrorKind::Argument, operation, message))
-}
-
-fn with_operation(e: Error) -> Error {
-    e.with_operation("delete a topic")
 }
 
 /// Parses a key name. Returns `None` if the key does not belong to the topic.
@@ -446,46 +310,28 @@ fn parse_topic_key<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyNam
     (is_topic_key && name.topic == topic).then_some(name)
 }
 
-/// Lists the active group members of other clients. streamlane members are detected by their
-/// leases.
-fn active_members(
-    c: &mut Connection,
-    stream: &str,
-    group: &GroupInfo,
-    deadline: Deadline,
-) -> Result<Vec<String>> {
-    let (name, members) = (String::from_utf8_lossy(&group.name), group.members);
-    if members > MAX_LISTED_MEMBERS {
-        return Ok(vec![format!("{name}: {members} members, too many to list")]);
+/// Passes the topic's keys to the callback until it returns `false`. Returns whether the scan
+/// completed.
+fn scan_keys(
+    client: &mut TopicClient<'_>,
+    layout: &StoredLayout,
+    mut visit: impl FnMut(&mut Connection, Vec<(KeyName<'_>, &[u8])>) -> Result<bool>,
+) -> Result<bool> {
+    let (keys, timeout) = (client.keys, client.timeout());
+    let (prefix, topic) = (escape_glob(keys.prefix()), escape_glob(client.topic));
+    let co_located = format!("{prefix}*{{{topic}}}*");
+    let spread = format!("{prefix}*s:{topic}:*");
+    let patterns = [Some(co_located), (!layout.co_located).then_some(spread)];
+    for pattern in patterns.into_iter().flatten() {
+        let completed = commands::scan(client.connection, &pattern, timeout, |c, found| {
+            let ours = |key| parse_topic_key(keys, client.topic, key).map(|name| (name, key));
+            visit(c, found.iter().filter_map(|key| ours(&**key)).collect())
+        })?;
+        if !completed {
+            return Ok(false);
+        }
     }
-    let members = members_of(c, stream, &name, deadline)?.into_iter();
-    let active = members.filter(|m| m.idle < MAX_MEMBER_IDLE && !is_streamlane_member(&m.name));
-    Ok(active.map(|m| format!("{name}: {}", m.name)).collect())
-}
-
-/// Pipelines one `UNLINK` per key and returns the number of deleted keys.
-fn unlink(c: &mut Connection, keys: &[&[u8]], timeout: Duration) -> Result<u64> {
-    let unlink = |key: &&[u8]| {
-        let mut cmd = redis::cmd("UNLINK");
-        cmd.arg(*key);
-        cmd
-    };
-    let cmds: Vec<_> = keys.iter().map(unlink).collect();
-    let mut n = 0;
-    for reply in c.pipeline(&cmds, timeout)? {
-        n += u64::from(reply? == Value::Int(1));
-    }
-    Ok(n)
-}
-
-impl fmt::Debug for DeleteTopic {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeleteTopic")
-            .field("topic", &self.topic)
-            .field("dead_letters", &self.dead_letters)
-            .field("force", &self.force)
-            .finish_non_exhaustive()
-    }
+    Ok(true)
 }
 
 #[cfg(test)]

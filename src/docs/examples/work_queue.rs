@@ -13,7 +13,9 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{Message, Streams, admin::ReplayTo, config::Delivery, testing::eventually};
+use streamlane::{
+    Message, Streams, admin::dead_letters::ReplayTo, config::Delivery, testing::eventually,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -4,7 +4,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use streamlane::{
-    admin::{Admin, PendingPolicy, ReplayTo, ResetTo, TrimTo},
+    admin::{
+        Admin,
+        dead_letters::ReplayTo,
+        reset::{PendingPolicy, ResetTo},
+        trim::TrimTo,
+    },
     config::{Delivery, StartFrom},
     testing::PrivateServer,
     *,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::{ConsumerInfo, ConsumerKind},
+    admin::consumers::{ConsumerInfo, ConsumerKind},
     config::{Delivery, OnError, Persist, StartFrom},
     testing::PrivateServer,
     *,
@@ -103,7 +103,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
     );
     assert_eq!((c.lag, c.committed), (None, Some(StreamId::MIN)));
     assert!(c.members.is_empty() && c.time_lag.is_some_and(|b| b > HOUR));
-    let all = admin.find_consumers("listed").unwrap();
+    let all = admin.require_complete_scan().consumers("listed").unwrap();
     let c = find(all, "stranger");
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));
     assert_eq!((c.committed, c.lag, c.last_seen), (None, None, None));

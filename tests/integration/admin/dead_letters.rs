@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::{DeadLetter, DeadLetterReason, DeadLetters, ReplayResult},
+    admin::dead_letters::{DeadLetter, DeadLetterReason, DeadLetters, ReplayResult},
     config::TopicSettings,
     consumer::{ConsumerBuilder, HasHandler},
     testing::PrivateServer,

@@ -11,7 +11,8 @@ use std::{
 };
 
 use streamlane::{
-    admin::PendingOrder, config::Delivery, health::PartitionStatus, testing::PrivateServer, *,
+    admin::groups::PendingOrder, config::Delivery, health::PartitionStatus, testing::PrivateServer,
+    *,
 };
 
 use crate::support::*;

@@ -3,7 +3,13 @@
 use std::{collections::BTreeSet, env, fs, time::Duration};
 
 use streamlane::{
-    admin::{Admin, ConsumerInfo, ReplayResult, ReplayTo, ResetTo, TrimTo},
+    admin::{
+        Admin,
+        consumers::ConsumerInfo,
+        dead_letters::{ReplayResult, ReplayTo},
+        reset::ResetTo,
+        trim::TrimTo,
+    },
     config::{StartFrom, TopicSettings},
     testing::{PrivateServer, Reply},
     *,
@@ -84,7 +90,10 @@ fn inspect(admin: &Admin) {
     assert_eq!(admin.topics(None, 10).unwrap().topics.len(), 2);
     let names = |found: Vec<ConsumerInfo>| found.iter().map(|c| c.name.clone()).collect::<Vec<_>>();
     assert_eq!(names(admin.consumers("million").unwrap()), ["g", "o"]);
-    assert_eq!(names(admin.find_consumers("million").unwrap()), ["g", "o"]);
+    assert_eq!(
+        names(admin.require_complete_scan().consumers("million").unwrap()),
+        ["g", "o"]
+    );
     assert_eq!(admin.ownership("million", "o").unwrap().owners, [None]);
     admin.progress("million", "o").unwrap();
 

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::{Admin, PayloadState, ResetTo, StoredEntry},
+    admin::{
+        Admin,
+        entries::{PayloadState, StoredEntry},
+        reset::ResetTo,
+    },
     error::ServerErrorKind,
     testing::PrivateServer,
     *,

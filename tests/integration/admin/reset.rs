@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use streamlane::{
-    admin::{PartitionPreview, ResetDirection, ResetPreview, ResetTo},
+    admin::reset::{PartitionPreview, ResetDirection, ResetPreview, ResetTo},
     config::{Persist, StartFrom},
     outbox::Command,
     testing::PrivateServer,

@@ -1,7 +1,7 @@
 //! Admin operations use bounded commands, and reading changes nothing.
 
 use streamlane::{
-    admin::{ReplayTo, ResetTo},
+    admin::{dead_letters::ReplayTo, reset::ResetTo},
     config::{TopicSettings, Trim},
     testing::Reply,
     *,

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use streamlane::{
     ErrorKind, StreamId,
-    admin::{ResetTo, StoredEntry},
+    admin::{entries::StoredEntry, reset::ResetTo},
     testing::{Relay, eventually},
 };
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::{PartitionTrim, TrimTo},
+    admin::trim::{PartitionTrim, TrimTo},
     metrics::TrimReason,
     testing::PrivateServer,
     *,

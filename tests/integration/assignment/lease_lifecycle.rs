@@ -6,7 +6,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::ResetTo,
+    admin::reset::ResetTo,
     consumer::{ConsumerBuilder, LeaseState},
     health::Status,
     testing::{Direction, Fault, Relay},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::ResetTo,
+    admin::reset::ResetTo,
     config::Persist,
     consumer::{ConsumerBuilder, LeaseState},
     health::{Rule, Status},

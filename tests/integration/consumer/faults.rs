@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, thread};
 
 use streamlane::{
-    admin::ProgressState,
+    admin::consumers::ProgressState,
     config::{Delivery, StartFrom},
     consumer::{ConsumerBuilder, LaneState, LeaseState},
     health::{Rule, Status},

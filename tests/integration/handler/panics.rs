@@ -13,7 +13,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::TrimTo,
+    admin::trim::TrimTo,
     config::{Delivery, OnError},
     consumer::LaneState,
     handler::MessageHandler,

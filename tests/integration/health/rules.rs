@@ -10,7 +10,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::ResetTo,
+    admin::reset::ResetTo,
     config::{ConsumerSettings, Delivery, Instances},
     consumer::{Gap, GapCause},
     health::{Health, Rule, Status},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::ReplayTo,
+    admin::dead_letters::ReplayTo,
     config::{ProducerSettings, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},

@@ -12,7 +12,7 @@ use std::{
 
 use serde::Deserialize;
 use streamlane::{
-    admin::{DeadLetterReason, ReplayResult, ReplayTo},
+    admin::dead_letters::{DeadLetterReason, ReplayResult, ReplayTo},
     config::{Delivery, OnError, Persist},
     consumer::LaneState,
     error::ServerErrorKind,

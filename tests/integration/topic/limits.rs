@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::{Admin, AlterTopic, RetentionLimits},
+    admin::{
+        Admin,
+        topics::{AlterTopic, RetentionLimits},
+    },
     config::{Delivery, TopicSettings, Trim},
     idempotency::SourcePosition,
     producer::Record,

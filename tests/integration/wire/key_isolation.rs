@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use streamlane::{
-    admin::ReplayTo,
+    admin::dead_letters::ReplayTo,
     config::{AckDelete, Delivery, TopicSettings},
     *,
 };

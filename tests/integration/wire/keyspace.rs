@@ -8,7 +8,10 @@ use std::{
 };
 
 use streamlane::{
-    admin::{ReplayResult, ReplayTo, ResetTo},
+    admin::{
+        dead_letters::{ReplayResult, ReplayTo},
+        reset::ResetTo,
+    },
     config::{Delivery, TopicSettings},
     idempotency::{ForwardResult, SourcePosition},
     outbox::{AppendResult, Command},

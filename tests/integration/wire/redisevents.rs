@@ -6,7 +6,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::ResetTo,
+    admin::reset::ResetTo,
     config::{AckDelete, Delivery, StartFrom, TopicSettings, Trim},
     testing::{PrivateServer, Reply, eventually},
     *,

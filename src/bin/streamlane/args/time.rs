@@ -6,7 +6,7 @@ use std::{
 };
 
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use streamlane::{StreamId, admin::ResetTo};
+use streamlane::{StreamId, admin::reset::ResetTo};
 
 use crate::clock::now;
 

@@ -1,7 +1,10 @@
 //! `streamlane consumers`: lists and deletes consumers.
 
 use serde_json::json;
-use streamlane::admin::{Admin, ConsumerInfo, ConsumerKind, DeleteConsumerReport};
+use streamlane::admin::{
+    Admin,
+    consumers::{ConsumerInfo, ConsumerKind, DeleteConsumerReport},
+};
 
 use crate::{
     args::GlobalArgs,
@@ -89,7 +92,9 @@ impl Consumers {
 impl List {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let found = if self.all {
-            progress::with_spinner("scanning keys", || admin.find_consumers(&self.topic))?
+            progress::with_spinner("scanning keys", || {
+                admin.require_complete_scan().consumers(&self.topic)
+            })?
         } else {
             admin.consumers(&self.topic)?
         };

@@ -6,8 +6,11 @@ use serde::Serialize;
 use streamlane::{
     StreamId,
     admin::{
-        Admin, DeadLetter, DeadLetterReason, DeadLetters as DeadLetterQuery, ReplayResult,
-        ReplaySummary, ReplayTo,
+        Admin,
+        dead_letters::{
+            DeadLetter, DeadLetterReason, DeadLetters as DeadLetterQuery, ReplayResult,
+            ReplaySummary, ReplayTo,
+        },
     },
 };
 

@@ -1,6 +1,6 @@
 //! `streamlane entry`: shows one stream entry.
 
-use streamlane::{StreamId, admin::PayloadState};
+use streamlane::{StreamId, admin::entries::PayloadState};
 
 use crate::{
     args::GlobalArgs,

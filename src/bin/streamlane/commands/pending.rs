@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use streamlane::{
-    admin::{PendingMessage, PendingOrder},
+    admin::groups::{PendingMessage, PendingOrder},
     health::PartitionStatus,
 };
 

@@ -2,7 +2,10 @@
 
 use serde_json::{Value, json};
 use streamlane::{
-    admin::{Admin, PartitionPreview, PendingPolicy, ResetDirection, ResetPreview},
+    admin::{
+        Admin,
+        reset::{PartitionPreview, PendingPolicy, ResetDirection, ResetPreview},
+    },
     config::StartFrom,
 };
 
@@ -151,7 +154,7 @@ impl Reset {
         )))
     }
 
-    fn build(&self, admin: &Admin, global: &GlobalArgs) -> streamlane::admin::Reset {
+    fn build(&self, admin: &Admin, global: &GlobalArgs) -> streamlane::admin::reset::Reset {
         let mut reset = admin
             .reset(&self.topic, &self.consumer, self.to.into())
             .timeout(global.timeout)

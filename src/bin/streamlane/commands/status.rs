@@ -3,7 +3,10 @@
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use streamlane::admin::{Admin, ConsumerProgress, PartitionProgress, ProgressState};
+use streamlane::admin::{
+    Admin,
+    consumers::{ConsumerProgress, PartitionProgress, ProgressState},
+};
 
 use super::topics;
 use crate::{

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use streamlane::admin::{Admin, ResetTo, StoredEntry, Tail as TailReader};
+use streamlane::admin::{
+    Admin,
+    entries::{StoredEntry, Tail as TailReader},
+    reset::ResetTo,
+};
 
 use crate::{
     args::{GlobalArgs, parse_header, time::PositionArg},

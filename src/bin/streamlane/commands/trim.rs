@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use streamlane::admin::{PartitionTrim, TrimTo};
+use streamlane::admin::trim::{PartitionTrim, TrimTo};
 
 use crate::{
     args::{GlobalArgs, time::parse_duration},

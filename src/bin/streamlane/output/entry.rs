@@ -1,7 +1,7 @@
 //! Formats stream entries as text and JSON.
 
 use serde_json::{Value, json};
-use streamlane::admin::{PayloadState, StoredEntry};
+use streamlane::admin::entries::{PayloadState, StoredEntry};
 
 use crate::output::{
     format::{escape, format_time},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::DeadLetterReason,
+    admin::dead_letters::DeadLetterReason,
     config::{Delivery, StartFrom},
     idempotency::SourcePosition,
     producer::Record,

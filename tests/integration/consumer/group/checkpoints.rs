@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use streamlane::{admin::ResetTo, config::Delivery, testing::PrivateServer, *};
+use streamlane::{admin::reset::ResetTo, config::Delivery, testing::PrivateServer, *};
 
 use crate::support::{queue::*, *};
 

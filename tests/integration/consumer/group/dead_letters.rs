@@ -3,7 +3,7 @@
 use std::thread;
 
 use streamlane::{
-    admin::{DeadLetterReason, ReplayTo},
+    admin::dead_letters::{DeadLetterReason, ReplayTo},
     *,
 };
 

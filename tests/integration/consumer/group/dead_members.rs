@@ -9,7 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{admin::DeadLetterReason, config::Delivery, testing::PrivateServer, *};
+use streamlane::{
+    admin::dead_letters::DeadLetterReason, config::Delivery, testing::PrivateServer, *,
+};
 
 use super::child::ChildConfig;
 use crate::support::{queue::*, *};

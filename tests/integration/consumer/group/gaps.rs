@@ -7,7 +7,10 @@ use std::{
 };
 
 use streamlane::{
-    admin::{PendingPolicy, ProgressState, ResetTo},
+    admin::{
+        consumers::ProgressState,
+        reset::{PendingPolicy, ResetTo},
+    },
     consumer::{ConsumerBuilder, Gap, GapCause},
     health::{PartitionStatus, Rule},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},

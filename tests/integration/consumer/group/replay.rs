@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use streamlane::{
-    admin::{ReplayResult, ReplayTo},
+    admin::dead_letters::{ReplayResult, ReplayTo},
     error::ServerErrorKind,
     *,
 };

@@ -10,7 +10,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::{PendingPolicy, ResetDirection, ResetTo},
+    admin::reset::{PendingPolicy, ResetDirection, ResetTo},
     config::Delivery,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::{DeadLetterReason, ReplayResult, ReplayTo},
+    admin::dead_letters::{DeadLetterReason, ReplayResult, ReplayTo},
     config::{Delivery, OnError, TopicSettings, Trim},
     health::PartitionStatus,
     testing::{PrivateServer, Reply, eventually},

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, thread, time::Instant};
 
 use streamlane::{
-    admin::{DeadLetter, DeadLetterReason, ReplayTo},
+    admin::dead_letters::{DeadLetter, DeadLetterReason, ReplayTo},
     testing::{PrivateServer, Reply},
     *,
 };

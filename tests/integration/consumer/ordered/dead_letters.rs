@@ -9,7 +9,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::{DeadLetter, DeadLetterReason},
+    admin::dead_letters::{DeadLetter, DeadLetterReason},
     config::{ConsumerSettings, OnError, Persist, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::DeadLetterReason,
+    admin::dead_letters::DeadLetterReason,
     config::{OnError, Persist, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,

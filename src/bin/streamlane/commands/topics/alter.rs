@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use serde_json::json;
 use streamlane::{
-    admin::{Admin, AlterTopic, RetentionLimits},
+    admin::{
+        Admin,
+        topics::{AlterTopic, RetentionLimits},
+    },
     config::Trim,
 };
 

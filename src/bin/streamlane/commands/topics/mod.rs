@@ -4,7 +4,7 @@ mod alter;
 
 use serde_json::json;
 use streamlane::{
-    admin::{Admin, TopicDescription},
+    admin::{Admin, topics::TopicDescription},
     config::TopicSettings,
 };
 
@@ -276,7 +276,7 @@ impl Delete {
 }
 
 fn to_json(t: &TopicDescription) -> serde_json::Value {
-    let partition = |p: &streamlane::admin::PartitionDescription| {
+    let partition = |p: &streamlane::admin::topics::PartitionDescription| {
         json!({
             "partition": p.partition,
             "key": p.key,
@@ -289,7 +289,7 @@ fn to_json(t: &TopicDescription) -> serde_json::Value {
             "memory": p.memory,
         })
     };
-    let consumer = |c: &streamlane::admin::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
+    let consumer = |c: &streamlane::admin::topics::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
     json!({
         "topic": t.topic,
         "has_metadata": t.has_metadata,

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::SystemTime};
 
-use streamlane::admin::ConsumerProgress;
+use streamlane::admin::consumers::ConsumerProgress;
 
 const MAX_SAMPLES: usize = 120;
 

@@ -11,7 +11,7 @@ use std::{
 
 use ratatui::crossterm::event;
 use streamlane::{
-    admin::{Admin, ConsumerProgress},
+    admin::{Admin, consumers::ConsumerProgress},
     testing::now_ns,
 };
 

@@ -13,7 +13,7 @@ use ratatui::{
     text::{Line, Text},
     widgets::{Row, Table},
 };
-use streamlane::admin::{ConsumerProgress, PartitionProgress, ProgressState};
+use streamlane::admin::consumers::{ConsumerProgress, PartitionProgress, ProgressState};
 
 use super::history::Rates;
 use crate::commands::status::{lag, owner, state_name, summary};

@@ -1,0 +1,252 @@
+//! Deletes the stored state of a consumer.
+
+use std::{fmt, time::Duration};
+
+use crate::{
+    admin::{
+        Admin,
+        client::TopicClient,
+        members::{Leases, active_foreign_members},
+        operation::Operation,
+        unprocessed,
+    },
+    commands,
+    error::{Error, ErrorKind, Result},
+    runtime::log,
+    wire::StreamId,
+};
+
+/// Pending entries per `XACK`.
+const ACK_CHUNK: usize = 500;
+
+impl Admin {
+    /// Returns a builder that deletes the stored state of an unused consumer.
+    ///
+    /// Call [`preview`](DeleteConsumer::preview) or [`apply`](DeleteConsumer::apply) to run it.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let delete_consumer = streams.admin().delete_consumer("orders", "old-billing");
+    /// println!("{}", delete_consumer.preview()?);
+    /// delete_consumer.apply()?; // the consumer no longer holds back retention
+    /// # Ok(()) }
+    /// ```
+    pub fn delete_consumer(
+        &self,
+        topic: impl Into<String>,
+        consumer: impl Into<String>,
+    ) -> DeleteConsumer {
+        DeleteConsumer {
+            operation: Operation::new(self, topic).with_consumer(consumer),
+            dead_letters: false,
+        }
+    }
+}
+
+/// A builder that deletes a consumer, created by [`Admin::delete_consumer`].
+///
+/// Deletes the consumer's positions and their metadata, leases, consumer groups with their pending
+/// entries, scheduled retries and registry entry. Dead letters are kept unless
+/// [`with_dead_letters`](Self::with_dead_letters) is set. A consumer that later uses the same name
+/// starts as a new consumer.
+#[derive(Clone, Debug)]
+#[must_use = "this builder does nothing until `preview` or `apply` is called"]
+pub struct DeleteConsumer {
+    operation: Operation,
+    dead_letters: bool,
+}
+
+/// The state that deleting a consumer removes, or would remove.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct DeleteConsumerReport {
+    /// Live instances, and group members that were active in the last minute. These prevent
+    /// deletion unless it is forced.
+    pub alive: Vec<String>,
+    /// The keys to delete.
+    pub keys: Vec<String>,
+    /// The partitions in which the consumer has a group.
+    pub groups: Vec<u32>,
+    /// The number of pending messages in those groups.
+    pub pending: u64,
+    /// The number of messages scheduled for retry.
+    pub scheduled_retries: u64,
+    /// The number of dead letters. They are kept by default.
+    pub dead_letters: u64,
+    /// Describes the unprocessed messages that are discarded: pending messages, retries, and dead letters that were
+    /// never replayed. Any of them requires [`force`](DeleteConsumer::force). Unread messages stay in the topic.
+    pub unprocessed: Vec<String>,
+    /// Whether the consumer is in the topic's consumer registry.
+    pub registered: bool,
+}
+
+impl DeleteConsumerReport {
+    /// Returns `true` if there is nothing to delete.
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.groups.is_empty() && !self.registered
+    }
+}
+
+impl fmt::Display for DeleteConsumerReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_empty() {
+            return f.write_str("no stored state");
+        }
+        let (pending, waiting) = (self.pending, self.scheduled_retries);
+        let dead_letters = self.dead_letters;
+        for key in &self.keys {
+            writeln!(f, "key {key}")?;
+        }
+        writeln!(f, "groups in {} partitions", self.groups.len())?;
+        write!(
+            f,
+            "{pending} pending messages, {waiting} scheduled retries, {dead_letters} dead \
+             letters"
+        )?;
+        if !self.alive.is_empty() {
+            write!(f, "\nactive members: {}", self.alive.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+impl DeleteConsumer {
+    /// Also deletes the consumer's dead letters.
+    pub fn with_dead_letters(mut self) -> Self {
+        self.dead_letters = true;
+        self
+    }
+
+    /// Proceeds even if the consumer is running or [unprocessed](DeleteConsumerReport::unprocessed) messages are discarded.
+    /// A running consumer stores its progress again at its next commit.
+    pub fn force(mut self) -> Self {
+        self.operation.force = true;
+        self
+    }
+
+    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.operation.timeout = timeout;
+        self
+    }
+
+    /// Reports the state that would be deleted, without deleting it. Blocks for at most the
+    /// timeout.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
+    pub fn preview(&self) -> Result<DeleteConsumerReport> {
+        self.operation.run("preview consumer deletion", |client| {
+            let streams = client.streams()?;
+            self.inspect(client, &streams)
+        })
+    }
+
+    /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`] if the consumer is running
+    /// or has [unprocessed](DeleteConsumerReport::unprocessed) messages, unless forced. Some state
+    /// may already be deleted after other errors. Safe to retry.
+    pub fn apply(&self) -> Result<DeleteConsumerReport> {
+        let (operation, consumer) = (&self.operation, self.operation.consumer());
+        operation.run("delete consumer", |client| {
+            let streams = client.streams()?;
+            let found = self.inspect(client, &streams)?;
+            if !self.operation.force && !found.alive.is_empty() {
+                let message = format!(
+                    "consumer has active members: {} ({operation}); stop them and retry after \
+                     their leases expire, or use `force`",
+                    found.alive.join(", ")
+                );
+                return Err(Error::new(ErrorKind::Argument, "delete consumer", message));
+            }
+            unprocessed::require_none(operation, &found.unprocessed)?;
+            for partition in &found.groups {
+                destroy_group(client, &streams[*partition as usize], consumer)?;
+            }
+            if !found.keys.is_empty() {
+                client.run(&commands::unlink(&found.keys))?;
+            }
+            // Unregister last, so that a partly deleted consumer is still listed.
+            let registry = client.keys.consumers(client.topic);
+            client.run(&commands::hdel(registry, consumer))?;
+            log::warn!("consumer deleted on request (event=consumer_deleted {operation})");
+            Ok(found)
+        })
+    }
+
+    fn inspect(
+        &self,
+        client: &mut TopicClient<'_>,
+        streams: &[String],
+    ) -> Result<DeleteConsumerReport> {
+        let (keys, topic, name) = (client.keys, client.topic, self.operation.consumer());
+        let members = Leases::load(client, name)?.members;
+        let mut alive: Vec<_> = members.iter().map(|m| m.as_str().to_owned()).collect();
+        let (mut groups, mut pending) = (Vec::new(), 0);
+        for ((partition, stream), group) in (0..).zip(streams).zip(client.group(streams, name)?) {
+            let Some(group) = group else { continue };
+            groups.push(partition);
+            pending += group.pending;
+            let mut members = active_foreign_members(client, stream, name)?;
+            members.retain(|member| !alive.contains(member));
+            alive.extend(members);
+        }
+        let sizes = [
+            commands::xlen(keys.dead_letters(topic, name)),
+            commands::zcard(keys.retry_queue(topic, name)),
+        ];
+        let sizes = commands::run_each(client.connection, sizes, client.deadline())?;
+        let [dead_letters, scheduled_retries] = [0, 1].map(|i| *sizes[i].as_ref().unwrap_or(&0));
+        let admin = &self.operation.admin;
+        let mut discarded = unprocessed::failed_messages(admin, client, name, self.dead_letters)?;
+        if pending > 0 {
+            discarded.insert(0, format!("{pending} pending messages"));
+        }
+        let mut own = vec![
+            keys.positions(topic, name),
+            keys.positions_meta(topic, name),
+            keys.ownership(topic, name),
+            keys.expiries(topic, name),
+            keys.retries(topic, name),
+            keys.retry_queue(topic, name),
+            keys.retry_items(topic, name),
+        ];
+        if self.dead_letters {
+            own.push(keys.dead_letters(topic, name));
+            own.push(keys.dead_letters_meta(topic, name));
+        }
+        let mut exists = client.run_all(&own, commands::exists)?.into_iter();
+        own.retain(|_| exists.next() == Some(true));
+        Ok(DeleteConsumerReport {
+            alive,
+            keys: own,
+            groups,
+            pending,
+            scheduled_retries,
+            dead_letters,
+            unprocessed: discarded,
+            registered: client.registered()?.contains_key(name),
+        })
+    }
+}
+
+/// Destroys a group. Acknowledges its pending entries in chunks first, because freeing them all at
+/// once could block the server.
+fn destroy_group(client: &mut TopicClient<'_>, stream: &str, group: &str) -> Result<()> {
+    let all = (StreamId::MIN, StreamId::MAX);
+    let pending = commands::xpending(stream, group, all, ACK_CHUNK, None).allow_missing();
+    loop {
+        let ids: Vec<_> = client.run(&pending)?.iter().map(|entry| entry.id).collect();
+        if !ids.is_empty() {
+            client.run(&commands::xack(stream, group, &ids))?;
+        }
+        if ids.len() < ACK_CHUNK {
+            return client.run(&commands::xgroup_destroy(stream, group).allow_missing());
+        }
+    }
+}

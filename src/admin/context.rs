@@ -1,0 +1,73 @@
+//! The state that all admin calls share, and the connections they open.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    commands,
+    config::Settings,
+    error::Result,
+    metrics::{DeadLetterStats, TrimCounters},
+    net::{Connection, Target},
+    runtime::Deadline,
+    wire::{Keys, slot_of},
+};
+
+#[derive(Clone)]
+pub(super) struct AdminContext {
+    /// The server that holds the topic registry.
+    pub(super) target: Arc<Target>,
+    pub(super) keys: Keys,
+    pub(super) settings: Settings,
+    pub(super) client_name: String,
+    pub(super) trims: Arc<TrimCounters>,
+    /// Counters of replayed and deleted dead letters.
+    pub(super) dead_letters: Arc<DeadLetterStats>,
+    /// Whether external payloads are fetched with their entries.
+    pub(super) fetch_payloads: bool,
+    /// Whether an incomplete scan for consumers is an error.
+    pub(super) require_complete_scan: bool,
+    /// The callback set by `on_progress`.
+    pub(super) on_progress: Option<Arc<ProgressCallback>>,
+}
+
+type ProgressCallback = dyn Fn(u64) -> bool + Send + Sync;
+
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl AdminContext {
+    /// Reports progress. Returns `false` if the operation is cancelled.
+    pub(super) fn report_progress(&self, done: u64) -> bool {
+        self.on_progress
+            .as_ref()
+            .is_none_or(|callback| callback(done))
+    }
+
+    /// Connects to the server that holds a topic.
+    pub(super) fn connect(&self, topic: &str, deadline: Deadline) -> Result<Connection> {
+        self.connect_for_key(self.keys.topic_meta(topic).as_bytes(), deadline)
+    }
+
+    /// Connects to the server that holds a key. In a cluster, probes with `EXISTS` because the slot
+    /// may have moved.
+    pub(super) fn connect_for_key(&self, key: &[u8], deadline: Deadline) -> Result<Connection> {
+        let target = self.target.for_slot(slot_of(key));
+        target.follow_redirects(deadline, || {
+            let mut c = self.connect_to(&target, deadline)?;
+            let probe = commands::exists(key);
+            match c.is_in_cluster().then(|| probe.run(&mut c, deadline)) {
+                Some(Err(e)) if e.server_code() == Some("MOVED") => Err(e),
+                _ => Ok(c),
+            }
+        })
+    }
+
+    /// Connects to the server that holds the topic registry.
+    pub(super) fn connect_to_registry(&self, deadline: Deadline) -> Result<Connection> {
+        self.connect_for_key(self.keys.topics().as_bytes(), deadline)
+    }
+
+    pub(super) fn connect_to(&self, target: &Target, deadline: Deadline) -> Result<Connection> {
+        let timeout = deadline.remaining().min(self.settings.connect_timeout);
+        Connection::dial(target, &self.client_name, None, timeout)
+    }
+}

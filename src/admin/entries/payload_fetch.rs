@@ -1,0 +1,186 @@
+//! The state of one external payload (`ClaimCheck`) that is fetched in chunks.
+
+use std::{fmt, time::Duration};
+
+use crate::{
+    commands::{self, Request},
+    error::{Error, Result, ServerErrorKind},
+    net::Connection,
+    wire::PayloadRef,
+};
+
+/// Pages omit payloads larger than this.
+const MAX_PAGED_PAYLOAD: usize = 1 << 20;
+
+/// Bytes requested per round trip.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The state of an externally stored message body (`ClaimCheck`).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum PayloadState {
+    /// The payload was fetched.
+    Fetched,
+    /// The payload was not fetched. Contains its size in bytes.
+    ///
+    /// Either it exceeds 1 MiB and must be read with [`Admin::entry`](crate::admin::Admin::entry), or
+    /// [`Admin::without_payloads`](crate::admin::Admin::without_payloads) was used. In the second case its existence was not checked.
+    NotFetched(usize),
+    /// The payload expired (`PayloadTtlSeconds`), was deleted or was overwritten. Contains its
+    /// original size in bytes.
+    Missing(usize),
+}
+
+impl fmt::Display for PayloadState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fetched => f.write_str("stored externally"),
+            Self::NotFetched(n) => write!(f, "{n} bytes, stored externally, not fetched"),
+            Self::Missing(n) => {
+                write!(
+                    f,
+                    "missing: {n} bytes, stored externally, expired or deleted"
+                )
+            }
+        }
+    }
+}
+
+/// An external payload, possibly only partly fetched.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct PayloadFetch {
+    key: Vec<u8>,
+    /// The expected size in bytes. Never zero.
+    len: usize,
+    /// The bytes fetched so far. `None` if the key is missing or has the wrong type or length.
+    fetched: Option<Vec<u8>>,
+}
+
+impl PayloadFetch {
+    /// `prefix` is the key prefix of the topic's payloads.
+    pub(super) fn new(prefix: &str, reference: PayloadRef) -> Self {
+        Self {
+            key: [prefix.as_bytes(), reference.id()].concat(),
+            len: reference.len(),
+            fetched: Some(Vec::new()),
+        }
+    }
+
+    pub(super) fn state(&self) -> PayloadState {
+        match &self.fetched {
+            None => PayloadState::Missing(self.len),
+            Some(bytes) if bytes.len() == self.len => PayloadState::Fetched,
+            Some(_) => PayloadState::NotFetched(self.len),
+        }
+    }
+
+    pub(super) fn body(&self) -> Option<&[u8]> {
+        let fetched = self.fetched.as_deref();
+        fetched.filter(|_| self.state() == PayloadState::Fetched)
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    /// Returns the size if the payload is unfetched and small enough to include in a page.
+    pub(super) fn paged_len(&self) -> Option<usize> {
+        (self.is_unfetched() && self.len <= MAX_PAGED_PAYLOAD).then_some(self.len)
+    }
+
+    pub(super) fn is_unfetched(&self) -> bool {
+        matches!(self.state(), PayloadState::NotFetched(_))
+    }
+
+    /// Returns the offset and length of the next chunk.
+    fn next_chunk(&self) -> (usize, usize) {
+        let from = self.fetched.as_ref().map_or(0, Vec::len);
+        (from, (self.len - from).min(CHUNK_BYTES))
+    }
+
+    fn next_command(&self) -> Request<Vec<u8>> {
+        let (from, n) = self.next_chunk();
+        self.range(from, n)
+    }
+
+    /// Builds a `GETRANGE`. The last chunk requests one extra byte to detect an oversized value.
+    fn range(&self, from: usize, n: usize) -> Request<Vec<u8>> {
+        let is_last = from + n == self.len;
+        commands::getrange(&self.key, from, from + n - usize::from(!is_last))
+    }
+
+    fn append_reply(&mut self, reply: Result<Vec<u8>>) -> Result<()> {
+        let (_, n) = self.next_chunk();
+        let next_chunk = self.bytes_of(reply, n)?;
+        match (next_chunk, &mut self.fetched) {
+            (Some(next_chunk), Some(fetched)) => fetched.extend_from_slice(&next_chunk),
+            _ => self.fetched = None,
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes of the reply if it has the expected length.
+    fn bytes_of(&self, reply: Result<Vec<u8>>, n: usize) -> Result<Option<Vec<u8>>> {
+        match reply {
+            Ok(bytes) if bytes.len() == n => Ok(Some(bytes)),
+            Err(e) if e.server_code() != Some("WRONGTYPE") => {
+                Err(with_acl_hint(e).with_key(&self.key))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+#[cold]
+fn with_acl_hint(e: Error) -> Error {
+    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
+        return e;
+    }
+    let message = format!(
+        "{}; reading external payloads requires ACL SETUSER <user> +getrange",
+        e.message()
+    );
+    e.with_message(message)
+}
+
+/// Fetches the payloads, about 1 MiB per round trip.
+pub(super) fn fetch(
+    c: &mut Connection,
+    mut left: Vec<&mut PayloadFetch>,
+    timeout: Duration,
+) -> Result<()> {
+    while !left.is_empty() {
+        let (mut cmds, mut bytes) = (Vec::new(), 0);
+        for payload in &left {
+            bytes += payload.next_chunk().1;
+            if bytes > CHUNK_BYTES && !cmds.is_empty() {
+                break;
+            }
+            cmds.push(payload.next_command());
+        }
+        let replies = commands::run_each(c, cmds, timeout)?;
+        for (payload, reply) in left.iter_mut().zip(replies) {
+            payload.append_reply(reply)?;
+        }
+        left.retain(|payload| payload.is_unfetched());
+    }
+    Ok(())
+}
+
+/// Checks that each payload exists by reading its last byte.
+pub(super) fn check_exist(
+    c: &mut Connection,
+    payloads: Vec<&mut PayloadFetch>,
+    timeout: Duration,
+) -> Result<()> {
+    let cmds: Vec<_> = payloads.iter().map(|p| p.range(p.len - 1, 1)).collect();
+    for (payload, reply) in payloads
+        .into_iter()
+        .zip(commands::run_each(c, cmds, timeout)?)
+    {
+        if payload.bytes_of(reply, 1)?.is_none() {
+            payload.fetched = None;
+        }
+    }
+    Ok(())
+}

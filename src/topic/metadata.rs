@@ -1,0 +1,64 @@
+//! Identifies a topic, and reads its metadata and the positions of its consumers.
+
+use std::ops::Range;
+
+use crate::{
+    commands::{self, Request},
+    config::TopicSettings,
+    wire::{Keys, PositionValue, StreamId, topic::TopicRecord},
+};
+
+pub(crate) const MAX_PARTITIONS: u32 = 65_536;
+
+/// The stream key of each partition of a topic.
+pub(crate) type StreamKeys = Vec<Box<[u8]>>;
+
+/// The kind of client that opens a topic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ClientRole<'a> {
+    /// Routes by key, so its partitioner must match the topic's.
+    Publisher,
+    /// The named consumer. Accepts any partitioner.
+    Consumer(&'a str),
+    /// An admin client. Accepts any partitioner.
+    Operator,
+}
+
+/// A topic's name, key layout and local settings.
+#[derive(Clone, Copy)]
+pub(crate) struct TopicRef<'a> {
+    pub(crate) keys: &'a Keys,
+    pub(crate) name: &'a str,
+    pub(crate) settings: &'a TopicSettings,
+}
+
+impl<'a> TopicRef<'a> {
+    pub(crate) fn new(keys: &'a Keys, name: &'a str, settings: &'a TopicSettings) -> Self {
+        Self {
+            keys,
+            name,
+            settings,
+        }
+    }
+
+    pub(crate) fn streams(&self, partitions: Range<u32>) -> StreamKeys {
+        let co_located = self.settings.co_locate_partitions;
+        partitions
+            .map(|p| {
+                let key = self.keys.stream(self.name, p, co_located);
+                key.into_bytes().into()
+            })
+            .collect()
+    }
+}
+
+pub(crate) fn read_metadata(keys: &Keys, topic: &str) -> Request<TopicRecord> {
+    commands::hmget(keys.topic_meta(topic), TopicRecord::FIELDS)
+        .map(|values| TopicRecord::parse([0, 1, 2].map(|i| values[i].as_deref())))
+}
+
+/// Reads a position hash. Missing and invalid positions are `None`.
+pub(crate) fn read_positions(key: &[u8], partitions: Range<u32>) -> Request<Vec<Option<StreamId>>> {
+    let parse = |value: Option<Vec<u8>>| Some(PositionValue::parse(&value?)?.id);
+    commands::hmget(key, partitions).map(move |values| values.into_iter().map(parse).collect())
+}
