@@ -8,11 +8,13 @@
 //! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the
 //!   Redis command reference.
 //! - `xinfo`: `XINFO GROUPS` and `XINFO CONSUMERS`. `stream_info`: `XINFO STREAM`.
+//! - `lock`: a single-key lock for background workers.
 //! - `scan`, `xtrim`: `SCAN` and `XTRIM`, in steps that do not block the server.
 
 mod group;
 mod hash;
 mod keys;
+pub(crate) mod lock;
 mod request;
 mod scan;
 mod server;

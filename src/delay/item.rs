@@ -13,17 +13,17 @@ pub(crate) struct ItemTrim {
     pub(crate) max_len: u64,
 }
 
-/// Writes the item header for stream `target` (0-based). Call [`text`] twice for each of the
+/// Writes the item header for stream `target` (0-based). Call [`write_string`] twice for each of the
 /// `pairs` fields afterwards.
-pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, trimmed: ItemTrim, pairs: usize) {
+pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, trim: ItemTrim, pairs: usize) {
     write_array_header(out, 3 + 2 * pairs);
     write_string(out, (u64::from(target) + 1).to_string().as_bytes());
-    match trimmed.mode {
+    match trim.mode {
         Trim::None => write_string(out, b""),
-        Trim::Approx | Trim::Exact => write_string(out, trimmed.max_len.to_string().as_bytes()),
+        Trim::Approx | Trim::Exact => write_string(out, trim.max_len.to_string().as_bytes()),
     }
-    let exactly = trimmed.mode == Trim::Exact;
-    write_string(out, if exactly { b"=" } else { b"~" });
+    let is_exact = trim.mode == Trim::Exact;
+    write_string(out, if is_exact { b"=" } else { b"~" });
 }
 
 /// Appends a binary-safe string.

@@ -1,28 +1,25 @@
 //! The scheduler thread, which publishes due messages for all topics in use.
 //!
-//! An expiring lease selects one process per delay queue. Publishing is a single script, so
-//! overlapping lease holders are harmless. An empty queue costs about one `EXISTS` per second.
+//! An expiring lock selects one process per delay queue. Publishing is a single script, so
+//! overlapping lock holders are harmless. An empty queue costs about one `EXISTS` per second.
 
 use std::{
-    iter, mem,
+    fmt, iter, mem,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use redis::{Value, cmd};
-
-use super::{
-    DelayQueue, DelayQueueKeys, LEASE_TTL, PublishDueResult,
-    handle::{ADDED, GRACE, ScheduledTopic, SchedulerShared},
-};
+use super::queue::{DelayQueue, DelayQueueKeys, LEASE_TTL, PublishDueResult};
 use crate::{
+    commands::{self, lock, run_each},
+    config::TopicSettings,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::{PublishCounter, PublishCountsByTopic},
-    net::{Connection, ConnectionPool, ShortReplyReader},
+    net::{Connection, ConnectionPool, Interrupt, ShortReplyReader, Target, Worker},
     resp,
-    runtime::{Deadline, LogThrottle, clock, jittered, log},
-    scripts::{PUBLISH_DUE, RELEASE_LOCK, with_eval_fallback},
-    topic::{MAX_PARTITIONS, StreamKeys, TopicRef},
+    runtime::{Deadline, LogThrottle, clock, jittered, log, random},
+    scripts::PUBLISH_DUE,
+    topic::{ActiveTopic, ActiveTopics, MAX_PARTITIONS, PartitionCount, StreamKeys, TopicRef},
     wire::{
         Keys,
         topic::{TopicRecord, field},
@@ -32,16 +29,102 @@ use crate::{
 /// Poll interval before jitter.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
-/// The lease is acquired when an item is due within this time. Must exceed the poll interval.
-const LEASE_HORIZON: Duration = Duration::from_secs(2);
+/// The lock is acquired when an item is due within this time. Must exceed the poll interval.
+const LOCK_HORIZON: Duration = Duration::from_secs(2);
 
 /// How long a queue is skipped after a `NOPERM` error.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
 
-/// ACL permissions for polling and leasing, in addition to those of [`PUBLISH_DUE`].
+/// ACL permissions for polling and locking, in addition to those of [`PUBLISH_DUE`].
 const SCHEDULER_PERMISSIONS: &str = "+exists +get +set +pexpire +del";
 
-pub(super) struct Scheduler {
+/// Interrupt bit: a new message is due earlier than the scheduler expects.
+const ADDED: u32 = 1 << 1;
+
+/// Time the scheduler gets to shut down before its connections are closed.
+const GRACE: Duration = Duration::from_millis(300);
+
+pub(crate) struct SchedulerConfig {
+    pub(crate) target: Arc<Target>,
+    pub(crate) keys: Keys,
+    pub(crate) client_name: String,
+    pub(crate) timeout: Duration,
+    pub(crate) counts: Arc<PublishCountsByTopic>,
+}
+
+/// Handle to the thread that publishes delayed messages. Dropping it stops the thread.
+pub(crate) struct SchedulerHandle {
+    shared: Arc<SchedulerShared>,
+    thread: Worker,
+}
+
+struct SchedulerShared {
+    config: SchedulerConfig,
+    /// Identifies this scheduler in locks and item IDs (16 hex digits).
+    token: String,
+    interrupt: Arc<Interrupt>,
+    topics: ActiveTopics,
+}
+
+impl SchedulerHandle {
+    pub(crate) fn new(config: SchedulerConfig) -> Self {
+        let token = hex::encode(random::bytes::<8>());
+        let interrupt = Arc::<Interrupt>::default();
+        Self {
+            thread: Worker::new(Arc::clone(&interrupt), GRACE),
+            shared: Arc::new(SchedulerShared {
+                config,
+                token,
+                interrupt,
+                topics: ActiveTopics::default(),
+            }),
+        }
+    }
+
+    pub(crate) fn token(&self) -> &str {
+        &self.shared.token
+    }
+
+    /// Publishes the topic's delayed messages for as long as `partitions` is alive.
+    pub(crate) fn watch(
+        &self,
+        name: &str,
+        settings: &TopicSettings,
+        partitions: &Arc<PartitionCount>,
+    ) {
+        let (config, topics) = (&self.shared.config, &self.shared.topics);
+        let server = config.target.for_slot(config.keys.slot(name));
+        if topics.insert(name, server, settings, partitions) {
+            let consequence = "this process will not publish delayed messages";
+            self.thread.start("delays", consequence, || {
+                let mut scheduler = Scheduler {
+                    shared: Arc::clone(&self.shared),
+                    watched: Vec::new(),
+                    commands: Vec::new(),
+                    reader: ShortReplyReader::default(),
+                    log_throttle: LogThrottle::default(),
+                };
+                move || scheduler.run()
+            });
+        }
+    }
+
+    /// Makes the scheduler poll immediately.
+    pub(crate) fn wake(&self) {
+        self.shared.interrupt.set(ADDED);
+    }
+}
+
+impl fmt::Debug for SchedulerHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SchedulerHandle")
+            .field("token", &self.shared.token)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The state of the scheduler thread.
+struct Scheduler {
     shared: Arc<SchedulerShared>,
     watched: Vec<WatchedTopic>,
     commands: Vec<u8>,
@@ -51,21 +134,23 @@ pub(super) struct Scheduler {
 
 /// A topic and its delay queues: one if partitions are co-located, otherwise one per partition.
 struct WatchedTopic {
-    topic: Arc<ScheduledTopic>,
+    topic: Arc<ActiveTopic>,
     queues: Vec<DelayQueueState>,
     streams: StreamKeys,
     log_throttle: LogThrottle,
+    /// Separate, so that failed items do not hide an error that affects all items.
+    failure_throttle: LogThrottle,
     /// Whether the last operation on the topic's server succeeded.
-    done: bool,
+    succeeded: bool,
 }
 
 struct DelayQueueState {
     keys: DelayQueueKeys,
     /// Whether the queue had items at the last poll.
     has_items: bool,
-    /// Whether this process held the lease at the last poll.
-    holds_lease: bool,
-    /// The next due time, if it is soon and the lease is held.
+    /// Whether this process held the lock at the last poll.
+    holds_lock: bool,
+    /// The next due time, if it is soon and the lock is held.
     next: Option<Instant>,
     suspended_until: Option<Instant>,
 }
@@ -75,28 +160,28 @@ impl DelayQueueState {
         Self {
             keys: DelayQueueKeys::new(keys, tag),
             has_items: false,
-            holds_lease: false,
+            holds_lock: false,
             next: None,
             suspended_until: None,
         }
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        self.holds_lease && self.next.is_some_and(|next| next <= now)
+        self.holds_lock && self.next.is_some_and(|next| next <= now)
     }
 
     /// Suspends polling and returns `true` if `e` is a permission error.
     fn suspend_if_denied(&mut self, e: &Error) -> bool {
-        let refused = e.server_error_kind() == Some(ServerErrorKind::NoPermission);
-        if refused {
+        let is_denied = e.server_error_kind() == Some(ServerErrorKind::NoPermission);
+        if is_denied {
             self.suspended_until = Some(clock::now() + NOPERM_BACKOFF);
             self.has_items = false;
         }
-        refused
+        is_denied
     }
 
-    fn clear_lease(&mut self) {
-        self.holds_lease = false;
+    fn clear_lock(&mut self) {
+        self.holds_lock = false;
         self.next = None;
     }
 }
@@ -107,17 +192,18 @@ struct PollError(Option<(Error, bool)>);
 
 impl PollError {
     fn add(&mut self, e: Error, should_warn: bool) {
-        if self
-            .0
-            .as_ref()
-            .is_none_or(|(_, has_warning)| should_warn && !has_warning)
-        {
+        let current = self.0.as_ref();
+        if current.is_none_or(|(_, has_warning)| should_warn && !has_warning) {
             self.0 = Some((e, should_warn));
         }
     }
 }
 
 impl WatchedTopic {
+    fn has_items(&self) -> bool {
+        self.queues.iter().any(|queue| queue.has_items)
+    }
+
     /// Returns whether this process has scheduled a message on the topic.
     fn has_scheduled_messages(&self, counts: &PublishCountsByTopic) -> bool {
         let counts = counts.lock();
@@ -127,23 +213,23 @@ impl WatchedTopic {
 
     /// Adds streams and queues for newly discovered partitions.
     fn add_partitions(&mut self, keys: &Keys, partitions: u32) {
-        let ScheduledTopic { name, settings, .. } = &*self.topic;
+        let ActiveTopic { name, settings, .. } = &*self.topic;
         let known = self.streams.len() as u32;
         if known < partitions {
-            let subject = TopicRef {
+            let topic = TopicRef {
                 keys,
                 name,
                 settings,
             };
-            self.streams.extend(subject.streams(known..partitions));
+            self.streams.extend(topic.streams(known..partitions));
         }
         if settings.co_locate_partitions {
             if self.queues.is_empty() {
                 self.queues.push(DelayQueueState::new(keys, name));
             }
         } else {
-            let more = &self.streams[self.queues.len()..];
-            let tags = more.iter().map(|key| String::from_utf8_lossy(key));
+            let added = &self.streams[self.queues.len()..];
+            let tags = added.iter().map(|key| String::from_utf8_lossy(key));
             let queues = tags.map(|tag| DelayQueueState::new(keys, &tag));
             self.queues.extend(queues);
         }
@@ -151,36 +237,30 @@ impl WatchedTopic {
 }
 
 impl Scheduler {
-    pub(super) fn new(shared: Arc<SchedulerShared>) -> Self {
-        Self {
-            shared,
-            watched: Vec::new(),
-            commands: Vec::new(),
-            reader: ShortReplyReader::default(),
-            log_throttle: LogThrottle::default(),
-        }
-    }
-
-    pub(super) fn run(&mut self) {
+    fn run(&mut self) {
         let shared = Arc::clone(&self.shared);
         let (config, interrupt) = (&shared.config, &shared.interrupt);
         let mut pool = ConnectionPool::new(&config.client_name, interrupt, config.timeout);
-        // Delay the first poll so that short-lived processes do not take leases.
+        // Delay the first poll so that short-lived processes do not take locks.
         let mut poll_at = clock::now() + jittered(POLL_INTERVAL);
         loop {
             let next = self.next().map_or(poll_at, |next| next.min(poll_at));
             let Some(added) = interrupt.next_round(clock::until(next), ADDED) else {
-                return self.release_leases(&mut pool);
+                if !pool.is_empty() {
+                    // After a failure, the locks expire.
+                    let _ = self.release_locks(&mut pool, &self.watched, GRACE / 2);
+                }
+                return;
             };
-            let mut done = Ok(());
+            let mut result = Ok(());
             if added || clock::now() >= poll_at {
                 poll_at = clock::now() + jittered(POLL_INTERVAL);
-                done = self.poll(&mut pool, added);
+                result = self.poll(&mut pool, added);
             }
-            if self.queues().any(|b| b.is_due(clock::now())) {
-                done = done.and(self.for_each_server(&mut pool, Self::publish_due));
+            if self.queues().any(|queue| queue.is_due(clock::now())) {
+                result = result.and(self.for_each_server(&mut pool, Self::publish_due));
             }
-            if let Err(e) = done {
+            if let Err(e) = result {
                 self.log_poll_failure(&e, true);
             }
         }
@@ -190,12 +270,12 @@ impl Scheduler {
         self.watched.iter_mut().flat_map(|w| &mut w.queues)
     }
 
-    /// The earliest due time among the leased queues.
+    /// The earliest due time among the locked queues.
     fn next(&mut self) -> Option<Instant> {
-        self.queues().filter_map(|b| b.next).min()
+        self.queues().filter_map(|queue| queue.next).min()
     }
 
-    /// Calls `f` for each server with its topics. A failure resets the lease state of that server's
+    /// Calls `f` for each server with its topics. A failure resets the lock state of that server's
     /// queues only.
     fn for_each_server(
         &mut self,
@@ -204,48 +284,39 @@ impl Scheduler {
     ) -> Result<()> {
         let mut watched = mem::take(&mut self.watched);
         for w in &mut watched {
-            w.done = false;
+            w.succeeded = false;
         }
-        let done = pool.for_each_server(
+        let result = pool.for_each_server(
             &mut watched,
             |w| &w.topic.server,
-            |c, server_topics| {
-                f(self, c, server_topics)?;
-                for w in server_topics {
-                    w.done = true;
+            |c, topics| {
+                f(self, c, topics)?;
+                for w in topics {
+                    w.succeeded = true;
                 }
                 Ok(())
             },
         );
-        let failed = watched.iter_mut().filter(|w| !w.done);
+        let failed = watched.iter_mut().filter(|w| !w.succeeded);
         failed
             .flat_map(|w| &mut w.queues)
-            .for_each(DelayQueueState::clear_lease);
+            .for_each(DelayQueueState::clear_lock);
         self.watched = watched;
-        done
+        result
     }
 
     /// Refreshes the watched topics and returns those no longer in use.
     fn refresh_topics(&mut self) -> Vec<WatchedTopic> {
-        let mut topics = self.shared.topics.lock();
-        topics.retain(|_, t| t.partitions.strong_count() > 0);
-        let is_unused = |w: &mut WatchedTopic| {
-            let topic = topics.get(&w.topic.name);
-            topic.is_none_or(|t| !Arc::ptr_eq(t, &w.topic))
+        let new_state = |topic| WatchedTopic {
+            topic,
+            queues: Vec::new(),
+            streams: Vec::new(),
+            log_throttle: LogThrottle::default(),
+            failure_throttle: LogThrottle::default(),
+            succeeded: false,
         };
-        let unused = self.watched.extract_if(.., is_unused).collect();
-        for topic in topics.values() {
-            if !self.watched.iter().any(|w| Arc::ptr_eq(topic, &w.topic)) {
-                self.watched.push(WatchedTopic {
-                    topic: Arc::clone(topic),
-                    queues: Vec::new(),
-                    streams: Vec::new(),
-                    log_throttle: LogThrottle::default(),
-                    done: false,
-                });
-            }
-        }
-        drop(topics);
+        let topics = &self.shared.topics;
+        let unused = topics.sync(&mut self.watched, |w| &w.topic, new_state);
         for w in &mut self.watched {
             let partitions = w.topic.partitions.upgrade().map_or(0, |p| p.count());
             w.add_partitions(&self.shared.config.keys, partitions);
@@ -253,34 +324,26 @@ impl Scheduler {
         unused
     }
 
-    /// Polls all queues and updates their leases and due times.
+    /// Polls all queues and updates their locks and due times.
     fn poll(&mut self, pool: &mut ConnectionPool, added: bool) -> Result<()> {
-        let (unused, config) = (self.refresh_topics(), &self.shared.config);
-        for w in &unused {
-            for b in w.queues.iter().filter(|b| b.holds_lease) {
-                let c = pool.get(&w.topic.server)?;
-                release_lease(c, &b.keys, &self.shared.token, config.timeout)?;
-            }
-        }
+        let unused = self.refresh_topics();
+        self.release_locks(pool, &unused, self.shared.config.timeout)?;
         if self.watched.is_empty() {
             pool.clear();
         }
         let now = clock::now();
-        for b in self.queues() {
-            b.suspended_until = b.suspended_until.filter(|until| *until > now && !added);
+        for queue in self.queues() {
+            queue.suspended_until = queue.suspended_until.filter(|until| *until > now && !added);
         }
-        self.for_each_server(pool, |scheduler, c, server_topics| {
-            let mut refused = PollError::default();
-            scheduler.check_for_items(c, server_topics, &mut refused)?;
-            if server_topics
-                .iter()
-                .flat_map(|w| &w.queues)
-                .any(|b| b.has_items)
-            {
-                scheduler.acquire_leases(c, server_topics, &mut refused)?;
+        self.for_each_server(pool, |scheduler, c, topics| {
+            let mut errors = PollError::default();
+            scheduler.check_for_items(c, topics, &mut errors)?;
+            if topics.iter().any(WatchedTopic::has_items) {
+                scheduler.acquire_locks(c, topics, &mut errors)?;
+                scheduler.refresh_partitions(c, topics, &mut errors)?;
             }
             // An error on one queue must not affect the others.
-            if let PollError(Some((e, should_warn))) = refused {
+            if let PollError(Some((e, should_warn))) = errors {
                 scheduler.log_poll_failure(&e, should_warn);
             }
             Ok(())
@@ -291,14 +354,17 @@ impl Scheduler {
     fn check_for_items(
         &mut self,
         c: &mut Connection,
-        server_topics: &mut [WatchedTopic],
-        refused: &mut PollError,
+        topics: &mut [WatchedTopic],
+        errors: &mut PollError,
     ) -> Result<()> {
         let deadline = Deadline::after(self.shared.config.timeout);
         self.commands.clear();
-        let queues = server_topics.iter().flat_map(|w| &w.queues);
-        for b in queues.filter(|b| b.suspended_until.is_none()) {
-            resp::encode_command(&mut self.commands, &[b"EXISTS", b.keys.queue.as_bytes()]);
+        let queues = topics.iter().flat_map(|w| &w.queues);
+        for queue in queues.filter(|queue| queue.suspended_until.is_none()) {
+            resp::encode_command(
+                &mut self.commands,
+                &[b"EXISTS", queue.keys.queue.as_bytes()],
+            );
         }
         if self.commands.is_empty() {
             return Ok(());
@@ -306,28 +372,29 @@ impl Scheduler {
         self.reader.clear();
         c.send(&self.commands, deadline.io_timeout())?;
         let counts = &self.shared.config.counts;
-        for w in server_topics {
+        for w in topics {
             let mut denied = None;
-            for b in &mut w.queues {
-                b.has_items = false;
-                if b.suspended_until.is_some() {
+            for queue in &mut w.queues {
+                queue.has_items = false;
+                if queue.suspended_until.is_some() {
                     continue;
                 }
                 let head = self.reader.next(c, deadline)?;
                 let text = self.reader.bytes_of(head);
                 if let resp::Head::Error(_) = head {
-                    let e = Error::server("poll delayed messages", text).with_key(&b.keys.queue);
+                    let e =
+                        Error::server("poll delayed messages", text).with_key(&queue.keys.queue);
                     c.on_error_reply(&e);
-                    if b.suspend_if_denied(&e) {
+                    if queue.suspend_if_denied(&e) {
                         denied.get_or_insert(e);
                     } else {
-                        refused.add(e, true);
+                        errors.add(e, true);
                     }
                 } else {
-                    b.has_items = text != b"0";
+                    queue.has_items = text != b"0";
                 }
-                if !b.has_items {
-                    b.clear_lease();
+                if !queue.has_items {
+                    queue.clear_lock();
                 }
             }
             if let Some(e) = denied {
@@ -336,136 +403,88 @@ impl Scheduler {
                 if should_warn {
                     record_error(counts, &w.topic, &e);
                 }
-                refused.add(e, should_warn);
+                errors.add(e, should_warn);
             }
         }
         Ok(())
     }
 
-    /// Acquires or renews the lease on each queue with an item due soon, unless another process
-    /// holds it.
-    fn acquire_leases(
+    /// Acquires or renews the lock on each queue with an item due soon.
+    fn acquire_locks(
         &self,
         c: &mut Connection,
-        server_topics: &mut [WatchedTopic],
-        refused: &mut PollError,
+        topics: &mut [WatchedTopic],
+        errors: &mut PollError,
     ) -> Result<()> {
-        let (config, token) = (&self.shared.config, &*self.shared.token);
-        let mut cmds = vec![cmd("TIME")];
-        for w in &*server_topics {
-            for b in w.queues.iter().filter(|b| b.has_items) {
-                let mut head = cmd("ZRANGE");
-                head.arg(&b.keys.queue).arg(0).arg(0).arg("WITHSCORES");
-                let mut lease = cmd("GET");
-                lease.arg(&b.keys.lease);
-                let mut partitions = cmd("HGET");
-                let meta = config.keys.topic_meta(&w.topic.name);
-                partitions.arg(meta).arg(field::PARTITIONS);
-                cmds.extend([head, lease, partitions]);
-            }
-        }
-        let mut replies = c.pipeline(&cmds, config.timeout)?.into_iter();
-        let now = clock::now();
-        let time = replies.next().unwrap_or(Ok(Value::Nil))?;
-        let time = redis::from_redis_value::<(u64, u64)>(time);
-        let (seconds, micros) = time.map_err(|_| protocol_error("unexpected reply to TIME"))?;
-        let server_ms = seconds * 1000 + micros / 1000;
-        let mut lease_commands = Vec::new();
-        for w in &mut *server_topics {
-            let mut recorded = 0;
-            for b in w.queues.iter_mut().filter(|b| b.has_items) {
-                let mut reply = |is_needed| match replies.next() {
-                    Some(Ok(value)) => value,
-                    Some(Err(e)) => {
-                        if is_needed {
-                            record_error(&config.counts, &w.topic, &e);
-                            b.suspend_if_denied(&e);
-                        }
-                        refused.add(e, true);
-                        Value::Nil
-                    }
-                    None => Value::Nil,
-                };
-                // The stored partition count is optional: fall back to the known partitions.
-                let (head, lease, partitions) = (reply(true), reply(true), reply(false));
-                let partitions = bytes(&partitions);
-                let record = TopicRecord::parse([partitions, None, None]);
-                recorded = recorded.max(record.partitions.unwrap_or(0).min(MAX_PARTITIONS));
-                b.clear_lease();
-                if b.suspended_until.is_some() {
-                    continue;
-                }
-                let Some(wait) = due_ms(&head).map(|due| due.saturating_sub(server_ms)) else {
-                    continue;
-                };
-                let wait = Duration::from_millis(wait);
-                let is_holder = bytes(&lease) == Some(token.as_bytes());
-                if wait > LEASE_HORIZON || !is_holder && lease != Value::Nil {
-                    continue;
-                }
-                b.next = Some(now + wait);
-                let ms = clock::ceil_ms(LEASE_TTL);
-                lease_commands.push(if is_holder {
-                    let mut renew = cmd("PEXPIRE");
-                    renew.arg(&b.keys.lease).arg(ms);
-                    renew
-                } else {
-                    let mut take = cmd("SET");
-                    take.arg(&b.keys.lease)
-                        .arg(token)
-                        .arg("NX")
-                        .arg("PX")
-                        .arg(ms);
-                    take
-                });
-            }
-            if w.topic.settings.co_locate_partitions {
-                w.add_partitions(&config.keys, recorded);
-            }
-        }
-        let replies = c.pipeline(&lease_commands, config.timeout)?;
-        let waiting = server_topics
+        let SchedulerShared { config, token, .. } = &*self.shared;
+        let mut on_error = |topic: &ActiveTopic, queue: &mut DelayQueueState, e| {
+            record_error(&config.counts, topic, &e);
+            queue.suspend_if_denied(&e);
+            errors.add(e, true);
+        };
+        let queues: Vec<_> = topics
             .iter_mut()
-            .flat_map(|w| iter::repeat(&w.topic).zip(&mut w.queues));
-        for ((topic, b), reply) in waiting.filter(|(_, b)| b.next.is_some()).zip(replies) {
-            match reply {
-                Ok(Value::Okay | Value::Int(1)) => b.holds_lease = true,
-                Ok(_) => b.clear_lease(),
-                Err(e) => {
-                    record_error(&config.counts, topic, &e);
-                    b.clear_lease();
-                    b.suspend_if_denied(&e);
-                    refused.add(e, true);
+            .flat_map(|w| iter::repeat(&w.topic).zip(&mut w.queues))
+            .filter(|(_, queue)| queue.has_items)
+            .collect();
+        let (server_ms, now) = (commands::time().run(c, config.timeout)?, clock::now());
+        let requests = queues.iter().map(|(_, q)| first_due_ms(&q.keys));
+        let replies = run_each(c, requests, config.timeout)?;
+        let (mut due_soon, mut requests) = (Vec::new(), Vec::new());
+        for ((topic, queue), reply) in queues.into_iter().zip(replies) {
+            queue.clear_lock();
+            match reply.map(|due_ms| Duration::from_millis(due_ms.saturating_sub(server_ms))) {
+                Ok(wait) if wait > LOCK_HORIZON => {}
+                Ok(wait) => {
+                    requests.push(lock::acquire(&queue.keys.lease, token, LEASE_TTL));
+                    due_soon.push((topic, queue, now + wait));
                 }
+                Err(e) => on_error(topic, queue, e),
+            }
+        }
+        let replies = run_each(c, requests, config.timeout)?;
+        for ((topic, queue, due), reply) in due_soon.into_iter().zip(replies) {
+            match reply {
+                Ok(held) => (queue.holds_lock, queue.next) = (held, held.then_some(due)),
+                Err(e) => on_error(topic, queue, e),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the stored partition counts, because an item may target a partition that is new.
+    fn refresh_partitions(
+        &self,
+        c: &mut Connection,
+        topics: &mut [WatchedTopic],
+        errors: &mut PollError,
+    ) -> Result<()> {
+        let SchedulerConfig { keys, timeout, .. } = &self.shared.config;
+        let is_needed = |w: &WatchedTopic| w.topic.settings.co_locate_partitions && w.has_items();
+        let requests = topics
+            .iter()
+            .filter(|w| is_needed(w))
+            .map(|w| commands::hget::<Vec<u8>>(keys.topic_meta(&w.topic.name), field::PARTITIONS));
+        let replies = run_each(c, requests, *timeout)?;
+        for (w, reply) in topics.iter_mut().filter(|w| is_needed(w)).zip(replies) {
+            match reply.map(|n| TopicRecord::parse([n.as_deref(), None, None]).partitions) {
+                Ok(n) => w.add_partitions(keys, n.unwrap_or(0).min(MAX_PARTITIONS)),
+                Err(e) => errors.add(e, true),
             }
         }
         Ok(())
     }
 
     /// Publishes one batch from each queue that has due items.
-    fn publish_due(
-        &mut self,
-        c: &mut Connection,
-        server_topics: &mut [WatchedTopic],
-    ) -> Result<()> {
-        let SchedulerShared {
-            config: terms,
-            token,
-            ..
-        } = &*self.shared;
-        for w in server_topics {
-            let WatchedTopic {
-                topic,
-                queues: buckets,
-                streams,
-                log_throttle: quiet,
-                ..
-            } = w;
-            for (i, b) in buckets.iter_mut().enumerate() {
-                if !b.is_due(clock::now()) {
+    fn publish_due(&mut self, c: &mut Connection, topics: &mut [WatchedTopic]) -> Result<()> {
+        let SchedulerShared { config, token, .. } = &*self.shared;
+        for w in topics {
+            let (topic, streams) = (&w.topic, &w.streams);
+            for (i, queue) in w.queues.iter_mut().enumerate() {
+                if !queue.is_due(clock::now()) {
                     continue;
                 }
-                let deadline = Deadline::after(terms.timeout);
+                let deadline = Deadline::after(config.timeout);
                 let partitions = topic.partitions.upgrade();
                 let limit =
                     match partitions.map(|p| p.limits.load(c, streams.len() as u32, deadline)) {
@@ -476,8 +495,8 @@ impl Scheduler {
                     };
                 let due = DelayQueue {
                     allow_oom: false,
-                    queue: b.keys.queue.as_bytes(),
-                    items: b.keys.items.as_bytes(),
+                    queue: queue.keys.queue.as_bytes(),
+                    items: queue.keys.items.as_bytes(),
                     dead_letters: None,
                     limit,
                     targets: if topic.settings.co_locate_partitions {
@@ -486,54 +505,53 @@ impl Scheduler {
                         &streams[i..=i]
                     },
                 };
-                let moved = due.publish(c, terms.timeout);
-                let moved = moved.and_then(|mut m| m.error.take().map_or(Ok(m), Err));
-                let should_release = match moved {
-                    Ok(moved) => {
-                        record_result(topic, quiet, &terms.counts, &moved);
-                        b.next = moved.next.map(|wait| clock::now() + wait);
-                        b.next.is_none()
+                let next_due = due.publish(c, config.timeout).and_then(|result| {
+                    // Some items may have been handled before a general error ended the run.
+                    record_result(topic, &mut w.log_throttle, &config.counts, &result);
+                    result.error.map_or(Ok(result.next), Err)
+                });
+                let should_release = match next_due {
+                    Ok(wait) => {
+                        queue.next = wait.map(|wait| clock::now() + wait);
+                        queue.next.is_none()
                     }
                     Err(e) if e.is_connection_reusable() => {
                         c.on_error_reply(&e);
-                        record_error(&terms.counts, topic, &e);
+                        record_error(&config.counts, topic, &e);
                         log::error_throttled!(
-                            quiet,
+                            w.failure_throttle,
                             "failed to publish due messages, retrying: {e} \
                              (event=delayed_publish_failed topic={}){suppressed}",
                             topic.name
                         );
-                        b.next = None; // Retry at the next poll.
-                        b.suspend_if_denied(&e)
+                        queue.next = None; // Retry at the next poll.
+                        queue.suspend_if_denied(&e)
                     }
                     Err(e) => return Err(e),
                 };
                 if should_release {
-                    release_lease(c, &b.keys, token, terms.timeout)?;
-                    b.clear_lease();
+                    lock::release(c, &queue.keys.lease, token, config.timeout)?;
+                    queue.clear_lock();
                 }
             }
         }
         Ok(())
     }
 
-    /// Releases all leases so that other processes can take over immediately.
-    fn release_leases(&mut self, pool: &mut ConnectionPool) {
-        if pool.is_empty() {
-            return;
-        }
-        let token = &self.shared.token;
-        for w in &self.watched {
-            for b in w.queues.iter().filter(|b| b.holds_lease) {
-                let connection = pool.get(&w.topic.server);
-                if connection
-                    .and_then(|c| release_lease(c, &b.keys, token, GRACE / 2))
-                    .is_err()
-                {
-                    return; // The remaining leases will expire.
-                }
+    /// Releases locks so that other processes can take over immediately.
+    fn release_locks(
+        &self,
+        pool: &mut ConnectionPool,
+        topics: &[WatchedTopic],
+        timeout: Duration,
+    ) -> Result<()> {
+        for w in topics {
+            for queue in w.queues.iter().filter(|queue| queue.holds_lock) {
+                let c = pool.get(&w.topic.server)?;
+                lock::release(c, &queue.keys.lease, &self.shared.token, timeout)?;
             }
         }
+        Ok(())
     }
 
     /// Logs a poll failure, at debug level if no delayed messages are known to be affected.
@@ -548,9 +566,9 @@ impl Scheduler {
         } else {
             let mut grant = String::new();
             if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
-                let (rights, prefix) = (PUBLISH_DUE.acl_rules, self.shared.config.keys.prefix());
+                let (acl_rules, prefix) = (PUBLISH_DUE.acl_rules, self.shared.config.keys.prefix());
                 grant = format!(
-                    "; grant access to the topic's keys and run ACL SETUSER <user> {rights} \
+                    "; grant access to the topic's keys and run ACL SETUSER <user> {acl_rules} \
                      {SCHEDULER_PERMISSIONS} ~{prefix}dl:* ~{prefix}di:*"
                 );
             }
@@ -565,57 +583,32 @@ impl Scheduler {
 
 /// Updates the counters and logs failed items.
 fn record_result(
-    topic: &ScheduledTopic,
+    topic: &ActiveTopic,
     log_throttle: &mut LogThrottle,
     counts: &PublishCountsByTopic,
-    moved: &PublishDueResult,
+    result: &PublishDueResult,
 ) {
-    let n = moved.postponed.len() as u64;
-    if n > 0 || moved.published > 0 {
+    let n = result.postponed.len() as u64;
+    if n > 0 || result.published > 0 {
         let counts = Arc::clone(counts.lock().entry(topic.name.clone()).or_default());
-        counts.add(PublishCounter::Moved, moved.published);
+        counts.add(PublishCounter::Moved, result.published);
         counts.add(PublishCounter::Postponed, n);
-        if let Some((id, why)) = moved.postponed.last() {
-            counts.record_failure(format_args!("delayed message {id}: {why}"));
+        if let Some((id, reason)) = result.postponed.last() {
+            counts.record_failure(format_args!("delayed message {id}: {reason}"));
         }
     }
-    for (id, why) in &moved.postponed {
+    for (id, reason) in &result.postponed {
         log::error_throttled!(
             log_throttle,
-            "delayed message was not published when due: {why} \
+            "delayed message was not published when due: {reason} \
              (event=delayed_message_failed topic={} id={id}){suppressed}",
             topic.name
         );
     }
 }
 
-/// Deletes the lease if this process holds it.
-fn release_lease(
-    c: &mut Connection,
-    keys: &DelayQueueKeys,
-    token: &str,
-    timeout: Duration,
-) -> Result<()> {
-    let key = keys.lease.as_bytes();
-    let released = with_eval_fallback(|mode| {
-        c.call(
-            &RELEASE_LOCK.on_key(mode, key, &[token.as_bytes()]),
-            timeout,
-        )
-    });
-    match released {
-        // Harmless: the lease will expire.
-        Err(e) if e.is_connection_reusable() => {
-            log::debug!("failed to release the scheduler lease: {e}")
-        }
-        Err(e) => return Err(e),
-        Ok(_) => {}
-    }
-    Ok(())
-}
-
 /// Records for the health check that delayed messages cannot be published.
-fn record_error(counts: &PublishCountsByTopic, topic: &ScheduledTopic, e: &Error) {
+fn record_error(counts: &PublishCountsByTopic, topic: &ActiveTopic, e: &Error) {
     counts
         .lock()
         .entry(topic.name.clone())
@@ -623,31 +616,9 @@ fn record_error(counts: &PublishCountsByTopic, topic: &ScheduledTopic, e: &Error
         .record_error(e);
 }
 
-fn bytes(value: &Value) -> Option<&[u8]> {
-    match value {
-        Value::BulkString(bytes) => Some(bytes),
-        _ => None,
-    }
-}
-
-fn text(value: &Value) -> Option<&str> {
-    str::from_utf8(bytes(value)?).ok()
-}
-
-/// Parses the first item's due time. Redis may format scores as floats.
-fn due_ms(reply: &Value) -> Option<u64> {
-    let Value::Array(parts) = reply else {
-        return None;
-    };
-    let score: f64 = text(parts.get(1)?)?.parse().ok()?;
-    #[expect(
-        clippy::cast_sign_loss,
-        reason = "negative scores saturate to 0 and are still due"
-    )]
-    Some(score.ceil() as u64)
-}
-
-#[cold]
-fn protocol_error(why: &'static str) -> Error {
-    Error::new(ErrorKind::Protocol, "poll delayed messages", why)
+/// Returns the due time of a queue's first item, or `u64::MAX` if it is empty.
+#[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
+fn first_due_ms(keys: &DelayQueueKeys) -> commands::Request<u64> {
+    commands::zrange_with_scores(&keys.queue, 0)
+        .map(|items| items.first().map_or(u64::MAX, |(_, ms)| ms.ceil() as u64))
 }

@@ -1,17 +1,19 @@
 #![allow(clippy::unwrap_used)]
 
-use super::*;
+use std::time::Duration;
+
+use super::{queue::PublishDueResult, *};
 use crate::{
     config::Trim,
     error::ServerErrorKind,
-    net::Target,
+    net::{Connection, Target},
     scripts::SCHEDULE,
     testing::{PrivateServer, Reply},
 };
 
 const LONG: Duration = Duration::from_secs(20);
 
-const BUCKET: &str = "re:dl:{t}";
+const QUEUE: &str = "re:dl:{t}";
 const ITEMS: &str = "re:di:{t}";
 const DEAD_LETTERS: &str = "re:d:{t}:c";
 
@@ -39,9 +41,17 @@ fn item(target: u32, body: &[u8]) -> Vec<u8> {
     trimmed(target, Trim::None, 0, body)
 }
 
-fn trimmed(target: u32, how: Trim, max_len: u64, body: &[u8]) -> Vec<u8> {
+fn trimmed(target: u32, mode: Trim, max_len: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    item::write_header(&mut out, target, item::ItemTrim { mode: how, max_len }, 1);
+    item::write_header(
+        &mut out,
+        target,
+        item::ItemTrim {
+            mode: mode,
+            max_len,
+        },
+        1,
+    );
     item::write_string(&mut out, b"b");
     item::write_string(&mut out, body);
     out
@@ -65,7 +75,7 @@ impl Fixture {
         let due = due.to_string();
         let added = self.command(&[&b"HSET"[..], ITEMS.as_bytes(), id.as_bytes(), item]);
         assert_eq!(added.int(), Some(1));
-        self.command(&["ZADD", BUCKET, &due, id]);
+        self.command(&["ZADD", QUEUE, &due, id]);
     }
 
     fn now_ms(&self) -> i64 {
@@ -98,7 +108,7 @@ impl Fixture {
         ];
         let due = DelayQueue {
             allow_oom: false,
-            queue: BUCKET.as_bytes(),
+            queue: QUEUE.as_bytes(),
             items: ITEMS.as_bytes(),
             dead_letters: letters.map(|key| (key.as_bytes(), &letter[..])),
             targets: &streams(targets),
@@ -154,7 +164,7 @@ fn due_items_are_published_by_time_then_id() {
     assert_eq!(w.texts(0), ["alone"]);
     let again = w.run(2, None).unwrap();
     assert_eq!(again.published, 0, "a retry must not publish duplicates");
-    assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (1, 1));
+    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (1, 1));
 }
 
 #[test]
@@ -175,7 +185,7 @@ fn script_call_is_limited_by_count_and_bytes() {
     assert_eq!(moved[2].next, None);
     let all: Vec<_> = (0..250).map(|n| n.to_string()).collect();
     assert_eq!(w.texts(0), all);
-    assert_eq!(w.command(&["EXISTS", BUCKET, ITEMS]).int(), Some(0));
+    assert_eq!(w.command(&["EXISTS", QUEUE, ITEMS]).int(), Some(0));
     for n in 0..5 {
         w.add(&n.to_string(), -1000, &item(0, &vec![b'x'; 600_000]));
     }
@@ -256,7 +266,7 @@ fn corrupt_item_does_not_block_others() {
     w.add("11", -9, &item(7, b"unknown"));
     w.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
     w.add("13", -9, &item(1, b"wrong type"));
-    w.command(&["ZADD", BUCKET, "5", "20"]); // without an item
+    w.command(&["ZADD", QUEUE, "5", "20"]); // without an item
     w.add("30", -1, &good);
     let moved = w.run(2, None).unwrap();
     assert_eq!(
@@ -292,14 +302,14 @@ fn corrupt_item_does_not_block_others() {
     assert!(!reason("20").contains("again"), "{}", reason("20"));
     assert!(!reason("13").is_empty());
     // Failed items are postponed by a minute, or by a second for an unknown partition.
-    assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (13, 13));
+    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (13, 13));
     let now = w.now_ms();
     for (id, least, max) in [
         ("00", 30_000, 60_000),
         ("10", 30_000, 60_000),
         ("11", -20_000, 1000),
     ] {
-        let due = w.command(&["ZSCORE", BUCKET, id]).int().unwrap() - now;
+        let due = w.command(&["ZSCORE", QUEUE, id]).int().unwrap() - now;
         assert!(due > least && due <= max, "{id}: {due}");
     }
     assert!(moved.next.unwrap() <= Duration::from_secs(1));
@@ -337,7 +347,7 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     w.command(&["SET", DEAD_LETTERS, "no stream"]);
     w.add("3", -2, b"\xc1\xff");
     let moved = w.run(1, Some(DEAD_LETTERS)).unwrap();
-    assert_eq!((moved.published, w.count("ZCARD", BUCKET)), (0, 1));
+    assert_eq!((moved.published, w.count("ZCARD", QUEUE)), (0, 1));
     let reason = &moved.postponed[0].1;
     assert!(
         reason.contains("cannot dead-letter it: WRONGTYPE"),
@@ -368,7 +378,7 @@ fn items_stay_queued_when_server_rejects_writes() {
     );
     w.command(&["REPLICAOF", "NO", "ONE"]);
     let mut w = fixture_with(w.server);
-    assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (2, 2));
+    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (2, 2));
     assert_eq!(w.run(1, None).unwrap().published, 2);
 }
 
@@ -391,22 +401,22 @@ fn items_stay_queued_without_xadd_permission() {
         Err(e) => e,
     };
     assert!(refused.is_connection_reusable(), "{refused}");
-    assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (1, 1));
-    let due = w.command(&["ZSCORE", BUCKET, "1"]).int().unwrap();
+    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (1, 1));
+    let due = w.command(&["ZSCORE", QUEUE, "1"]).int().unwrap();
     assert!(due < w.now_ms(), "the due time should be unchanged");
 }
 
 /// Runs the schedule script and returns its raw reply.
-fn schedule(w: &Fixture, how: &str, ms: &str, token: &str) -> String {
+fn schedule(w: &Fixture, mode: &str, ms: &str, token: &str) -> String {
     let item = item(0, b"x");
     let args: [&[u8]; 11] = [
         b"EVAL",
         SCHEDULE.text.as_bytes(),
         b"3",
-        BUCKET.as_bytes(),
+        QUEUE.as_bytes(),
         ITEMS.as_bytes(),
         b"re:dl:{t}:mover",
-        how.as_bytes(),
+        mode.as_bytes(),
         ms.as_bytes(),
         &item,
         token.as_bytes(),
@@ -428,15 +438,15 @@ fn ids_with_equal_due_time_sort_in_insertion_order() {
         ids.is_sorted() && ids.iter().all(|id| id.len() == 33),
         "{ids:?}"
     );
-    let members = w.command(&["ZRANGE", BUCKET, "0", "-1"]);
+    let members = w.command(&["ZRANGE", QUEUE, "0", "-1"]);
     let members: Vec<_> = members.items().iter().map(Reply::text).collect();
     assert_eq!(members, ids);
     // The order also holds after the clock has moved backwards.
     let ahead = "9000000000000000-00000000000000ff";
-    w.command(&["ZADD", BUCKET, &due, ahead]);
+    w.command(&["ZADD", QUEUE, &due, ahead]);
     let next = schedule(&w, "at", &due, &token(0));
     assert!(next.contains("9000000000000001-"), "{next}");
-    w.command(&["ZREM", BUCKET, ahead]);
+    w.command(&["ZREM", QUEUE, ahead]);
     while w.run(1, None).unwrap().next.is_some() {}
     assert_eq!(w.count("XLEN", "re:s:{t}:0"), 501);
 }
@@ -458,5 +468,5 @@ fn scheduling_earliest_imminent_item_takes_the_lease() {
     assert_eq!(holder(), two);
     assert!(schedule(&w, "at", "0", &one).ends_with('!'), "in the past");
     assert_eq!(schedule(&w, "at", "99999999999999", &one), "far");
-    assert_eq!(w.count("ZCARD", BUCKET), 5);
+    assert_eq!(w.count("ZCARD", QUEUE), 5);
 }

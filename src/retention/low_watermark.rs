@@ -55,8 +55,8 @@ pub(crate) struct PartitionReader {
     pub(crate) progress: ReaderProgress,
 }
 
-/// Everybody who reads a partition: every group of the stream, every consumer on the topic's register, and of the
-/// `unregistered`, who are on none, those with positions or leases. Blocks for two round trips.
+/// Returns the readers of a partition: the stream's groups, the topic's registered consumers, and
+/// those of the `unregistered` consumers that have positions or leases.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -139,12 +139,8 @@ pub(crate) enum LowWatermark {
 /// Computes the low watermark. It is unknown if any reader's progress is unknown.
 pub(crate) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
     let mut low = None;
-    for PartitionReader {
-        name,
-        progress: standing,
-    } in readers
-    {
-        let reason = match standing {
+    for PartitionReader { name, progress } in readers {
+        let reason = match progress {
             ReaderProgress::At(id) => {
                 low = Some(low.map_or(*id, |low: StreamId| low.min(*id)));
                 continue;

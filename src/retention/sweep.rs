@@ -17,7 +17,7 @@ use crate::{
     wire::{Keys, StreamId},
 };
 
-/// A placeholder reader that protects unread entries until the consumer scan completes.
+/// A placeholder reader that protects unread entries if the consumer scan did not complete.
 const UNKNOWN: &str = "(consumer scan in progress)";
 
 /// A topic's retention policy.
@@ -144,7 +144,7 @@ impl TrimJob<'_> {
     }
 
     fn length(&mut self) -> Result<u64> {
-        length(self.connection, self.stream, self.timeout)
+        commands::xlen(self.stream).run(self.connection, self.timeout)
     }
 }
 
@@ -207,10 +207,6 @@ pub(crate) fn sweep(
         held_by: holders.into_iter().map(String::from).collect(),
         released: matches!(decision, TrimDecision::ForceTrim(_)),
     })
-}
-
-fn length(connection: &mut Connection, stream: &[u8], timeout: Duration) -> Result<u64> {
-    commands::xlen(stream).run(connection, timeout)
 }
 
 /// Returns `true` if an entry lies strictly between `after` and `before`.

@@ -7,6 +7,7 @@
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
 
+mod active;
 mod consumer_registry;
 mod consumer_scan;
 mod create;
@@ -19,6 +20,7 @@ mod shrink_check;
 
 pub use self::limits::RetentionLimits;
 pub(crate) use self::{
+    active::{ActiveTopic, ActiveTopics},
     consumer_registry::{CommitMode, register, registered},
     consumer_scan::ConsumerScan,
     create::{ensure_topic, infer_partition_count, restore_metadata},

@@ -344,6 +344,20 @@ fn dead_letters_expire_without_new_writes() {
 }
 
 #[test]
+fn consumer_that_starts_between_slow_scans_keeps_its_entries() {
+    let server = server();
+    // Scans of this many keys are several trim intervals apart.
+    server.command(&["DEBUG", "POPULATE", "80000"]).unwrap();
+    add_old_topic(&server, "late", 1);
+    let _trimmer = open_trimmer(&server.url(), "late", retention_settings(HOUR), "p");
+    wait_for_trim("the first sweep", || len(&server, "late") == 0);
+    set_position(&server, "late", "unregistered", 4);
+    add(&server, "late", 1..11);
+    wait_for_trim("another sweep", || len(&server, "late") <= 7);
+    assert_eq!(len(&server, "late"), 7);
+}
+
+#[test]
 fn nothing_is_trimmed_without_scan_permission() {
     let server = server();
     add_old_topic(&server, "rights", 10);

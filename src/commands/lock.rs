@@ -1,0 +1,52 @@
+//! A single-key lock that elects one process for background work. It expires unless renewed, so
+//! two processes can briefly overlap.
+
+use std::time::Duration;
+
+use super::request::{Request, request};
+use crate::{
+    error::Result,
+    net::Connection,
+    runtime::{clock, log},
+    scripts::{ACQUIRE_LOCK, RELEASE_LOCK},
+};
+
+/// Acquires or renews a lock, and returns whether `token` holds it. Uses `EVAL`, so that it can be
+/// pipelined.
+pub(crate) fn acquire(key: &str, token: &str, ttl: Duration) -> Request<bool> {
+    let ttl_ms = clock::ceil_ms(ttl);
+    request("EVAL", (ACQUIRE_LOCK.text, 1, key, token, ttl_ms))
+}
+
+/// Deletes a lock if `token` holds it. Fails only if the connection fails, because the lock expires
+/// anyway.
+pub(crate) fn release(c: &mut Connection, key: &str, token: &str, timeout: Duration) -> Result<()> {
+    match RELEASE_LOCK.invoke(c, key, token, timeout) {
+        Err(e) if e.is_connection_reusable() => {
+            log::debug!("cannot release a lock: {e} (key={key})");
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::{net::Target, testing::PrivateServer};
+
+    #[test]
+    fn lock_is_exclusive_until_its_holder_releases_it() {
+        let (server, minute) = (PrivateServer::start().unwrap(), Duration::from_mins(1));
+        let target = Target::parse(&server.url()).unwrap();
+        let c = &mut Connection::dial(&target, "test", None, minute).unwrap();
+        let holds = |c: &mut _, token| acquire("lock", token, minute).run(c, minute).unwrap();
+        assert_eq!(["a", "a", "b"].map(|t| holds(c, t)), [true, true, false]);
+        let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();
+        assert!((1..=60_000).contains(&ttl), "{ttl}");
+        for token in ["b", "a"] {
+            release(c, "lock", token, minute).unwrap();
+            assert_eq!(holds(c, "b"), token == "a");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The keys of a delay queue, and publishing its due items.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use crate::{
+    config::Trim,
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    net::Connection,
+    scripts::{PUBLISH_DUE, PUBLISH_DUE_DESPITE_OOM},
+    wire::Keys,
+};
+
+/// TTL of the scheduler lock.
+pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
+
+/// The Redis keys of one delay queue.
+#[derive(Debug)]
+pub(crate) struct DelayQueueKeys {
+    pub(crate) queue: String,
+    pub(crate) items: String,
+    pub(crate) lease: String,
+}
+
+impl DelayQueueKeys {
+    /// `tag` is the topic name, or the stream key if partitions are not co-located.
+    pub(crate) fn new(keys: &Keys, tag: &str) -> Self {
+        Self {
+            queue: keys.delays(tag),
+            items: keys.delay_items(tag),
+            lease: keys.delay_lease(tag),
+        }
+    }
+}
+
+/// A delay queue and its target streams.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DelayQueue<'a, K> {
+    pub(crate) queue: &'a [u8],
+    pub(crate) items: &'a [u8],
+    /// Dead-letter stream and common `XADD` arguments for corrupt items; see [`PUBLISH_DUE`].
+    pub(crate) dead_letters: Option<(&'a [u8], &'a [&'a [u8]])>,
+    /// Stream keys, indexed by an item's target.
+    pub(crate) targets: &'a [K],
+    /// Whether to move items even at `maxmemory`. Retries need this: only processing them frees their memory.
+    pub(crate) allow_oom: bool,
+    /// The trim mode and length limit of the streams.
+    pub(crate) limit: Option<(Trim, u64)>,
+}
+
+/// The result of one [`PUBLISH_DUE`] cresult.
+#[derive(Debug, Default)]
+pub(crate) struct PublishDueResult {
+    pub(crate) published: u64,
+    /// Time until the next item is due, or `None` if the queue is empty.
+    pub(crate) next: Option<Duration>,
+    /// ID and error message of each item that failed.
+    pub(crate) postponed: Vec<(String, String)>,
+    /// An error that affects all items.
+    pub(crate) error: Option<Error>,
+}
+
+const MAX_ITEMS_PER_CALL: u32 = 100;
+
+impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
+    /// Publishes one batch of due items. Blocks for one round trip, or two if the script is not
+    /// cached. Safe to retry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server rejects the script. After any other error the connection must be closed.
+    pub(crate) fn publish(
+        &self,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<PublishDueResult> {
+        let (dead_letters, dead_letter_args) = self.dead_letters.unwrap_or((self.queue, &[]));
+        let targets: Vec<_> = self.targets.iter().map(AsRef::as_ref).collect();
+        let keys = (self.queue, self.items, dead_letters, targets);
+        let limit = match self.limit {
+            Some((Trim::Approx, n)) => ("~", n),
+            Some((Trim::Exact, n)) => ("=", n),
+            Some((Trim::None, _)) | None => ("", 0),
+        };
+        let args = (MAX_ITEMS_PER_CALL, limit, dead_letter_args);
+        let mut reply = PUBLISH_DUE.invoke(connection, &keys, args, timeout);
+        let is_oom = |e: &Error| e.server_error_kind() == Some(ServerErrorKind::OutOfMemory);
+        if self.allow_oom && reply.as_ref().is_err_and(is_oom) {
+            reply = PUBLISH_DUE_DESPITE_OOM.invoke(connection, &keys, args, timeout);
+        }
+        let reply = reply.map_err(|e| {
+            let keys = [self.queue, self.items].map(String::from_utf8_lossy);
+            PUBLISH_DUE.with_acl_hint(e, &[&keys[0], &keys[1]])
+        });
+        parse_reply(&reply?).ok_or_else(|| {
+            let description = "unexpected reply from the delay queue script";
+            let e = Error::new(ErrorKind::Protocol, "publish due messages", description);
+            e.with_outcome(Outcome::Unknown).with_key(self.queue)
+        })
+    }
+}
+
+fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
+    let [Value::Int(published), Value::Int(next), failures @ ..] = reply.as_sequence()? else {
+        return None;
+    };
+    let mut result = PublishDueResult {
+        published: u64::try_from(*published).ok()?,
+        next: u64::try_from(*next).ok().map(Duration::from_millis),
+        ..PublishDueResult::default()
+    };
+    for pair in failures.chunks(2) {
+        let [Value::BulkString(id), Value::BulkString(reason)] = pair else {
+            return None;
+        };
+        if id.is_empty() {
+            result.error = Some(Error::server("publish due messages", reason));
+        } else {
+            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+            result.postponed.push((text(id), text(reason)));
+        }
+    }
+    Some(result)
+}
