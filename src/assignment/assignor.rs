@@ -3,13 +3,11 @@
 use std::sync::Arc;
 
 use super::{
-    conflict::ConflictingWriters,
-    fence::Fence,
-    lease::Lease,
+    leased::{self, Lease},
     mailbox::{Mailbox, RebalanceListener},
-    static_heartbeat::StaticAssignor,
+    static_range::{ConflictingWriters, StaticAssignor},
 };
-use crate::error::Result;
+use crate::{assignment::fence::Fence, error::Result};
 
 /// The partition assignment strategy of one consumer instance.
 #[derive(Clone, Debug)]
@@ -62,15 +60,16 @@ impl Assignor {
         claimant.incarnation()
     }
 
-    /// Runs the assignment loop; see [`Lease::run`].
+    /// Runs the assignment loop until the consumer stops. `on_started` receives the result of the
+    /// first renewal, and `on_released` runs after the final release.
     pub(crate) fn run(
         &self,
         lanes: &dyn RebalanceListener,
-        on_started: impl FnMut(Result<()>),
-        on_released: impl FnMut(),
+        on_started: impl FnOnce(Result<()>),
+        on_released: impl FnOnce(),
     ) {
         match self {
-            Self::Lease(lease) => lease.run(lanes, on_started, on_released),
+            Self::Lease(lease) => leased::run(lease, lanes, on_started, on_released),
             Self::Static(assignor) => assignor.run(lanes, on_started, on_released),
         }
     }

@@ -1,14 +1,12 @@
 //! Configuration and connection setup shared by both assignment strategies.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use super::map::{Ownership, OwnershipCache};
 use crate::{
     commands,
-    config::Instances,
     error::{Error, Result, ServerErrorKind},
     net::{Connection, Interrupt, Target},
-    wire::{LeaseHolder, PRESENCE},
+    wire::PRESENCE,
 };
 
 #[derive(Debug)]
@@ -18,8 +16,9 @@ pub(crate) struct AssignmentConfig {
     pub(crate) target: Arc<Target>,
     pub(crate) client_name: String,
     pub(crate) connect_timeout: Duration,
-    /// The key of the ownership hash. The next field is the key of its expiry set.
+    /// The key of the ownership hash.
     pub(crate) owners_key: String,
+    /// The key of the expiry set, used on servers without hash field expiry.
     pub(crate) expiries_key: String,
     pub(crate) ttl: Duration,
     pub(crate) renew: Duration,
@@ -35,18 +34,6 @@ impl AssignmentConfig {
     /// Returns the timeout of one request.
     pub(super) fn timeout(&self) -> Duration {
         self.connect_timeout.min(self.ttl / 3)
-    }
-
-    /// Returns the empty ownership map used before the first renewal.
-    pub(super) fn initial_map(&self, mode: Instances, me: &LeaseHolder) -> OwnershipCache {
-        let (topic, consumer) = (&self.topic, &self.consumer);
-        OwnershipCache::new(Ownership::initial(
-            topic,
-            consumer,
-            mode,
-            Some(me),
-            self.renew,
-        ))
     }
 
     /// Connects and probes whether the server supports hash field expiry.
@@ -76,5 +63,12 @@ impl AssignmentConfig {
 
     pub(super) fn with_context(&self, e: Error) -> Error {
         self.target.add_context(e.with_key(&self.owners_key))
+    }
+}
+
+/// Displays the log fields that identify the consumer.
+impl fmt::Display for AssignmentConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "topic={} consumer={}", self.topic, self.consumer)
     }
 }

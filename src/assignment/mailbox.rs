@@ -4,15 +4,41 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 
 use super::{
-    faults::ReadFault,
-    map::{Ownership, OwnershipCache},
+    config::AssignmentConfig,
+    ownership::{LeaseState, Ownership},
 };
-use crate::net::{Interrupt, STOP};
+use crate::{
+    config::Instances,
+    net::{Interrupt, STOP},
+    runtime::clock,
+    wire::LeaseHolder,
+};
+
+/// Why a lane cannot read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadFault {
+    /// It cannot open a connection.
+    Connect,
+    /// Its reads fail, or its handler factory panics.
+    Other,
+}
+
+impl ReadFault {
+    /// How long the fault must last. The minimum leaves time for an ordinary retry.
+    pub(super) fn grace(self, ttl: Duration) -> Duration {
+        let min_seconds = match self {
+            Self::Connect => 1,
+            Self::Other => 3,
+        };
+        (ttl / 3).max(Duration::from_secs(min_seconds))
+    }
+}
 
 /// Callbacks from the assignment thread to the consumer. They must not wait for Redis or a handler.
 pub(crate) trait RebalanceListener {
@@ -20,7 +46,7 @@ pub(crate) trait RebalanceListener {
     fn partitions(&self) -> u32;
     /// Starts the lane of a newly assigned partition. Returns `false` on failure.
     fn on_assigned(&self, partition: u32) -> bool;
-    /// Asks the lane to finish and commit, which is then reported through [`Mailbox::left`]. Returns
+    /// Asks the lane to finish and commit, which is then reported through [`Mailbox::mark_releasable`]. Returns
     /// `false` if there is no lane to wait for.
     fn on_revoked(&self, partition: u32) -> bool;
     /// Stops the lane of a lost partition without further deliveries or commits.
@@ -34,7 +60,7 @@ pub(crate) trait RebalanceListener {
     fn running(&self) -> BTreeSet<u32>;
     /// Returns the lost partitions whose lane has not exited.
     fn lost_but_running(&self) -> BTreeSet<u32>;
-    /// Like [`cut`](Self::cut), but the partition stays in status reports with the given reason.
+    /// Like [`on_lost`](Self::on_lost), but the partition stays in status reports with the given reason.
     fn on_yielded(&self, partition: u32, reason: String);
     /// Returns `true` once all lanes have exited and the final commit was attempted.
     fn all_done(&self) -> bool;
@@ -51,21 +77,24 @@ pub(super) const CLOSE: u32 = 1 << 3;
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     /// Wakes or stops the thread.
-    pub(super) interrupt: Arc<Interrupt>,
+    interrupt: Arc<Interrupt>,
     /// Revoked partitions that are ready to be released.
-    pub(super) releasable: Mutex<BTreeSet<u32>>,
+    releasable: Mutex<BTreeSet<u32>>,
     /// Partitions whose deferred lane start failed.
-    pub(super) start_failed: Mutex<BTreeSet<u32>>,
-    pub(super) map: Mutex<OwnershipCache>,
+    start_failed: Mutex<BTreeSet<u32>>,
+    /// The latest ownership, and since when partitions have been unassigned.
+    ownership: Mutex<(Ownership, Option<Instant>)>,
 }
 
 impl Mailbox {
-    pub(super) fn new(map: OwnershipCache) -> Self {
+    pub(super) fn new(config: &AssignmentConfig, mode: Instances, me: &LeaseHolder) -> Self {
+        let (topic, consumer) = (&config.topic, &config.consumer);
+        let ownership = Ownership::initial(topic, consumer, mode, Some(me), config.renew);
         Self {
             interrupt: Arc::default(),
             releasable: Mutex::default(),
             start_failed: Mutex::default(),
-            map: Mutex::new(map),
+            ownership: Mutex::new((ownership, None)),
         }
     }
 
@@ -107,6 +136,48 @@ impl Mailbox {
 
     /// Returns the ownership as of the last renewal.
     pub(crate) fn ownership(&self) -> Ownership {
-        self.map.lock().snapshot()
+        let (mut ownership, unowned_since) = self.ownership.lock().clone();
+        ownership.unowned_for = unowned_since.map(|since| since.elapsed());
+        ownership
+    }
+
+    /// Modifies the ownership, and returns it if it changed.
+    pub(super) fn update_ownership(
+        &self,
+        update: impl FnOnce(&mut Ownership),
+    ) -> Option<Ownership> {
+        let (ownership, unowned_since) = &mut *self.ownership.lock();
+        let previous = ownership.clone();
+        update(ownership);
+        let has_unowned = ownership.owners.contains(&None);
+        *unowned_since = has_unowned.then(|| unowned_since.unwrap_or_else(clock::now));
+        (*ownership != previous).then(|| ownership.clone())
+    }
+
+    pub(super) fn set_state(&self, state: LeaseState, owned: Vec<u32>) {
+        self.update_ownership(|o| (o.lease_state, o.owned) = (state, owned));
+    }
+
+    /// Drops the release events that are not `is_current`, and returns the others.
+    pub(super) fn retain_releasable(&self, is_current: impl Fn(u32) -> bool) -> BTreeSet<u32> {
+        let mut releasable = self.releasable.lock();
+        releasable.retain(|p| is_current(*p));
+        releasable.clone()
+    }
+
+    pub(super) fn take_start_failures(&self) -> BTreeSet<u32> {
+        std::mem::take(&mut self.start_failed.lock())
+    }
+
+    pub(super) fn interrupt(&self) -> &Arc<Interrupt> {
+        &self.interrupt
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.interrupt.bits() & CLOSE != 0
+    }
+
+    pub(super) fn is_aborted(&self) -> bool {
+        self.interrupt.bits() & STOP != 0
     }
 }

@@ -1,33 +1,27 @@
-//! Partition assignment, by leases or by static instance index.
+//! Assigns a consumer's partitions to its instances.
+//!
+//! - `leased`: the default strategy, in which instances acquire expiring leases.
+//! - `static_range`: the strategy in which the instance index determines a range of partitions.
+//! - `assignor`: the consumer's handle to either strategy. `driver` is their shared thread loop.
+//! - `mailbox`: callbacks to the consumer, and events from it.
+//! - `ownership`: the ownership hash and its public view.
+//! - `config`: settings and connection setup.
 
 mod assignor;
 mod config;
-mod conflict;
-mod faults;
-mod grace;
-mod lease;
+mod driver;
+mod fence;
+mod leased;
 mod mailbox;
-mod map;
-mod owner_store;
-mod range_assignor;
-mod rebalance;
-mod renewal;
-mod renewer;
-mod static_heartbeat;
-mod static_state;
-#[cfg(all(test, not(loom)))]
-mod tests;
+mod ownership;
+mod static_range;
 
-pub use self::map::{LeaseState, Member, Ownership};
+pub use self::ownership::{LeaseState, Member, Ownership};
 pub(crate) use self::{
     assignor::Assignor,
     config::AssignmentConfig,
-    conflict::ConflictingWriters,
-    faults::ReadFault,
     fence::Fence,
-    lease::Lease,
-    mailbox::RebalanceListener,
-    range_assignor::InstanceSlot,
-    static_heartbeat::{ConflictConfig, StaticAssignor},
+    leased::Lease,
+    mailbox::{ReadFault, RebalanceListener},
+    static_range::{ConflictConfig, ConflictingWriters, InstanceSlot, StaticAssignor},
 };
-use crate::runtime::fence;

@@ -1,12 +1,16 @@
-//! The public view of partition ownership.
+//! The ownership hash and its public view.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use crate::{config::Instances, runtime::clock, wire::LeaseHolder};
+use crate::{
+    config::Instances,
+    wire::{LeaseHolder, PRESENCE},
+};
 
 /// The assignment of a consumer's partitions to its instances, as last seen by this process.
 ///
@@ -141,38 +145,26 @@ impl Ownership {
     }
 }
 
-/// The latest ownership, and since when partitions have been unassigned.
-#[derive(Debug)]
-pub(super) struct OwnershipCache {
-    pub(super) latest: Ownership,
-    unowned_since: Option<Instant>,
+/// The contents of the ownership hash.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct OwnerEntries {
+    pub(super) owners: BTreeMap<u32, LeaseHolder>,
+    /// The instances with a heartbeat.
+    pub(super) members: BTreeSet<LeaseHolder>,
 }
 
-impl OwnershipCache {
-    pub(super) fn new(latest: Ownership) -> Self {
-        Self {
-            latest,
-            unowned_since: None,
+impl OwnerEntries {
+    pub(super) fn parse(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Self {
+        let mut entries = Self::default();
+        for (field, value) in fields {
+            let field = String::from_utf8_lossy(&field);
+            if field.starts_with(PRESENCE) {
+                entries.members.insert(LeaseHolder::read(&value));
+            } else if let (Ok(p), false) = (field.parse(), field.starts_with('+')) {
+                entries.owners.insert(p, LeaseHolder::read(&value));
+            }
         }
-    }
-
-    pub(super) fn snapshot(&self) -> Ownership {
-        Ownership {
-            unowned_for: self.unowned_since.map(|since| since.elapsed()),
-            ..self.latest.clone()
-        }
-    }
-
-    /// Replaces the ownership. Returns `true` if it changed.
-    pub(super) fn update(&mut self, latest: Ownership) -> bool {
-        if latest.owners.contains(&None) {
-            self.unowned_since.get_or_insert_with(clock::now);
-        } else {
-            self.unowned_since = None;
-        }
-        let changed = self.latest != latest;
-        self.latest = latest;
-        changed
+        entries
     }
 }
 
@@ -206,7 +198,7 @@ impl fmt::Display for Ownership {
 }
 
 /// Displays partitions as ranges: `[0-3,7]`.
-pub(crate) struct Ranges<'a>(pub(crate) &'a [u32]);
+pub(super) struct Ranges<'a>(pub(super) &'a [u32]);
 
 impl fmt::Display for Ranges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{queue::PublishDueResult, *};
 use crate::{
     config::Trim,
-    error::ServerErrorKind,
+    error::{Result, ServerErrorKind},
     net::{Connection, Target},
     scripts::SCHEDULE,
     testing::{PrivateServer, Reply},

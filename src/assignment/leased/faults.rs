@@ -8,28 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::assignment::mailbox::ReadFault;
+
 /// After a handover, the instance accepts no further partitions for this many lease TTLs.
 const COOLDOWN_TTLS: u32 = 10;
-
-/// Why a lane cannot read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ReadFault {
-    /// It cannot open a connection.
-    Connect,
-    /// Its reads fail, or its handler factory panics.
-    Other,
-}
-
-impl ReadFault {
-    /// How long the fault must last. The minimum leaves time for an ordinary retry.
-    fn grace(self, ttl: Duration) -> Duration {
-        let min_seconds = match self {
-            Self::Connect => 1,
-            Self::Other => 3,
-        };
-        (ttl / 3).max(Duration::from_secs(min_seconds))
-    }
-}
 
 /// Tracks lanes that fail while lease renewal works.
 #[derive(Debug, Default)]

@@ -1,42 +1,36 @@
-//! Lease state shared by a consumer's threads. Only the [`Renewer`] thread writes leases.
+//! Lease state shared by a consumer's threads. Only the assignment thread writes leases.
 
-use std::{
-    fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use super::{
-    config::AssignmentConfig,
-    fence::Fence,
-    mailbox::{Mailbox, RebalanceListener},
-    map::LeaseState,
-    renewer::Renewer,
+use crate::{
+    assignment::fence::Fence,
+    assignment::{config::AssignmentConfig, mailbox::Mailbox},
+    config::Instances,
+    wire::LeaseHolder,
 };
-use crate::{config::Instances, error::Result, net::supervise, wire::LeaseHolder};
 
 /// The partition leases of one consumer instance.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    pub(super) config: AssignmentConfig,
-    pub(super) claimant: LeaseHolder,
-    pub(super) fence: Arc<Fence>,
+    config: AssignmentConfig,
+    claimant: LeaseHolder,
+    fence: Arc<Fence>,
     /// Whether the server supports hash field expiry.
-    pub(super) has_field_ttl: AtomicBool,
-    pub(super) mailbox: Mailbox,
+    has_field_ttl: AtomicBool,
+    mailbox: Mailbox,
 }
 
 impl Lease {
     pub(crate) fn new(config: AssignmentConfig, claimant: LeaseHolder) -> Self {
-        let map = config.initial_map(Instances::Lease, &claimant);
         Self {
+            mailbox: Mailbox::new(&config, Instances::Lease, &claimant),
             fence: Arc::new(Fence::expired()),
             config,
             claimant,
             has_field_ttl: AtomicBool::new(false),
-            mailbox: Mailbox::new(map),
         }
     }
 
@@ -58,39 +52,16 @@ impl Lease {
         &self.mailbox
     }
 
-    /// Renews the leases until the consumer stops. The first callback receives the result of the
-    /// first renewal; the second runs after the final release.
-    pub(crate) fn run(
-        &self,
-        lanes: &dyn RebalanceListener,
-        mut on_started: impl FnMut(Result<()>),
-        mut on_released: impl FnMut(),
-    ) {
-        let mut renewer = Renewer::new(self, lanes);
-        supervise(
-            format_args!("{self} thread=leases"),
-            &self.mailbox.interrupt,
-            || {
-                renewer.run(&mut on_started, &mut on_released);
-            },
-        );
+    /// Returns the expiry mode argument of the scripts; see `scripts/prelude/lease.lua`.
+    pub(crate) fn expiry_mode(&self) -> &'static str {
+        if self.has_field_ttl() { "f" } else { "s" }
     }
 
-    pub(super) fn set_state(&self, set_state: LeaseState) {
-        let mut map = self.mailbox.map.lock();
-        map.latest.lease_state = set_state;
-        if set_state != LeaseState::Held {
-            map.latest.owned.clear();
-        }
+    pub(super) fn set_has_field_ttl(&self, has_field_ttl: bool) {
+        self.has_field_ttl.store(has_field_ttl, Relaxed);
     }
-}
 
-impl fmt::Display for Lease {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "topic={} consumer={}",
-            self.config.topic, self.config.consumer
-        )
+    pub(super) fn config(&self) -> &AssignmentConfig {
+        &self.config
     }
 }

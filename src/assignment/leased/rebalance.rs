@@ -68,7 +68,7 @@ const SETTLE_POLLS: u32 = 4;
 const ADOPTION_INTERVALS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 10;
 
-/// How long an unassigned partition is left for a foreign member. `RedisEvents` claims partitions only
+/// How long an unassigned partition is left for a foreign member. `RedisEvents` acquires partitions only
 /// when it renews, by default every 10 s. The time doubles after each unaccepted offer, up to a limit.
 const FOREIGN_OFFER: Duration = Duration::from_secs(15);
 const MAX_OFFER_DOUBLINGS: u32 = 2;
@@ -127,8 +127,8 @@ impl Rebalancer {
         &self.held
     }
 
-    /// What may be claimed and kept whoever it is meant for: what was free for the whole offer time,
-    /// unless others may be holding off.
+    /// Returns the partitions to acquire and keep regardless of the plan: those that stayed free
+    /// for the whole offer time, unless other members may be waiting after a deletion.
     pub(super) fn adoptable(&self, now: Instant, timing: LeaseTiming) -> BTreeSet<u32> {
         let since = |then: &Instant| now.duration_since(*then);
         let kept = self
@@ -136,7 +136,7 @@ impl Rebalancer {
             .iter()
             .filter(|(_, kept)| kept.is_active(now, self.offer_time(0, timing)))
             .map(|(p, _)| *p);
-        let others_hold_off = self
+        let others_are_waiting = self
             .deleted
             .as_ref()
             .is_some_and(|d| since(&d.at) < timing.ttl + timing.renew);
@@ -145,13 +145,13 @@ impl Rebalancer {
             .iter()
             .filter(|(p, then)| {
                 let unaccepted = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
-                !others_hold_off && since(then) >= self.offer_time(unaccepted, timing)
+                !others_are_waiting && since(then) >= self.offer_time(unaccepted, timing)
             })
             .map(|(p, _)| *p);
         kept.chain(overdue).collect()
     }
 
-    /// How long other members get to claim an unassigned partition, after `unaccepted` earlier offers.
+    /// How long other members get to acquire an unassigned partition, after `unaccepted` earlier offers.
     fn offer_time(&self, unaccepted: u32, timing: LeaseTiming) -> Duration {
         if !self.members.iter().any(LeaseHolder::is_foreign) {
             return timing.renew;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 
 use super::rebalance::RenewalView;
-use crate::wire::{LeaseHolder, PRESENCE};
+use crate::{assignment::ownership::OwnerEntries, wire::LeaseHolder};
 
 /// The result of a renewal.
 #[derive(Debug)]
@@ -17,62 +17,30 @@ pub(super) enum Renewal {
 
 /// Parses the reply of `renew_leases.lua`.
 pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
-    let Value::Array(parts) = reply else {
-        return None;
-    };
-    let mut parts = parts.into_iter();
-    let held = text(&parts.next()?)?;
-    if held == "superseded" {
-        let successor = text(&parts.next()?)?;
-        return Some(Renewal::Superseded(LeaseHolder::read(successor.as_bytes())));
+    if let [Value::BulkString(tag), Value::BulkString(successor)] = reply.as_sequence()? {
+        return (tag == b"superseded").then(|| Renewal::Superseded(LeaseHolder::read(successor)));
     }
-    let surplus = text(&parts.next()?)?;
-    let restored = text(&parts.next()?)?;
-    let (presence_gone, restored) = match restored.strip_prefix('p') {
-        Some(rest) => (true, rest),
-        None => (false, &*restored),
-    };
-    let times = text(&parts.next()?)?;
+    let (held, surplus, restored, times, fields): (String, String, String, String, Value) =
+        redis::from_redis_value(reply).ok()?;
+    let OwnerEntries { owners, members } =
+        OwnerEntries::parse(redis::from_redis_value(fields).ok()?);
     let mut times = times.split(' ');
-    let [next_expiry, length, now_ms] = std::array::from_fn(|_| times.next().unwrap_or_default());
-    let next_expiry: f64 = next_expiry.parse().ok()?;
-    let Value::Array(fields) = parts.next()? else {
-        return None;
-    };
-    let mut view = RenewalView {
-        held: numbers(&held)?,
-        surplus: numbers(&surplus)?,
-        restored: numbers(restored)?,
-        presence_gone,
+    let next_expiry_ms: f64 = times.next()?.parse().ok()?;
+    Some(Renewal::Renewed(RenewalView {
+        held: parse_partitions(&held)?,
+        surplus: parse_partitions(&surplus)?,
+        members,
+        owners,
+        restored: parse_partitions(restored.trim_start_matches('p'))?,
+        presence_gone: restored.starts_with('p'),
         // Also None if the expiry is too large to represent.
-        next_expiry: Duration::try_from_secs_f64(next_expiry / 1000.0).ok(),
-        length: length.parse().ok()?,
-        now_ms: now_ms.parse().ok()?,
-        ..RenewalView::default()
-    };
-    for pair in fields.chunks_exact(2) {
-        let (field, claimant) = (
-            text(&pair[0])?,
-            LeaseHolder::read(text(&pair[1])?.as_bytes()),
-        );
-        if field.starts_with(PRESENCE) {
-            view.members.insert(claimant);
-        } else if let Ok(p) = field.parse() {
-            view.owners.insert(p, claimant);
-        }
-    }
-    Some(Renewal::Renewed(view))
+        next_expiry: Duration::try_from_secs_f64(next_expiry_ms / 1000.0).ok(),
+        length: times.next()?.parse().ok()?,
+        now_ms: times.next()?.parse().ok()?,
+    }))
 }
 
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-        Value::SimpleString(text) => Some(text.clone()),
-        _ => None,
-    }
-}
-
-fn numbers(text: &str) -> Option<BTreeSet<u32>> {
+fn parse_partitions(text: &str) -> Option<BTreeSet<u32>> {
     text.split_ascii_whitespace()
         .map(|n| n.parse().ok())
         .collect()

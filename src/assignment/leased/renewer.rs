@@ -1,32 +1,35 @@
-//! The lease renewal thread. It does no other work, so that nothing can delay a renewal.
+//! Renews, acquires and releases leases.
 //!
 //! Mailbox events are handled between renewals, because a concurrent renewal would reacquire a
 //! partition that was just released.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use redis::Value;
+use redis::{ToRedisArgs, Value};
 
 use super::{
     faults::FaultTracker,
-    fence::RenewalTime,
-    grace::Grace,
     lease::Lease,
-    mailbox::{CLOSE, NOTIFY, RENEW_NOW, RebalanceListener},
-    map::{LeaseState, Member, Ranges},
     rebalance::{LeaseTiming, Rebalancer, RenewalView},
     renewal::{Renewal, parse_renewal},
+    takeover_delay::TakeoverDelay,
 };
 use crate::{
-    commands,
+    assignment::{
+        config::AssignmentConfig,
+        driver::{self, Strategy},
+        fence::RenewalTime,
+        mailbox::{Mailbox, NOTIFY, RebalanceListener},
+        ownership::{LeaseState, Member, Ranges},
+    },
+    commands::{self, Request},
     error::{Error, ErrorKind, Result},
-    net::{LazyConnection, STOP},
+    net::LazyConnection,
     runtime::{LogThrottle, Suppressed, clock, log},
-    scripts::{EvalMode, RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
+    scripts::{RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
     wire::LeaseHolder,
 };
 
@@ -49,11 +52,13 @@ impl ServerClock {
     }
 }
 
-pub(super) struct Renewer<'a> {
+struct Renewer<'a> {
     lease: &'a Lease,
+    config: &'a AssignmentConfig,
+    mailbox: &'a Mailbox,
     lanes: &'a dyn RebalanceListener,
     rebalancer: Rebalancer,
-    grace: Grace,
+    takeover_delay: TakeoverDelay,
     connection: LazyConnection,
     server: ServerClock,
     /// No renewal has succeeded yet.
@@ -64,105 +69,52 @@ pub(super) struct Renewer<'a> {
     start_failures: BTreeMap<u32, Instant>,
     /// The size of the ownership hash at the last poll.
     length: Option<u64>,
-    last_poll: Instant,
-    /// The deadline for the lanes to exit during shutdown.
-    closing: Option<Instant>,
-    finished: bool,
+    next_poll: Instant,
     /// The start of the current renewal outage, if it was logged.
     failing_since: Option<Instant>,
     log_throttle: LogThrottle,
-    quiet_orphans: LogThrottle,
-    quiet_faults: LogThrottle,
+    orphan_throttle: LogThrottle,
+    fault_throttle: LogThrottle,
     faults: FaultTracker,
 }
 
-impl<'a> Renewer<'a> {
-    pub(super) fn new(lease: &'a Lease, lanes: &'a dyn RebalanceListener) -> Self {
-        Self {
-            lease,
-            lanes,
-            rebalancer: Rebalancer::default(),
-            grace: Grace::default(),
-            connection: LazyConnection::default(),
-            server: ServerClock::default(),
-            first: true,
-            superseded: false,
-            start_failures: BTreeMap::new(),
-            length: None,
-            last_poll: clock::now(),
-            closing: None,
-            finished: false,
-            failing_since: None,
-            log_throttle: LogThrottle::default(),
-            quiet_orphans: LogThrottle::default(),
-            quiet_faults: LogThrottle::default(),
-            faults: FaultTracker::default(),
-        }
-    }
+/// Renews the leases until the consumer stops; see [`driver::run`].
+pub(crate) fn run(
+    lease: &Lease,
+    lanes: &dyn RebalanceListener,
+    on_started: impl FnOnce(Result<()>),
+    on_released: impl FnOnce(),
+) {
+    let (config, mailbox) = (lease.config(), lease.mailbox());
+    let renewer = Renewer {
+        lease,
+        config,
+        mailbox,
+        lanes,
+        rebalancer: Rebalancer::default(),
+        takeover_delay: TakeoverDelay::default(),
+        connection: LazyConnection::default(),
+        server: ServerClock::default(),
+        first: true,
+        superseded: false,
+        start_failures: BTreeMap::new(),
+        length: None,
+        next_poll: clock::now(),
+        failing_since: None,
+        log_throttle: LogThrottle::default(),
+        orphan_throttle: LogThrottle::default(),
+        fault_throttle: LogThrottle::default(),
+        faults: FaultTracker::default(),
+    };
+    driver::run(renewer, (config, mailbox), lanes, on_started, on_released);
+    lease.fence().expire();
+}
 
-    pub(super) fn run(
-        &mut self,
-        on_started: &mut dyn FnMut(Result<()>),
-        on_released: &mut dyn FnMut(),
-    ) {
-        let mut on_started = Some(on_started);
-        loop {
-            // Clear first, so that later signals interrupt the next wait.
-            self.lease.mailbox.interrupt.clear(RENEW_NOW | NOTIFY);
-            if self.finished {
-                return;
-            }
-            if self.is_closed() {
-                self.finished = true;
-                let stuck = self.release_all(on_released);
-                return self.release_late(stuck);
-            }
-            let renewed = self.renew();
-            let pause = match &renewed {
-                Ok(pause) => *pause,
-                Err(e) => self.on_failure(e),
-            };
-            if let Some(on_started) = on_started.take() {
-                on_started(renewed.map(drop));
-            }
-            self.wait_for_renewal(clock::now() + pause);
-            if self.lease.mailbox.interrupt.bits() & STOP != 0 {
-                return self.lease.fence.expire();
-            }
-        }
-    }
-
-    /// Returns `true` if the consumer is stopping and its lanes have exited or timed out.
-    fn is_closed(&mut self) -> bool {
-        if self.lease.mailbox.interrupt.bits() & CLOSE == 0 {
-            return false;
-        }
-        let until = clock::now() + self.lease.config.shutdown_timeout;
-        let until = *self.closing.get_or_insert(until);
-        self.lanes.all_done() || clock::now() >= until
-    }
-
-    fn timing(&self) -> LeaseTiming {
-        LeaseTiming {
-            renew: self.lease.config.renew,
-            ttl: self.lease.config.ttl,
-        }
-    }
-
-    /// Returns the request timeout, capped so that lease expiry is handled on time.
-    fn timeout(&self) -> Duration {
-        let max = self.lease.config.timeout();
-        if self.rebalancer.held().is_empty() {
-            return max;
-        }
-        max.min(self.lease.fence.remaining().max(MIN_TIMEOUT))
-    }
-
-    /// Renews the leases and applies the result. Returns the delay until the next renewal.
+impl Strategy for Renewer<'_> {
     fn renew(&mut self) -> Result<Duration> {
         self.connect()?;
         self.release()?;
-        let (sent, renewal) = self.cycle()?;
+        let (sent, renewal) = self.send_renewal()?;
         // If the fence expired during the request, the lanes have already abandoned their
         // partitions.
         self.check_expiry();
@@ -170,10 +122,11 @@ impl<'a> Renewer<'a> {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence.extend(sent, self.lease.config.ttl);
-        if !self.lease.fence.is_valid_strict() {
+        self.lease.fence().extend(sent, self.config.ttl);
+        if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
-            return Err(self.with_context(Error::new(ErrorKind::Timeout, "renew", description)));
+            let e = Error::new(ErrorKind::Timeout, "renew", description);
+            return Err(self.config.with_context(e));
         }
         (self.first, self.superseded) = (false, false);
         let failing_since = self.failing_since.take();
@@ -183,79 +136,160 @@ impl<'a> Renewer<'a> {
             log::info!(
                 "lease renewal resumed after {seconds:.1} s (event=lease_renewal_recovered \
                  {})",
-                self.lease
+                self.config
             );
         }
         Ok(next)
     }
 
+    fn on_failure(&mut self, e: &Error) -> Duration {
+        self.faults.reset();
+        self.connection.on_error(e);
+        if !self.mailbox.is_aborted()
+            && let Some(suppressed) = self.log_throttle.permit()
+        {
+            self.failing_since.get_or_insert_with(clock::now);
+            let left = self.lease.fence().remaining().as_secs_f64();
+            log::warn!(
+                "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
+                 expires_in={left:.1}s){}",
+                self.config,
+                Suppressed(suppressed)
+            );
+        }
+        Rebalancer::retry_delay(self.timing())
+    }
+
+    fn shut_down(&mut self, on_released: impl FnOnce()) {
+        let (lease, config) = (self.lease, self.config);
+        let running = self.lanes.running();
+        let held = self.rebalancer.held();
+        let (free, stuck) = (held - &running, held & &running);
+        let result = self
+            .connect()
+            .and_then(|()| self.delete_leases(&free, true));
+        lease.fence().expire();
+        self.rebalancer.clear();
+        self.mailbox.set_state(LeaseState::Joining, Vec::new());
+        on_released();
+        match result {
+            Ok(()) => log::debug!(
+                "released partitions at shutdown ({config} partitions={})",
+                ranges(&free)
+            ),
+            Err(e) => log::warn!(
+                "cannot release leases, they expire within {:?}: {e} (event=release_failed \
+                 {config})",
+                self.config.ttl
+            ),
+        }
+        self.release_late(stuck);
+    }
+
+    fn before_sleep(&mut self) -> Duration {
+        self.check_expiry();
+        let until_poll = clock::until(self.next_poll);
+        if self.rebalancer.held().is_empty() {
+            return until_poll;
+        }
+        until_poll.min(self.lease.fence().remaining())
+    }
+
+    fn poll(&mut self) -> bool {
+        self.release_stalled();
+        let (faults, now) = (self.lanes.faults(), clock::now());
+        self.faults.update(&faults, now, self.config.ttl)
+            || now >= self.next_poll && self.has_changed()
+    }
+}
+
+impl Renewer<'_> {
+    fn timing(&self) -> LeaseTiming {
+        LeaseTiming {
+            renew: self.config.renew,
+            ttl: self.config.ttl,
+        }
+    }
+
+    /// Returns the request timeout, capped so that lease expiry is handled on time.
+    fn timeout(&self) -> Duration {
+        let max = self.config.timeout();
+        if self.rebalancer.held().is_empty() {
+            return max;
+        }
+        max.min(self.lease.fence().remaining().max(MIN_TIMEOUT))
+    }
+
     /// Starts and stops lanes according to a renewal's result.
     fn apply(&mut self, view: &RenewalView) -> Duration {
         let (lease, lanes) = (self.lease, self.lanes);
+        let (config, partitions, now) = (self.config, lanes.partitions(), clock::now());
         self.length = Some(view.length);
-        self.grace.update(view, lanes.partitions(), clock::now());
-        self.last_poll = clock::now();
+        self.takeover_delay.update(view, partitions, now);
+        self.next_poll = clock::now() + self.timing().poll_interval();
         let timing = self.timing();
-        let step = self
-            .rebalancer
-            .on_renewed(view, lanes.partitions(), clock::now(), timing);
+        let actions = self.rebalancer.on_renewed(view, partitions, now, timing);
         // Act before logging, because the logger is user code and may block.
-        step.lost.iter().for_each(|p| lanes.on_lost(*p));
-        for p in &step.revoked {
+        actions.lost.iter().for_each(|p| lanes.on_lost(*p));
+        for p in &actions.revoked {
             if !lanes.on_revoked(*p) {
-                lease.mailbox.mark_releasable(*p);
+                self.mailbox.mark_releasable(*p);
             }
         }
         // Start no lanes during shutdown. The final release covers these partitions.
-        for p in step.assigned {
-            if self.closing.is_none() && !lanes.on_assigned(p) {
+        for p in actions.assigned {
+            if !self.mailbox.is_closing() && !lanes.on_assigned(p) {
                 self.on_start_failed(p);
             }
         }
-        let changed = self.update_map(view);
+        let changed = self.mailbox.update_ownership(|ownership| {
+            let owner = |p| view.owners.get(&p).map(Member::from);
+            ownership.owners = (0..partitions).map(owner).collect();
+            ownership.members = view.members.iter().map(Member::from).collect();
+            ownership.owned = view.held.iter().copied().collect();
+            ownership.lease_state = LeaseState::Held;
+        });
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
                 "leases were deleted on the server and restored from memory \
-                 (event=leases_deleted {lease} partitions={})",
+                 (event=leases_deleted {config} partitions={})",
                 ranges(&view.restored)
             );
         }
-        for p in &step.lost {
+        for p in &actions.lost {
             let owner = view.owners.get(p).map(Member::from);
             let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
             log::error!(
                 "partition lease lost, stopping its lane and discarding in-flight results \
-                 (event=partition_lost {lease} partition={p} owner={to} epoch={:?})",
-                lease.claimant.incarnation()
+                 (event=partition_lost {config} partition={p} owner={to} epoch={:?})",
+                lease.claimant().incarnation()
             );
         }
-        if !step.revoked.is_empty() {
-            let to = ranges(&step.revoked);
+        if !actions.revoked.is_empty() {
+            let to = ranges(&actions.revoked);
             log::info!(
-                "revoking partitions to rebalance (event=partitions_revoked {lease} \
+                "revoking partitions to rebalance (event=partitions_revoked {config} \
              partitions={to})"
             );
         }
-        if changed {
-            // Log outside the lock, because the logger may query health.
-            let seen = lease.mailbox.map.lock().latest.clone();
-            log::info!("{seen} (event=ownership_changed {lease})");
+        if let Some(ownership) = changed {
+            log::info!("{ownership} (event=ownership_changed {config})");
         }
-        self.record_fault_handover(&step.revoked);
+        self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
-        step.next
+        actions.next
     }
 
     /// The partitions to leave to other instances because of read faults: all but those that are read here.
-    fn declined(&self, unclaimed: &BTreeSet<u32>) -> Vec<u32> {
-        let seen = self.lease.mailbox.ownership();
+    fn declined(&self, adoptable: &BTreeSet<u32>) -> Vec<u32> {
+        let ownership = self.mailbox.ownership();
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
-            seen.unowned_for > Some(2 * self.lease.config.renew.max(Duration::from_secs(1)));
+            ownership.unowned_for > Some(2 * self.config.renew.max(Duration::from_secs(1)));
         let accepts = |p: &u32| {
             let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
-            reads || seen.members.len() <= 1 || is_needed && unclaimed.contains(p)
+            reads || ownership.members.len() <= 1 || is_needed && adoptable.contains(p)
         };
         (0..self.lanes.partitions())
             .filter(|p| !accepts(p))
@@ -264,12 +298,12 @@ impl<'a> Renewer<'a> {
 
     /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
     fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
-        let (unreadable, config) = (releasing & self.faults.unreadable(), &self.lease.config);
+        let (unreadable, config) = (releasing & self.faults.unreadable(), self.config);
         if unreadable.is_empty() {
             return;
         }
         self.faults.start_cooldown(clock::now(), config.ttl);
-        if self.quiet_faults.permit().is_some() {
+        if self.fault_throttle.permit().is_some() {
             log::warn!(
                 "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
                  topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
@@ -283,14 +317,14 @@ impl<'a> Renewer<'a> {
 
     /// Logs a warning while partitions are leased to a process that is gone.
     fn warn_of_orphans(&mut self, view: &RenewalView) {
-        let orphaned = self.lease.mailbox.map.lock().latest.orphaned();
+        let orphaned = self.mailbox.ownership().orphaned();
         let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
             return;
         };
-        if self.quiet_orphans.permit().is_none() {
+        if self.orphan_throttle.permit().is_none() {
             return;
         }
-        let config = &self.lease.config;
+        let config = self.config;
         let remaining = self.remaining_lease(*p, view.now_ms).unwrap_or(config.ttl);
         log::warn!(
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
@@ -306,168 +340,93 @@ impl<'a> Renewer<'a> {
     }
 
     /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
+    #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
-        let (config, timeout) = (&self.lease.config, self.timeout());
-        let connection = self.connection.current()?;
-        let ms = if self.lease.has_field_ttl() {
-            commands::hpttl(&config.owners_key, partition).run(connection, timeout)
+        let request = if self.lease.has_field_ttl() {
+            commands::hpttl(&self.config.owners_key, partition)
         } else {
-            let expiry = commands::zscore(&config.expiries_key, partition).run(connection, timeout);
-            expiry.map(|ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
+            commands::zscore(&self.config.expiries_key, partition)
+                .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
-        if ms.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
-            self.connection.close();
-        }
-        ms.ok().map(Duration::from_millis)
+        self.query(&request).map(Duration::from_millis)
     }
 
-    /// Updates the ownership map. Returns `true` if it changed.
-    fn update_map(&self, view: &RenewalView) -> bool {
-        let mut map = self.lease.mailbox.map.lock();
-        let mut seen = map.latest.clone();
-        let owners = |p| view.owners.get(&p).map(Member::from);
-        seen.owners = (0..self.lanes.partitions()).map(owners).collect();
-        seen.members = view.members.iter().map(Member::from).collect();
-        seen.owned = view.held.iter().copied().collect();
-        seen.lease_state = LeaseState::Held;
-        map.update(seen)
-    }
-
-    fn on_failure(&mut self, e: &Error) -> Duration {
-        self.faults.reset();
-        self.connection.on_error(e);
-        if self.lease.mailbox.interrupt.bits() & STOP == 0
-            && let Some(more) = self.log_throttle.permit()
-        {
-            self.failing_since.get_or_insert_with(clock::now);
-            let left = self.lease.fence.remaining().as_secs_f64();
-            log::warn!(
-                "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
-                 expires_in={left:.1}s){}",
-                self.lease,
-                Suppressed(more)
-            );
-        }
-        Rebalancer::retry_delay(self.timing())
+    /// Runs a request if connected. Returns `None` on failure.
+    fn query(&mut self, request: &Request<u64>) -> Option<u64> {
+        let timeout = self.timeout();
+        let reply = request.run(self.connection.current()?, timeout);
+        reply.inspect_err(|e| self.connection.on_error(e)).ok()
     }
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
-        let (lease, successor) = (self.lease, Member::from(successor));
+        let (lease, config, successor) = (self.lease, self.config, Member::from(successor));
         self.expire_all();
-        lease.set_state(LeaseState::Superseded);
+        self.mailbox.set_state(LeaseState::Superseded, Vec::new());
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
-                 (event=instance_superseded {lease} other={successor} other_epoch={} epoch={}); \
+                 (event=instance_superseded {config} other={successor} other_epoch={} epoch={}); \
                  give each process a unique POD_NAME",
                 successor.epoch,
-                lease.claimant.incarnation()
+                lease.claimant().incarnation()
             );
         }
-        lease.config.renew
-    }
-
-    /// Waits until `wake`, a renewal request or a change in the ownership hash. Handles lease
-    /// expiry and stalled lanes meanwhile.
-    fn wait_for_renewal(&mut self, wake: Instant) {
-        let wake = self.closing.map_or(wake, |until| wake.min(until));
-        let interrupt = Arc::clone(&self.lease.mailbox.interrupt);
-        loop {
-            self.check_expiry();
-            let now = clock::now();
-            if now >= wake {
-                return;
-            }
-            let next_poll = self.last_poll + self.timing().poll_interval();
-            let mut delay = wake.min(next_poll).saturating_duration_since(now);
-            if !self.rebalancer.held().is_empty() {
-                delay = delay.min(self.lease.fence.remaining());
-            }
-            let mut signals = STOP | RENEW_NOW | NOTIFY;
-            if self.closing.is_none() {
-                signals |= CLOSE;
-            }
-            let delay = delay.max(Duration::from_millis(1));
-            if interrupt.sleep(delay, signals) {
-                if interrupt.bits() & (signals & !NOTIFY) != 0 || self.closing.is_some() {
-                    return;
-                }
-                interrupt.clear(NOTIFY);
-                if self.lease.mailbox.has_events() {
-                    return; // The next renewal releases the partitions.
-                }
-            }
-            self.release_stalled();
-            let (faults, ttl) = (self.lanes.faults(), self.lease.config.ttl);
-            if self.faults.update(&faults, clock::now(), ttl) {
-                return;
-            }
-            if clock::now() >= next_poll && self.has_changed() {
-                return;
-            }
-        }
+        self.config.renew
     }
 
     /// Polls the size of the ownership hash. A change, including a newly failing poll, returns
     /// `true`.
     fn has_changed(&mut self) -> bool {
-        self.last_poll = clock::now();
-        let timeout = self.timeout();
-        let Some(connection) = self.connection.current() else {
+        self.next_poll = clock::now() + self.timing().poll_interval();
+        if self.connection.current().is_none() {
             return false; // Reconnect at the next scheduled renewal.
-        };
-        let length = commands::hlen(&self.lease.config.owners_key).run(connection, timeout);
-        if length.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
-            self.connection.close();
         }
-        let length = length.ok();
+        let length = self.query(&commands::hlen(&self.config.owners_key));
         std::mem::replace(&mut self.length, length) != length
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.
     fn release_stalled(&mut self) {
-        let others = self.lease.mailbox.map.lock().latest.members.len() > 1;
-        let stalled = self.lanes.stalled();
-        let mut own: Vec<u32> = stalled
-            .intersection(self.rebalancer.held())
-            .copied()
-            .collect();
-        let left = self.lease.mailbox.releasable.lock().clone();
-        own.retain(|p| !left.contains(p)); // Skip those already being released.
-        if !others || own.is_empty() || self.closing.is_some() {
+        let stalled = &self.lanes.stalled() & self.rebalancer.held();
+        // Skip those already being released.
+        let own = &stalled - &self.mailbox.retain_releasable(|_| true);
+        if own.is_empty()
+            || self.mailbox.is_closing()
+            || self.mailbox.ownership().members.len() <= 1
+        {
             return;
         }
         for p in &own {
             self.lanes.on_lost(*p);
             self.rebalancer.begin_release(*p);
-            self.lease.mailbox.mark_releasable(*p);
+            self.mailbox.mark_releasable(*p);
         }
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
              as set by HandOverWhenStalled (event=stalled_partitions_released {} \
              partitions={})",
-            self.lease,
-            Ranges(&own)
+            self.config,
+            ranges(&own)
         );
     }
 
     /// Stops all lanes if the leases may have expired.
     fn check_expiry(&mut self) {
-        if !self.rebalancer.held().is_empty() && !self.lease.fence.is_valid_strict() {
+        if !self.rebalancer.held().is_empty() && !self.lease.fence().is_valid_strict() {
             self.expire_all();
             log::error!(
                 "leases expired without renewal, delivery is suspended until they are \
                  reacquired (event=leases_expired {})",
-                self.lease
+                self.config
             );
         }
     }
 
     fn expire_all(&mut self) {
-        self.lease.fence.expire();
-        self.lease.set_state(LeaseState::LeaseExpired);
-        self.grace = Grace::default();
-        self.lease.mailbox.releasable.lock().clear();
+        self.lease.fence().expire();
+        self.mailbox.set_state(LeaseState::LeaseExpired, Vec::new());
+        self.takeover_delay = TakeoverDelay::default();
+        self.mailbox.retain_releasable(|_| false);
         for p in self.rebalancer.clear() {
             self.lanes.on_lost(p);
         }
@@ -476,83 +435,41 @@ impl<'a> Renewer<'a> {
     /// Releases a partition whose lane failed to start, so that another instance can take it.
     fn on_start_failed(&mut self, partition: u32) {
         self.rebalancer.begin_release(partition);
-        self.lease.mailbox.mark_releasable(partition);
+        self.mailbox.mark_releasable(partition);
         self.start_failures.insert(partition, clock::now());
     }
 
     /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
-        let unread = std::mem::take(&mut *self.lease.mailbox.start_failed.lock());
-        for p in unread {
+        for p in self.mailbox.take_start_failures() {
             self.on_start_failed(p);
         }
-        let mut left = self.lease.mailbox.releasable.lock().clone();
         // Ignore stale events for partitions that were reacquired since.
-        left.retain(|p| self.rebalancer.is_releasing(*p));
-        if !left.is_empty() {
-            self.delete_leases(&left, false)?;
-            self.rebalancer.mark_released(&left);
-        }
-        // Keep events that arrived during the request for the next round.
-        let leaving = |p: &u32| self.rebalancer.is_releasing(*p) && !left.contains(p);
-        self.lease.mailbox.releasable.lock().retain(leaving);
-        if !left.is_empty() {
+        let mailbox = self.mailbox;
+        let released = mailbox.retain_releasable(|p| self.rebalancer.is_releasing(p));
+        if !released.is_empty() {
+            self.delete_leases(&released, false)?;
+            self.rebalancer.mark_released(&released);
+            mailbox.retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
-                self.lease,
-                ranges(&left)
+                self.config,
+                ranges(&released)
             );
         }
         Ok(())
     }
 
-    /// Releases the heartbeat and all leases whose lanes have exited. Returns the remaining
-    /// partitions.
-    fn release_all(&mut self, on_released: &mut dyn FnMut()) -> BTreeSet<u32> {
-        let lease = self.lease;
-        let running = self.lanes.running();
-        let held = self.rebalancer.held();
-        let free = held.difference(&running).copied().collect();
-        let stuck = held.intersection(&running).copied().collect();
-        let done = self
-            .connect()
-            .and_then(|()| self.delete_leases(&free, true));
-        lease.fence.expire();
-        self.rebalancer.clear();
-        lease.set_state(LeaseState::Joining);
-        on_released();
-        match done {
-            Ok(()) => log::debug!(
-                "released partitions at shutdown ({lease} partitions={})",
-                ranges(&free)
-            ),
-            Err(e) => log::warn!(
-                "cannot release leases, they expire within {:?}: {e} (event=release_failed \
-                 {lease})",
-                lease.config.ttl
-            ),
-        }
-        stuck
-    }
-
     /// Releases the leases of lanes that exit late, for up to one TTL.
     fn release_late(&mut self, mut stuck: BTreeSet<u32>) {
-        let until = clock::now() + self.lease.config.ttl;
+        let until = clock::now() + self.config.ttl;
         while !stuck.is_empty() && clock::now() < until {
-            let left = until.saturating_duration_since(clock::now());
-            if self.lease.mailbox.interrupt.sleep(left, STOP | NOTIFY)
-                && self.lease.mailbox.interrupt.bits() & STOP != 0
-            {
+            let interrupt = self.mailbox.interrupt();
+            if interrupt.next_round(clock::until(until), NOTIFY).is_none() {
                 return;
             }
-            self.lease.mailbox.interrupt.clear(NOTIFY);
             let running = self.lanes.running();
-            let ended = stuck.difference(&running).copied().collect();
-            if self
-                .connect()
-                .and_then(|()| self.delete_leases(&ended, false))
-                .is_err()
-            {
+            if self.connect().is_err() || self.delete_leases(&(&stuck - &running), false).is_err() {
                 return;
             }
             stuck.retain(|p| running.contains(p));
@@ -561,14 +478,10 @@ impl<'a> Renewer<'a> {
 
     /// Deletes the leases that this instance still owns.
     fn delete_leases(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let claimant = &self.lease.claimant;
-        let mut args = vec![claimant.as_str().to_owned()];
-        args.extend(partitions.iter().map(u32::to_string));
-        if presence {
-            args.push(claimant.presence());
-        }
-        self.call(&RELEASE_LEASES, &args, "release leases")
-            .map(drop)
+        let claimant = self.lease.claimant();
+        let presence = presence.then(|| claimant.presence());
+        let args = (claimant.as_str(), partitions, presence);
+        self.call(&RELEASE_LEASES, args, "release leases").map(drop)
     }
 
     /// Connects if needed, and reads the server's time and capabilities.
@@ -577,30 +490,25 @@ impl<'a> Renewer<'a> {
             self.connection.set(cached);
             return Ok(());
         }
-        let Lease {
-            config: terms,
-            mailbox: desk,
-            ..
-        } = self.lease;
-        let timeout = self.timeout();
-        let (mut connection, has_field_ttl) = terms.dial(&desk.interrupt, timeout)?;
+        let (config, timeout) = (self.config, self.timeout());
+        let (mut connection, has_field_ttl) = config.dial(self.mailbox.interrupt(), timeout)?;
         let requested_ms = clock::boot_ms();
-        let ms = terms.time(&mut connection, timeout).map_err(|e| {
+        let ms = config.time(&mut connection, timeout).map_err(|e| {
             let e = e.with_operation("renew leases");
-            RENEW_LEASES.with_acl_hint(e, &[&terms.owners_key, &terms.expiries_key])
+            RENEW_LEASES.with_acl_hint(e, &[&config.owners_key, &config.expiries_key])
         })?;
         self.server = ServerClock { ms, requested_ms };
-        self.lease.has_field_ttl.store(has_field_ttl, Relaxed);
+        self.lease.set_has_field_ttl(has_field_ttl);
         self.faults.reset();
         self.connection.set(connection);
         Ok(())
     }
 
-    fn cycle(&mut self) -> Result<(RenewalTime, Renewal)> {
+    fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
         let (lease, lanes) = (self.lease, self.lanes);
-        let (config, me) = (&lease.config, &lease.claimant);
+        let (config, me) = (self.config, lease.claimant());
         let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
-        let holds = lease.fence.is_valid_strict();
+        let is_valid = lease.fence().is_valid_strict();
         self.start_failures
             .retain(|_, then| now.duration_since(*then) < config.renew);
         let mut excluded: BTreeSet<u32> = (0..n)
@@ -608,41 +516,38 @@ impl<'a> Renewer<'a> {
             .collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());
-        let beyond = &self.rebalancer.adoptable(now, timing) - self.faults.unreadable();
+        let adoptable = &self.rebalancer.adoptable(now, timing) - self.faults.unreadable();
         if self.faults.declines_more(now) {
-            excluded.extend(self.declined(&beyond));
+            excluded.extend(self.declined(&adoptable));
         }
-        let may_acquire = self.closing.is_none() && self.rebalancer.may_acquire(now, timing);
-        let held = if holds {
-            self.rebalancer.held().clone()
-        } else {
-            BTreeSet::new()
+        let may_acquire = !self.mailbox.is_closing() && self.rebalancer.may_acquire(now, timing);
+        let (phase, valid) = match (self.first, is_valid) {
+            (true, _) => ("first", String::new()),
+            (false, true) => ("again", space_separated(self.rebalancer.held())),
+            (false, false) => ("back", String::new()),
         };
-        let mode = if lease.has_field_ttl() { "f" } else { "s" };
-        let args = [
-            me.as_str().to_owned(),
-            clock::ceil_ms(config.ttl).to_string(),
-            n.to_string(),
+        let deferred = self
+            .takeover_delay
+            .deferred(n, now, config.shutdown_timeout);
+        let args = (
+            me.as_str(),
+            clock::ceil_ms(config.ttl),
+            n,
             me.presence(),
-            mode.to_owned(),
-            match (self.first, holds) {
-                (true, _) => "first",
-                (false, true) => "again",
-                (false, false) => "back",
-            }
-            .to_owned(),
-            config.max_partitions.unwrap_or(n).to_string(),
-            u8::from(may_acquire).to_string(),
-            space_separated(&held),
-            space_separated(&beyond),
+            lease.expiry_mode(),
+            phase,
+            config.max_partitions.unwrap_or(n),
+            may_acquire,
+            valid,
+            space_separated(&adoptable),
             space_separated(&excluded),
-            space_separated(&self.grace.deferred(n, now, config.shutdown_timeout)),
-        ];
+            space_separated(&deferred),
+        );
         let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
-        let reply = self.call(&RENEW_LEASES, &args, "renew leases")?;
+        let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
         let renewal = parse_renewal(reply).ok_or_else(|| {
             let description = "unexpected script reply";
-            self.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
+            config.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
         })?;
         if let Renewal::Renewed(RenewalView { now_ms: ms, .. }) = renewal {
             self.server = ServerClock { ms, requested_ms };
@@ -652,35 +557,30 @@ impl<'a> Renewer<'a> {
 
     /// Runs a lease script with a deadline, so that it has no effect if it arrives after the
     /// timeout.
-    fn call(&mut self, script: &Script, args: &[String], operation: &'static str) -> Result<Value> {
-        let (config, timeout, server) = (&self.lease.config, self.timeout(), self.server);
+    fn call(
+        &mut self,
+        script: &Script,
+        args: impl ToRedisArgs,
+        operation: &'static str,
+    ) -> Result<Value> {
+        let (config, timeout, server) = (self.config, self.timeout(), self.server);
         let Some(connection) = self.connection.current() else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
-        let reply = with_eval_fallback(|form: EvalMode| {
-            let (name, text) = script.command_and_script(form);
-            let mut cmd = redis::cmd(name);
-            cmd.arg(text)
-                .arg(2)
-                .arg(&config.owners_key)
-                .arg(&config.expiries_key)
-                .arg(args)
-                .arg(server.after(timeout));
+        let keys = (&config.owners_key, &config.expiries_key);
+        let reply = with_eval_fallback(|mode| {
+            let cmd = script.command(mode, keys, (&args, server.after(timeout)));
             connection.call(&cmd, timeout)
         });
         reply.map_err(|e| {
             if e.server_code() == Some("LATE") {
                 // Clock drift also causes this. Reconnecting reads the server time again.
                 let description = "the request reached the server after its deadline";
-                return self.with_context(Error::new(ErrorKind::Timeout, operation, description));
+                return config.with_context(Error::new(ErrorKind::Timeout, operation, description));
             }
             let e = script.with_acl_hint(e, &[&config.owners_key, &config.expiries_key]);
-            self.with_context(e.with_operation(operation))
+            config.with_context(e.with_operation(operation))
         })
-    }
-
-    fn with_context(&self, e: Error) -> Error {
-        self.lease.config.with_context(e)
     }
 }
 

@@ -12,7 +12,7 @@ use crate::wire::LeaseHolder;
 
 /// Tracks the partitions that a foreign member may still be processing.
 #[derive(Debug, Default)]
-pub(super) struct Grace {
+pub(super) struct TakeoverDelay {
     /// `None` before the first renewal, when any partition may just have been released.
     partitions: Option<BTreeMap<u32, ForeignLease>>,
 }
@@ -24,8 +24,8 @@ struct ForeignLease {
     released: Option<Instant>,
 }
 
-impl Grace {
-    /// The partitions that the next renewal must not claim while a foreign member is live.
+impl TakeoverDelay {
+    /// The partitions that the next renewal must not acquire while a foreign member is live.
     pub(super) fn deferred(&self, count: u32, now: Instant, period: Duration) -> BTreeSet<u32> {
         let Some(partitions) = &self.partitions else {
             return (0..count).collect();

@@ -81,13 +81,13 @@ struct Conflict {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ConflictAction {
     /// Nothing new to report.
-    Keep,
+    Ignore,
     /// The writer is no longer alive. Returned once per partition.
     Stale,
     /// A new conflict with a live instance. The grace period starts.
     Warn,
     /// The grace period is over and the other instance must yield. Returned once.
-    Hold,
+    Keep,
     /// The grace period is over and this instance must yield.
     Yield,
 }
@@ -127,7 +127,7 @@ impl ConflictResolver {
         now: Instant,
     ) -> ConflictAction {
         if self.yielded.contains_key(&partition) {
-            return ConflictAction::Keep;
+            return ConflictAction::Ignore;
         }
         if !present {
             self.conflicts.remove(&partition);
@@ -135,7 +135,7 @@ impl ConflictResolver {
             return if is_new {
                 ConflictAction::Stale
             } else {
-                ConflictAction::Keep
+                ConflictAction::Ignore
             };
         }
         let fresh = Conflict {
@@ -161,7 +161,7 @@ impl ConflictResolver {
             return if is_new {
                 ConflictAction::Warn
             } else {
-                ConflictAction::Keep
+                ConflictAction::Ignore
             };
         }
         if self.me > other {
@@ -171,9 +171,9 @@ impl ConflictResolver {
         }
         let reported = std::mem::replace(&mut conflict.kept, true);
         if reported {
-            ConflictAction::Keep
+            ConflictAction::Ignore
         } else {
-            ConflictAction::Hold
+            ConflictAction::Keep
         }
     }
 
@@ -192,16 +192,9 @@ impl ConflictResolver {
             (*p, *other, result)
         };
         let all: Vec<_> = self.yielded.iter().map(check).collect();
-        for (p, ..) in all
-            .iter()
-            .filter(|(.., result)| *result == RecheckResult::Resume)
-        {
-            self.yielded.remove(p);
-        }
-        let some = all
-            .iter()
-            .any(|(.., result)| *result == RecheckResult::Resume);
-        self.recoveries += u32::from(some);
+        let before = self.yielded.len();
+        self.yielded.retain(|_, other| exhausted || present(*other));
+        self.recoveries += u32::from(self.yielded.len() < before);
         all
     }
 
@@ -252,11 +245,11 @@ mod tests {
                 low,
                 &[
                     (0, true, Warn),
-                    (30, true, Keep),
-                    (59, true, Keep),
+                    (30, true, Ignore),
+                    (59, true, Ignore),
                     (60, true, Yield),
-                    (61, true, Keep),
-                    (999, true, Keep),
+                    (61, true, Ignore),
+                    (999, true, Ignore),
                 ],
             ),
             (
@@ -264,19 +257,19 @@ mod tests {
                 high,
                 &[
                     (0, true, Warn),
-                    (50, true, Keep),
-                    (70, true, Hold),
-                    (71, true, Keep),
-                    (500, true, Keep),
-                    (540, true, Keep),
-                    (560, true, Keep),
-                    (580, true, Keep),
+                    (50, true, Ignore),
+                    (70, true, Keep),
+                    (71, true, Ignore),
+                    (500, true, Ignore),
+                    (540, true, Ignore),
+                    (560, true, Ignore),
+                    (580, true, Ignore),
                 ],
             ),
             (
                 "a write by a dead instance is stale",
                 low,
-                &[(0, false, Stale), (1, false, Keep), (99, false, Keep)],
+                &[(0, false, Stale), (1, false, Ignore), (99, false, Ignore)],
             ),
             (
                 "the conflict ends if the writer exits within the grace period",
@@ -289,7 +282,7 @@ mod tests {
                 &[
                     (0, true, Warn),
                     (61, true, Warn),
-                    (120, true, Keep),
+                    (120, true, Ignore),
                     (121, true, Yield),
                 ],
             ),
@@ -309,10 +302,10 @@ mod tests {
         let [low, me, high] = ids();
         let (mut resolver, now) = (ConflictResolver::new(me, Duration::ZERO), clock::now());
         assert_eq!(resolver.on_conflict(0, low, true, now), Yield);
-        assert_eq!(resolver.on_conflict(1, high, true, now), Hold);
+        assert_eq!(resolver.on_conflict(1, high, true, now), Keep);
         assert_eq!(resolver.on_conflict(1, low, false, now), Stale);
         assert_eq!(resolver.on_conflict(1, low, true, now), Yield);
-        assert_eq!(resolver.on_conflict(2, high, true, now), Hold);
+        assert_eq!(resolver.on_conflict(2, high, true, now), Keep);
         assert_eq!(
             resolver.on_conflict(2, low, true, now),
             Yield,

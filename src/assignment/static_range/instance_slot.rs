@@ -1,9 +1,6 @@
 //! Static assignment: computes an instance's partition range from its index and the instance count.
 
-use std::{
-    fmt::{self, Write as _},
-    ops::Range,
-};
+use std::{fmt::Write as _, ops::Range};
 
 use crate::runtime::log::Level;
 
@@ -112,13 +109,12 @@ impl InstanceSlot {
 
     /// Formats the intended assignment as one line.
     pub(crate) fn summary(&self, partitions: u32) -> String {
-        let own: Vec<u32> = self.range(partitions).collect();
         let mut line = format!(
             "instance {}/{} (pod {}) owns partitions [{}] of {partitions} | full map:",
             self.index,
             self.count,
             self.pod.as_deref().unwrap_or("unknown"),
-            CommaList(&own)
+            comma_separated(self.range(partitions))
         );
         for p in 0..partitions {
             let _ = write!(line, " {p}->{}", self.name(self.owner(p, partitions)));
@@ -152,17 +148,9 @@ fn digits(text: &str) -> Option<u32> {
     text.parse().ok().filter(|_| plain)
 }
 
-/// Displays a comma-separated list: `0,1,2,3`.
-pub(super) struct CommaList<'a>(pub(super) &'a [u32]);
-
-impl fmt::Display for CommaList<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, p) in self.0.iter().enumerate() {
-            let comma = if i > 0 { "," } else { "" };
-            write!(f, "{comma}{p}")?;
-        }
-        Ok(())
-    }
+pub(super) fn comma_separated(partitions: impl IntoIterator<Item: ToString>) -> String {
+    let partitions: Vec<_> = partitions.into_iter().map(|p| p.to_string()).collect();
+    partitions.join(",")
 }
 
 #[cfg(test)]

@@ -1,29 +1,31 @@
 //! Access to the ownership hash under static assignment. The entries are informational, so plain
 //! commands suffice and script permissions are optional.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use redis::{Cmd, Value};
-
-use super::{config::AssignmentConfig, static_state::OwnerEntries};
 use crate::{
-    commands,
-    error::{Error, ErrorKind, Result, ServerErrorKind},
-    net::Connection,
+    assignment::{config::AssignmentConfig, ownership::OwnerEntries},
+    commands::{self, Pipeline, run_all, run_each},
+    error::{Error, Result, ServerErrorKind},
+    net::{Connection, Interrupt, LazyConnection},
     runtime::clock,
-    scripts::{RELEASE_LEASES, with_eval_fallback},
-    wire::{LeaseHolder, PRESENCE},
+    scripts::RELEASE_LEASES,
+    wire::LeaseHolder,
 };
 
 /// The required ACL permissions, excluding those for expiry.
 const ACL_RULES: &str = "+hset +hgetall +hdel +hmget +hpttl";
 
-/// A connection for reading and writing the ownership hash.
+/// A script deadline that never passes.
+const NO_DEADLINE: u64 = u64::MAX;
+
+/// Reads and writes the ownership hash, connecting on demand.
 #[derive(Debug)]
 pub(super) struct OwnerStore<'a> {
     config: &'a AssignmentConfig,
     me: &'a LeaseHolder,
-    pub(super) connection: Connection,
+    interrupt: Arc<Interrupt>,
+    connection: LazyConnection,
     /// Whether the server supports hash field expiry. If not, a sorted set holds the expiry times
     /// and each heartbeat removes expired fields.
     has_field_ttl: bool,
@@ -33,13 +35,14 @@ impl<'a> OwnerStore<'a> {
     pub(super) fn new(
         config: &'a AssignmentConfig,
         me: &'a LeaseHolder,
-        (connection, has_field_ttl): (Connection, bool),
+        interrupt: &Arc<Interrupt>,
     ) -> Self {
         Self {
             config,
             me,
-            connection,
-            has_field_ttl,
+            interrupt: Arc::clone(interrupt),
+            connection: LazyConnection::default(),
+            has_field_ttl: false,
         }
     }
 
@@ -48,137 +51,78 @@ impl<'a> OwnerStore<'a> {
     ///
     /// Blocks for one round trip, or four without hash field expiry.
     pub(super) fn heartbeat(&mut self, held: &BTreeSet<u32>) -> Result<[OwnerEntries; 2]> {
-        let fields: Vec<String> = held
-            .iter()
-            .map(u32::to_string)
-            .chain([self.me.presence()])
-            .collect();
-        let ttl = clock::ceil_ms(self.config.ttl);
-        let key = &self.config.owners_key;
-        let all = commands::hgetall::<Value>(key).into_cmd();
-        let pairs: Vec<_> = fields.iter().map(|f| (f, self.me.as_str())).collect();
-        let claim = commands::hset(key, pairs).into_cmd();
-        let commands = if self.has_field_ttl {
-            let expire = commands::hpexpire(key, ttl, &fields).into_cmd();
-            [all.clone(), claim, expire, all]
-        } else {
-            let now = self.remove_expired()?;
-            let scores: Vec<_> = fields.iter().map(|field| (now + ttl, field)).collect();
-            let expiry = commands::zadd(&self.config.expiries_key, scores).into_cmd();
-            // Write the expiry first, so that a crash cannot leave an entry without one.
-            [all.clone(), expiry, claim, all]
-        };
-        let replies = self.exchange(&commands)?;
-        let [before, first, second, after] =
-            replies.try_into().map_err(|_| self.invalid_reply())?;
-        let (claimed, ends) = if self.has_field_ttl {
-            (first, second)
-        } else {
-            (second, first)
-        };
-        if claimed.is_ok() && ends.is_err() {
-            // An entry without an expiry would outlive this process.
-            let undo = commands::hdel(key, &fields).into_cmd();
-            let _ = self.exchange(&[undo]); // Report the original error.
-        }
-        if let Some(e) = claimed.err().or(ends.err()) {
-            return Err(self.with_acl_hint(e));
-        }
-        let read = |reply: Result<Value>| {
-            let reply = reply.map_err(|e| self.with_acl_hint(e))?;
-            entries(reply).ok_or_else(|| self.invalid_reply())
-        };
-        Ok([read(before)?, read(after)?])
-    }
-
-    /// Removes expired entries. Returns the server time in ms.
-    fn remove_expired(&mut self) -> Result<u64> {
-        let (config, timeout) = (self.config, self.config.timeout());
-        let now = config.time(&mut self.connection, timeout)?;
-
-        // WATCH protects an entry that is renewed before the deletion.
-        let watch = commands::watch(&config.expiries_key).into_cmd();
-        let expired = commands::zrangebyscore(&config.expiries_key, now).into_cmd();
-        let mut replies = self.exchange(&[watch, expired])?.into_iter();
-        let watched = replies.next().ok_or_else(|| self.invalid_reply())?;
-        watched.map_err(|e| self.with_acl_hint(e))?;
-        let expired = replies.next().ok_or_else(|| self.invalid_reply())?;
-        let expired = expired.map_err(|e| self.with_acl_hint(e))?;
-        let expired: Vec<Vec<u8>> =
-            redis::from_redis_value(expired).map_err(|_| self.invalid_reply())?;
-        if expired.is_empty() {
-            self.exchange(&[commands::unwatch().into_cmd()])?;
-            return Ok(now);
-        }
-        let remove = commands::hdel(&config.owners_key, &expired);
-        let remove_expiry = commands::zrem(&config.expiries_key, &expired);
-        let transaction = [commands::multi(), remove, remove_expiry, commands::exec()];
-        for reply in self.exchange(&transaction.map(commands::Request::into_cmd))? {
-            reply.map_err(|e| self.with_acl_hint(e))?;
-        }
-        Ok(now)
+        let (config, me, fields) = (self.config, self.me.as_str(), self.fields(held, true));
+        let (key, ttl) = (&config.owners_key, clock::ceil_ms(config.ttl));
+        self.run("register ownership", |c, has_field_ttl| {
+            let read = || commands::hgetall(key).map(|all| Some(OwnerEntries::parse(all)));
+            let pairs: Vec<_> = fields.iter().map(|field| (field, me)).collect();
+            let write = commands::hset(key, pairs).map(|()| None);
+            let (requests, write_at, expire_at) = if has_field_ttl {
+                let expire = commands::hpexpire(key, ttl, &fields).map(|()| None);
+                ([read(), write, expire, read()], 1, 2)
+            } else {
+                let now = remove_expired(c, config)?;
+                let scores: Vec<_> = fields.iter().map(|field| (now + ttl, field)).collect();
+                let expire = commands::zadd(&config.expiries_key, scores).map(|_| None);
+                // Write the expiry first, so that a crash cannot leave an entry without one.
+                ([read(), expire, write, read()], 2, 1)
+            };
+            let replies = run_each(c, requests, config.timeout())?;
+            if replies[write_at].is_ok() && replies[expire_at].is_err() {
+                // An entry without an expiry would outlive this process. Report the original error.
+                let _ = commands::hdel(key, &fields).run(c, config.timeout());
+            }
+            let mut replies = replies.into_iter().collect::<Result<Vec<_>>>()?;
+            Ok([0, 3].map(|i| replies[i].take().unwrap_or_default()))
+        })
     }
 
     /// Deletes this instance's entries for `partitions`, and its heartbeat if `presence` is set.
     /// Entries overwritten by another instance are kept.
     pub(super) fn release(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let mut fields: Vec<String> = partitions.iter().map(u32::to_string).collect();
-        fields.extend(presence.then(|| self.me.presence()));
-        if fields.is_empty() {
-            return Ok(());
-        }
-        let (config, timeout) = (self.config, self.config.timeout());
-        let released = with_eval_fallback(|form| {
-            let (name, text) = RELEASE_LEASES.command_and_script(form);
-            let mut cmd = redis::cmd(name);
-            cmd.arg(text)
-                .arg(2)
-                .arg(&config.owners_key)
-                .arg(&config.expiries_key);
-            cmd.arg(self.me.as_str()).arg(&fields).arg(u64::MAX);
-            self.connection.call(&cmd, timeout).map(drop)
-        });
-        match released {
-            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => {
-                self.release_without_script(&fields)
+        let (config, me, timeout) = (self.config, self.me.as_str(), self.config.timeout());
+        let mut fields = self.fields(partitions, presence);
+        self.run("release partitions", |c, has_field_ttl| {
+            let (owners, expiries) = (&config.owners_key, &config.expiries_key);
+            match RELEASE_LEASES.invoke(c, (owners, expiries), (me, &fields, NO_DEADLINE), timeout)
+            {
+                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => {}
+                result => return result,
             }
-            released => {
-                released.map_err(|e| config.with_context(e.with_operation("release partitions")))
+            // Without scripts, a race can delete another instance's entry until its next heartbeat.
+            let values = commands::hmget(owners, &fields).run(c, timeout)?;
+            let mut is_own = values.iter().map(|v| v.as_deref() == Some(me.as_bytes()));
+            fields.retain(|_| is_own.next() == Some(true));
+            if !fields.is_empty() {
+                let mut requests = vec![commands::hdel(owners, &fields)];
+                requests.extend((!has_field_ttl).then(|| commands::zrem(expiries, &fields)));
+                run_all(c, requests, timeout)?;
             }
-        }
+            Ok(())
+        })
     }
 
-    /// The fallback without scripts. A race can delete another instance's entry, which its next
-    /// heartbeat restores.
-    fn release_without_script(&mut self, fields: &[String]) -> Result<()> {
-        let (config, timeout) = (self.config, self.config.timeout());
-        let values = commands::hmget(&config.owners_key, fields).run(&mut self.connection, timeout);
-        let values =
-            values.map_err(|e| config.with_context(e.with_operation("release partitions")))?;
-        let me = Some(self.me.as_str().as_bytes());
-        let own = fields.iter().zip(&values);
-        let own: Vec<_> = own.filter(|(_, v)| v.as_deref() == me).collect();
-        if own.is_empty() {
-            return Ok(());
-        }
-        let own: Vec<_> = own.into_iter().map(|(field, _)| field).collect();
-        let delete = commands::hdel(&config.owners_key, &own).into_cmd();
-        let remove_expiry = commands::zrem(&config.expiries_key, &own).into_cmd();
-        let commands = if self.has_field_ttl {
-            vec![delete]
-        } else {
-            vec![delete, remove_expiry]
-        };
-        for reply in self.exchange(&commands)? {
-            reply.map_err(|e| self.with_acl_hint(e))?;
-        }
-        Ok(())
+    fn fields(&self, partitions: &BTreeSet<u32>, presence: bool) -> Vec<String> {
+        let fields = partitions.iter().map(u32::to_string);
+        fields.chain(presence.then(|| self.me.presence())).collect()
     }
 
-    fn exchange(&mut self, commands: &[Cmd]) -> Result<Vec<Result<Value>>> {
+    /// Calls `f` with a connection and whether its server supports hash field expiry.
+    fn run<T>(
+        &mut self,
+        operation: &'static str,
+        f: impl FnOnce(&mut Connection, bool) -> Result<T>,
+    ) -> Result<T> {
         let config = self.config;
-        let replies = self.connection.pipeline(commands, config.timeout());
-        replies.map_err(|e| config.with_context(e.with_operation("register ownership")))
+        let connection = self.connection.get_or_connect(|| {
+            let (connection, has_field_ttl) = config.dial(&self.interrupt, config.timeout())?;
+            self.has_field_ttl = has_field_ttl;
+            Ok(connection)
+        })?;
+        f(connection, self.has_field_ttl).map_err(|e| {
+            self.connection.on_error(&e);
+            self.with_acl_hint(e.with_operation(operation))
+        })
     }
 
     /// Adds context to an error reply, and the required ACL rules to a permission error.
@@ -201,31 +145,23 @@ impl<'a> OwnerStore<'a> {
         );
         e.with_message(description)
     }
-
-    fn invalid_reply(&self) -> Error {
-        let description = "unexpected reply";
-        let e = Error::new(ErrorKind::Protocol, "register ownership", description);
-        self.config.with_context(e)
-    }
 }
 
-/// Parses the `HGETALL` reply.
-fn entries(reply: Value) -> Option<OwnerEntries> {
-    let fields: Vec<(Vec<u8>, Vec<u8>)> = redis::from_redis_value(reply).ok()?;
-    let mut all = OwnerEntries::default();
-    for (field, value) in fields {
-        let Ok(field) = str::from_utf8(&field) else {
-            continue;
-        };
-        if field.starts_with(PRESENCE) {
-            all.members.insert(LeaseHolder::read(&value));
-        } else if field.bytes().all(|b| b.is_ascii_digit())
-            && let Ok(p) = field.parse()
-        {
-            all.owners.insert(p, LeaseHolder::read(&value));
-        }
+/// Removes expired entries. Returns the server time in ms.
+fn remove_expired(c: &mut Connection, config: &AssignmentConfig) -> Result<u64> {
+    let (expiries, timeout) = (&config.expiries_key, config.timeout());
+    let now = commands::time().run(c, timeout)?;
+    // WATCH protects an entry that is renewed before the deletion.
+    let list = commands::zrangebyscore(expiries, now);
+    let ((), expired) = (commands::watch(expiries), list).run(c, timeout)?;
+    if expired.is_empty() {
+        run_each(c, [commands::unwatch()], timeout)?;
+    } else {
+        let delete = commands::hdel(&config.owners_key, &expired);
+        let delete_expiry = commands::zrem(expiries, &expired);
+        (commands::multi(), delete, delete_expiry, commands::exec()).run(c, timeout)?;
     }
-    Some(all)
+    Ok(now)
 }
 
 #[cfg(test)]
@@ -234,7 +170,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        net::{Interrupt, Target},
+        net::Target,
         testing::{PrivateServer, Reply, eventually},
         wire::InstanceId,
     };
@@ -246,7 +182,7 @@ mod tests {
             topic: "t".into(),
             consumer: "c".into(),
             target: Arc::new(Target::parse(&server.url()).unwrap()),
-            client_name: "roll".into(),
+            client_name: "test".into(),
             connect_timeout: Duration::from_secs(20),
             owners_key: HASH.into(),
             expiries_key: "re:e:{t}:c".into(),
@@ -259,10 +195,8 @@ mod tests {
         }
     }
 
-    fn register<'a>(config: &'a AssignmentConfig, me: &'a LeaseHolder) -> OwnerStore<'a> {
-        let timeout = config.connect_timeout;
-        let dialled = config.dial(&Arc::<Interrupt>::default(), timeout);
-        OwnerStore::new(config, me, dialled.unwrap())
+    fn store<'a>(config: &'a AssignmentConfig, me: &'a LeaseHolder) -> OwnerStore<'a> {
+        OwnerStore::new(config, me, &Arc::default())
     }
 
     fn claimant(pod: &str) -> LeaseHolder {
@@ -280,14 +214,14 @@ mod tests {
         let (brief, long) = (Duration::from_millis(200), Duration::from_mins(10));
         let (of_a, of_b) = (config(&server, brief), config(&server, long));
         let (a, b) = (claimant("svc-0"), claimant("svc-1"));
-        let mut first = register(&of_a, &a);
+        let mut first = store(&of_a, &a);
         let [before, after] = first.heartbeat(&[0, 1].into()).unwrap();
         assert_eq!(before, OwnerEntries::default());
         let owners = |e: &OwnerEntries| e.owners.clone().into_iter().collect::<Vec<_>>();
         assert_eq!(owners(&after), [(0, a.clone()), (1, a.clone())]);
         assert_eq!(after.members, [a.clone()].into());
 
-        let mut second = register(&of_b, &b);
+        let mut second = store(&of_b, &b);
         let gone = || {
             let [before, after] = second.heartbeat(&[1, 2].into()).unwrap();
             assert_eq!(after.owners[&1], b, "the last writer wins");
@@ -310,14 +244,14 @@ mod tests {
         let (a, b) = (claimant("svc-0"), claimant("svc-1"));
         for acl in ["+@all", "-@scripting"] {
             server.command(&["ACL", "SETUSER", "default", acl]).unwrap();
-            let (mut own, mut theirs) = (register(&config, &a), register(&config, &b));
+            let (mut own, mut theirs) = (store(&config, &a), store(&config, &b));
             own.heartbeat(&[0, 1, 2].into()).unwrap();
             theirs.heartbeat(&[1].into()).unwrap();
             own.release(&[2].into(), false).unwrap();
             let presence = [a.presence(), b.presence()];
-            let all = |claims: &[&str], of: &[String]| -> BTreeSet<String> {
-                let claims = claims.iter().map(|c| (*c).to_owned());
-                claims.chain(of.iter().cloned()).collect()
+            let all = |partitions: &[&str], of: &[String]| -> BTreeSet<String> {
+                let partitions = partitions.iter().map(|c| (*c).to_owned());
+                partitions.chain(of.iter().cloned()).collect()
             };
             assert_eq!(fields(&server), all(&["0", "1"], &presence), "{acl}");
             own.release(&[0, 1].into(), true).unwrap();
@@ -334,8 +268,9 @@ mod tests {
         let server = PrivateServer::start().unwrap();
         let config = config(&server, Duration::from_mins(10));
         let me = claimant("svc-0");
-        let mut register = register(&config, &me);
-        let needed = if register.has_field_ttl {
+        let mut store = store(&config, &me);
+        store.release(&BTreeSet::new(), true).unwrap(); // Connects.
+        let needed = if store.has_field_ttl {
             "hpexpire"
         } else {
             "zadd"
@@ -344,7 +279,7 @@ mod tests {
         server
             .command(&["ACL", "SETUSER", "default", &without])
             .unwrap();
-        let e = register.heartbeat(&[0].into()).unwrap_err();
+        let e = store.heartbeat(&[0].into()).unwrap_err();
         assert!(!e.is_retryable() && e.key() == Some(HASH), "{e}");
         assert!(e.to_string().contains(&format!("+{needed}")), "{e}");
         assert_eq!(fields(&server), BTreeSet::new());

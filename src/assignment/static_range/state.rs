@@ -5,15 +5,7 @@ use std::{
     ops::Range,
 };
 
-use crate::wire::LeaseHolder;
-
-/// The contents of the ownership hash.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct OwnerEntries {
-    pub(super) owners: BTreeMap<u32, LeaseHolder>,
-    /// The instances with a heartbeat.
-    pub(super) members: BTreeSet<LeaseHolder>,
-}
+use crate::{assignment::ownership::OwnerEntries, wire::LeaseHolder};
 
 /// The partitions an instance holds between heartbeats.
 #[derive(Debug, Default)]
@@ -46,7 +38,7 @@ pub(super) struct HeartbeatFindings {
 }
 
 impl StaticState {
-    /// Updates the held partitions to match `range`, except for the `waived` ones.
+    /// Updates the held partitions to match `range`, except for the `yielded` ones.
     ///
     /// New partitions are taken immediately. A partition that moves here because the topic grew is
     /// taken only once `owners` shows that the previous owner has released it.
@@ -56,15 +48,15 @@ impl StaticState {
         partitions: u32,
         owners: &BTreeMap<u32, LeaseHolder>,
         me: &LeaseHolder,
-        waived: impl Fn(u32) -> bool,
+        yielded: impl Fn(u32) -> bool,
     ) -> StaticChanges {
-        let gone = self.held.difference(&self.releasing);
-        let revoked: Vec<u32> = gone.copied().filter(|p| !range.contains(p)).collect();
+        let kept = self.held.difference(&self.releasing);
+        let revoked: Vec<u32> = kept.copied().filter(|p| !range.contains(p)).collect();
         self.releasing.extend(&revoked);
         let known = std::mem::replace(&mut self.known, partitions);
         let is_free = |p: u32| known == partitions && owners.get(&p).is_none_or(|o| o == me);
         let assigned: Vec<u32> = range
-            .filter(|p| !self.held.contains(p) && !waived(*p) && (*p >= known || is_free(*p)))
+            .filter(|p| !self.held.contains(p) && !yielded(*p) && (*p >= known || is_free(*p)))
             .collect();
         self.held.extend(&assigned);
         StaticChanges { assigned, revoked }
@@ -218,8 +210,8 @@ mod tests {
         );
         h.mark_released(1);
         let theirs = entries(&[(0, &me), (1, &other)]);
-        let waived = h.step(0..2, 2, &theirs.owners, &me, |p| p == 1);
-        assert!(waived.assigned.is_empty());
+        let yielded = h.step(0..2, 2, &theirs.owners, &me, |p| p == 1);
+        assert!(yielded.assigned.is_empty());
         assert!(step(&mut h, 0..2, 2, &theirs, &me).assigned.is_empty());
         let gone = entries(&[(0, &me)]);
         assert_eq!(step(&mut h, 0..2, 2, &gone, &me).assigned, [1]);

@@ -13,7 +13,7 @@ use std::{
 
 use super::*;
 use crate::{
-    assignment::{config::AssignmentConfig, faults::ReadFault},
+    assignment::{config::AssignmentConfig, mailbox::ReadFault},
     net::Target,
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::{InstanceId, Keys},
@@ -103,7 +103,7 @@ struct Closing<'a>(&'a [Lease]);
 
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
-        self.0.iter().for_each(|lease| lease.mailbox.close());
+        self.0.iter().for_each(|lease| lease.mailbox().close());
     }
 }
 
@@ -118,11 +118,11 @@ fn call_count(server: &PrivateServer, command: &str) -> u32 {
 }
 
 fn lease_state(lease: &Lease) -> LeaseState {
-    lease.mailbox.ownership().lease_state
+    lease.mailbox().ownership().lease_state
 }
 
 fn owned(lease: &Lease) -> Vec<u32> {
-    lease.mailbox.ownership().owned
+    lease.mailbox().ownership().owned
 }
 
 #[test]
@@ -145,12 +145,12 @@ fn failed_lane_start_releases_partition_and_backs_off() {
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
-        s.spawn(|| a.run(&failing, |_| {}, || {}));
+        s.spawn(|| run(a, &failing, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 3]));
         thread::sleep(Duration::from_secs(3));
         let fails = failing.fails.as_ref().unwrap().load(Relaxed);
         assert!((1..=3).contains(&fails), "{fails} times in 3 s");
-        s.spawn(|| b.run(&healthy, |_| {}, || {}));
+        s.spawn(|| run(b, &healthy, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || owned(b).contains(&2)));
     });
 }
@@ -171,11 +171,11 @@ fn superseded_instance_renews_only_at_normal_interval() {
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [older, newer] = &leases;
-        s.spawn(|| older.run(&lanes, |_| {}, || {}));
+        s.spawn(|| run(older, &lanes, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || owned(older).len() == 4));
-        s.spawn(|| newer.run(&lanes, |_| {}, || {}));
+        s.spawn(|| run(newer, &lanes, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || lease_state(newer) == LeaseState::Held));
-        older.mailbox.request_renewal();
+        older.mailbox().request_renewal();
         assert!(eventually(TIMEOUT, || lease_state(older) == LeaseState::Superseded));
         let odd = ["HSET", "re:o:{t}:c", "odd", "x"];
         server.command(&odd).unwrap();
@@ -197,15 +197,15 @@ fn late_renewal_does_not_restore_leases() {
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a] = &leases;
-        s.spawn(|| a.run(&lanes, |_| {}, || {}));
+        s.spawn(|| run(a, &lanes, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
         // Wait for a poll, so that the next request is the renewal.
         let polls = call_count(&server, "hlen");
         assert!(eventually(TIMEOUT, || call_count(&server, "hlen") > polls));
         relay.fault(Direction::Requests, Fault::BlackHole);
-        a.mailbox.request_renewal();
+        a.mailbox().request_renewal();
         assert!(eventually(TIMEOUT, || lease_state(a) == LeaseState::LeaseExpired));
-        a.mailbox.abort();
+        a.mailbox().abort();
     });
     // Simulate expiry on the server.
     let keys = ["DEL", "re:o:{t}:c", "re:e:{t}:c"];
@@ -232,15 +232,15 @@ fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
-        s.spawn(|| a.run(&lanes, |_| {}, || {}));
+        s.spawn(|| run(a, &lanes, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
-        s.spawn(|| b.run(&others, |_| {}, || {}));
+        s.spawn(|| run(b, &others, |_| {}, || {}));
         let even = eventually(TIMEOUT, || owned(a) == [0, 1] && owned(b) == [2, 3]);
         assert!(
             even,
             "{:?} {:?}",
-            a.mailbox.ownership(),
-            b.mailbox.ownership()
+            a.mailbox().ownership(),
+            b.mailbox().ownership()
         );
         relay.refuse_new(true).unwrap();
         relay.reset();
@@ -261,9 +261,9 @@ fn failed_deferred_lane_start_is_retried() {
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a] = &leases;
-        s.spawn(|| a.run(&lanes, |_| {}, || {}));
+        s.spawn(|| run(a, &lanes, |_| {}, || {}));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
-        a.mailbox.mark_start_failed(3);
+        a.mailbox().mark_start_failed(3);
         assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 2]));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
     });

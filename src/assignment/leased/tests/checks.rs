@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::world::{DUMP, Field, MemberProfile, N, SLACK, World};
 use crate::{
-    assignment::rebalance::RenewalView,
+    assignment::leased::rebalance::RenewalView,
     wire::{LeaseHolder, PRESENCE},
 };
 
@@ -68,7 +68,7 @@ impl World {
     pub(super) fn assert_one_holder(&mut self) {
         let mut settled: BTreeSet<u32> = (0..N).collect();
         for m in &self.members {
-            for p in m.certain(self.now) {
+            for p in m.valid(self.now) {
                 let owner = self.owner(p);
                 if owner != Some(m.claimant.as_str()) {
                     settled.remove(&p);

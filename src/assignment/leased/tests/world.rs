@@ -8,7 +8,7 @@ use std::{
 
 use super::plan::plan;
 use crate::{
-    assignment::{
+    assignment::leased::{
         rebalance::{LeaseTiming, Rebalancer},
         renewal::{Renewal, parse_renewal},
     },
@@ -73,7 +73,7 @@ impl Member {
     }
 
     /// Returns the partitions the member believes it holds.
-    pub(super) fn certain(&self, now: Instant) -> BTreeSet<u32> {
+    pub(super) fn valid(&self, now: Instant) -> BTreeSet<u32> {
         let held = self.rebalancer.held().iter().copied();
         held.filter(|_| now < self.until).collect()
     }
@@ -94,7 +94,7 @@ pub(super) struct Expected {
     pub(super) surplus: BTreeSet<u32>,
     pub(super) restored: BTreeSet<u32>,
     pub(super) presence_gone: bool,
-    pub(super) claimed: BTreeSet<u32>,
+    pub(super) acquired: BTreeSet<u32>,
 }
 
 pub(super) struct World {
@@ -275,9 +275,9 @@ impl World {
             (false, true) => "again",
             (false, false) => "back",
         };
-        let certain = m.rebalancer.held().clone();
+        let valid = m.rebalancer.held().clone();
         let adopted = m.rebalancer.adoptable(now, TIMING);
-        let may_claim = m.rebalancer.may_acquire(now, TIMING);
+        let may_acquire = m.rebalancer.may_acquire(now, TIMING);
         let args = [
             m.value(),
             TIMING.ttl.as_millis().to_string(),
@@ -286,8 +286,8 @@ impl World {
             self.mode().to_owned(),
             state.to_owned(),
             self.members[i].profile.max.to_string(),
-            u8::from(may_claim).to_string(),
-            numbers(&certain),
+            u8::from(may_acquire).to_string(),
+            numbers(&valid),
             numbers(&adopted),
             numbers(&self.members[i].profile.excluded),
             String::new(),
@@ -313,7 +313,7 @@ impl World {
             panic!("{renewal:?} without a newer process");
         };
         let before = view.held.intersection(&self.owned_by(me)).count();
-        let expected = self.expect(i, state == "again", may_claim, &certain, &adopted);
+        let expected = self.expect(i, state == "again", may_acquire, &valid, &adopted);
         assert_eq!(view.restored, expected.restored);
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
@@ -323,18 +323,18 @@ impl World {
 
         // Invariants that do not depend on the model.
         let m = &mut self.members[i];
-        let (claimed, profile) = (&expected.claimed, &m.profile);
-        assert!(claimed.is_empty() || may_claim && expected.restored.is_empty());
-        assert!(claimed.is_disjoint(&profile.excluded));
-        assert!(claimed.is_empty() || before + claimed.len() <= profile.max as usize);
+        let (acquired, profile) = (&expected.acquired, &m.profile);
+        assert!(acquired.is_empty() || may_acquire && expected.restored.is_empty());
+        assert!(acquired.is_disjoint(&profile.excluded));
+        assert!(acquired.is_empty() || before + acquired.len() <= profile.max as usize);
         assert!(
-            claimed.is_disjoint(&view.surplus),
+            acquired.is_disjoint(&view.surplus),
             "acquired a surplus partition"
         );
 
         (m.first, m.superseded, m.until) = (false, false, now + TIMING.ttl.saturating_sub(SLACK));
         let step = m.rebalancer.on_renewed(&view, N, now, TIMING);
-        assert!(step.assigned.is_disjoint(&certain) && step.lost.is_subset(&certain));
+        assert!(step.assigned.is_disjoint(&valid) && step.lost.is_subset(&valid));
         assert!(
             step.assigned.is_disjoint(&view.restored),
             "a restored lease must not restart its lane"
@@ -348,8 +348,8 @@ impl World {
         &mut self,
         i: usize,
         again: bool,
-        may_claim: bool,
-        certain: &BTreeSet<u32>,
+        may_acquire: bool,
+        valid: &BTreeSet<u32>,
         adopted: &BTreeSet<u32>,
     ) -> Expected {
         let m = &self.members[i];
@@ -357,12 +357,12 @@ impl World {
         let profile = m.profile.clone();
         let presence_gone = again && !self.fields.contains_key(&presence);
         self.extend(presence, &me);
-        let mut restored = certain.clone();
+        let mut restored = valid.clone();
         restored.retain(|p| again && self.owner(*p).is_none());
         for p in &restored {
             self.extend(p.to_string(), &me);
         }
-        let may_claim = may_claim && !presence_gone && restored.is_empty();
+        let may_acquire = may_acquire && !presence_gone && restored.is_empty();
         if profile.is_restricted() {
             let text = format!("{} {}", profile.max, numbers(&profile.excluded));
             self.extend(takes, &text);
@@ -376,20 +376,20 @@ impl World {
 
         let plan = plan(&self.fields, &me, adopted);
         let mut held = self.owned_by(&me);
-        let mut claimed: BTreeSet<u32> = (0..N).collect();
-        claimed.retain(|p| may_claim && self.owner(*p).is_none() && plan.get(p) == Some(&me));
-        held.extend(&claimed);
+        let mut acquired: BTreeSet<u32> = (0..N).collect();
+        acquired.retain(|p| may_acquire && self.owner(*p).is_none() && plan.get(p) == Some(&me));
+        held.extend(&acquired);
         for p in &held {
             self.extend(p.to_string(), &me);
         }
         let mut surplus = held.clone();
-        surplus.retain(|p| may_claim && plan[p] != me);
+        surplus.retain(|p| may_acquire && plan[p] != me);
         Expected {
             held,
             surplus,
             restored,
             presence_gone,
-            claimed,
+            acquired,
         }
     }
 

@@ -1,0 +1,19 @@
+//! Assignment by leases. `scripts/renew_leases.lua` decides which instance gets which partition.
+//!
+//! - `lease`: the state that lanes use to fence their writes.
+//! - `renewer`: renews and releases leases. `renewal` parses the reply.
+//! - `rebalance`: turns a renewal into lane starts and stops.
+//! - `faults`: gives up partitions that this instance cannot read.
+//! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
+
+mod faults;
+mod lease;
+mod rebalance;
+mod renewal;
+mod renewer;
+mod takeover_delay;
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+pub(crate) use self::lease::Lease;
+pub(super) use self::renewer::run;
