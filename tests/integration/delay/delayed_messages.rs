@@ -857,3 +857,25 @@ fn scheduler_logs_required_acl_permissions() {
         }
     }
 }
+
+#[test]
+fn items_handled_before_a_general_error_are_reported() {
+    let server = server();
+    let streams = open(&server.url(), "partial", 1);
+    let publisher = streams.publisher("partial").unwrap();
+    let message = publisher.message("T", "B");
+    message.deliver_after(HOUR).publish().unwrap();
+    command_text(&server, &["ACL", "SETUSER", "default", "-xadd"]);
+    let queue = "re:dl:{partial}";
+    let id = server
+        .command(&["ZRANGE", queue, "0", "0"])
+        .unwrap()
+        .items()[0]
+        .text();
+    command_text(&server, &["ZADD", queue, "1", "missing", "2", &id]);
+    wait_until("the general error", || {
+        !logged(&["event=delayed_publish_failed topic=partial)"]).is_empty()
+    });
+    assert_eq!(status(&streams, "partial").postponed, 1);
+    assert_eq!(logged(&["topic=partial id=missing"]).len(), 1);
+}
