@@ -10,7 +10,6 @@
 mod assignor;
 mod config;
 mod driver;
-mod fence;
 mod leased;
 mod mailbox;
 mod ownership;
@@ -25,3 +24,4 @@ pub(crate) use self::{
     mailbox::{ReadFault, RebalanceListener},
     static_range::{ConflictConfig, ConflictingWriters, InstanceSlot, StaticAssignor},
 };
+use crate::runtime::fence;
