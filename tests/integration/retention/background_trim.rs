@@ -350,11 +350,11 @@ fn consumer_that_starts_between_slow_scans_keeps_its_entries() {
     server.command(&["DEBUG", "POPULATE", "80000"]).unwrap();
     add_old_topic(&server, "late", 1);
     let _trimmer = open_trimmer(&server.url(), "late", retention_settings(HOUR), "p");
-    wait_for_trim("the first sweep", || len(&server, "late") == 0);
+    wait_for_trim("the first sweep", || stream_len(&server, "late", 0) == 0);
     set_position(&server, "late", "unregistered", 4);
-    add(&server, "late", 1..11);
-    wait_for_trim("another sweep", || len(&server, "late") <= 7);
-    assert_eq!(len(&server, "late"), 7);
+    add_old_entries(&server, "late", 1..11);
+    wait_for_trim("another sweep", || stream_len(&server, "late", 0) <= 7);
+    assert_eq!(stream_len(&server, "late", 0), 7);
 }
 
 #[test]
