@@ -403,7 +403,7 @@ impl DialPermit<'_> {
             None => log::debug!("connection failed: {reason}"),
             Some(0) => log::error!(
                 "connection failed, retrying at most once per second: {reason} \
-             (event=connect_failed)"
+                 (event=connect_failed)"
             ),
             Some(suppressed) => log::error!(
                 "connection failed: {reason} (event=connect_failed){}",

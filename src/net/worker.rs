@@ -89,7 +89,7 @@ impl Worker {
             Ok(handle) => *thread = Some(WorkerThread { handle, ended }),
             Err(e) => log::warn!(
                 "failed to start a background thread, {consequence}: {e} (event=worker_spawn_failed \
-             thread={name})"
+                 thread={name})"
             ),
         }
         false

@@ -1,4 +1,9 @@
 //! Clocks, deadlines, backoff, logging, panic containment and operating system differences.
+//!
+//! - Time: `clock` reads all clocks, `deadline` bounds a call, `backoff` computes retry delays.
+//! - Logging: `log` has the macros, `log_throttle` limits recurring records.
+//! - Threads: `thread` spawns them, `sync` has the locks that loom can model, `unwind` catches panics.
+//! - Platform: `os` separates Linux from macOS, `fork` detects a forked child.
 
 mod backoff;
 pub(crate) mod clock;

@@ -3,7 +3,9 @@
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!("streamlane supports only Linux and macOS; on Windows, build it under WSL");
 
-pub(crate) use imp::*;
+#[cfg(not(loom))]
+pub(super) use self::imp::{BOOT_CLOCK, COARSE_CLOCK};
+pub(crate) use self::imp::{MAX_SOCKET_PATH, SEND_FLAGS, configure_socket, enable_user_timeout};
 
 #[cfg(target_os = "linux")]
 #[cfg_attr(loom, allow(dead_code))]
