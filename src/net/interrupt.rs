@@ -343,7 +343,7 @@ mod model {
             });
             assert!(interrupt.bits() & !PAUSE == 0);
             let socket = t.join().unwrap();
-            assert!(!socket.is_shut() && !interrupt.is_aborted());
+            assert!(!socket.is_shut_down() && !interrupt.is_aborted());
         });
     }
 }

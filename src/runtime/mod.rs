@@ -3,6 +3,7 @@
 //! - Time: `clock` reads all clocks, `deadline` bounds a call, `backoff` computes retry delays.
 //! - Logging: `log` has the macros, `log_throttle` limits recurring records.
 //! - Threads: `thread` spawns them, `sync` has the locks that loom can model, `unwind` catches panics.
+//! - `fence` tracks the expiry of a lease, and `random` generates tokens.
 //! - Platform: `os` separates Linux from macOS, `fork` detects a forked child.
 
 mod backoff;
