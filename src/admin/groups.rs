@@ -221,7 +221,7 @@ impl PendingMessages {
         let (numbers, streams) = group_streams(client, consumer, self.partition)?;
         let (partition, mut at) = from.unwrap_or((0, StreamId::MIN));
         let mut messages = Vec::new();
-        let mut steps = 0;
+        let mut requests = 0;
         for (p, stream) in numbers
             .iter()
             .zip(&streams)
@@ -231,11 +231,11 @@ impl PendingMessages {
                 at = StreamId::MIN;
             }
             loop {
-                if messages.len() == limit || steps == MAX_REQUESTS_PER_PAGE {
+                if messages.len() == limit || requests == MAX_REQUESTS_PER_PAGE {
                     let next = Some((*p, at));
                     return Ok(PendingPage { messages, next });
                 }
-                steps += 1;
+                requests += 1;
                 // Avoid the IDLE option: it can scan the whole pending entries list in one call.
                 let range = (at, StreamId::MAX);
                 let request = commands::xpending(stream, consumer, range, XPENDING_COUNT, member);

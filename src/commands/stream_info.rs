@@ -166,20 +166,20 @@ impl StreamInfo {
         Ok(infos.pop().flatten().unwrap_or_default())
     }
 
-    /// Like [`ask`](Self::ask), but a script strips the bodies of the first and last entry from the reply. They can
+    /// Like [`Self::encode_request`], but a script strips the bodies of the first and last entry from the reply. They can
     /// exceed `client-output-buffer-limit`, in which case Redis closes the connection.
-    pub(crate) fn ask_without_bodies(out: &mut Vec<u8>, key: &[u8]) {
+    pub(crate) fn encode_without_bodies(out: &mut Vec<u8>, key: &[u8]) {
         resp::encode_command(out, &[b"EVAL", STREAM_INFO.text.as_bytes(), b"1", key]);
     }
 
-    /// Like [`of`](Self::of), with a small reply. Falls back to plain `XINFO` if the server rejects the script.
+    /// Like [`Self::fetch`], with a small reply. Falls back to plain `XINFO` if the server rejects the script.
     pub(crate) fn without_bodies(
         connection: &mut Connection,
         key: &[u8],
         timeout: Duration,
     ) -> Result<Self> {
         let (mut request, mut info) = (Vec::new(), Ok(None));
-        Self::ask_without_bodies(&mut request, key);
+        Self::encode_without_bodies(&mut request, key);
         let parse = |_, reply: &[u8]| info = Self::from_reply(reply);
         ElidingReader::default().exchange(connection, &request, 1, timeout, parse)?;
         info.map(Option::unwrap_or_default)
@@ -239,17 +239,6 @@ impl fmt::Display for StreamInfo {
         } = self;
         write!(f, "{first} {last} {added} {removed}")
     }
-}
-
-/// Returns the ID of the stream's newest entry, or 0-0 if it is empty.
-pub(crate) fn last_entry(
-    connection: &mut Connection,
-    key: &[u8],
-    timeout: Duration,
-) -> Result<StreamId> {
-    Ok(super::stream::last_id(key)
-        .run(connection, timeout)?
-        .unwrap_or_default())
 }
 
 fn number(span: Span, bytes: &[u8]) -> Option<u64> {

@@ -9,7 +9,7 @@ use std::{
 use super::{lane_set::LaneHandle, state::ConsumerState};
 use crate::{
     assignment::LeaseState,
-    commands::last_entry,
+    commands::last_id,
     context::{ConsumerStatus, Context},
     error::{Error, ErrorKind, Result},
     metrics::LaneState,
@@ -93,7 +93,11 @@ impl Drain<'_> {
         for lane in state.lanes.all() {
             if !self.drained.contains(&lane.spec.partition) {
                 remaining.push(Backlog {
-                    tail: self.query(|c, timeout| last_entry(c, &lane.spec.key, timeout))?,
+                    tail: self.query(|c, timeout| {
+                        last_id(&lane.spec.key)
+                            .map(Option::unwrap_or_default)
+                            .run(c, timeout)
+                    })?,
                     required_empty_reads: empty_reads(&lane) + 2,
                     lane,
                 });

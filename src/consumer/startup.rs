@@ -192,11 +192,7 @@ impl Startup<'_> {
     ) -> Result<(u32, Vec<Box<[u8]>>)> {
         let (keys, settings, name) = (&self.context.keys, self.settings, &self.settings.topic);
         let deadline = || Deadline::after(self.timeout);
-        let topic = TopicRef {
-            keys,
-            name,
-            settings: &self.topic_settings,
-        };
+        let topic = TopicRef::new(keys, name, &self.topic_settings);
         let mut streams = ensure_topic(c, topic, ClientRole::Consumer(self.consumer), deadline())?;
         let recorded = streams.len() as u32;
         let key = |p| keys.stream(name, p, self.topic_settings.co_locate_partitions);

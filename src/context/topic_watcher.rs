@@ -237,11 +237,7 @@ impl WatchLoop {
                     }
                 }
                 for (topic, partitions) in damaged {
-                    let topic_ref = TopicRef {
-                        keys: &shared.keys,
-                        name: &topic.name,
-                        settings: &topic.settings,
-                    };
+                    let topic_ref = TopicRef::new(&shared.keys, &topic.name, &topic.settings);
                     let n = restore_metadata(connection, topic_ref, partitions.count(), deadline)?;
                     update_count(topic, partitions, n);
                     partitions.register_again(connection, &topic.name, deadline)?;

@@ -216,11 +216,7 @@ impl WatchedTopic {
         let ActiveTopic { name, settings, .. } = &*self.topic;
         let known = self.streams.len() as u32;
         if known < partitions {
-            let topic = TopicRef {
-                keys,
-                name,
-                settings,
-            };
+            let topic = TopicRef::new(keys, name, settings);
             self.streams.extend(topic.streams(known..partitions));
         }
         if settings.co_locate_partitions {

@@ -122,7 +122,7 @@ struct SamplerLoop {
     reader: ElidingReader,
     /// The number of streams in the next round trip.
     pipeline_size: usize,
-    /// Set when even the reply for a single stream is cut off; see [`StreamInfo::ask_without_bodies`].
+    /// Set when even the reply for a single stream is cut off; see [`StreamInfo::encode_without_bodies`].
     strip_bodies: bool,
     throttle: LogThrottle,
 }
@@ -299,7 +299,7 @@ fn encode_requests(
         ];
     }
     if strip_bodies {
-        StreamInfo::ask_without_bodies(out, key);
+        StreamInfo::encode_without_bodies(out, key);
     } else {
         StreamInfo::encode_request(out, key);
     }

@@ -193,11 +193,7 @@ impl PublishConfig {
     }
 
     pub(super) fn topic_ref(&self) -> TopicRef<'_> {
-        TopicRef {
-            keys: &self.keys,
-            name: &self.topic,
-            settings: &self.settings,
-        }
+        TopicRef::new(&self.keys, &self.topic, &self.settings)
     }
 
     /// Adds the operation, topic and server to an error.

@@ -58,7 +58,7 @@ pub struct RetentionLimits {
 }
 
 impl RetentionLimits {
-    /// Whether a stream is so long that another writer must be using a larger limit.
+    /// Returns `true` if the length implies that another writer uses a larger limit.
     pub(crate) fn is_far_exceeded_by(&self, length: u64) -> bool {
         let slack = (self.max_len / 4).max(MIN_SLACK);
         self.trim != Trim::None && length > self.max_len.saturating_add(slack)

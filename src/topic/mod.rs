@@ -3,6 +3,7 @@
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
 //! - `partitions` caches the partition count. `extra_partitions` finds streams beyond it, and
 //!   `shrink_check` reports the entries that a lower count would lose.
+//! - `active` tracks the topics that background workers serve.
 //! - `limits` stores and caches the retention limits.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
