@@ -57,12 +57,13 @@ impl Admin {
             let (streams, deadline) = (client.streams()?, client.deadline());
             let limits = limits.load(client.connection, streams.len() as u32, deadline)?;
             let policy = RetentionPolicy::from_settings(limits).ok_or_else(no_age_limit)?;
+            // Read the time first, because the scan may miss a consumer that starts while it runs.
+            let cutoff = policy.cutoff(client.run(&commands::time())?);
             let names = client.scan_consumers("")?;
             let unregistered = UnregisteredConsumers {
                 names: &names,
                 complete: true,
             };
-            let cutoff = policy.cutoff(client.run(&commands::time())?);
             let mut done = Vec::new();
             for (partition, stream) in (0..).zip(streams) {
                 let source = PartitionRef {

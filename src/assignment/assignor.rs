@@ -7,7 +7,7 @@ use super::{
     mailbox::{Mailbox, RebalanceListener},
     static_range::{ConflictingWriters, StaticAssignor},
 };
-use crate::{assignment::fence::Fence, error::Result};
+use crate::{error::Result, runtime::fence::Fence};
 
 /// The partition assignment strategy of one consumer instance.
 #[derive(Clone, Debug)]
@@ -53,11 +53,11 @@ impl Assignor {
 
     /// Returns the ID that distinguishes this run of the instance from others.
     pub(crate) fn epoch(&self) -> &str {
-        let claimant = match self {
-            Self::Lease(lease) => lease.claimant(),
-            Self::Static(assignor) => assignor.claimant(),
+        let token = match self {
+            Self::Lease(lease) => lease.token(),
+            Self::Static(assignor) => assignor.token(),
         };
-        claimant.incarnation()
+        token.incarnation()
     }
 
     /// Runs the assignment loop until the consumer stops. `on_started` receives the result of the

@@ -19,9 +19,7 @@ pub use self::ownership::{LeaseState, Member, Ownership};
 pub(crate) use self::{
     assignor::Assignor,
     config::AssignmentConfig,
-    fence::Fence,
     leased::Lease,
     mailbox::{ReadFault, RebalanceListener},
     static_range::{ConflictConfig, ConflictingWriters, InstanceSlot, StaticAssignor},
 };
-use crate::runtime::fence;

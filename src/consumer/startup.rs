@@ -269,7 +269,7 @@ impl Startup<'_> {
         })?;
         let member = GroupIdentity {
             group: consumer.into(),
-            name: member_name(lease.claimant()).into(),
+            name: member_name(lease.token()).into(),
         };
         let from = match c.start_from {
             StartFrom::Stored => c.start_from_when_missing,

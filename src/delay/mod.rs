@@ -15,6 +15,6 @@ mod scheduler;
 mod tests;
 
 pub(crate) use self::{
-    queue::{DelayQueue, DelayQueueKeys, LEASE_TTL},
+    queue::{DelayQueue, DelayQueueKeys, LOCK_TTL},
     scheduler::{SchedulerConfig, SchedulerHandle},
 };

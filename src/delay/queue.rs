@@ -13,14 +13,14 @@ use crate::{
 };
 
 /// TTL of the scheduler lock.
-pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
+pub(crate) const LOCK_TTL: Duration = Duration::from_secs(3);
 
 /// The Redis keys of one delay queue.
 #[derive(Debug)]
 pub(crate) struct DelayQueueKeys {
     pub(crate) queue: String,
     pub(crate) items: String,
-    pub(crate) lease: String,
+    pub(crate) lock: String,
 }
 
 impl DelayQueueKeys {
@@ -29,7 +29,7 @@ impl DelayQueueKeys {
         Self {
             queue: keys.delays(tag),
             items: keys.delay_items(tag),
-            lease: keys.delay_lease(tag),
+            lock: keys.delay_lease(tag),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::queue::{DelayQueue, DelayQueueKeys, LEASE_TTL, PublishDueResult};
+use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult};
 use crate::{
     commands::{self, lock, run_each},
     config::TopicSettings,
@@ -432,7 +432,7 @@ impl Scheduler {
             match reply.map(|due_ms| Duration::from_millis(due_ms.saturating_sub(server_ms))) {
                 Ok(wait) if wait > LOCK_HORIZON => {}
                 Ok(wait) => {
-                    requests.push(lock::acquire(&queue.keys.lease, token, LEASE_TTL));
+                    requests.push(lock::acquire(&queue.keys.lock, token, LOCK_TTL));
                     due_soon.push((topic, queue, now + wait));
                 }
                 Err(e) => on_error(topic, queue, e),
@@ -526,7 +526,7 @@ impl Scheduler {
                     Err(e) => return Err(e),
                 };
                 if should_release {
-                    lock::release(c, &queue.keys.lease, token, config.timeout)?;
+                    lock::release(c, &queue.keys.lock, token, config.timeout)?;
                     queue.clear_lock();
                 }
             }
@@ -544,7 +544,7 @@ impl Scheduler {
         for w in topics {
             for queue in w.queues.iter().filter(|queue| queue.holds_lock) {
                 let c = pool.get(&w.topic.server)?;
-                lock::release(c, &queue.keys.lease, &self.shared.token, timeout)?;
+                lock::release(c, &queue.keys.lock, &self.shared.token, timeout)?;
             }
         }
         Ok(())

@@ -274,7 +274,7 @@ impl Claim {
         let deadline = Deadline::after(self.shared.timeout);
         let run = |mode| {
             self.shared
-                .call(&script.on_key(mode, &self.key, args), deadline)
+                .call(&script.command(mode, &self.key[..], args), deadline)
         };
         let reply = with_eval_fallback(run).map_err(|e| {
             script.with_acl_hint(e.with_operation(operation), &[&self.shared.prefix])

@@ -11,7 +11,7 @@ use super::{
     marker::{Dedupe, invalid_marker},
 };
 use crate::{
-    delay::{DelayQueueKeys, LEASE_TTL, item},
+    delay::{DelayQueueKeys, LOCK_TTL, item},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     resp,
@@ -195,7 +195,7 @@ pub(super) fn encode_schedule(
     SCHEDULE.begin(out, mode, 3 + markers, 5 + markers);
     resp::arg(out, keys.queue.as_bytes());
     resp::arg(out, keys.items.as_bytes());
-    resp::arg(out, keys.lease.as_bytes());
+    resp::arg(out, keys.lock.as_bytes());
     if let Some(dedupe) = dedupe {
         encoder.encode_marker_key(out, dedupe.id, partition);
     }
@@ -203,7 +203,7 @@ pub(super) fn encode_schedule(
     resp::arg_number(out, ms);
     resp::arg(out, scratch);
     resp::arg(out, encoder.config().scheduler.token().as_bytes());
-    resp::arg_number(out, clock::ceil_ms(LEASE_TTL));
+    resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
     if let Some(dedupe) = dedupe {
         resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
     }

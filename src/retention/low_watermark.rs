@@ -7,33 +7,11 @@ use redis::Value;
 
 use crate::{
     commands,
-    commands::GroupInfo,
     error::Result,
     net::Connection,
     topic::{CommitMode, registered},
     wire::{Keys, PositionValue, StreamId},
 };
-
-/// Returns a stream's groups, or none if the stream does not exist.
-pub(crate) fn groups(
-    connection: &mut Connection,
-    stream: &[u8],
-    timeout: Duration,
-) -> Result<Vec<GroupInfo>> {
-    commands::xinfo_groups(stream).run(connection, timeout)
-}
-
-/// Returns the ID of a group's oldest pending entry.
-pub(crate) fn first_pending(
-    connection: &mut Connection,
-    stream: &[u8],
-    group: &[u8],
-    timeout: Duration,
-) -> Result<Option<StreamId>> {
-    Ok(commands::xpending_summary(stream, group)
-        .run(connection, timeout)?
-        .first)
-}
 
 /// The progress of one reader of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +43,7 @@ pub(crate) fn readers(
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
     let registered = registered(connection, keys, topic, timeout)?;
-    let groups = groups(connection, stream, timeout)?;
+    let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
     let mut readers = Vec::new();
     let mut add = |name: &str, progress| {
         let name = name.to_owned();
@@ -115,8 +93,9 @@ pub(crate) fn readers(
     }
     for group in groups {
         let mut at = group.delivered;
+        let summary = commands::xpending_summary(stream, &group.name);
         if group.pending > 0
-            && let Some(first) = first_pending(connection, stream, &group.name, timeout)?
+            && let Some(first) = summary.run(connection, timeout)?.first
         {
             at = at.min(first.before());
         }

@@ -17,10 +17,7 @@ mod trimmer;
 
 pub use self::sweep::RetentionReport;
 pub(crate) use self::{
-    low_watermark::{LowWatermark, first_pending, groups, low_watermark, readers, slowest},
-    sweep::{
-        PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, is_any_between,
-        sweep,
-    },
-    trimmer::{Retention, RetentionConfig, server_ms},
+    low_watermark::{LowWatermark, low_watermark, readers, slowest},
+    sweep::{PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, sweep},
+    trimmer::{Retention, RetentionConfig},
 };

@@ -7,8 +7,7 @@ use super::{
     trim_bound::{PartitionStats, TrimDecision, TrimLimits, decide},
 };
 use crate::{
-    commands,
-    commands::{TrimOptions, TrimStrategy, trim},
+    commands::{self, TrimOptions, TrimStrategy, trim},
     config::Trim,
     error::Result,
     metrics::{PartitionTrims, TrimReason},
@@ -167,8 +166,8 @@ pub(crate) fn sweep(
     let (exact, mut unread) = (policy.exact, 0);
     let mut decision = TrimDecision::TrimExpired;
     if let Some(low) = low.filter(|low| *low < cutoff) {
-        let between = (low, cutoff);
-        stats.unread = is_any_between(job.connection, job.stream, between, job.timeout)?;
+        let first_unread = commands::first_id(job.stream, low.next(), cutoff.before());
+        stats.unread = first_unread.run(job.connection, job.timeout)?.is_some();
         if stats.unread {
             // Always trim the entries that all readers have processed, except the last one.
             job.trim_to(TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
@@ -207,15 +206,4 @@ pub(crate) fn sweep(
         held_by: holders.into_iter().map(String::from).collect(),
         released: matches!(decision, TrimDecision::ForceTrim(_)),
     })
-}
-
-/// Returns `true` if an entry lies strictly between `after` and `before`.
-pub(crate) fn is_any_between(
-    connection: &mut Connection,
-    stream: &[u8],
-    (after, before): (StreamId, StreamId),
-    timeout: Duration,
-) -> Result<bool> {
-    let first = commands::first_id(stream, after.next(), before.before());
-    Ok(first.run(connection, timeout)?.is_some())
 }

@@ -588,11 +588,6 @@ impl TopicState {
     }
 }
 
-/// Returns the server time in Unix milliseconds.
-pub(crate) fn server_ms(connection: &mut crate::net::Connection, timeout: Duration) -> Result<u64> {
-    commands::time().run(connection, timeout)
-}
-
 /// Returns the trim interval for dead letters with this maximum age.
 fn trim_interval(age: Duration) -> Duration {
     (age / 10).clamp(Duration::from_secs(1), Duration::from_mins(1))

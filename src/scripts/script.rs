@@ -125,12 +125,7 @@ impl Script {
         resp::arg_number(out, keys as u64);
     }
 
-    /// Builds a single-key script call. Allocates, so avoid it on hot paths.
-    pub(crate) fn on_key(&self, mode: EvalMode, key: &[u8], args: &[&[u8]]) -> Cmd {
-        self.command(mode, key, args)
-    }
-
-    pub(crate) fn command_and_script(&self, mode: EvalMode) -> (&'static str, &[u8]) {
+    fn command_and_script(&self, mode: EvalMode) -> (&'static str, &[u8]) {
         match mode {
             EvalMode::Eval => ("EVAL", self.text.as_bytes()),
             EvalMode::EvalSha => ("EVALSHA", self.sha1()),

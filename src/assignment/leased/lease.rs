@@ -6,9 +6,9 @@ use std::sync::{
 };
 
 use crate::{
-    assignment::fence::Fence,
     assignment::{config::AssignmentConfig, mailbox::Mailbox},
     config::Instances,
+    runtime::fence::Fence,
     wire::LeaseHolder,
 };
 
@@ -16,7 +16,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Lease {
     config: AssignmentConfig,
-    claimant: LeaseHolder,
+    token: LeaseHolder,
     fence: Arc<Fence>,
     /// Whether the server supports hash field expiry.
     has_field_ttl: AtomicBool,
@@ -24,12 +24,12 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(crate) fn new(config: AssignmentConfig, claimant: LeaseHolder) -> Self {
+    pub(crate) fn new(config: AssignmentConfig, token: LeaseHolder) -> Self {
         Self {
-            mailbox: Mailbox::new(&config, Instances::Lease, &claimant),
+            mailbox: Mailbox::new(&config, Instances::Lease, &token),
             fence: Arc::new(Fence::expired()),
             config,
-            claimant,
+            token,
             has_field_ttl: AtomicBool::new(false),
         }
     }
@@ -39,12 +39,12 @@ impl Lease {
     }
 
     /// Returns the lease token, which fenced writes compare with the stored owner.
-    pub(crate) fn claimant(&self) -> &LeaseHolder {
-        &self.claimant
+    pub(crate) fn token(&self) -> &LeaseHolder {
+        &self.token
     }
 
     /// Returns `true` if the server supports hash field expiry.
-    pub(crate) fn has_field_ttl(&self) -> bool {
+    pub(super) fn has_field_ttl(&self) -> bool {
         self.has_field_ttl.load(Relaxed)
     }
 

@@ -21,14 +21,13 @@ use crate::{
     assignment::{
         config::AssignmentConfig,
         driver::{self, Strategy},
-        fence::RenewalTime,
         mailbox::{Mailbox, NOTIFY, RebalanceListener},
         ownership::{LeaseState, Member, Ranges},
     },
     commands::{self, Request},
     error::{Error, ErrorKind, Result},
     net::LazyConnection,
-    runtime::{LogThrottle, Suppressed, clock, log},
+    runtime::{LogThrottle, Suppressed, clock, fence::RenewalTime, log},
     scripts::{RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
     wire::LeaseHolder,
 };
@@ -262,7 +261,7 @@ impl Renewer<'_> {
             log::error!(
                 "partition lease lost, stopping its lane and discarding in-flight results \
                  (event=partition_lost {config} partition={p} owner={to} epoch={:?})",
-                lease.claimant().incarnation()
+                lease.token().incarnation()
             );
         }
         if !actions.revoked.is_empty() {
@@ -368,7 +367,7 @@ impl Renewer<'_> {
                  (event=instance_superseded {config} other={successor} other_epoch={} epoch={}); \
                  give each process a unique POD_NAME",
                 successor.epoch,
-                lease.claimant().incarnation()
+                lease.token().incarnation()
             );
         }
         self.config.renew
@@ -478,9 +477,9 @@ impl Renewer<'_> {
 
     /// Deletes the leases that this instance still owns.
     fn delete_leases(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let claimant = self.lease.claimant();
-        let presence = presence.then(|| claimant.presence());
-        let args = (claimant.as_str(), partitions, presence);
+        let token = self.lease.token();
+        let presence = presence.then(|| token.presence());
+        let args = (token.as_str(), partitions, presence);
         self.call(&RELEASE_LEASES, args, "release leases").map(drop)
     }
 
@@ -506,7 +505,7 @@ impl Renewer<'_> {
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
         let (lease, lanes) = (self.lease, self.lanes);
-        let (config, me) = (self.config, lease.claimant());
+        let (config, me) = (self.config, lease.token());
         let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures

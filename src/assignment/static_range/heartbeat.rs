@@ -42,7 +42,7 @@ pub(crate) struct StaticAssignor {
     config: AssignmentConfig,
     slot: InstanceSlot,
     conflict_config: ConflictConfig,
-    claimant: LeaseHolder,
+    token: LeaseHolder,
     conflicts: Arc<ConflictingWriters>,
     mailbox: Mailbox,
 }
@@ -58,20 +58,20 @@ impl StaticAssignor {
         config: AssignmentConfig,
         slot: InstanceSlot,
         conflict_config: ConflictConfig,
-        claimant: LeaseHolder,
+        token: LeaseHolder,
     ) -> Self {
         Self {
-            mailbox: Mailbox::new(&config, Instances::Static, &claimant),
-            conflicts: Arc::new(ConflictingWriters::new(claimant.instance())),
+            mailbox: Mailbox::new(&config, Instances::Static, &token),
+            conflicts: Arc::new(ConflictingWriters::new(token.instance())),
             config,
             slot,
             conflict_config,
-            claimant,
+            token,
         }
     }
 
-    pub(crate) fn claimant(&self) -> &LeaseHolder {
-        &self.claimant
+    pub(crate) fn token(&self) -> &LeaseHolder {
+        &self.token
     }
 
     pub(crate) fn conflicts(&self) -> &Arc<ConflictingWriters> {
@@ -96,11 +96,11 @@ impl StaticAssignor {
         let heartbeat = Heartbeat {
             assignor: self,
             lanes,
-            store: OwnerStore::new(config, &self.claimant, mailbox.interrupt()),
+            store: OwnerStore::new(config, &self.token, mailbox.interrupt()),
             first: true,
             state: StaticState::default(),
             entries: OwnerEntries::default(),
-            resolver: ConflictResolver::new(self.claimant.instance(), self.conflict_config.grace),
+            resolver: ConflictResolver::new(self.token.instance(), self.conflict_config.grace),
             to_start: Vec::new(),
             rechecked: clock::now(),
             failing_since: None,
@@ -147,13 +147,9 @@ impl Strategy for Heartbeat<'_> {
         let range = assignor.slot.range(n);
         self.resolver.retain(|p| range.contains(&p));
         let is_yielded = |p| self.resolver.is_yielded(p);
-        let step = self.state.step(
-            range,
-            n,
-            &self.entries.owners,
-            &assignor.claimant,
-            is_yielded,
-        );
+        let step = self
+            .state
+            .step(range, n, &self.entries.owners, &assignor.token, is_yielded);
         self.to_start.extend(step.assigned);
         self.to_start.extend(assignor.mailbox.take_start_failures());
         for p in &step.revoked {
@@ -240,7 +236,7 @@ impl Heartbeat<'_> {
     fn heartbeat(&mut self, partitions: u32) -> Result<()> {
         self.release()?;
         let [before, after] = self.store.heartbeat(self.state.held())?;
-        let me = &self.assignor.claimant;
+        let me = &self.assignor.token;
         let findings = self.state.on_heartbeat(&before, &after, me, partitions);
         self.entries = after;
         if let Some(since) = self.failing_since.take() {
@@ -295,7 +291,7 @@ impl Heartbeat<'_> {
                 continue; // The other writer is the new owner.
             }
             let member = self.member(other);
-            let me = assignor.claimant.instance();
+            let me = assignor.token.instance();
             match self
                 .resolver
                 .on_conflict(p, other, self.is_present(other), now)
@@ -441,7 +437,7 @@ impl Heartbeat<'_> {
                 continue;
             }
             changed = true;
-            let (me, other) = (Member::from(&assignor.claimant), Member::from(other));
+            let (me, other) = (Member::from(&assignor.token), Member::from(other));
             log::error!(
                 "partition is processed twice because two instances own it \
                  (event=duplicate_owner {config} partition={p} instance={me} other={other} \

@@ -199,7 +199,7 @@ mod tests {
         OwnerStore::new(config, me, &Arc::default())
     }
 
-    fn claimant(pod: &str) -> LeaseHolder {
+    fn token(pod: &str) -> LeaseHolder {
         LeaseHolder::new(InstanceId::derive(pod), pod)
     }
 
@@ -213,7 +213,7 @@ mod tests {
         let server = PrivateServer::start().unwrap();
         let (brief, long) = (Duration::from_millis(200), Duration::from_mins(10));
         let (of_a, of_b) = (config(&server, brief), config(&server, long));
-        let (a, b) = (claimant("svc-0"), claimant("svc-1"));
+        let (a, b) = (token("svc-0"), token("svc-1"));
         let mut first = store(&of_a, &a);
         let [before, after] = first.heartbeat(&[0, 1].into()).unwrap();
         assert_eq!(before, OwnerEntries::default());
@@ -241,7 +241,7 @@ mod tests {
     fn release_keeps_other_owners_with_and_without_scripts() {
         let server = PrivateServer::start().unwrap();
         let config = config(&server, Duration::from_mins(10));
-        let (a, b) = (claimant("svc-0"), claimant("svc-1"));
+        let (a, b) = (token("svc-0"), token("svc-1"));
         for acl in ["+@all", "-@scripting"] {
             server.command(&["ACL", "SETUSER", "default", acl]).unwrap();
             let (mut own, mut theirs) = (store(&config, &a), store(&config, &b));
@@ -267,7 +267,7 @@ mod tests {
     fn permission_error_names_acl_rule_and_leaves_no_entry() {
         let server = PrivateServer::start().unwrap();
         let config = config(&server, Duration::from_mins(10));
-        let me = claimant("svc-0");
+        let me = token("svc-0");
         let mut store = store(&config, &me);
         store.release(&BTreeSet::new(), true).unwrap(); // Connects.
         let needed = if store.has_field_ttl {

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::wire::InstanceId;
 
-    fn claimant(pod: &str) -> LeaseHolder {
+    fn token(pod: &str) -> LeaseHolder {
         LeaseHolder::new(InstanceId::derive(pod), pod)
     }
 
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn initial_assignment_ignores_existing_owners() {
-        let (me, other) = (claimant("svc-0"), claimant("svc-1"));
+        let (me, other) = (token("svc-0"), token("svc-1"));
         let mut h = StaticState::default();
         let theirs = entries(&[(0, &other), (1, &other)]);
         let first = step(&mut h, 0..2, 4, &theirs, &me);
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn moved_partition_is_taken_only_after_release() {
-        let (a, b) = (claimant("svc-0"), claimant("svc-1"));
+        let (a, b) = (token("svc-0"), token("svc-1"));
         let (mut of_a, mut of_b) = (StaticState::default(), StaticState::default());
         let none = OwnerEntries::default();
         step(&mut of_a, 0..2, 4, &none, &a);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn yielded_partition_is_retaken_when_other_owner_is_gone() {
-        let (me, other) = (claimant("svc-0"), claimant("svc-1"));
+        let (me, other) = (token("svc-0"), token("svc-1"));
         let mut h = StaticState::default();
         step(&mut h, 0..2, 2, &OwnerEntries::default(), &me);
         h.begin_release(1);
@@ -227,7 +227,7 @@ mod tests {
             bool,
             Option<&'a LeaseHolder>,
         );
-        let (me, other, old) = (claimant("svc-0"), claimant("svc-1"), claimant("svc-0"));
+        let (me, other, old) = (token("svc-0"), token("svc-1"), token("svc-0"));
         let foreign = LeaseHolder::read(format!("{}|svc-0", me.instance()).as_bytes());
         let cases: &[Case<'_>] = &[
             ("first write", None, Some(&me), false, None),

@@ -26,7 +26,6 @@ use crate::{
     metrics::{PartitionTrims, TrimCounters},
     net::Connection,
     resp,
-    retention::groups,
     scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
     wire::{Keys, StreamId},
 };
@@ -157,7 +156,7 @@ impl GroupContext {
     ) -> Result<bool> {
         let summary = commands::xpending_summary(stream, &*self.member.group);
         // Query in this order, so that an entry delivered in between shows up as pending.
-        let groups = groups(connection, stream, timeout)?;
+        let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
         let holders = summary.run(connection, timeout)?.members;
         let is_exclusive = self.lease.is_some() && stream != self.keys.retries.as_bytes();
         let is_live = |name: &str| {
@@ -244,8 +243,7 @@ impl GroupContext {
     fn lease_args(&self, source: LaneSource) -> (&str, &'static str, u32) {
         match (&self.lease, source) {
             (Some(lease), LaneSource::Partition(p)) => {
-                let mode = if lease.has_field_ttl() { "f" } else { "s" };
-                (lease.claimant().as_str(), mode, p)
+                (lease.token().as_str(), lease.expiry_mode(), p)
             }
             // Shared streams are not fenced.
             _ => ("", "s", 0),

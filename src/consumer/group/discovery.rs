@@ -5,9 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::GroupContext;
-use crate::{
-    error::Result, net::Connection, retention::groups, topic::ConsumerScan, wire::StreamId,
-};
+use crate::{commands, error::Result, net::Connection, topic::ConsumerScan, wire::StreamId};
 
 /// One incremental scan for the consumers of a topic.
 pub(super) struct Discovery {
@@ -55,7 +53,7 @@ impl Discovery {
             return Ok(Some(name.clone()));
         }
         for stream in streams {
-            let groups = groups(connection, stream.as_ref(), group.timeout)?;
+            let groups = commands::xinfo_groups(stream).run(connection, group.timeout)?;
             if let Some(other) = groups
                 .iter()
                 .find(|g| g.name != group.member.group.as_bytes())

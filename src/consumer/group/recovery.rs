@@ -16,7 +16,6 @@ use crate::{
     },
     error::{Error, ErrorKind, Outcome, Result},
     net::Connection,
-    retention::groups,
     runtime::log,
     scripts::write_despite_oom,
     wire::StreamId,
@@ -104,7 +103,7 @@ fn reject_other_groups(
     streams: &[Box<[u8]>],
 ) -> Result<()> {
     for stream in streams {
-        let groups = groups(connection, stream, group.timeout)?;
+        let groups = commands::xinfo_groups(stream).run(connection, group.timeout)?;
         let other = groups
             .iter()
             .find(|g| *g.name != *group.member.group.as_bytes());

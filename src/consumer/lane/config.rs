@@ -7,12 +7,12 @@ use super::{
     semaphore::Semaphore,
 };
 use crate::{
-    assignment::Fence,
     config::{OnError, Persist},
     handler::{Action, Failure},
     message::ArenaPool,
     metrics::ConsumerCounters,
     net::Target,
+    runtime::fence::Fence,
 };
 
 /// The user hook that maps an error to an action.

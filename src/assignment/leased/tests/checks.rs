@@ -70,7 +70,7 @@ impl World {
         for m in &self.members {
             for p in m.valid(self.now) {
                 let owner = self.owner(p);
-                if owner != Some(m.claimant.as_str()) {
+                if owner != Some(m.token.as_str()) {
                     settled.remove(&p);
                     assert!(
                         self.tampered.contains(&p),
@@ -99,7 +99,7 @@ impl World {
     pub(super) fn assert_converged(&mut self) {
         let live = self.members.iter().filter(|m| m.alive && !m.superseded);
         let live: Vec<(&MemberProfile, BTreeSet<u32>)> = live
-            .map(|m| (&m.profile, self.owned_by(m.claimant.as_str())))
+            .map(|m| (&m.profile, self.owned_by(m.token.as_str())))
             .collect();
         for p in (0..N).filter(|p| live.iter().all(|(_, owned)| !owned.contains(p))) {
             assert_eq!(

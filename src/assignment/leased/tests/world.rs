@@ -53,7 +53,7 @@ impl MemberProfile {
 
 #[derive(Debug)]
 pub(super) struct Member {
-    pub(super) claimant: LeaseHolder,
+    pub(super) token: LeaseHolder,
     pub(super) profile: MemberProfile,
     pub(super) rebalancer: Rebalancer,
     pub(super) first: bool,
@@ -65,11 +65,11 @@ pub(super) struct Member {
 
 impl Member {
     pub(super) fn value(&self) -> String {
-        self.claimant.as_str().to_owned()
+        self.token.as_str().to_owned()
     }
 
     pub(super) fn takes(&self) -> String {
-        format!("takes:{}", self.claimant.instance())
+        format!("takes:{}", self.token.instance())
     }
 
     /// Returns the partitions the member believes it holds.
@@ -204,13 +204,13 @@ impl World {
 
     pub(super) fn join(&mut self, id: u32, profile: MemberProfile) {
         let (pod, id) = (format!("pod{id}"), InstanceId::derive(&id.to_string()));
-        let claimant = if profile.foreign {
+        let token = if profile.foreign {
             LeaseHolder::read(format!("{id}|{pod}").as_bytes())
         } else {
             LeaseHolder::new(id, &pod)
         };
         self.members.push(Member {
-            claimant,
+            token,
             profile,
             rebalancer: Rebalancer::default(),
             first: true,
@@ -282,7 +282,7 @@ impl World {
             m.value(),
             TIMING.ttl.as_millis().to_string(),
             N.to_string(),
-            m.claimant.presence(),
+            m.token.presence(),
             self.mode().to_owned(),
             state.to_owned(),
             self.members[i].profile.max.to_string(),
@@ -353,7 +353,7 @@ impl World {
         adopted: &BTreeSet<u32>,
     ) -> Expected {
         let m = &self.members[i];
-        let (me, presence, takes) = (m.value(), m.claimant.presence(), m.takes());
+        let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
         let profile = m.profile.clone();
         let presence_gone = again && !self.fields.contains_key(&presence);
         self.extend(presence, &me);
@@ -394,7 +394,7 @@ impl World {
     }
 
     pub(super) fn foreign_renew(&mut self, i: usize) {
-        let (me, presence) = (self.members[i].value(), self.members[i].claimant.presence());
+        let (me, presence) = (self.members[i].value(), self.members[i].token.presence());
         let (seconds, n) = (TIMING.ttl.as_secs().to_string(), N.to_string());
         let response = self.run(FOREIGN, &[&me, &seconds, &n, &presence]);
         let held = response.items().iter().map(|r| r.text().parse().unwrap());
@@ -429,7 +429,7 @@ impl World {
         let m = &mut self.members[i];
         m.alive = false;
         m.rebalancer.clear();
-        let (me, presence, takes) = (m.value(), m.claimant.presence(), m.takes());
+        let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
         let mut names: BTreeSet<String> = (0..N).map(|p| p.to_string()).collect();
         names.insert(presence.clone());
         if self.value(&presence) == Some(&me) {
@@ -517,7 +517,7 @@ impl World {
                 // Other implementations cannot detect a duplicate instance ID, so do not create
                 // one.
                 let instance = InstanceId::derive(&id.to_string());
-                let same = |m: &&Member| m.alive && m.claimant.instance() == instance;
+                let same = |m: &&Member| m.alive && m.token.instance() == instance;
                 let mut same = self.members.iter().filter(same);
                 if self.alive().len() < 5 && same.all(|m| !m.profile.foreign && !profile.foreign) {
                     self.join(id, profile);

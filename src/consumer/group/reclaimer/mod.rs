@@ -19,10 +19,9 @@ use super::{
     in_flight::InFlight,
 };
 use crate::{
-    assignment::Fence,
     error::Result,
     net::{Interrupt, STOP, ShortReplyReader, Target},
-    runtime::{LogThrottle, clock, log},
+    runtime::{LogThrottle, clock, fence::Fence, log},
     scripts::KEEP_ALIVE,
     wire::StreamId,
 };

@@ -518,8 +518,7 @@ impl PositionStore {
     /// Returns the lease token (empty without leases) and the expiry mode, as script arguments.
     fn lease_args(&self) -> (&str, &'static str) {
         match &self.lease {
-            Some(lease) if lease.has_field_ttl() => (lease.claimant().as_str(), "f"),
-            Some(lease) => (lease.claimant().as_str(), "s"),
+            Some(lease) => (lease.token().as_str(), lease.expiry_mode()),
             None => ("", "s"),
         }
     }

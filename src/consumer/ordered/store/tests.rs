@@ -92,7 +92,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
         .store
         .clone()
         .with_assignor(&Assignor::Lease(Arc::clone(&lease)));
-    let me = lease.claimant().as_str();
+    let me = lease.token().as_str();
     let (hash, set) = ("re:o:{t}:c", "re:e:{t}:c");
     let set_owner =
         |p: &str, owner: &str| drop(fixture.server.command(&["HSET", hash, p, owner]).unwrap());
@@ -213,7 +213,7 @@ fn only_owner_can_move_position_back() {
     set_owner(&fixture, "other-instance");
     assert_eq!(moves(&mut fixture, Some("1-0")), PositionCommit::NotOwner);
     assert_eq!(fixture.get("0"), "9-0|x");
-    set_owner(&fixture, lease.claimant().as_str());
+    set_owner(&fixture, lease.token().as_str());
     fixture.set(&["__reset:0", "5-0|a"]);
     assert_eq!(
         moves(&mut fixture, None),
@@ -424,7 +424,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
     let lease = lease(&fixture.server);
     let claims = Assignor::Lease(Arc::clone(&lease));
     fixture.store = fixture.store.clone().with_assignor(&claims);
-    let me = lease.claimant().as_str();
+    let me = lease.token().as_str();
     for (owner, commit_result) in [
         ("", PositionCommit::NoLease),
         ("other-instance", PositionCommit::NotOwner),
@@ -503,7 +503,7 @@ fn commit_compares_ids_numerically() {
         .store
         .clone()
         .with_assignor(&Assignor::Lease(Arc::clone(&lease)));
-    let set_owner = ["HSET", "re:o:{t}:c", "0", lease.claimant().as_str()];
+    let set_owner = ["HSET", "re:o:{t}:c", "0", lease.token().as_str()];
     fixture.server.command(&set_owner).unwrap();
     let mut buffers = (Vec::new(), ShortReplyReader::default());
     let writer = |length: usize| "7".repeat(length);
