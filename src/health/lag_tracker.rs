@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{
-    PartitionStatus, sample,
-    sample::{Anchor, GroupSample, PendingSample},
+    PartitionStatus,
+    group_lag::{self, Anchor, GroupSample, PendingSample},
 };
 use crate::{
     commands::StreamInfo,
@@ -128,10 +128,10 @@ impl LagTracker {
     }
 
     /// Returns the number of trimmed unread messages, only when it first becomes nonzero.
-    pub(crate) fn missing(&self, monitor: &LaneStats) -> Option<u64> {
+    pub(crate) fn missing(&self, stats: &LaneStats) -> Option<u64> {
         let mut state = self.state.lock();
         let (sample, _) = state.sample.as_ref()?;
-        let missing = monitor.missing(sample.stream.removed);
+        let missing = stats.missing(sample.stream.removed);
         let was_logged = std::mem::replace(&mut state.gap_logged, missing > 0);
         (missing > 0 && !was_logged).then_some(missing)
     }
@@ -153,20 +153,20 @@ impl LagTracker {
     }
 
     /// Fills in the lag fields of `status`, whose state and position must already be set.
-    pub(crate) fn fill_status(&self, monitor: &LaneStats, status: &mut PartitionStatus) {
+    pub(crate) fn fill_status(&self, stats: &LaneStats, status: &mut PartitionStatus) {
         self.record_progress(status.position, status.dead_lettered);
         let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
         let lane = LaneReads {
             is_reading: status.state == LaneState::Running,
-            last_read_empty: monitor.is_caught_up(),
-            last_empty_read_ms: monitor.caught_up_ms(),
+            last_read_empty: stats.is_caught_up(),
+            last_empty_read_ms: stats.caught_up_ms(),
         };
         let state = self.state.lock();
         state.fill_status(self, lane, status, (now_ms, wall_ms));
         if status.sample_is_fresh
             && let Some((sample, _)) = &state.sample
         {
-            status.missing = monitor.missing(sample.stream.removed);
+            status.missing = stats.missing(sample.stream.removed);
         }
     }
 }
@@ -213,7 +213,7 @@ impl LagState {
         } = *reply;
         let exists = stream.is_some();
         let stream = stream.unwrap_or_default();
-        self.anchor = group.and_then(|g| sample::anchor(&stream, &g, self.anchor.as_ref()));
+        self.anchor = group.and_then(|g| group_lag::anchor(&stream, &g, self.anchor.as_ref()));
         let lag = match (position, self.anchor, group) {
             (Some((id, ordinal)), ..) => stream.entries_after(id, ordinal),
             (None, Some(anchor), _) => anchor.unread(&stream),

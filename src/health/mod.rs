@@ -1,12 +1,12 @@
 //! Partition status, health checks and metrics.
 
-mod health;
+mod group_lag;
 #[cfg(feature = "http")]
 mod http;
 mod lag_tracker;
 mod liveness;
+mod report;
 mod rules;
-mod sample;
 mod sampler;
 
 #[cfg(feature = "http")]
@@ -15,15 +15,15 @@ pub(crate) use self::http::HttpResponse;
 pub use self::http::HttpServer;
 #[cfg(feature = "http")]
 pub(crate) use self::http::Routes;
-pub use self::{
-    health::{
-        Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule, Status,
-    },
-    rules::{evaluate, evaluate_partition, find_idle},
-};
 pub(crate) use self::{
     lag_tracker::LagTracker,
     liveness::{ThreadStatus, liveness_failures},
     sampler::{SampleTarget, Sampler},
+};
+pub use self::{
+    report::{
+        Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule, Status,
+    },
+    rules::{evaluate, evaluate_partition, find_idle},
 };
 pub use crate::{metrics::partition_status::PartitionStatus, net::KnownServerBug};

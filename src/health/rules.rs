@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     PartitionStatus,
-    health::{Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule},
+    report::{Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule},
 };
 use crate::{
     assignment::{LeaseState, Ownership},
@@ -23,7 +23,7 @@ const PARTITION_RULES: [(Rule, Applies); 16] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
-    (Rule::ClaimsLapsed, |p| p.state == LaneState::LeaseExpired),
+    (Rule::LeaseExpired, |p| p.state == LaneState::LeaseExpired),
     (Rule::BlockedTooLong, blocked_too_long),
     (Rule::StoppedTooLong, stopped_too_long),
     (Rule::BehindTail, |p| {
@@ -82,7 +82,7 @@ fn stopped_too_long(p: &PartitionStatus) -> bool {
 }
 
 /// Returns the rules that match a partition. None match if it was stopped on request.
-fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
+fn matching_rules(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
     let active = PARTITION_RULES
         .iter()
         .filter(|_| !p.was_stopped_on_request());
@@ -101,11 +101,11 @@ fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
 /// let mut partition = PartitionStatus::default();
 /// partition.state = LaneState::Blocked;
 /// partition.in_state = Duration::from_secs(301); // UnhealthyBlockSeconds is 300
-/// let evaluate_partition = evaluate_partition(&partition);
-/// assert_eq!((evaluate_partition.status, evaluate_partition.rule), (Status::Unhealthy, Rule::BlockedTooLong));
+/// let health = evaluate_partition(&partition);
+/// assert_eq!((health.status, health.rule), (Status::Unhealthy, Rule::BlockedTooLong));
 /// ```
 pub fn evaluate_partition(partition: &PartitionStatus) -> PartitionHealth {
-    PartitionHealth::from_rule(rules_of(partition).next().unwrap_or(Rule::Fine))
+    PartitionHealth::from_rule(matching_rules(partition).next().unwrap_or(Rule::Healthy))
 }
 
 /// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
@@ -122,25 +122,25 @@ pub fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
         let unchanged = p.position_unchanged.unwrap_or_default();
         let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
         let caught_up = p.state == LaneState::Running && at_tail;
-        let is_silent = caught_up && exceeds(Some(unchanged), limit);
+        let is_idle = caught_up && exceeds(Some(unchanged), limit);
         let known = found
             .iter_mut()
             .find(|(s, _)| s.topic == p.topic && s.consumer == p.consumer);
-        if let Some((silence, all)) = known {
-            silence.idle_for = silence.idle_for.min(unchanged);
-            *all &= is_silent;
+        if let Some((consumer, all)) = known {
+            consumer.idle_for = consumer.idle_for.min(unchanged);
+            *all &= is_idle;
             continue;
         }
-        let silence = IdleConsumer {
+        let consumer = IdleConsumer {
             topic: p.topic.clone(),
             consumer: p.consumer.clone(),
             idle_for: unchanged,
             limit,
         };
-        found.push((silence, is_silent));
+        found.push((consumer, is_idle));
     }
-    let silent = found.into_iter().filter(|(_, all)| *all);
-    silent.map(|(silence, _)| silence).collect()
+    let idle = found.into_iter().filter(|(_, all)| *all);
+    idle.map(|(consumer, _)| consumer).collect()
 }
 
 /// Evaluates the health of a process, without I/O.
@@ -150,7 +150,7 @@ pub fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
     let active = partitions.iter().filter(|p| !p.was_stopped_on_request());
     let active: Vec<&PartitionStatus> = active.collect();
-    let silent = find_idle(partitions);
+    let idle = find_idle(partitions);
     let mut reasons = Vec::new();
     let mut add = |rule, subject: String, message: String| {
         reasons.push(Reason {
@@ -163,7 +163,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         add(Rule::ConnectionDown, String::new(), reason.clone());
     }
     for p in &active {
-        for rule in rules_of(p) {
+        for rule in matching_rules(p) {
             add(rule, p.to_string(), describe_match(rule, p));
         }
     }
@@ -182,21 +182,21 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
             format!("publishing to {topic} is failing: {error}"),
         );
     }
-    for s in &silent {
+    for s in &idle {
         let subject = format!("{}/{}", s.topic, s.consumer);
         let (idle_for, limit) = (s.idle_for.as_secs_f64(), s.limit.as_secs());
         let message = format!(
             "{subject} has received no messages for {idle_for:.1} s; DegradedSilenceSeconds is \
              {limit}"
         );
-        add(Rule::Silent, subject, message);
+        add(Rule::Idle, subject, message);
     }
     reasons.sort_by_key(|r| r.rule);
-    let rule = reasons.first().map_or(Rule::Fine, |r| r.rule);
+    let rule = reasons.first().map_or(Rule::Healthy, |r| r.rule);
     let mut liveness_failures = context.liveness_failures.clone();
     if context.connection_error.is_none() {
-        let frozen = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
-        liveness_failures.extend(frozen.map(|r| r.message.clone()));
+        let behind = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
+        liveness_failures.extend(behind.map(|r| r.message.clone()));
     }
     Health {
         status: rule.status(),
@@ -233,7 +233,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         Rule::ConnectionDown => in_state("has been disconnected"),
         Rule::Refused => in_state("could not be read"),
         Rule::PositionAhead => in_state("has had a position beyond the end of its stream"),
-        Rule::ClaimsLapsed => in_state("has been without a valid lease"),
+        Rule::LeaseExpired => in_state("has been without a valid lease"),
         Rule::BlockedTooLong => {
             let limit = p.unhealthy_block.as_secs();
             let blocked = in_state("has been blocked");
@@ -339,7 +339,7 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
     if active.iter().any(starts) && !active.iter().any(reads) {
         let message = "no partition has completed its first read".to_owned();
-        found.push((Rule::NotReadingYet, message));
+        found.push((Rule::Starting, message));
     }
     found
 }
@@ -356,20 +356,20 @@ fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
         }
         LeaseState::LeaseExpired => {
             let message = format!("{subject}: the leases were not renewed in time");
-            found.push((Rule::ClaimsLapsed, message));
+            found.push((Rule::LeaseExpired, message));
         }
         LeaseState::Joining
             if o.me.is_some() && o.members.is_empty() && o.mode == Instances::Lease =>
         {
             let message = format!("{subject}: waiting for the first lease renewal");
-            found.push((Rule::NotReadingYet, message));
+            found.push((Rule::Starting, message));
         }
         LeaseState::Held => found.extend(orphan_reason(o)),
         LeaseState::Joining => {}
     }
     if o.unowned_for > Some(o.unowned_threshold) {
         let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
-        found.push((Rule::Unowned, message));
+        found.push((Rule::Unassigned, message));
     }
     if let Some((p, by)) = o.contested.first() {
         let message = format!("{subject}: ownership conflict with {by} on partition {p}");
@@ -391,9 +391,9 @@ fn orphan_reason(o: &Ownership) -> Option<(Rule, String)> {
             .and_then(|me| owners().find(|owner| owner.instance == me.instance));
     let owner = predecessor.or_else(|| owners().next())?;
     let rule = if predecessor.is_some() && o.owned.is_empty() {
-        Rule::NotReadingYet
+        Rule::Starting
     } else {
-        Rule::Unowned
+        Rule::Unassigned
     };
     let message = format!(
         "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
@@ -421,10 +421,10 @@ fn data(active: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]
         worst_lag_entries: worst.and_then(|p| p.lag_entries),
         connection: first_match(Rule::ConnectionDown).map(|r| r.message.clone()),
         behind: behind.and_then(|p| Some((p.to_string(), p.behind_for?))),
-        ownership_degraded: first_match(Rule::Unowned)
+        ownership_degraded: first_match(Rule::Unassigned)
             .or(first_match(Rule::Contested))
             .is_some(),
-        silent: first_match(Rule::Silent).map(|r| r.subject.clone()),
+        idle_consumer: first_match(Rule::Idle).map(|r| r.subject.clone()),
     }
 }
 

@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     PartitionStatus,
+    group_lag::{GroupSample, PendingSample, parse_count, parse_group, parse_pending},
     lag_tracker::{LagTracker, ServerSample},
-    sample::{parse_count, parse_group, parse_pending},
 };
 use crate::{
     commands::StreamInfo,
@@ -309,8 +309,8 @@ fn encode_requests(
 /// The parsed replies for one partition.
 struct SampleReply {
     stream: Result<Option<StreamInfo>>,
-    group: Option<super::sample::GroupSample>,
-    pending: super::sample::PendingSample,
+    group: Option<GroupSample>,
+    pending: PendingSample,
     dead_letters: Option<u64>,
     /// A permanent error from `XPENDING` or `XINFO GROUPS`.
     rejection: Option<Error>,
@@ -321,7 +321,7 @@ impl Default for SampleReply {
         Self {
             stream: Ok(None),
             group: None,
-            pending: super::sample::PendingSample::default(),
+            pending: PendingSample::default(),
             dead_letters: None,
             rejection: None,
         }

@@ -64,25 +64,25 @@ fn priority_cases() -> Vec<Row> {
             vec![p(Running, 1)],
             with_ownership(|o| o.lease_state = LeaseState::LeaseExpired),
             Unhealthy,
-            Rule::ClaimsLapsed,
+            Rule::LeaseExpired,
         ),
         (
             vec![],
             with_ownership(|o| o.lease_state = LeaseState::Joining),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![p(Running, 1)],
             with_ownership(|o| o.unowned_for = Some(s(10))),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![p(Running, 1)],
             with_ownership(|o| o.unowned_for = Some(ms(10_001))),
             Degraded,
-            Rule::Unowned,
+            Rule::Unassigned,
         ),
         (
             lagging(),
@@ -124,7 +124,7 @@ fn priority_cases() -> Vec<Row> {
             vec![idle_partition(0, 60_001), p(Running, 1)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
     ]
 }
@@ -139,8 +139,8 @@ fn highest_priority_rule_determines_status() {
         let states: Vec<_> = partitions.iter().map(|p| (p.state, p.in_state)).collect();
         let shown = format!("{states:?} {context:?}: {h}");
         assert_eq!((h.status, h.rule), (status, rule), "{shown}");
-        assert_eq!(h.description.is_empty(), rule == Rule::Fine, "{shown}");
-        assert_eq!(h.reasons.is_empty(), rule == Rule::Fine, "{shown}");
+        assert_eq!(h.description.is_empty(), rule == Rule::Healthy, "{shown}");
+        assert_eq!(h.reasons.is_empty(), rule == Rule::Healthy, "{shown}");
         covered.insert(rule);
     }
     let all: BTreeSet<_> = Rule::ALL.iter().copied().collect();
@@ -150,14 +150,14 @@ fn highest_priority_rule_determines_status() {
 #[test]
 fn single_partition_uses_per_partition_rules() {
     let rows = [
-        (in_state(Running, 9), Healthy, Rule::Fine),
-        (in_state(Starting, 9), Healthy, Rule::Fine),
-        (in_state(Paused, 99_999), Healthy, Rule::Fine),
-        (stopped_on_request(), Healthy, Rule::Fine),
+        (in_state(Running, 9), Healthy, Rule::Healthy),
+        (in_state(Starting, 9), Healthy, Rule::Healthy),
+        (in_state(Paused, 99_999), Healthy, Rule::Healthy),
+        (stopped_on_request(), Healthy, Rule::Healthy),
         (in_state(Disconnected, 0), Unhealthy, Rule::ConnectionDown),
         (in_state(Refused, 0), Unhealthy, Rule::Refused),
         (in_state(Ahead, 0), Unhealthy, Rule::PositionAhead),
-        (in_state(LeaseExpired, 0), Unhealthy, Rule::ClaimsLapsed),
+        (in_state(LeaseExpired, 0), Unhealthy, Rule::LeaseExpired),
         (in_state(Blocked, 300), Degraded, Rule::Blocked),
         (in_state(Blocked, 301), Unhealthy, Rule::BlockedTooLong),
         // `AllPartitionsStopped` is not a per-partition rule.
@@ -165,7 +165,7 @@ fn single_partition_uses_per_partition_rules() {
         (in_conflict(301, Some(1)), Unhealthy, Rule::StoppedTooLong),
         (behind(Running, 3000), Unhealthy, Rule::BehindTail),
         (lags(Running, 120_001, Some(1)), Degraded, Rule::Lagging),
-        (idle_partition(0, 99_999_999), Healthy, Rule::Fine),
+        (idle_partition(0, 99_999_999), Healthy, Rule::Healthy),
     ];
     for (partition, status, rule) in rows {
         let g = evaluate_partition(&partition);
@@ -351,7 +351,7 @@ fn health_data_uses_redis_events_key_names() {
     }
     assert_eq!(of("silentConsumer"), None);
     let h = evaluate(&[idle_partition(0, 60_001)], &consumers(1, 1));
-    assert_eq!(h.data.silent.as_deref(), Some("orders/billing"));
+    assert_eq!(h.data.idle_consumer.as_deref(), Some("orders/billing"));
 }
 
 #[test]

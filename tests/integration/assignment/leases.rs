@@ -229,8 +229,8 @@ fn assignment_respects_partition_limits_and_filters() {
             && few.owned_count() == 1
             && even_ones.owned_count() >= 3
     });
-    wait_until("the Unowned health rule", || {
-        even_ones.streams.health().rule == Rule::Unowned
+    wait_until("the Unassigned health rule", || {
+        even_ones.streams.health().rule == Rule::Unassigned
     });
 }
 
@@ -329,7 +329,7 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
         .unwrap();
     wait_until("the leases to expire", || a.lanes().is_empty());
     wait_until("health to report the expired leases", || {
-        a.streams.health().rule == Rule::ClaimsLapsed
+        a.streams.health().rule == Rule::LeaseExpired
     });
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "0"])

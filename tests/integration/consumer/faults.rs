@@ -242,7 +242,7 @@ fn check_recovery(name: &str, fault: &str, fix: &str) {
                 wait_until("the backlog", || {
                     BTreeSet::from_iter(case.seen.all()).len() == 50
                 });
-                case.expect_rule(Rule::Fine);
+                case.expect_rule(Rule::Healthy);
             });
         });
     }
@@ -332,7 +332,7 @@ fn a_standby_beside_a_live_owner_is_ready_and_drains() {
             .start()
             .unwrap();
         wait_until_running(&standby);
-        assert_eq!(streams.health().rule, Rule::Fine);
+        assert_eq!(streams.health().rule, Rule::Healthy);
         standby.drain(WAIT_TIMEOUT).unwrap();
     });
 }
@@ -361,7 +361,7 @@ fn failing_commits_degrade_health_until_they_succeed() {
         case.fill(0, 1);
         case.expect_rule(Rule::CommitFailing);
         case.redis(&format!("DEL {positions}"));
-        case.expect_rule(Rule::Fine);
+        case.expect_rule(Rule::Healthy);
     });
 }
 

@@ -255,7 +255,7 @@ fn block_retries_message_while_other_partitions_continue() {
         wait_until("the last message to be committed", || {
             stored_position(&server, topic, "c", 0) == Some(ids[2])
         });
-        assert_eq!(streams.health().rule, Rule::Fine);
+        assert_eq!(streams.health().rule, Rule::Healthy);
         assert_eq!(consumer.partitions()[0].failures, 2);
         let line = logged(&[
             &format!("topic={topic} partition=0 consumer=c"),

@@ -111,7 +111,7 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     let consumer = gate.on(streams.consumer("wedged")).start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     let began = Instant::now();
     publish(&streams, "wedged", 0..1);
     gate.wait_for(0);
@@ -135,7 +135,7 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     let h = poller.wait_for(Rule::Lagging);
     assert!(h.is_live(), "{h}");
     gate.open();
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let none = recording(none, &Seen::default()).start().unwrap();
     let pollers = [HealthPoller::of(&streams), HealthPoller::of(&idle)];
     let began = Instant::now();
-    pollers[0].wait_for(Rule::Fine);
+    pollers[0].wait_for(Rule::Healthy);
     // Exceed the limit while idle, then paused, then lagging but progressing.
     thread::sleep(5 * SECOND / 2);
     consumer.pause();
@@ -194,7 +194,7 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     publish_to(&streams, "all-stop", 1, &["x"]);
     let h = poller.wait_for(Rule::Stopped);
     assert!(h.description.contains("all-stop[1]/c") && h.description.contains("it is over"));
@@ -210,7 +210,7 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     // The rule stays, because the error policy stopped the lanes before `stop` did.
     poller.wait_for(Rule::AllPartitionsStopped);
     drop(consumer);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
 }
 
 #[test]
@@ -221,13 +221,13 @@ fn stopped_consumer_is_not_ready_until_dropped() {
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     consumer.stop();
     let h = poller.wait_for(Rule::NoConsumerStarted);
     assert!(h.is_live() && !h.is_ready());
     assert_eq!((h.data.consumers, h.data.consumers_started), (1, 0));
     drop(consumer);
-    let h = poller.wait_for(Rule::Fine);
+    let h = poller.wait_for(Rule::Healthy);
     assert_eq!(h.data.consumers, 0);
 }
 
@@ -288,17 +288,17 @@ fn expired_leases_are_reported_until_reacquired() {
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     let replicas = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
     };
     let began = Instant::now();
     replicas("1");
-    let h = poller.wait_for(Rule::ClaimsLapsed);
+    let h = poller.wait_for(Rule::LeaseExpired);
     assert!(h.is_live() && !h.is_ready(), "{h}");
     replicas("0");
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     let rules: Vec<Rule> = poller.since(began).iter().map(|h| h.rule).collect();
     assert!(!rules.contains(&Rule::AllPartitionsStopped), "{rules:?}");
     assert!(poller.since(began).iter().all(Health::is_live), "{rules:?}");
@@ -346,7 +346,7 @@ fn outage_is_reported_promptly_without_failing_liveness() {
         assert!(up.elapsed() < 5 * SECOND, "{kind}: {:?}", up.elapsed());
     }
     gate.open();
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn flushall_degrades_health_without_failing_liveness() {
     }
     seen.wait_for(2);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     let began = Instant::now();
     server.command(&["FLUSHALL"]).unwrap();
     wait_until("a message to be stored", || {
@@ -504,7 +504,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     let ids = publish_to(&streams, "neglect", 0, &["stands"]);
     gate.wait_for(0);
     // The idle time is reset while the handler runs.
@@ -542,7 +542,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     );
     let acknowledge = ["XACK", "re:s:{neglect}:0", "c", &id];
     server.command(&acknowledge).unwrap();
-    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Healthy);
     gate.open();
     publish_to(&streams, "neglect", 0, &["hopeless", "hopeless"]);
     let h = poller.wait_for(Rule::DeadLetters);
@@ -563,14 +563,14 @@ fn silence_is_reported_until_next_message() {
         .unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    let h = poller.wait_for(Rule::Silent);
+    let h = poller.wait_for(Rule::Idle);
     assert_eq!(h.status, Status::Degraded);
     assert!(h.description.contains("DegradedSilenceSeconds is 3"), "{h}");
-    assert_eq!(h.data.silent.as_deref(), Some("silence/c"));
+    assert_eq!(h.data.idle_consumer.as_deref(), Some("silence/c"));
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
-    poller.wait_for(Rule::Fine);
-    poller.wait_for(Rule::Silent);
+    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Rule::Idle);
 }
 
 /// A blocked lane does not read, so the sampler has to detect the gap.

@@ -145,16 +145,16 @@ pub(super) fn lane_cases() -> Vec<Row> {
     let long = 99_999;
     vec![
         // No partitions, or idle partitions.
-        (vec![], consumers(0, 0), Healthy, Rule::Fine),
-        (vec![], one(), Healthy, Rule::Fine),
-        (vec![p(Running, 9)], one(), Healthy, Rule::Fine),
-        (vec![p(Running, long)], one(), Healthy, Rule::Fine),
-        (vec![p(Paused, long)], one(), Healthy, Rule::Fine),
+        (vec![], consumers(0, 0), Healthy, Rule::Healthy),
+        (vec![], one(), Healthy, Rule::Healthy),
+        (vec![p(Running, 9)], one(), Healthy, Rule::Healthy),
+        (vec![p(Running, long)], one(), Healthy, Rule::Healthy),
+        (vec![p(Paused, long)], one(), Healthy, Rule::Healthy),
         (
             vec![p(Running, 9), p(Paused, long)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // Connection and server failures.
         (vec![], down(), Unhealthy, Rule::ConnectionDown),
@@ -199,7 +199,7 @@ pub(super) fn lane_cases() -> Vec<Row> {
             vec![p(Running, 9), p(LeaseExpired, 0)],
             one(),
             Unhealthy,
-            Rule::ClaimsLapsed,
+            Rule::LeaseExpired,
         ),
         // Blocked: unhealthy after more than 300 s.
         (
@@ -320,7 +320,7 @@ pub(super) fn lane_cases() -> Vec<Row> {
             vec![p(Stopped, 1), p(Starting, 0)],
             one(),
             Degraded,
-            Rule::NotReadingYet,
+            Rule::Starting,
         ),
         (
             vec![
@@ -338,12 +338,12 @@ pub(super) fn lane_cases() -> Vec<Row> {
             Rule::Stopped,
         ),
         // Stopped on request.
-        (vec![stopped_on_request()], one(), Healthy, Rule::Fine),
+        (vec![stopped_on_request()], one(), Healthy, Rule::Healthy),
         (
             vec![stopped_on_request(), p(Running, 9)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![stopped_on_request(), p(Stopped, 9)],
@@ -358,7 +358,7 @@ pub(super) fn lane_cases() -> Vec<Row> {
             Rule::NoConsumerStarted,
         ),
         (vec![], consumers(2, 0), Unhealthy, Rule::NoConsumerStarted),
-        (vec![], consumers(2, 1), Healthy, Rule::Fine),
+        (vec![], consumers(2, 1), Healthy, Rule::Healthy),
         (
             vec![p(Stopped, 9)],
             consumers(1, 0),
@@ -370,19 +370,19 @@ pub(super) fn lane_cases() -> Vec<Row> {
             vec![p(Starting, 0), p(Starting, 0)],
             one(),
             Degraded,
-            Rule::NotReadingYet,
+            Rule::Starting,
         ),
         (
             vec![p(Starting, 0), p(Running, 1)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![p(Starting, 0), p(Paused, 1)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![p(Starting, 0), p(Blocked, 1)],
@@ -425,14 +425,14 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Unhealthy,
             Rule::BehindTail,
         ),
-        (vec![behind(Running, 2999)], one(), Healthy, Rule::Fine),
-        (vec![behind(Paused, 9999)], one(), Healthy, Rule::Fine),
+        (vec![behind(Running, 2999)], one(), Healthy, Rule::Healthy),
+        (vec![behind(Paused, 9999)], one(), Healthy, Rule::Healthy),
         // The rule is disabled by default.
         (
             vec![with(Running, |p| p.behind_for = Some(s(day)))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // Caught up and idle for a day.
         (
@@ -444,10 +444,10 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // Stalled handler: more than 300 s.
-        (stalls(300_000), one(), Healthy, Rule::Fine),
+        (stalls(300_000), one(), Healthy, Rule::Healthy),
         (stalls(300_001), one(), Degraded, Rule::Stalled),
         (
             vec![with(Running, |p| {
@@ -456,14 +456,14 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // Lag: more than 120 s, unless the backlog is known to be empty.
         (
             vec![lags(Running, 120_000, Some(5))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![lags(Running, 120_001, Some(5))],
@@ -481,7 +481,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![lags(Running, 120_001, Some(0))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![lags(Paused, 120_001, Some(5))],
@@ -499,18 +499,18 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![with(Running, |p| p.lag_entries = Some(1_000_000))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // A gap degrades health for 10 minutes, inclusive.
         (gap(0), one(), Degraded, Rule::Gap),
         (gap(600_000), one(), Degraded, Rule::Gap),
-        (gap(600_001), one(), Healthy, Rule::Fine),
+        (gap(600_001), one(), Healthy, Rule::Healthy),
         // Pending message: idle for more than 900 s.
         (
             vec![queue(Running, |p| p.oldest_idle = Some(s(900)))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![queue(Running, |p| p.oldest_idle = Some(ms(900_001)))],
@@ -522,13 +522,13 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![queue(Paused, |p| p.oldest_idle = Some(s(day)))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![with(Running, |p| p.oldest_idle = Some(s(day)))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![queue(Running, |p| {
@@ -537,14 +537,14 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // Deliveries: 10 or more.
         (
             vec![queue(Running, |p| p.max_deliveries = Some(9))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![queue(Running, |p| p.max_deliveries = Some(10))],
@@ -556,7 +556,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![with(Running, |p| p.max_deliveries = Some(99))],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![queue(Running, |p| {
@@ -565,7 +565,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![with(Running, |p| p.commit_error = Some("why".into()))],
@@ -578,7 +578,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![with(Running, |p| p.recent_dead_letters = 99)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![with(Running, |p| p.recent_dead_letters = 100)],
@@ -594,16 +594,16 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         // Idle consumer: more than 60 s in all partitions.
-        (vec![idle_partition(0, 60_000)], one(), Healthy, Rule::Fine),
         (
-            vec![idle_partition(0, 60_001)],
+            vec![idle_partition(0, 60_000)],
             one(),
-            Degraded,
-            Rule::Silent,
+            Healthy,
+            Rule::Healthy,
         ),
+        (vec![idle_partition(0, 60_001)], one(), Degraded, Rule::Idle),
         (
             vec![idle_partition(0, 60_001)],
             HealthContext {
@@ -617,13 +617,13 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![idle_partition(0, 60_001), idle_partition(1, 60_000)],
             one(),
             Healthy,
-            Rule::Fine,
+            Rule::Healthy,
         ),
         (
             vec![idle_partition(0, 60_001), stopped_on_request()],
             one(),
             Degraded,
-            Rule::Silent,
+            Rule::Idle,
         ),
     ]
 }

@@ -59,7 +59,7 @@ rules! {
         /// A newer process uses the same pod name, so this instance stopped consuming.
         Superseded: Unhealthy,
         /// This instance's leases expired. It delivers no messages until it reacquires them.
-        ClaimsLapsed: Unhealthy,
+        LeaseExpired: Unhealthy,
         /// A partition has been blocked for longer than `UnhealthyBlockSeconds`.
         BlockedTooLong: Unhealthy,
         /// A partition with a backlog has been stopped by an ownership conflict for longer than
@@ -74,7 +74,7 @@ rules! {
         /// Partitions are starting, and none is being read yet.
         /// Also applies until a consumer's first lease renewal, and while a restarted consumer owns nothing because
         /// its previous process still holds the leases.
-        NotReadingYet: Degraded,
+        Starting: Degraded,
         /// A partition is blocked by a failing message that must not be skipped.
         Blocked: Degraded,
         /// A partition was stopped by the error policy or an ownership conflict.
@@ -85,7 +85,7 @@ rules! {
         Lagging: Degraded,
         /// Partitions have been unassigned for longer than one lease renewal interval.
         /// Also applies while partitions are [orphaned](Ownership::orphaned).
-        Unowned: Degraded,
+        Unassigned: Degraded,
         /// Two instances both act as the owner of a partition.
         Contested: Degraded,
         /// Unread messages were found to be missing in the last 10 minutes.
@@ -103,9 +103,9 @@ rules! {
         /// successes. Invalid messages and a full buffer do not count.
         PublishFailing: Degraded,
         /// A caught-up consumer has received no messages for longer than `DegradedSilenceSeconds`.
-        Silent: Degraded,
+        Idle: Degraded,
         /// No other rule matches.
-        Fine: Healthy,
+        Healthy: Healthy,
     }
 }
 
@@ -216,7 +216,7 @@ pub struct HealthData {
     /// Whether a partition has been unassigned for too long or has conflicting owners.
     pub ownership_degraded: bool,
     /// A consumer that exceeds `DegradedSilenceSeconds`.
-    pub silent: Option<String>,
+    pub idle_consumer: Option<String>,
 }
 
 impl HealthData {
@@ -248,7 +248,7 @@ impl HealthData {
             "ownershipDegraded",
             Some(self.ownership_degraded.to_string()),
         );
-        add("silentConsumer", self.silent.clone());
+        add("silentConsumer", self.idle_consumer.clone());
         pairs
     }
 }
@@ -271,7 +271,7 @@ impl Health {
     /// Returns `true` if the process has finished starting and is not
     /// [`Unhealthy`](Status::Unhealthy).
     pub fn is_ready(&self) -> bool {
-        self.status != Status::Unhealthy && self.rule != Rule::NotReadingYet
+        self.status != Status::Unhealthy && self.rule != Rule::Starting
     }
 }
 

@@ -1,3 +1,5 @@
+//! A lock-free table of partition positions, written by lanes and read by the flusher.
+//!
 //! One slot per partition, each with a single writer and any number of readers.
 //!
 //! A slot is a seqlock: the version is odd during a write, and a reader retries if the version is
