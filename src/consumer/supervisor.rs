@@ -534,7 +534,7 @@ impl RunningConsumer for Supervisor {
                     name: status.to_string(),
                     has_exited,
                     state: Some(status.state),
-                    handler_for: status.handler_elapsed,
+                    handler_elapsed: status.handler_elapsed,
                     stalled_after: status.stalled_after,
                 }
             })
@@ -547,9 +547,7 @@ impl RunningConsumer for Supervisor {
             liveness.push(ThreadStatus {
                 name: format!("{}/{}: {thread}", self.state.topic, self.state.name),
                 has_exited: ended && self.state.lanes.resources().is_some(),
-                state: None,
-                handler_for: None,
-                stalled_after: Duration::ZERO,
+                ..ThreadStatus::default()
             });
         }
         liveness

@@ -1,10 +1,9 @@
-//! Parses `XINFO GROUPS` and `XPENDING` replies, and computes the lag of a consumer group.
+//! Computes the lag of a consumer group from `XINFO GROUPS` and `XPENDING` samples.
 
 use std::time::Duration;
 
 use crate::{
-    commands::StreamInfo,
-    resp::{Cursor, Head, ParseError},
+    commands::{self, StreamInfo},
     wire::StreamId,
 };
 
@@ -36,10 +35,6 @@ pub(crate) struct Anchor {
     read: Option<u64>,
 }
 
-fn is_at_the_end(stream: &StreamInfo, id: StreamId) -> bool {
-    id >= stream.newest.unwrap_or(stream.last)
-}
-
 /// Computes the group's ordinal. Redis reports wrong `lag` and `entries-read` values after unread
 /// entries are trimmed, but the increase of `entries-read` since the `last` anchor is reliable.
 pub(crate) fn anchor(
@@ -47,14 +42,12 @@ pub(crate) fn anchor(
     group: &GroupSample,
     last: Option<&Anchor>,
 ) -> Option<Anchor> {
-    let GroupSample {
-        delivered: id,
-        read,
-        ..
-    } = *group;
+    let (id, read) = (group.delivered, group.read);
     let ordinal = match stream.first {
         Some(first) if id < first => Some(stream.removed),
-        Some(_) if !is_at_the_end(stream, id) => mid_stream_ordinal(stream, group, last),
+        Some(_) if id < stream.newest.unwrap_or(stream.last) => {
+            mid_stream_ordinal(stream, group, last)
+        }
         _ => Some(stream.added),
     };
     ordinal.map(|ordinal| Anchor { id, ordinal, read })
@@ -89,92 +82,30 @@ impl Anchor {
 /// Finds a group in an `XINFO GROUPS` reply. Returns `None` if it is absent or the reply is
 /// malformed.
 pub(crate) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
-    let mut c = Cursor::new(reply, 0);
-    let Ok(Head::Array(groups)) = c.head() else {
-        return None;
-    };
-    for _ in 0..groups {
-        let (found, group) = next_group(&mut c, reply).ok()?;
-        if found == Some(name) {
-            return group;
-        }
-    }
-    None
-}
-
-/// Parses the name and fields of the next group.
-fn next_group<'a>(
-    c: &mut Cursor<'_>,
-    bytes: &'a [u8],
-) -> Result<(Option<&'a [u8]>, Option<GroupSample>), ParseError> {
-    let pairs = match c.head()? {
-        Head::Array(n) => n / 2,
-        Head::Map(n) => n,
-        _ => return Err(ParseError::Invalid("expected a group description")),
-    };
-    let (mut name, mut delivered, mut pending, mut read) = (None, None, None, None);
-    for _ in 0..pairs {
-        let key = c.text()?.map_or(&b""[..], |key| key.of(bytes));
-        let mut at_value = *c;
-        c.skip()?;
-        match (key, at_value.head()?) {
-            (b"name", Head::Text(text)) => name = Some(text.of(bytes)),
-            (b"last-delivered-id", Head::Text(id)) => delivered = StreamId::parse(id.of(bytes)),
-            (b"pending", Head::Scalar(n)) => pending = number(n.of(bytes)),
-            (b"entries-read", Head::Scalar(n)) => read = number(n.of(bytes)),
-            _ => {}
-        }
-    }
-    let group = delivered
-        .zip(pending)
-        .map(|(delivered, pending)| GroupSample {
-            delivered,
-            pending,
-            read,
-        });
-    Ok((name, group))
+    let groups = commands::parse_groups(redis::parse_redis_value(reply).ok()?).ok()?;
+    let group = groups.iter().find(|group| group.name == name)?;
+    Some(GroupSample {
+        delivered: group.delivered,
+        pending: group.pending,
+        read: group.read,
+    })
 }
 
 /// Summarizes an extended `XPENDING` reply. Returns the default if the reply is malformed.
 pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
-    let mut first = PendingSample::default();
-    let mut c = Cursor::new(reply, 0);
-    let Ok(Head::Array(n)) = c.head() else {
-        return first;
-    };
-    for _ in 0..n {
-        let Some((idle, deliveries)) = next_pending(&mut c, reply) else {
-            return PendingSample::default();
-        };
-        first.oldest_idle = first.oldest_idle.max(Some(idle));
-        first.max_deliveries = first.max_deliveries.max(Some(deliveries));
+    let entries = redis::parse_redis_value(reply).ok();
+    let entries = entries
+        .and_then(|value| commands::parse_pending(value).ok())
+        .unwrap_or_default();
+    PendingSample {
+        oldest_idle: entries.iter().map(|entry| entry.idle).max(),
+        max_deliveries: entries.iter().map(|entry| entry.deliveries).max(),
     }
-    first
-}
-
-fn next_pending(c: &mut Cursor<'_>, bytes: &[u8]) -> Option<(Duration, u64)> {
-    let Ok(Head::Array(4)) = c.head() else {
-        return None;
-    };
-    c.skip().ok()?; // id
-    c.skip().ok()?; // member
-    let mut scalar = || match c.head() {
-        Ok(Head::Scalar(n)) => number(n.of(bytes)),
-        _ => None,
-    };
-    Some((Duration::from_millis(scalar()?), scalar()?))
 }
 
 /// Parses an integer reply.
 pub(crate) fn parse_count(reply: &[u8]) -> Option<u64> {
-    match Cursor::new(reply, 0).head() {
-        Ok(Head::Scalar(n)) => number(n.of(reply)),
-        _ => None,
-    }
-}
-
-fn number(digits: &[u8]) -> Option<u64> {
-    std::str::from_utf8(digits).ok()?.parse().ok()
+    redis::from_redis_value(redis::parse_redis_value(reply).ok()?).ok()
 }
 
 #[cfg(test)]

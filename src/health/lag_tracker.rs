@@ -41,6 +41,8 @@ struct LagState {
     due_ms: u64,
     /// Whether a sampling error was already logged.
     error_logged: bool,
+    /// Whether the current run of rejected group queries was already logged.
+    group_error_logged: bool,
     /// Whether trimmed unread messages were already logged.
     gap_logged: bool,
     anchor: Option<Anchor>,
@@ -68,19 +70,19 @@ pub(crate) struct ServerSample {
 /// The server state combined with the consumer's position at sampling time.
 #[derive(Clone, Copy, Debug)]
 struct LagSample {
-    exists: bool,
-    stream: StreamInfo,
+    reply: ServerSample,
     lag: Option<u64>,
     /// Queue modes: an upper bound on the age of the oldest undelivered entry.
     oldest_age: Option<Duration>,
-    pending_sample: PendingSample,
-    pending: Option<u64>,
-    dead_letters: Option<u64>,
 }
 
 impl LagSample {
+    fn stream(&self) -> StreamInfo {
+        self.reply.stream.unwrap_or_default()
+    }
+
     fn tail(&self) -> StreamId {
-        self.stream.newest.unwrap_or_default()
+        self.stream().newest.unwrap_or_default()
     }
 }
 
@@ -109,7 +111,7 @@ impl LagTracker {
 
     /// Returns the dead-letter count, if it was sampled with this partition.
     pub(crate) fn dead_letters(&self) -> Option<u64> {
-        self.state.lock().sample.as_ref()?.0.dead_letters
+        self.state.lock().sample.as_ref()?.0.reply.dead_letters
     }
 
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
@@ -117,11 +119,11 @@ impl LagTracker {
     }
 
     /// Records a sample, given the position at the time of the request.
-    pub(crate) fn record_sample(&self, then: Position, reply: &ServerSample, due_ms: u64) {
+    pub(crate) fn record_sample(&self, position: Position, reply: &ServerSample, due_ms: u64) {
         let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
         let mut state = self.state.lock();
-        let is_known = !self.is_queue && then.version > 0;
-        let position = is_known.then_some((then.id, then.ordinal));
+        let is_known = !self.is_queue && position.version > 0;
+        let position = is_known.then_some((position.id, position.ordinal));
         state.apply_sample(position, reply, now_ms, wall_ms);
         state.due_ms = due_ms;
         state.error_logged = false;
@@ -131,7 +133,7 @@ impl LagTracker {
     pub(crate) fn missing(&self, stats: &LaneStats) -> Option<u64> {
         let mut state = self.state.lock();
         let (sample, _) = state.sample.as_ref()?;
-        let missing = stats.missing(sample.stream.removed);
+        let missing = stats.missing(sample.stream().removed);
         let was_logged = std::mem::replace(&mut state.gap_logged, missing > 0);
         (missing > 0 && !was_logged).then_some(missing)
     }
@@ -147,9 +149,11 @@ impl LagTracker {
         !std::mem::replace(&mut state.error_logged, true)
     }
 
-    /// Records a rejected group query. Returns `true` if the error was not yet logged.
-    pub(crate) fn record_group_rejection(&self) -> bool {
-        !std::mem::replace(&mut self.state.lock().error_logged, true)
+    /// Records whether the group queries of a sample were rejected. Returns `true` for the first of
+    /// consecutive rejections.
+    pub(crate) fn record_group_result(&self, rejected: bool) -> bool {
+        let was_logged = std::mem::replace(&mut self.state.lock().group_error_logged, rejected);
+        rejected && !was_logged
     }
 
     /// Fills in the lag fields of `status`, whose state and position must already be set.
@@ -166,7 +170,7 @@ impl LagTracker {
         if status.sample_is_fresh
             && let Some((sample, _)) = &state.sample
         {
-            status.missing = stats.missing(sample.stream.removed);
+            status.missing = stats.missing(sample.stream().removed);
         }
     }
 }
@@ -192,10 +196,7 @@ impl LagState {
         }
         let tail = self.sample.as_ref().map(|(s, _)| s.tail());
         let is_behind = tail.is_some_and(|tail| tail > position);
-        self.behind_ms = match self.behind_ms {
-            _ if !is_behind => None,
-            since => since.or(Some(now_ms)),
-        };
+        self.behind_ms = is_behind.then(|| self.behind_ms.unwrap_or(now_ms));
     }
 
     fn apply_sample(
@@ -205,14 +206,7 @@ impl LagState {
         now_ms: u64,
         wall_ms: u64,
     ) {
-        let ServerSample {
-            stream,
-            group,
-            pending_sample: first,
-            dead_letters,
-        } = *reply;
-        let exists = stream.is_some();
-        let stream = stream.unwrap_or_default();
+        let (stream, group) = (reply.stream.unwrap_or_default(), reply.group);
         self.anchor = group.and_then(|g| group_lag::anchor(&stream, &g, self.anchor.as_ref()));
         let lag = match (position, self.anchor, group) {
             (Some((id, ordinal)), ..) => stream.entries_after(id, ordinal),
@@ -223,21 +217,13 @@ impl LagState {
         };
         let oldest_age = group.map(|g| {
             let since = g.delivered.max(stream.first.unwrap_or_default());
-            let has_backlog = lag != Some(0);
-            Duration::from_millis(if has_backlog {
-                wall_ms.saturating_sub(since.ms())
-            } else {
-                0
-            })
+            let age_ms = wall_ms.saturating_sub(since.ms());
+            Duration::from_millis(if lag == Some(0) { 0 } else { age_ms })
         });
         let sample = LagSample {
-            exists,
-            stream,
+            reply: *reply,
             lag,
             oldest_age,
-            pending_sample: first,
-            pending: group.map(|g| g.pending),
-            dead_letters,
         };
         let tail = sample.tail();
         let seen = self.tail.map(|(id, _)| id);
@@ -269,30 +255,23 @@ impl LagState {
         status.tail_unchanged = self.tail.map(|(_, at)| since(at));
         if let Some((s, at)) = sample {
             status.sample_age = Some(since(*at));
-            status.stream_exists = Some(s.exists);
-            status.stream_length = Some(s.stream.length());
+            status.stream_exists = Some(s.reply.stream.is_some());
+            status.stream_length = Some(s.stream().length());
             status.tail = Some(s.tail());
             status.lag_entries = s.lag;
-            status.oldest_idle = s.pending_sample.oldest_idle;
-            status.max_deliveries = s.pending_sample.max_deliveries;
+            status.oldest_idle = s.reply.pending_sample.oldest_idle;
+            status.max_deliveries = s.reply.pending_sample.max_deliveries;
             if tracker.is_queue {
                 status.unread = s.lag;
-                status.pending = status.pending.or(s.pending);
+                status.pending = status.pending.or(s.reply.group.map(|g| g.pending));
             }
         }
-        status.caught_up = if lane.is_reading {
-            lane.last_read_empty
-        } else {
-            let position = status.position;
-            let is_caught_up = |s: &LagSample| {
-                let at_the_end = position.version > 0 && position.id >= s.tail();
-                if tracker.is_queue {
-                    s.lag == Some(0)
-                } else {
-                    at_the_end
-                }
-            };
-            fresh.is_some_and(|(s, _)| is_caught_up(s))
+        let position = (status.position.version > 0).then_some(status.position.id);
+        status.caught_up = match fresh {
+            _ if lane.is_reading => lane.last_read_empty,
+            Some((s, _)) if tracker.is_queue => s.lag == Some(0),
+            Some((s, _)) => position >= Some(s.tail()),
+            None => false,
         };
         if status.caught_up {
             status.lag_entries = Some(0);
@@ -300,31 +279,19 @@ impl LagState {
             status.lag = Some(Duration::ZERO);
             return;
         }
+        let (age, since_sample) = if tracker.is_queue {
+            (sample.and_then(|(s, _)| s.oldest_age), None)
+        } else {
+            let first = sample.and_then(|(s, _)| s.stream().first);
+            let next = position.filter(|id| *id > StreamId::MIN).max(first);
+            let age = next.map(|id| Duration::from_millis(wall_ms.saturating_sub(id.ms())));
+            // If the sampled tail is processed, no unread entry can be older than the sample.
+            let processed = sample.filter(|(s, _)| status.position.id >= s.tail());
+            (age, processed.map(|(_, at)| since(*at)))
+        };
         // No unread entry can be older than the lane's last empty read.
-        let at_most = lane.last_empty_read_ms.map(since);
-        let age = match sample {
-            Some((s, _)) if tracker.is_queue => s.oldest_age,
-            _ if tracker.is_queue => None,
-            sample => {
-                let first = sample.and_then(|(s, _)| s.stream.first);
-                let position = Some(status.position)
-                    .filter(|p| p.version > 0)
-                    .map(|p| p.id);
-                let next = position.filter(|id| *id > StreamId::MIN).max(first);
-                next.map(|id| Duration::from_millis(wall_ms.saturating_sub(id.ms())))
-            }
-        };
-        // If the sampled tail is processed, no unread entry can be older than the sample.
-        let at_most = match sample {
-            Some((s, at)) if !tracker.is_queue && status.position.id >= s.tail() => {
-                Some(at_most.map_or(since(*at), |t| t.min(since(*at))))
-            }
-            _ => at_most,
-        };
-        status.lag = match (age, at_most) {
-            (Some(age), Some(at_most)) => Some(age.min(at_most)),
-            (age, at_most) => age.or(at_most),
-        };
+        let upper_bounds = [age, since_sample, lane.last_empty_read_ms.map(since)];
+        status.lag = upper_bounds.into_iter().flatten().min();
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::metrics::LaneState;
 
 /// The state of a thread that should be running.
-#[derive(Clone, Debug)]
+#[derive(Default)]
 pub(crate) struct ThreadStatus {
     /// The display name.
     pub(crate) name: String,
@@ -13,20 +13,14 @@ pub(crate) struct ThreadStatus {
     /// Set only for lane threads.
     pub(crate) state: Option<LaneState>,
     /// The duration of the current handler call.
-    pub(crate) handler_for: Option<Duration>,
+    pub(crate) handler_elapsed: Option<Duration>,
     /// The stall threshold. Zero disables it.
     pub(crate) stalled_after: Duration,
 }
 
-/// Describes the threads that exited unexpectedly or are stuck in a handler. Outages, lag and
-/// blocked or stopped partitions are excluded, because a restart does not fix them.
-pub(crate) fn liveness_failures(threads: impl Iterator<Item = ThreadStatus>) -> Vec<String> {
-    threads
-        .filter_map(|thread| liveness_failure(&thread))
-        .collect()
-}
-
-fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
+/// Describes a thread that exited unexpectedly or is stuck in a handler. Outages, lag and blocked
+/// or stopped partitions are excluded, because a restart does not fix them.
+pub(crate) fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
     let name = &thread.name;
     if thread.has_exited {
         // A lane sets `Stopped` before any intentional exit.
@@ -34,7 +28,7 @@ fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
         return (!stopped_cleanly).then(|| format!("{name}: thread exited unexpectedly"));
     }
     let limit = Some(thread.stalled_after).filter(|limit| !limit.is_zero())?;
-    let since = thread.handler_for.filter(|since| *since > limit)?;
+    let since = thread.handler_elapsed.filter(|since| *since > limit)?;
     Some(format!(
         "{name}: the handler has not returned for {:.1} s; StalledSeconds is {}",
         since.as_secs_f64(),
@@ -63,13 +57,13 @@ mod tests {
             Paused,
             Stopped,
         ];
-        let is_live = |has_exited, state, handler_for, stalled_after| {
+        let is_live = |has_exited, state, handler_elapsed, stalled_after| {
             let name = "orders[3]/billing".into();
             liveness_failure(&ThreadStatus {
                 name,
                 has_exited,
                 state,
-                handler_for,
+                handler_elapsed,
                 stalled_after,
             })
             .is_none()

@@ -17,7 +17,7 @@ pub use self::http::HttpServer;
 pub(crate) use self::http::Routes;
 pub(crate) use self::{
     lag_tracker::LagTracker,
-    liveness::{ThreadStatus, liveness_failures},
+    liveness::{ThreadStatus, liveness_failure},
     sampler::{SampleTarget, Sampler},
 };
 pub use self::{

@@ -119,13 +119,6 @@ pub struct PartitionHealth {
     pub rule: Rule,
 }
 
-impl PartitionHealth {
-    pub(crate) fn from_rule(rule: Rule) -> Self {
-        let status = rule.status();
-        Self { status, rule }
-    }
-}
-
 /// The process-wide inputs of a health evaluation. The default has no consumers and no failures.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]

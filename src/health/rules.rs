@@ -105,7 +105,9 @@ fn matching_rules(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
 /// assert_eq!((health.status, health.rule), (Status::Unhealthy, Rule::BlockedTooLong));
 /// ```
 pub fn evaluate_partition(partition: &PartitionStatus) -> PartitionHealth {
-    PartitionHealth::from_rule(matching_rules(partition).next().unwrap_or(Rule::Healthy))
+    let rule = matching_rules(partition).next().unwrap_or(Rule::Healthy);
+    let status = rule.status();
+    PartitionHealth { status, rule }
 }
 
 /// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
@@ -176,11 +178,8 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         add(rule, String::new(), message);
     }
     for (topic, error) in &context.publish_failures {
-        add(
-            Rule::PublishFailing,
-            topic.clone(),
-            format!("publishing to {topic} is failing: {error}"),
-        );
+        let message = format!("publishing to {topic} is failing: {error}");
+        add(Rule::PublishFailing, topic.clone(), message);
     }
     for s in &idle {
         let subject = format!("{}/{}", s.topic, s.consumer);
@@ -308,12 +307,8 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
 /// Evaluates the process-wide rules.
 fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, String)> {
     let mut found = Vec::new();
-    let HealthContext {
-        consumers,
-        consumers_started,
-        ..
-    } = *context;
-    if consumers > 0 && consumers_started == 0 {
+    let consumers = context.consumers;
+    if consumers > 0 && context.consumers_started == 0 {
         let message = format!("all {consumers} consumers were stopped");
         found.push((Rule::NoConsumerStarted, message));
     }

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     PartitionStatus,
-    group_lag::{GroupSample, PendingSample, parse_count, parse_group, parse_pending},
+    group_lag::{parse_count, parse_group, parse_pending},
     lag_tracker::{LagTracker, ServerSample},
 };
 use crate::{
@@ -56,18 +56,12 @@ pub(crate) struct SampleTarget {
 
 impl fmt::Display for SampleTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.partition {
-            PartitionStatus::RETRIES => write!(
-                f,
-                "topic={} partition=retry consumer={}",
-                self.topic, self.consumer
-            ),
-            p => write!(
-                f,
-                "topic={} partition={p} consumer={}",
-                self.topic, self.consumer
-            ),
-        }
+        let (topic, consumer) = (&self.topic, &self.consumer);
+        let partition: &dyn fmt::Display = match self.partition {
+            PartitionStatus::RETRIES => &"retry",
+            _ => &self.partition,
+        };
+        write!(f, "topic={topic} partition={partition} consumer={consumer}")
     }
 }
 
@@ -174,12 +168,8 @@ impl SamplerLoop {
         self.requests.clear();
         let mut sent = Vec::new();
         for (i, target) in chunk.iter().enumerate() {
-            if let Some(dead_letters) = &target.dead_letters {
-                resp::encode_command(&mut self.requests, &[b"XLEN", dead_letters]);
-                sent.push((i, SampleRequest::DeadLetters));
-            }
-            let requests = encode_requests(&mut self.requests, target, self.strip_bodies);
-            sent.extend(requests.iter().map(|q| (i, *q)));
+            let on_sent = |request| sent.push((i, request));
+            encode_requests(&mut self.requests, target, self.strip_bodies, on_sent);
         }
         let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
         let started_ms = clock::coarse_ms();
@@ -202,43 +192,35 @@ impl SamplerLoop {
         let due_ms = now_ms + (config.interval.as_millis() as u64).max(took * MIN_INTERVAL_FACTOR);
         let mut retryable = None;
         for (target, parsed) in chunk.iter().zip(replies) {
-            let add_context = |e: Error| {
-                e.with_key(&*target.key)
-                    .with_endpoint(connection.endpoint())
-            };
-            match parsed.stream {
-                Err(e) if e.is_retryable() || !e.is_connection_reusable() => {
-                    retryable = Some(add_context(e))
+            let endpoint = connection.endpoint();
+            let add_context = |e: Error| e.with_key(&*target.key).with_endpoint(endpoint);
+            let tracker = &target.lag_tracker;
+            match parsed.error {
+                Some(e) if e.is_retryable() || !e.is_connection_reusable() => {
+                    retryable = Some(add_context(e));
                 }
                 // Scripts may be forbidden; use plain XINFO on the next tick.
-                Err(_) if self.strip_bodies => self.strip_bodies = false,
-                Err(e) => {
-                    if target.lag_tracker.record_rejection(due_ms) {
+                Some(_) if self.strip_bodies => self.strip_bodies = false,
+                Some(e) => {
+                    if tracker.record_rejection(due_ms) {
                         self.log_rejection(target, "lag", &add_context(e));
                     }
                 }
-                Ok(stream) => {
-                    let reply = ServerSample {
-                        stream,
-                        group: parsed.group,
-                        pending_sample: parsed.pending,
-                        dead_letters: parsed.dead_letters,
-                    };
-                    if let (Some(on_pending), Some(group)) = (&target.on_pending, parsed.group) {
+                None => {
+                    let reply = parsed.sample;
+                    if let (Some(on_pending), Some(group)) = (&target.on_pending, reply.group) {
                         on_pending(group.pending);
                     }
-                    target
-                        .lag_tracker
-                        .record_sample(target.position, &reply, due_ms);
-                    if let Some(missing) = target.lag_tracker.missing(&target.stats) {
+                    tracker.record_sample(target.position, &reply, due_ms);
+                    if let Some(missing) = tracker.missing(&target.stats) {
                         log::error!(
                             "unread messages were trimmed while the consumer is behind \
                              (event=unread_trimmed {target} count={missing}); find out why \
                              it is slow or blocked, or raise MaxLen"
                         );
                     }
-                    if let Some(e) = parsed.rejection
-                        && target.lag_tracker.record_group_rejection()
+                    if tracker.record_group_result(parsed.rejection.is_some())
+                        && let Some(e) = parsed.rejection
                     {
                         self.log_rejection(target, "pending entries", &add_context(e));
                     }
@@ -280,62 +262,56 @@ enum SampleRequest {
     Stream,
 }
 
-/// Encodes the requests for a partition. `XINFO STREAM` comes last, so that it includes every entry
-/// delivered to the group.
+/// Encodes the requests for a partition and passes each to `sent`. `XINFO STREAM` comes last, so
+/// that it includes every entry delivered to the group.
 fn encode_requests(
     out: &mut Vec<u8>,
     target: &SampleTarget,
     strip_bodies: bool,
-) -> &'static [SampleRequest] {
-    let (key, mut all) = (&*target.key, &[SampleRequest::Stream][..]);
+    mut sent: impl FnMut(SampleRequest),
+) {
+    let (key, group) = (&*target.key, target.consumer.as_bytes());
+    if let Some(dead_letters) = &target.dead_letters {
+        resp::encode_command(out, &[b"XLEN", dead_letters]);
+        sent(SampleRequest::DeadLetters);
+    }
     if target.on_pending.is_some() {
-        let group = target.consumer.as_bytes();
         resp::encode_command(out, &[b"XPENDING", key, group, b"-", b"+", PENDING_COUNT]);
+        sent(SampleRequest::Pending);
         resp::encode_command(out, &[b"XINFO", b"GROUPS", key]);
-        all = &[
-            SampleRequest::Pending,
-            SampleRequest::Groups,
-            SampleRequest::Stream,
-        ];
+        sent(SampleRequest::Groups);
     }
     if strip_bodies {
         StreamInfo::encode_without_bodies(out, key);
     } else {
         StreamInfo::encode_request(out, key);
     }
-    all
+    sent(SampleRequest::Stream);
 }
 
 /// The parsed replies for one partition.
+#[derive(Default)]
 struct SampleReply {
-    stream: Result<Option<StreamInfo>>,
-    group: Option<GroupSample>,
-    pending: PendingSample,
-    dead_letters: Option<u64>,
+    sample: ServerSample,
+    /// An error from `XINFO STREAM`.
+    error: Option<Error>,
     /// A permanent error from `XPENDING` or `XINFO GROUPS`.
     rejection: Option<Error>,
-}
-
-impl Default for SampleReply {
-    fn default() -> Self {
-        Self {
-            stream: Ok(None),
-            group: None,
-            pending: PendingSample::default(),
-            dead_letters: None,
-            rejection: None,
-        }
-    }
 }
 
 impl SampleReply {
     fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
         match request {
-            SampleRequest::Stream => self.stream = StreamInfo::from_reply(reply),
-            SampleRequest::DeadLetters => self.dead_letters = parse_count(reply),
+            SampleRequest::Stream => match StreamInfo::from_reply(reply) {
+                Ok(stream) => self.sample.stream = stream,
+                Err(e) => self.error = Some(e),
+            },
+            SampleRequest::DeadLetters => self.sample.dead_letters = parse_count(reply),
             _ if self.check_error(request, reply) => {}
-            SampleRequest::Groups => self.group = parse_group(reply, target.consumer.as_bytes()),
-            SampleRequest::Pending => self.pending = parse_pending(reply),
+            SampleRequest::Groups => {
+                self.sample.group = parse_group(reply, target.consumer.as_bytes())
+            }
+            SampleRequest::Pending => self.sample.pending_sample = parse_pending(reply),
         }
     }
 

@@ -9,7 +9,7 @@ use super::{Streams, WeakStreams};
 use crate::{
     assignment::Ownership,
     context::ConsumerStatus,
-    health::{Health, HealthContext, PartitionStatus, evaluate, liveness_failures},
+    health::{Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
     metrics::{Metrics, MetricsSnapshot, MetricsSource, PublishStats, TopicSnapshot, TrimStats},
 };
 
@@ -62,13 +62,14 @@ impl Streams {
         if targets.is_empty() {
             targets.push(Arc::clone(&self.context.target));
         }
+        let threads = consumers.iter().flat_map(|c| c.liveness());
         let context = HealthContext {
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
             connection_error: targets.iter().find_map(|target| target.outage()),
             publish_failures,
             consumers: consumers.len(),
             consumers_started: statuses().filter(|c| c.is_started()).count(),
-            liveness_failures: liveness_failures(consumers.iter().flat_map(|c| c.liveness())),
+            liveness_failures: threads.filter_map(|t| liveness_failure(&t)).collect(),
         };
         evaluate(&self.partitions(), &context)
     }

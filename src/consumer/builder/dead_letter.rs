@@ -27,9 +27,15 @@ impl<H> ConsumerBuilder<H> {
         })
     }
 
-    /// Sets the maximum random increase of each in-place retry delay, in percent. Default: 25.
-    pub fn dead_letter_jitter(self, percent: u32) -> Self {
-        self.with(move |s| s.dead_letter_jitter(percent))
+    setters! {
+        /// Sets the maximum random increase of each in-place retry delay, in percent. Default: 25.
+        pub fn dead_letter_jitter(percent: u32);
+
+        /// Limits the deliveries of a message that crashes the process or hangs the handler.
+        ///
+        /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
+        /// means no limit. Default: 20.
+        pub fn max_deliveries(max: u32);
     }
 
     /// Sets a custom backoff function, which maps the retry number (from 1) to the delay before
@@ -42,14 +48,6 @@ impl<H> ConsumerBuilder<H> {
     ) -> Self {
         self.hooks.backoff = Some(Arc::new(backoff));
         self
-    }
-
-    /// Limits the deliveries of a message that crashes the process or hangs the handler.
-    ///
-    /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
-    /// means no limit. Default: 20.
-    pub fn max_deliveries(self, max: u32) -> Self {
-        self.with(move |s| s.max_deliveries(max))
     }
 
     /// Sets the approximate maximum number of dead letters and their maximum age. The oldest are

@@ -7,52 +7,38 @@ use super::ConsumerBuilder;
 /// Thresholds for [`Streams::health`](crate::Streams::health). Each configures one
 /// [`Rule`](crate::health::Rule).
 impl<H> ConsumerBuilder<H> {
-    /// Sets how long a partition may be blocked before it changes from degraded to unhealthy.
-    /// Default: 5 min.
-    pub fn unhealthy_block(self, after: Duration) -> Self {
-        self.with(move |s| s.unhealthy_block(after))
-    }
+    setters! {
+        /// Sets how long a partition may be blocked before it changes from degraded to unhealthy.
+        /// Default: 5 min.
+        pub fn unhealthy_block(after: Duration);
 
-    /// Sets how long a partition given up to another instance may have unread messages before it
-    /// changes from degraded to unhealthy. Default: 5 min.
-    pub fn unhealthy_stopped(self, after: Duration) -> Self {
-        self.with(move |s| s.unhealthy_stopped(after))
-    }
+        /// Sets how long a partition given up to another instance may have unread messages before it
+        /// changes from degraded to unhealthy. Default: 5 min.
+        pub fn unhealthy_stopped(after: Duration);
 
-    /// Sets how long a running partition may lag without any progress before it is unhealthy.
-    /// Default: zero (disabled).
-    pub fn unhealthy_behind(self, after: Duration) -> Self {
-        self.with(move |s| s.unhealthy_behind(after))
-    }
+        /// Sets how long a running partition may lag without any progress before it is unhealthy.
+        /// Default: zero (disabled).
+        pub fn unhealthy_behind(after: Duration);
 
-    /// Sets the lag above which a partition is degraded. Default: 2 min.
-    pub fn unhealthy_lag(self, max: Duration) -> Self {
-        self.with(move |s| s.unhealthy_lag(max))
-    }
+        /// Sets the lag above which a partition is degraded. Default: 2 min.
+        pub fn unhealthy_lag(max: Duration);
 
-    /// Sets how long a caught-up consumer may receive no messages before it is degraded. Default:
-    /// zero (disabled).
-    pub fn degraded_silence(self, after: Duration) -> Self {
-        self.with(move |s| s.degraded_silence(after))
-    }
+        /// Sets how long a caught-up consumer may receive no messages before it is degraded. Default:
+        /// zero (disabled).
+        pub fn degraded_silence(after: Duration);
 
-    /// Sets how long a pending message may be idle before its partition is degraded (queue modes).
-    ///
-    /// The effective value is at least [`claim_idle`](Self::claim_idle). Zero disables the check.
-    /// Default: 15 min.
-    pub fn degraded_pending(self, max: Duration) -> Self {
-        self.with(move |s| s.degraded_pending(max))
-    }
+        /// Sets how long a pending message may be idle before its partition is degraded (queue modes).
+        ///
+        /// The effective value is at least [`claim_idle`](Self::claim_idle). Zero disables the check.
+        /// Default: 15 min.
+        pub fn degraded_pending(max: Duration);
 
-    /// Sets the delivery count of a pending message at which its partition is degraded (queue
-    /// modes). Zero disables the check. Default: 10.
-    pub fn degraded_deliveries(self, deliveries: u32) -> Self {
-        self.with(move |s| s.degraded_deliveries(deliveries))
-    }
+        /// Sets the delivery count of a pending message at which its partition is degraded (queue
+        /// modes). Zero disables the check. Default: 10.
+        pub fn degraded_deliveries(deliveries: u32);
 
-    /// Sets the number of dead letters within 10 minutes at which a partition is degraded. Zero
-    /// disables the check. Default: 100.
-    pub fn degraded_dead_letters(self, count: u32) -> Self {
-        self.with(move |s| s.degraded_dead_letters(count))
+        /// Sets the number of dead letters within 10 minutes at which a partition is degraded. Zero
+        /// disables the check. Default: 100.
+        pub fn degraded_dead_letters(count: u32);
     }
 }

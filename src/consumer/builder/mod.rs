@@ -1,4 +1,15 @@
-//! The consumer builder.
+//! The consumer builder. This file has the handlers, hooks and general options; the submodules have
+//! the other options.
+
+/// Declares builder methods that call the [`ConsumerSettings`] setter of the same name.
+macro_rules! setters {
+    ($($(#[$doc:meta])+ pub fn $name:ident($arg:ident: $ty:ty);)+) => {$(
+        $(#[$doc])+
+        pub fn $name(self, $arg: $ty) -> Self {
+            self.with(move |settings| settings.$name($arg))
+        }
+    )+};
+}
 
 mod dead_letter;
 mod health;
@@ -243,78 +254,89 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
-    /// Sets the maximum number of messages per batch. Default: 100.
-    pub fn batch_size(self, messages: u32) -> Self {
-        self.with(move |s| s.batch_size(messages))
-    }
+    setters! {
+        /// Sets the maximum number of messages per batch. Default: 100.
+        pub fn batch_size(messages: u32);
 
-    /// Sets the target size of one read, in bytes. Default: 256 KiB.
-    pub fn batch_bytes(self, bytes: u32) -> Self {
-        self.with(move |s| s.batch_bytes(bytes))
-    }
+        /// Sets the target size of one read, in bytes. Default: 256 KiB.
+        pub fn batch_bytes(bytes: u32);
 
-    /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
-    pub fn block(self, timeout: Duration) -> Self {
-        self.with(move |s| s.block(timeout))
-    }
+        /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
+        pub fn block(timeout: Duration);
 
-    /// Sets how long to wait for a reply beyond the `block` timeout before reconnecting. Default: 3
-    /// s.
-    pub fn read_slack(self, slack: Duration) -> Self {
-        self.with(move |s| s.read_slack(slack))
-    }
+        /// Sets how long to wait for a reply beyond the `block` timeout before reconnecting. Default: 3
+        /// s.
+        pub fn read_slack(slack: Duration);
 
-    /// Selects blocking reads or polling. Default: [`ReadMode::Block`].
-    pub fn read_mode(self, mode: ReadMode) -> Self {
-        self.with(move |s| s.read_mode(mode))
-    }
+        /// Selects blocking reads or polling. Default: [`ReadMode::Block`].
+        pub fn read_mode(mode: ReadMode);
 
-    /// Sets the maximum delay between polls under [`ReadMode::Poll`]. Default: 50 ms.
-    pub fn max_idle_delay(self, delay: Duration) -> Self {
-        self.with(move |s| s.max_idle_delay(delay))
-    }
+        /// Sets the maximum delay between polls under [`ReadMode::Poll`]. Default: 50 ms.
+        pub fn max_idle_delay(delay: Duration);
 
-    /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
-    pub fn spin(self, spin: Duration) -> Self {
-        self.with(move |s| s.spin(spin))
-    }
+        /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
+        pub fn spin(spin: Duration);
 
-    /// Sets when positions are committed. Default: [`Persist::AsyncBatch`].
-    pub fn persist(self, persist: Persist) -> Self {
-        self.with(move |s| s.persist(persist))
-    }
+        /// Sets when positions are committed. Default: [`Persist::AsyncBatch`].
+        pub fn persist(persist: Persist);
 
-    /// Sets the commit interval under `AsyncBatch`. In every mode, this is also how often the
-    /// consumer checks for resets. Default: 1 s.
-    pub fn persist_interval(self, interval: Duration) -> Self {
-        self.with(move |s| s.persist_interval(interval))
-    }
+        /// Sets the commit interval under `AsyncBatch`. In every mode, this is also how often the
+        /// consumer checks for resets. Default: 1 s.
+        pub fn persist_interval(interval: Duration);
 
-    /// Sets the policy for handler errors that do not request an action. Default:
-    /// [`OnError::BestEffort`].
-    pub fn on_error(self, policy: OnError) -> Self {
-        self.with(move |s| s.on_error(policy))
-    }
+        /// Sets the policy for handler errors that do not request an action. Default:
+        /// [`OnError::BestEffort`].
+        pub fn on_error(policy: OnError);
 
-    /// Sets where to start reading. Default: [`StartFrom::Stored`].
-    pub fn start_from(self, from: StartFrom) -> Self {
-        self.with(move |s| s.start_from(from))
+        /// Sets where to start reading. Default: [`StartFrom::Stored`].
+        pub fn start_from(from: StartFrom);
+
+        /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
+        pub fn start_from_when_missing(from: StartFrom);
+
+        /// Sets the policy for a stored position that is ahead of the stream and does not belong to it.
+        /// Default: [`PositionAhead::Stop`].
+        pub fn position_ahead(policy: PositionAhead);
+
+        /// Sets how partitions are assigned to instances. Default: [`Instances::Lease`].
+        pub fn instances(mode: Instances);
+
+        /// Sets how long two instances may commit to the same partition under [`Instances::Static`].
+        /// Default: 1 min.
+        ///
+        /// During this time the conflict is only logged. Then the instance with the greater ID stops
+        /// reading the partition.
+        pub fn contested_grace(grace: Duration);
+
+        /// Sets how often to check whether a partition given up in a conflict is free again, under
+        /// [`Instances::Static`]. Zero disables the check. Default: 30 s.
+        pub fn contested_recheck(interval: Duration);
+
+        /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
+        /// time. Default: 30 s.
+        pub fn lease_ttl(ttl: Duration);
+
+        /// Sets the lease renewal interval. Default: 10 s.
+        pub fn lease_renew(interval: Duration);
+
+        /// Sets the maximum number of partitions this instance owns. Default: no limit.
+        pub fn max_partitions(partitions: u32);
+
+        /// Sets how long a handler call may run before it is reported as stalled. Zero disables the
+        /// check. Default: 5 min.
+        pub fn stalled(after: Duration);
+
+        /// Sets whether the partition of a stalled handler is released to another instance. Default:
+        /// `false`.
+        pub fn hand_over_when_stalled(on: bool);
+
+        /// Sets how long shutdown waits for running handlers. Default: 10 s.
+        pub fn shutdown_timeout(timeout: Duration);
     }
 
     /// Starts reading at the first message published at or after the given time.
     pub fn start_from_date(self, time: SystemTime) -> Self {
         self.with(move |s| s.start_from(StartFrom::Date).start_from_date(time))
-    }
-
-    /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
-    pub fn start_from_when_missing(self, from: StartFrom) -> Self {
-        self.with(move |s| s.start_from_when_missing(from))
-    }
-
-    /// Sets the policy for a stored position that is ahead of the stream and does not belong to it.
-    /// Default: [`PositionAhead::Stop`].
-    pub fn position_ahead(self, policy: PositionAhead) -> Self {
-        self.with(move |s| s.position_ahead(policy))
     }
 
     /// Delivers only messages of these types and skips the rest. Default: all types.
@@ -328,11 +350,6 @@ impl<H> ConsumerBuilder<H> {
         self.with(move |s| s.backpressure_enabled(on))
     }
 
-    /// Sets how partitions are assigned to instances. Default: [`Instances::Lease`].
-    pub fn instances(self, mode: Instances) -> Self {
-        self.with(move |s| s.instances(mode))
-    }
-
     /// Selects [`Instances::Static`] and makes this instance number `index` of `count`.
     pub fn instance_of(self, index: u32, count: u32) -> Self {
         self.with(move |s| {
@@ -341,58 +358,10 @@ impl<H> ConsumerBuilder<H> {
         })
     }
 
-    /// Sets how long two instances may commit to the same partition under [`Instances::Static`].
-    /// Default: 1 min.
-    ///
-    /// During this time the conflict is only logged. Then the instance with the greater ID stops
-    /// reading the partition.
-    pub fn contested_grace(self, grace: Duration) -> Self {
-        self.with(move |s| s.contested_grace(grace))
-    }
-
-    /// Sets how often to check whether a partition given up in a conflict is free again, under
-    /// [`Instances::Static`]. Zero disables the check. Default: 30 s.
-    pub fn contested_recheck(self, interval: Duration) -> Self {
-        self.with(move |s| s.contested_recheck(interval))
-    }
-
-    /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
-    /// time. Default: 30 s.
-    pub fn lease_ttl(self, ttl: Duration) -> Self {
-        self.with(move |s| s.lease_ttl(ttl))
-    }
-
-    /// Sets the lease renewal interval. Default: 10 s.
-    pub fn lease_renew(self, interval: Duration) -> Self {
-        self.with(move |s| s.lease_renew(interval))
-    }
-
-    /// Sets the maximum number of partitions this instance owns. Default: no limit.
-    pub fn max_partitions(self, partitions: u32) -> Self {
-        self.with(move |s| s.max_partitions(partitions))
-    }
-
     /// Restricts this instance to partitions where `partition % modulo == remainder`. Default: all
     /// partitions.
     pub fn partitions_where(self, modulo: u32, remainder: u32) -> Self {
         self.with(move |s| s.partition_modulo(modulo).partition_remainder(remainder))
-    }
-
-    /// Sets how long a handler call may run before it is reported as stalled. Zero disables the
-    /// check. Default: 5 min.
-    pub fn stalled(self, after: Duration) -> Self {
-        self.with(move |s| s.stalled(after))
-    }
-
-    /// Sets whether the partition of a stalled handler is released to another instance. Default:
-    /// `false`.
-    pub fn hand_over_when_stalled(self, on: bool) -> Self {
-        self.with(move |s| s.hand_over_when_stalled(on))
-    }
-
-    /// Sets how long shutdown waits for running handlers. Default: 10 s.
-    pub fn shutdown_timeout(self, timeout: Duration) -> Self {
-        self.with(move |s| s.shutdown_timeout(timeout))
     }
 
     /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.

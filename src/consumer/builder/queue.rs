@@ -7,10 +7,27 @@ use crate::config::{AckDelete, Delivery, OnError};
 
 /// Work queue options.
 impl<H> ConsumerBuilder<H> {
-    /// Sets how messages are distributed to the consumer's instances. Default:
-    /// [`Delivery::Ordered`].
-    pub fn delivery(self, delivery: Delivery) -> Self {
-        self.with(move |s| s.delivery(delivery))
+    setters! {
+        /// Sets how messages are distributed to the consumer's instances. Default:
+        /// [`Delivery::Ordered`].
+        pub fn delivery(delivery: Delivery);
+
+        /// Sets the maximum random increase of each retry delay, in percent. Default: 25.
+        pub fn retry_jitter(percent: u32);
+
+        /// Sets how long a pending message must be idle before another member claims it (queue modes).
+        /// A message is not idle while its handler runs. Default: 5 min.
+        pub fn claim_idle(idle: Duration);
+
+        /// Sets how often to check for idle pending messages (queue modes). Default: 30 s.
+        pub fn claim_interval(interval: Duration);
+
+        /// Limits the consumer's concurrent handler calls in this process. Default: one per partition,
+        /// plus one for retries in the queue modes.
+        pub fn max_in_flight(calls: u32);
+
+        /// Sets whether acknowledged messages are deleted (queue modes). Default: [`AckDelete::None`].
+        pub fn ack_delete(policy: AckDelete);
     }
 
     /// Selects [`OnError::Retry`]: retries a failed message out of order up to `attempts` times
@@ -25,35 +42,8 @@ impl<H> ConsumerBuilder<H> {
         self.with(move |s| s.retry_backoff_base(initial).retry_backoff_max(max))
     }
 
-    /// Sets the maximum random increase of each retry delay, in percent. Default: 25.
-    pub fn retry_jitter(self, percent: u32) -> Self {
-        self.with(move |s| s.retry_jitter(percent))
-    }
-
     /// Sets a custom backoff function; see [`dead_letter_backoff`](Self::dead_letter_backoff).
     pub fn retry_backoff(self, backoff: impl Fn(u32) -> Duration + Send + Sync + 'static) -> Self {
         self.dead_letter_backoff(backoff)
-    }
-
-    /// Sets how long a pending message must be idle before another member claims it (queue modes).
-    /// A message is not idle while its handler runs. Default: 5 min.
-    pub fn claim_idle(self, idle: Duration) -> Self {
-        self.with(move |s| s.claim_idle(idle))
-    }
-
-    /// Sets how often to check for idle pending messages (queue modes). Default: 30 s.
-    pub fn claim_interval(self, interval: Duration) -> Self {
-        self.with(move |s| s.claim_interval(interval))
-    }
-
-    /// Limits the consumer's concurrent handler calls in this process. Default: one per partition,
-    /// plus one for retries in the queue modes.
-    pub fn max_in_flight(self, calls: u32) -> Self {
-        self.with(move |s| s.max_in_flight(calls))
-    }
-
-    /// Sets whether acknowledged messages are deleted (queue modes). Default: [`AckDelete::None`].
-    pub fn ack_delete(self, policy: AckDelete) -> Self {
-        self.with(move |s| s.ack_delete(policy))
     }
 }

@@ -342,3 +342,13 @@ fn dead_letters_count_for_ten_minutes() {
     r.update(4, 5);
     assert_eq!(r.sum(6), 4);
 }
+
+#[test]
+fn group_rejection_is_logged_once_although_stream_samples_succeed() {
+    let tracker = Fixture::new(true).tracker;
+    let logged = [true, true, false, true].map(|rejected| {
+        tracker.record_sample(Position::default(), &ServerSample::default(), 0);
+        tracker.record_group_result(rejected)
+    });
+    assert_eq!(logged, [true, false, false, true]);
+}
