@@ -105,7 +105,7 @@ pub enum ServerErrorKind {
 
 impl ServerErrorKind {
     /// Classifies an error reply, passed without the leading `-` and trailing CRLF.
-    pub fn classify(reply: &[u8]) -> Self {
+    pub(crate) fn classify(reply: &[u8]) -> Self {
         let code = reply.split(|b| *b == b' ').next().unwrap_or(reply);
         match code {
             b"LOADING" => Self::Loading,
@@ -216,7 +216,7 @@ impl Error {
 
     /// Returns the category of the server's error reply, if there was one.
     pub fn server_error_kind(&self) -> Option<ServerErrorKind> {
-        self.0.server.as_ref().map(|(class, _)| *class)
+        self.0.server.as_ref().map(|(kind, _)| *kind)
     }
 
     /// Returns the Redis error code, such as `OOM` or `READONLY`, if there was an error reply.
@@ -268,14 +268,14 @@ impl Error {
         let text = String::from_utf8_lossy(reply);
         let text = text.trim_end();
         let code = text.split(' ').next().unwrap_or_default();
-        let class = ServerErrorKind::classify(text.as_bytes());
+        let kind = ServerErrorKind::classify(text.as_bytes());
         let code = if code.bytes().all(|b| b.is_ascii_uppercase()) {
             code
         } else {
             "ERR"
         };
         let mut e = Self::new(ErrorKind::Server, operation, text.to_owned());
-        e.0.server = Some((class, code.into()));
+        e.0.server = Some((kind, code.into()));
         e
     }
 
@@ -420,17 +420,11 @@ impl fmt::Display for Error {
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:?}/{:?}{}: {self}",
-            self.0.kind,
-            self.0.outcome,
-            if self.is_retryable() {
-                ", retryable"
-            } else {
-                ""
-            }
-        )
+        write!(f, "{:?}/{:?}", self.0.kind, self.0.outcome)?;
+        if self.is_retryable() {
+            f.write_str(", retryable")?;
+        }
+        write!(f, ": {self}")
     }
 }
 
@@ -447,7 +441,7 @@ mod tests {
     #[test]
     fn error_replies_are_classified_and_keep_their_code() {
         use ServerErrorKind::*;
-        for (reply, class, code) in [
+        for (reply, kind, code) in [
             (
                 "LOADING Redis is loading the dataset in memory",
                 Loading,
@@ -517,7 +511,7 @@ mod tests {
             ("", Other, ""),
         ] {
             let e = Error::server("read", reply.as_bytes());
-            assert_eq!(e.server_error_kind(), Some(class), "{reply}");
+            assert_eq!(e.server_error_kind(), Some(kind), "{reply}");
             assert_eq!(e.server_code(), Some(code), "{reply}");
         }
     }

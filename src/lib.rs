@@ -62,10 +62,9 @@ pub mod config;
 pub mod consumer;
 mod context;
 mod delay;
-pub mod error;
+mod error;
 #[cfg(fuzzing)]
-#[doc(hidden)]
-pub mod fuzzing;
+mod fuzzing;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 pub mod handler;
@@ -88,22 +87,27 @@ mod topic;
 pub mod trace;
 mod wire;
 
-#[doc(hidden)]
-pub use crate::config::display::settings_table;
-#[doc(hidden)]
-pub use crate::wire::keys_of;
-#[doc(hidden)]
-pub use crate::wire::keys_table;
 pub use crate::{
     config::root::Settings,
     consumer::handle::Consumer,
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     handler::failure::{Failure, HandlerResult, OrAction},
     message::view::{Batch, Message},
     producer::publisher::Publisher,
     streams::Streams,
     wire::StreamId,
 };
+
+/// Helpers for this crate's own tests and fuzz targets. Not covered by semantic versioning.
+#[doc(hidden)]
+pub mod __private {
+    #[cfg(fuzzing)]
+    pub use crate::fuzzing::{entry, header_block, json, resp_value, stream_id, xread_index};
+    pub use crate::{
+        config::display::settings_table,
+        wire::{keys_of, keys_table},
+    };
+}
 
 /// Compiles the README's code blocks as doctests.
 #[cfg(doctest)]

@@ -157,12 +157,10 @@ impl<'a> Span<'a> {
 
     /// Calls `visit` with the name and the value of each attribute that is known at the start.
     pub fn attributes(&self, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
-        use SpanValue::{Id, Number, Text as T};
-        visit("messaging.system", T(Text::from(SYSTEM.as_bytes())));
-        visit(
-            "messaging.destination",
-            T(Text::from(self.topic.as_bytes())),
-        );
+        use SpanValue::{Id, Number};
+        let text = |s: &'a str| SpanValue::Text(Text::from(s.as_bytes()));
+        visit("messaging.system", text(SYSTEM));
+        visit("messaging.destination", text(self.topic));
         if let Some(p) = self.partition {
             visit("messaging.partition", Number(p.into()));
         }
@@ -173,10 +171,10 @@ impl<'a> Span<'a> {
             );
         }
         if let Some(consumer) = self.consumer {
-            visit("streams.consumer", T(Text::from(consumer.as_bytes())));
+            visit("streams.consumer", text(consumer));
         }
         if !self.message_type.is_empty() {
-            visit("messaging.message.type", T(self.message_type));
+            visit("messaging.message.type", SpanValue::Text(self.message_type));
         }
         if let Some(id) = self.id {
             visit("messaging.message_id", Id(id));

@@ -1,16 +1,18 @@
-//! Implicit API guarantees: auto traits, dyn compatibility, type sizes and `#[non_exhaustive]`.
+//! The shape of the public API: paths, auto traits, dyn compatibility, type sizes and `#[non_exhaustive]`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs)]
 
+mod source_tree;
+
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     error::Error as StdError,
     fmt::{Debug, Display},
     fs,
     hash::Hash,
     mem::size_of,
-    path::Path,
 };
 
+use source_tree::{Export, SourceTree};
 use streamlane::{
     admin::{
         Admin,
@@ -20,7 +22,6 @@ use streamlane::{
     consumer::{
         ConsumerBuilder, Gap, GapCause, HasHandler, LaneState, NoHandler, Position, ShutdownReport,
     },
-    error::ServerErrorKind,
     handler::{Action, BatchHandler, MessageHandler, Schema, typed, typed_batch},
     health::{Health, PartitionStatus},
     idempotency::{Claim, ForwardResult, Forwarder, Idempotency, SourcePosition},
@@ -162,21 +163,20 @@ fn handlers_can_be_boxed() {
         [Box::new(NoopHandler), Box::new(|_: &Message<'_>| Ok(()))];
     sendable(batches);
     sendable(messages);
-    let typed = typed::<u64Of>(|n: u64, _: &Message<'_>| {
+    let typed = typed::<Number>(|n: u64, _: &Message<'_>| {
         assert!(n > 0);
         Ok(())
     });
     sendable(typed);
-    sendable(typed_batch::<u64Of>(|n, batch| {
+    sendable(typed_batch::<Number>(|n, batch| {
         assert_eq!(n.len(), batch.len());
         Ok(())
     }));
 }
 
-#[allow(non_camel_case_types)]
-struct u64Of;
+struct Number;
 
-impl Schema for u64Of {
+impl Schema for Number {
     type Of<'a> = u64;
 }
 
@@ -204,61 +204,128 @@ fn error_types_implement_std_traits() {
     assert_eq!(no_id.unwrap_err().action(), Some(Action::Block));
 }
 
-/// Enums that are intentionally exhaustive.
-const EXHAUSTIVE: [&str; 7] = [
-    "Append",
-    "Commit",
-    "Completion",
-    "Forwarding",
-    "Outcome",
-    "Sight",
-    "Status",
-];
+fn library() -> SourceTree {
+    SourceTree::read("src/lib.rs")
+}
+
+fn paths<'a>(exports: impl Iterator<Item = &'a Export<'a>>) -> Vec<String> {
+    let mut paths: Vec<_> = exports.map(|export| export.path.join("::")).collect();
+    paths.sort();
+    paths
+}
 
 #[test]
-fn public_enums_are_non_exhaustive() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let root = fs::read_to_string(src.join("lib.rs")).unwrap();
-    let exports: BTreeSet<&str> = root
-        .lines()
-        .filter(|l| !l.starts_with("//!"))
-        .flat_map(|l| l.split(|c: char| !c.is_alphanumeric()))
-        .collect();
-    let choices = fs::read_to_string(src.join("settings/key.rs")).unwrap();
-    assert!(choices.contains("#[non_exhaustive]\n        pub enum $name"));
-    let rules = fs::read_to_string(src.join("observe/health.rs")).unwrap();
-    assert!(rules.contains("#[non_exhaustive]\n        pub enum $name"));
+fn crate_root_has_at_most_20_names_besides_modules() {
+    let library = library();
+    let exports = library.exports();
+    let names = paths(
+        exports
+            .iter()
+            .filter(|e| e.path.len() == 1 && e.item.keyword != "mod"),
+    );
+    assert!(
+        names.contains(&"Streams".into()) && names.len() <= 20,
+        "{names:?}"
+    );
+}
 
-    let mut seen = BTreeSet::new();
-    let mut dirs = vec![src.clone()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                if path != src.join("testing") {
-                    dirs.push(path);
-                }
-                continue;
-            }
-            let text = fs::read_to_string(&path).unwrap();
-            for (at, found) in text.match_indices("pub enum ") {
-                let name = &text[at + found.len()..];
-                let name = name.split(|c: char| !c.is_alphanumeric()).next().unwrap();
-                if name.is_empty() || !exports.contains(name) {
-                    continue;
-                }
-                let mut above = text[..at].lines().rev().take(5);
-                let non_exhaustive = above
-                    .any(|l| ["#[non_exhaustive]", "choices! {", "rules! {"].contains(&l.trim()));
-                assert_ne!(
-                    non_exhaustive,
-                    EXHAUSTIVE.contains(&name),
-                    "{name} in {}",
-                    path.display()
-                );
-                seen.insert(name.to_owned());
-            }
-        }
+/// Returns the paths of each item that has more than one.
+fn duplicate_paths(tree: &SourceTree) -> Vec<Vec<String>> {
+    let mut by_item = BTreeMap::<_, Vec<_>>::new();
+    for export in tree.exports() {
+        let path = export.path.join("::");
+        assert!(export.definition.is_some(), "{path} exposes another crate");
+        by_item.entry(export.definition).or_default().push(path);
     }
-    assert!(seen.len() >= 12, "{seen:?}");
+    by_item
+        .into_values()
+        .filter(|paths| paths.len() > 1)
+        .collect()
+}
+
+#[test]
+fn every_public_item_has_one_path() {
+    let duplicates = duplicate_paths(&library());
+    assert!(duplicates.is_empty(), "{duplicates:?}");
+    let tree = SourceTree::parse("pub use a::A as B; pub mod a { pub struct A; }");
+    assert_eq!(duplicate_paths(&tree), [["B", "a::A"]]);
+}
+
+#[test]
+fn hidden_items_are_in_the_private_module() {
+    let library = library();
+    let exports = library.exports();
+    let is_hidden = |export: &&Export<'_>| {
+        let declaration = export
+            .definition
+            .as_ref()
+            .and_then(|d| library.declaration(d));
+        declaration
+            .into_iter()
+            .chain([export.item])
+            .any(|item| item.has_attribute("doc(hidden)"))
+    };
+    assert_eq!(paths(exports.iter().filter(is_hidden)), ["__private"]);
+}
+
+#[test]
+fn public_modules_have_an_overview_with_links() {
+    let library = library();
+    let exports = library.exports();
+    let modules = exports.iter().filter(|e| e.item.keyword == "mod");
+    let undocumented = paths(modules.filter(|export| {
+        let source = fs::read_to_string(&library.modules[&export.path].file).unwrap();
+        let mut overview = source
+            .lines()
+            .take_while(|l| l.starts_with("//!"))
+            .skip_while(|l| *l != "//!");
+        !overview.any(|line| line.contains('['))
+    }));
+    assert!(undocumented.is_empty(), "{undocumented:?}");
+}
+
+/// Types that are intentionally exhaustive.
+const EXHAUSTIVE: &[&str] = &[
+    "Outcome",
+    "health::Status",
+    "idempotency::ClaimResult",
+    "idempotency::Completion",
+    "idempotency::ForwardResult",
+    "outbox::AppendResult",
+    "outbox::CommitResult",
+];
+
+/// Users must not depend on the full list of variants or fields, so that it can grow.
+#[test]
+fn public_enums_and_plain_structs_are_non_exhaustive() {
+    let library = library();
+    let exports = library.exports();
+    let exhaustive = exports.iter().filter(|export| {
+        let declaration = export
+            .definition
+            .as_ref()
+            .and_then(|d| library.declaration(d));
+        export.path[0] != "testing"
+            && declaration.is_some_and(|item| {
+                (item.keyword == "enum" || item.has_only_public_fields)
+                    && !["non_exhaustive", "choices!", "rules!"]
+                        .iter()
+                        .any(|a| item.has_attribute(a))
+            })
+    });
+    assert_eq!(paths(exhaustive), EXHAUSTIVE);
+    // The two macros add the attribute.
+    for name in ["choices", "rules"] {
+        let declares = |source: &String| source.contains(&format!("macro_rules! {name} "));
+        let source = library
+            .modules
+            .values()
+            .map(|m| fs::read_to_string(&m.file).unwrap())
+            .find(declares)
+            .unwrap();
+        assert!(
+            source.contains("#[non_exhaustive]\n        pub enum $name"),
+            "{name}"
+        );
+    }
 }

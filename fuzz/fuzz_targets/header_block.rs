@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::fuzzing::header_block(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::__private::header_block(data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::fuzzing::json(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::__private::json(data));

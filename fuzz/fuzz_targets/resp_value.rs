@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::fuzzing::resp_value(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::__private::resp_value(data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::fuzzing::xread_index(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamlane::__private::xread_index(data));

@@ -56,7 +56,6 @@ fn values<S: Section>(section: &S) -> String {
 }
 
 /// The table of all keys in Markdown, as the documentation of [`Settings`] shows it.
-#[doc(hidden)]
 pub fn settings_table() -> String {
     let mut out = String::from(
         "| key | value | unit | default | meaning |\n| --- | --- | --- | --- | --- |\n",

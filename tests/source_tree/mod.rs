@@ -42,7 +42,10 @@ pub struct Item {
     pub keyword: String,
     /// `pub` without a restriction.
     pub is_public: bool,
-    /// Attributes without whitespace, such as `doc(hidden)`.
+    /// Whether this is a struct with named fields, all of which are `pub`.
+    pub has_only_public_fields: bool,
+    /// Attributes without whitespace, such as `doc(hidden)`. The first item in a macro call also has
+    /// the name of the macro, such as `rules!`.
     pub attributes: Vec<String>,
     /// The imported path, if this is a `use`.
     pub import: Option<ItemPath>,
@@ -228,6 +231,8 @@ impl SourceTree {
                     module.items.push(Item {
                         name: name.into(),
                         keyword: token.text.into(),
+                        has_only_public_fields: token.text == "struct"
+                            && cursor.has_only_public_fields(),
                         ..mem::take(&mut header)
                     });
                     if token.text == "mod" {
@@ -243,10 +248,14 @@ impl SourceTree {
                         }
                     }
                 }
+                // Declarations in `name! { .. }` belong to the module.
+                "{" if previous == "!" => header
+                    .attributes
+                    .push(format!("{}!", tokens[cursor.at - 3].text)),
                 "{" | "}" | ";" => {
                     header = Item::default();
-                    // Declarations in `name! { .. }` belong to the module.
-                    if token.text == "{" && is_top_level && previous != "!" {
+
+                    if token.text == "{" && is_top_level {
                         block_end = cursor.group_end();
                     }
                 }
@@ -367,6 +376,20 @@ impl<'a> Cursor<'a> {
             path.iter().rfind(|segment| *segment != "self").unwrap()
         };
         vec![(name.to_owned(), path)]
+    }
+
+    /// After the name of a struct, checks its named fields.
+    fn has_only_public_fields(mut self) -> bool {
+        if self.eat("<") {
+            self.skip_nested(&["<"], &[">"]);
+        }
+        self.eat("{") && {
+            let body = self.group();
+            let is_public = |colon: usize| colon >= 2 && body[colon - 2].text == "pub";
+            (0..body.len())
+                .filter(|&at| body[at].text == ":")
+                .all(is_public)
+        }
     }
 
     /// After `impl`, returns the self type unless the block implements a trait.

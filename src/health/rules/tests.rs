@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     assignment::Member,
     config::{Instances, settings_table},
-    health::health::Status,
+    health::Status,
     position::Position,
     wire::StreamId,
 };

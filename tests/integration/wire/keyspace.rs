@@ -8,6 +8,7 @@ use std::{
 };
 
 use streamlane::{
+    __private::{keys_of, keys_table},
     admin::{
         dead_letters::{ReplayResult, ReplayTo},
         reset::ResetTo,
