@@ -96,51 +96,38 @@ impl TopicWatcher {
     /// Returns a topic's partition count, which is refreshed for as long as the handle exists.
     pub(super) fn watch(&self, name: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
         let shared = &self.shared;
-        let partitions = {
-            let mut topics = shared.topics.lock();
-            if let Some(p) = topics.get(name).and_then(|t| t.partitions.upgrade()) {
-                return p;
-            }
-            let (watcher, registry) = (&shared.interrupt, &shared.registry);
-            let create = || Arc::new(LimitsCache::new(&shared.keys, name, settings));
-            let limits = Arc::clone(
-                shared
-                    .limits
-                    .lock()
-                    .entry(name.to_owned())
-                    .or_insert_with(create),
-            );
-            let partitions = PartitionCount::new(Arc::clone(watcher), Arc::clone(registry), limits);
-            let partitions = Arc::new(partitions);
-            let topic = WatchedTopic {
-                name: name.to_owned(),
-                topic_target: shared.target.for_slot(shared.keys.slot(name)),
-                meta: shared.keys.topic_meta(name),
-                settings: settings.clone(),
-                partitions: Arc::downgrade(&partitions),
-                probe: Mutex::default(),
-                unrecorded_throttle: Mutex::default(),
-            };
-            topics.insert(name.to_owned(), Arc::new(topic));
-            partitions
+        let mut topics = shared.topics.lock();
+        if let Some(p) = topics.get(name).and_then(|t| t.partitions.upgrade()) {
+            return p;
+        }
+        let (watcher, registry) = (&shared.interrupt, &shared.registry);
+        let create = || Arc::new(LimitsCache::new(&shared.keys, name, settings));
+        let entry = name.to_owned();
+        let limits = Arc::clone(shared.limits.lock().entry(entry).or_insert_with(create));
+        let partitions = PartitionCount::new(Arc::clone(watcher), Arc::clone(registry), limits);
+        let partitions = Arc::new(partitions);
+        let topic = WatchedTopic {
+            name: name.to_owned(),
+            topic_target: shared.target.for_slot(shared.keys.slot(name)),
+            meta: shared.keys.topic_meta(name),
+            settings: settings.clone(),
+            partitions: Arc::downgrade(&partitions),
+            probe: Mutex::default(),
+            unrecorded_throttle: Mutex::default(),
         };
-        self.start();
+        topics.insert(name.to_owned(), Arc::new(topic));
+        drop(topics);
+        let consequence = "new partitions will not be detected";
+        self.thread.start("topics", consequence, || {
+            let mut watcher = WatchLoop::new(Arc::clone(shared));
+            move || watcher.run()
+        });
         partitions
     }
 
     /// Returns a handle that keeps the thread running after the client is dropped.
     pub(crate) fn worker(&self) -> Arc<Worker> {
         Arc::clone(&self.thread)
-    }
-
-    /// Starts the thread if it is not running. If that fails, partition counts are not refreshed.
-    fn start(&self) {
-        let watch = || {
-            let mut watcher = WatchLoop::new(Arc::clone(&self.shared));
-            move || watcher.run()
-        };
-        let consequence = "new partitions will not be detected";
-        self.thread.start("topics", consequence, watch);
     }
 }
 
@@ -352,9 +339,8 @@ fn find_unrecorded(
     reader: &mut ShortReplyReader,
 ) -> Result<()> {
     let key = |topic: &WatchedTopic, p| {
-        shared
-            .keys
-            .stream(&topic.name, p, topic.settings.co_locate_partitions)
+        let co_located = topic.settings.co_locate_partitions;
+        shared.keys.stream(&topic.name, p, co_located)
     };
     commands.clear();
     for (topic, partitions) in topics {
@@ -379,12 +365,8 @@ fn find_unrecorded(
     let deadline = Deadline::after(shared.timeout);
     for (topic, partitions) in found {
         let known = partitions.readable();
-        partitions.note_streams(count_streams(
-            connection,
-            |p| key(topic, p),
-            known,
-            deadline,
-        )?);
+        let streams = count_streams(connection, |p| key(topic, p), known, deadline)?;
+        partitions.note_streams(streams);
     }
     for (topic, partitions) in topics {
         let (streams, recorded) = (partitions.readable(), partitions.count());

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redis::{FromRedisValue, Value};
+
 use crate::{
     commands::{self, StreamInfo},
     wire::StreamId,
@@ -82,7 +84,7 @@ impl Anchor {
 /// Finds a group in an `XINFO GROUPS` reply. Returns `None` if it is absent or the reply is
 /// malformed.
 pub(crate) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
-    let groups = commands::parse_groups(redis::parse_redis_value(reply).ok()?).ok()?;
+    let groups = commands::parse_groups(decode(reply)?).ok()?;
     let group = groups.iter().find(|group| group.name == name)?;
     Some(GroupSample {
         delivered: group.delivered,
@@ -93,18 +95,16 @@ pub(crate) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
 
 /// Summarizes an extended `XPENDING` reply. Returns the default if the reply is malformed.
 pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
-    let entries = redis::parse_redis_value(reply).ok();
-    let entries = entries
-        .and_then(|value| commands::parse_pending(value).ok())
-        .unwrap_or_default();
+    // ID, member, idle milliseconds and delivery count.
+    let entries: Vec<(Value, Value, u64, u64)> = decode(reply).unwrap_or_default();
     PendingSample {
-        oldest_idle: entries.iter().map(|entry| entry.idle).max(),
-        max_deliveries: entries.iter().map(|entry| entry.deliveries).max(),
+        oldest_idle: entries.iter().map(|e| Duration::from_millis(e.2)).max(),
+        max_deliveries: entries.iter().map(|e| e.3).max(),
     }
 }
 
-/// Parses an integer reply.
-pub(crate) fn parse_count(reply: &[u8]) -> Option<u64> {
+/// Decodes a complete reply.
+pub(super) fn decode<T: FromRedisValue>(reply: &[u8]) -> Option<T> {
     redis::from_redis_value(redis::parse_redis_value(reply).ok()?).ok()
 }
 

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     PartitionStatus,
-    group_lag::{parse_count, parse_group, parse_pending},
+    group_lag::{decode, parse_group, parse_pending},
     lag_tracker::{LagTracker, ServerSample},
 };
 use crate::{
@@ -306,7 +306,7 @@ impl SampleReply {
                 Ok(stream) => self.sample.stream = stream,
                 Err(e) => self.error = Some(e),
             },
-            SampleRequest::DeadLetters => self.sample.dead_letters = parse_count(reply),
+            SampleRequest::DeadLetters => self.sample.dead_letters = decode(reply),
             _ if self.check_error(request, reply) => {}
             SampleRequest::Groups => {
                 self.sample.group = parse_group(reply, target.consumer.as_bytes())

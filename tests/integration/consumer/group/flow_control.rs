@@ -175,3 +175,29 @@ fn drain_waits_for_read_in_progress() {
         wait_until_drained(&server, "drain-read", 2);
     }
 }
+
+#[test]
+fn drain_polls_over_one_connection() {
+    let server = server();
+    let streams = open(&server.url(), "drain-polls", 1);
+    let builder = worker(&streams, "drain-polls");
+    let consumer = builder.shared(|_| Err("down").or_block()).start().unwrap();
+    wait_until_running(&consumer);
+    publish_to(&streams, "drain-polls", 0, &["0"]);
+    // Client IDs are consecutive.
+    let next_client_id = || {
+        server
+            .client()
+            .unwrap()
+            .command(&["CLIENT", "ID"])
+            .unwrap()
+            .int()
+            .unwrap()
+    };
+    let before = next_client_id();
+    // This polls about 40 times.
+    consumer.drain(ms(2000)).unwrap_err();
+    // Background threads also connect on first use.
+    let opened = next_client_id() - before;
+    assert!(opened < 12, "{opened} connections");
+}
