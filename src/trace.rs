@@ -1,5 +1,8 @@
-//! Distributed tracing: context propagation and span hooks. Without hooks, no span data is
-//! collected and no clock is read.
+//! Distributed tracing: context propagation and span hooks.
+//!
+//! [`Streams::trace_with`](crate::Streams::trace_with) attaches the current [`Traceparent`] to
+//! published messages. [`SpanHooks`] receive a [`Span`] for each publish and handler call. Without
+//! hooks, no span data is collected and no clock is read.
 
 use std::{
     cell::Cell,

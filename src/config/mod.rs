@@ -1,4 +1,11 @@
-//! Settings: declaration, loading, validation and display.
+//! The sections and values of [`Settings`](crate::Settings).
+//!
+//! [`TopicSettings`] configures partitions and retention, [`ConsumerSettings`] a consumer, and
+//! [`ProducerSettings`] a publisher. The most important choices are [`Delivery`], [`OnError`] and
+//! [`Persist`].
+//!
+//! Settings come from JSON, environment variables or code. See the [configuration
+//! guide](crate::guide::configuration).
 
 // Declarations: `root`, `topic`, `consumer` and `producer`, written with `section` and `codec`.
 // Loading: `load` flattens a `source` and `bind`s it; `compat` covers RedisEvents-only keys.

@@ -1,4 +1,16 @@
-//! The consumer builder and the handle to a running consumer.
+//! Configures consumers and describes their state.
+//!
+//! [`Streams::consumer`](crate::Streams::consumer) returns a [`ConsumerBuilder`], which starts a
+//! [`Consumer`](crate::Consumer). Each assigned partition is read by its own thread, called a lane.
+//!
+//! [`Ownership`] shows which instance reads each partition, and [`Position`] how far it has read. A
+//! [`Gap`] reports messages that were deleted before they were read. See
+//! [concepts](crate::guide::concepts) and [work queues](crate::guide::work_queues).
+
+// Lifecycle: `builder` collects the options, `startup` prepares Redis and assembles the `state`, and
+// the `supervisor` runs the threads in its `lane_set`. `handle` and `drain` implement `Consumer`.
+// Reading: `lane` fetches and dispatches. Progress is stored as positions (`ordered`) or in a Redis
+// consumer group (`group`).
 
 mod builder;
 mod drain;

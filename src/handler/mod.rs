@@ -1,4 +1,13 @@
-//! Handler traits, codecs and handler errors.
+//! Traits for the code that processes messages.
+//!
+//! | Input | One message | A batch |
+//! |---|---|---|
+//! | Raw bytes | [`MessageHandler`] or a closure | [`BatchHandler`] or a closure |
+//! | Decoded values | [`TypedHandler`] or [`typed()`] | [`TypedBatchHandler`] or [`typed_batch()`] |
+//!
+//! Implement [`Codec`] to decode a format other than JSON. A handler that fails can request an
+//! [`Action`] with [`OrAction`](crate::OrAction). See [error
+//! handling](crate::guide::error_handling).
 
 // Handlers: `traits` for raw messages; `typed` and `typed_batch` for values decoded by a `codec`.
 // Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next.

@@ -1,4 +1,14 @@
-//! Partition status, health checks and metrics.
+//! Health checks and partition status.
+//!
+//! [`Streams::health`](crate::Streams::health) returns a [`Health`] report without contacting
+//! Redis. Use [`Health::is_live`] and [`Health::is_ready`] for probes. Each problem is identified
+//! by a [`Rule`].
+//!
+//! [`PartitionStatus`] has the lag and counters of one partition. [`evaluate`] and
+//! [`evaluate_partition`] apply the rules to statuses that you supply.
+
+// Measuring: the `sampler` thread feeds each lane's `lag_tracker`, which uses `group_lag` for queues.
+// Evaluating: `rules` and `liveness` produce the types in `report`, and `http` serves them.
 
 mod group_lag;
 #[cfg(feature = "http")]

@@ -1,4 +1,8 @@
-//! Idempotency keys: detects the first use of an ID.
+//! Detects duplicates, which at-least-once delivery can cause.
+//!
+//! [`Idempotency`] records the IDs that were processed, and a [`Claim`] reserves an ID while its
+//! work runs. [`Forwarder`] publishes messages from an ordered source to a topic without
+//! duplicates. See [outbox and idempotency](crate::guide::outbox).
 
 mod forwarder;
 

@@ -1,5 +1,11 @@
-//! Zero-copy access to received messages. The arena holds the raw reply, the index holds message
-//! offsets, and the views borrow from both for one handler call.
+//! The parts of a received [`Message`](crate::Message) or [`Batch`](crate::Batch).
+//!
+//! [`Text`], [`Headers`] and [`Fields`] borrow from the receive buffer, so they are valid only
+//! during the handler call. To keep a message, copy it into an [`OwnedMessage`] or [`OwnedBatch`].
+//!
+//! [`Json`] is the default codec, and [`Scratch`] holds reusable buffers for JSON.
+
+// The `arena` holds the raw reply, the `index` holds message offsets, and a `view` borrows from both.
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 

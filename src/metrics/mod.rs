@@ -1,4 +1,8 @@
-//! The metrics API. The [guide](crate::guide::metrics) lists all metrics.
+//! Counters, gauges and histograms for publishers and consumers.
+//!
+//! [`Streams::metrics`](crate::Streams::metrics) returns a [`Metrics`] handle. Use
+//! [`Metrics::visit`] to export each [`Sample`] to any monitoring system. The
+//! [guide](crate::guide::metrics) lists all metrics and covers Prometheus.
 
 // Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,

@@ -1,4 +1,8 @@
 //! The transactional outbox: updates state and publishes messages in one `MULTI`/`EXEC`.
+//!
+//! An [`Outbox`] creates a [`Transaction`] of [`Command`]s and messages, which runs only if its
+//! [`Condition`]s hold. [`StateStore`] builds an event store with optimistic concurrency on top of
+//! it. See [outbox and idempotency](crate::guide::outbox).
 
 // `transaction` sends the `command`s and `condition`s, and `exec_reply` interprets the replies.
 // `state_store` builds an event store on top.

@@ -1,4 +1,13 @@
-//! Publishers and the messages they send. A plain publish is one `XADD`: one write and one read.
+//! Publishers and the messages they send.
+//!
+//! | Publisher | Use it to |
+//! |---|---|
+//! | [`Publisher`](crate::Publisher) | Publish from any thread and wait for the stream ID |
+//! | [`DedicatedPublisher`] | Give one thread its own connection |
+//! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
+//!
+//! [`PublishBuilder`] adds headers, deduplication or a delay to one message. Batches consist of
+//! [`Record`]s. See [publishing](crate::guide::publishing).
 
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
 // are not multiplexed use an `exclusive_connection`.
