@@ -37,6 +37,6 @@ pub(crate) use self::{
     sorted_set::{zadd, zcard, zrange_by_lex, zrange_with_scores, zrangebyscore, zrem, zscore},
     stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
     stream_info::StreamInfo,
-    xinfo::{GroupInfo, MemberInfo, xinfo_consumers, xinfo_groups},
+    xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},
     xtrim::{TrimOptions, TrimStrategy, has_holes, trim, trim_oldest, xtrim_acked},
 };

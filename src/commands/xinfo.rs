@@ -65,7 +65,7 @@ pub(super) fn max_deleted_id(key: &[u8]) -> Request<Option<StreamId>> {
 }
 
 /// Parses an `XINFO GROUPS` reply.
-fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
+pub(crate) fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
     parse_list(reply, "group", |fields| {
         Some(GroupInfo {
             name: fields.text("name")?.to_vec(),
