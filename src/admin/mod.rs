@@ -100,7 +100,7 @@ impl Admin {
     ///     letters < 1000 // stop after 1000
     /// });
     /// let letters = admin.dead_letters("orders", "billing");
-    /// println!("{:?}", letters.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?);
+    /// println!("{:?}", letters.replay_all(ReplayTo::AllConsumers, 50)?);
     /// # Ok(()) }
     /// ```
     #[must_use]

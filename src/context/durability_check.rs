@@ -13,7 +13,10 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Warns about known server bugs and unsafe configuration. Skips the latter if `CONFIG GET` fails.
 pub(super) fn check_server(connection: &mut Connection) {
-    if let Some(bug) = connection.server_version().and_then(KnownServerBug::of) {
+    if let Some(bug) = connection
+        .server_version()
+        .and_then(KnownServerBug::for_version)
+    {
         log::warn!(
             "this server version has a known bug: {1}; {2} (event=known_server_bug \
              server={0}); upgrade to {3} or later",

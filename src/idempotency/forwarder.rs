@@ -42,7 +42,7 @@ use crate::{
 ///     .name("to-shipping")
 ///     .shared(move |m: &Message<'_>| -> HandlerResult {
 ///         let out = [Record::new("Ship", m.body()).key(m.key().as_bytes())];
-///         match shipping.forward(&SourcePosition::of(m), &out).or_block()? {
+///         match shipping.forward(&SourcePosition::from_message(m), &out).or_block()? {
 ///             ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),
 ///             ForwardResult::OutOfOrder { mark } => {
 ///                 // Stop for an operator to investigate instead of skipping the message.
@@ -97,7 +97,7 @@ impl<'a> SourcePosition<'a> {
     ///
     /// The name is `<topic>:<partition>/<consumer>`, so each consumer is a separate source. The
     /// position is the message ID, and the dedupe ID is `<name>:<id>`.
-    pub fn of(message: &Message<'_>) -> SourcePosition<'static> {
+    pub fn from_message(message: &Message<'_>) -> SourcePosition<'static> {
         let (topic, partition) = (message.topic(), message.partition());
         let name = format!("{topic}:{partition}/{}", message.consumer());
         SourcePosition {
@@ -112,7 +112,7 @@ impl<'a> SourcePosition<'a> {
     /// `<name>:<position>`.
     ///
     /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
-    /// [dedupe IDs](Self::dedupe_id). [`SourcePosition::of`] uses a different name, which has no high-water mark yet, so a
+    /// [dedupe IDs](Self::dedupe_id). [`SourcePosition::from_message`] uses a different name, which has no high-water mark yet, so a
     /// replay would forward every message again.
     pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
         let name = name.into();

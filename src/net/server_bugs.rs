@@ -51,11 +51,11 @@ impl KnownServerBug {
     /// `None`.
     ///
     /// ```
-    /// let bug = streamlane::health::KnownServerBug::of("8.2.1").unwrap();
+    /// let bug = streamlane::health::KnownServerBug::for_version("8.2.1").unwrap();
     /// assert_eq!(bug.fixed_in, "8.2.3");
-    /// assert!(streamlane::health::KnownServerBug::of("8.2.3").is_none());
+    /// assert!(streamlane::health::KnownServerBug::for_version("8.2.3").is_none());
     /// ```
-    pub fn of(version: &str) -> Option<&'static Self> {
+    pub fn for_version(version: &str) -> Option<&'static Self> {
         let version = parse(version)?;
         KNOWN_BUGS
             .iter()
@@ -107,7 +107,7 @@ mod tests {
             ("new", None),
             ("", None),
         ] {
-            let found = KnownServerBug::of(version);
+            let found = KnownServerBug::for_version(version);
             assert_eq!(found.map(|t| t.fixed_in), fixed_in, "{version}");
         }
         let [old, new] = KNOWN_BUGS else {

@@ -265,7 +265,7 @@ impl Fixture {
     fn letters(&self) -> Vec<DeadLetter> {
         let admin = open(&self.server.url()).admin();
         let page = admin.dead_letters(TOPIC, CONSUMER).page(None, 1000);
-        page.unwrap().letters
+        page.unwrap().entries
     }
 
     /// Returns the stored delivery count record of a partition.

@@ -7,7 +7,7 @@ use streamlane::{
 
 use super::wait_until;
 
-pub const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
+pub const TO_ALL: ReplayTo = ReplayTo::AllConsumers;
 
 pub fn dead_letter_admin(streams: &Streams, topic: &str) -> DeadLetters {
     streams.admin().dead_letters(topic, "c")
@@ -19,8 +19,8 @@ pub fn wait_for_dead_letters(streams: &Streams, topic: &str, n: usize) -> Vec<De
     let all = dead_letter_admin(streams, topic);
     wait_until("dead letters", || all.count().unwrap() >= n as u64);
     let page = all.page(None, 10_000).unwrap();
-    assert_eq!(page.letters.len(), n, "{:?}", page.letters);
-    page.letters
+    assert_eq!(page.entries.len(), n, "{:?}", page.entries);
+    page.entries
 }
 
 /// All dead letters of consumer `c`.
@@ -28,5 +28,5 @@ pub fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
     let page = streams.admin().dead_letters(topic, "c").page(None, 10_000);
     let page = page.unwrap();
     assert_eq!(page.next, None);
-    page.letters
+    page.entries
 }

@@ -43,12 +43,12 @@ impl Admin {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let letters = streams.admin().dead_letters("orders", "billing");
     /// let page = letters.page(None, 20)?; // oldest first; continue with page.next
-    /// for letter in &page.letters {
+    /// for letter in &page.entries {
     ///     println!("{letter}");
     /// }
     /// // After fixing the cause, republish the messages to every consumer of the topic.
     /// let fixed = letters.reason(DeadLetterReason::Retries).message_type("OrderPlaced");
-    /// let replayed = fixed.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?; // 50 per second
+    /// let replayed = fixed.replay_all(ReplayTo::AllConsumers, 50)?; // 50 per second
     /// println!("{replayed:?}");
     /// # Ok(()) }
     /// ```
@@ -232,7 +232,7 @@ impl fmt::Display for DeadLetter {
 #[non_exhaustive]
 pub struct DeadLetterPage {
     /// The dead letters, oldest first.
-    pub letters: Vec<DeadLetter>,
+    pub entries: Vec<DeadLetter>,
     /// The cursor of the next page, or `None` on the last page.
     pub next: Option<StreamId>,
 }
@@ -312,18 +312,18 @@ impl DeadLetters {
     /// letter.
     pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<DeadLetterPage> {
         self.operation.run("list dead letters", |client| {
-            let (mut letters, mut bytes) = (Vec::new(), 0);
+            let (mut entries, mut bytes) = (Vec::new(), 0);
             let mut cursor = self.cursor(from);
             let next = loop {
                 match cursor.next(client)? {
-                    Some(letter) if letters.len() < limit && bytes < MAX_PAGE_BYTES => {
+                    Some(letter) if entries.len() < limit && bytes < MAX_PAGE_BYTES => {
                         bytes += fields_size(&letter.fields);
-                        letters.push(letter);
+                        entries.push(letter);
                     }
                     next => break next.map(|letter| letter.id),
                 }
             };
-            Ok(DeadLetterPage { letters, next })
+            Ok(DeadLetterPage { entries, next })
         })
     }
 
@@ -332,7 +332,7 @@ impl DeadLetters {
     /// # Errors
     ///
     /// Same as [`page`](Self::page).
-    pub fn show(&self, id: StreamId) -> Result<Option<DeadLetter>> {
+    pub fn get(&self, id: StreamId) -> Result<Option<DeadLetter>> {
         self.operation.run("show a dead letter", |client| {
             Ok(self.read(client, (id, id), 1)?.pop())
         })
@@ -417,7 +417,7 @@ impl DeadLetters {
     /// Fails if the topic's partitions are not co-located in one hash slot, or if Redis is
     /// unreachable or returns an error. Safe to retry.
     pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
-        let Some(letter) = self.show(id)? else {
+        let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);
         };
         self.require_co_located()?;

@@ -22,7 +22,7 @@ use crate::{
 pub enum ReplayTo {
     /// Publish a new message to the original partition. Every consumer receives it, including those
     /// that already processed the original.
-    EveryConsumerOfTheTopic,
+    AllConsumers,
     /// Redeliver only to the consumer that failed, which must be a [work queue](crate::config::Delivery).
     /// The message keeps its ID, and its attempt count is reset.
     ThisConsumer,
@@ -127,7 +127,7 @@ impl DeadLetters {
         }
         let keys = client.keys;
         let (fields, stream) = match to {
-            ReplayTo::EveryConsumerOfTheTopic => {
+            ReplayTo::AllConsumers => {
                 let stream = keys.stream(client.topic, letter.partition, true);
                 (fields(letter), stream)
             }
@@ -169,12 +169,10 @@ impl DeadLetters {
             b'g' => Ok(ReplayResult::NotFound),
             b'n' => {
                 let message = match to {
-                    ReplayTo::EveryConsumerOfTheTopic => {
-                        "the partition has no stream under this key"
-                    }
+                    ReplayTo::AllConsumers => "the partition has no stream under this key",
                     ReplayTo::ThisConsumer => {
                         "the consumer is not a work queue and has no retry stream; use \
-                         `ReplayTo::EveryConsumerOfTheTopic` to replay to all consumers"
+                         `ReplayTo::AllConsumers` to replay to all consumers"
                     }
                 };
                 Err(Error::config(message).with_key(&*stream))

@@ -85,7 +85,7 @@ impl Admin {
 /// let reset = streams.admin().reset("orders", "billing", ResetTo::Start).partition(3);
 /// let preview = reset.preview()?;
 /// println!("{preview}");
-/// if !preview.any_trimmed_away() {
+/// if !preview.any_target_trimmed() {
 ///     reset.apply()?;
 /// }
 /// # Ok(()) }
@@ -401,7 +401,8 @@ impl Reset {
             oldest: stream.first,
             newest: stream.newest,
             length: stream.length(),
-            trimmed_away: stream.first.is_some_and(|id| target < id.before()) && stream.removed > 0,
+            target_trimmed: stream.first.is_some_and(|id| target < id.before())
+                && stream.removed > 0,
             pending: reset.pending,
             owner: reset.owner,
         })

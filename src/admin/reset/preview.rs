@@ -45,7 +45,7 @@ pub struct PartitionPreview {
     pub length: u64,
     /// Whether entries after the target may be missing: the target precedes the oldest entry, and
     /// entries were trimmed or deleted.
-    pub trimmed_away: bool,
+    pub target_trimmed: bool,
     /// The number of pending entries, for a consumer group. If nonzero, the reset requires
     /// [`Reset::pending`](crate::admin::reset::Reset::pending).
     pub pending: Option<u64>,
@@ -89,8 +89,8 @@ impl ResetPreview {
     }
 
     /// Returns `true` if entries after the target may be missing in any partition.
-    pub fn any_trimmed_away(&self) -> bool {
-        self.partitions.iter().any(|p| p.trimmed_away)
+    pub fn any_target_trimmed(&self) -> bool {
+        self.partitions.iter().any(|p| p.target_trimmed)
     }
 
     fn total(&self, direction: ResetDirection) -> u64 {
@@ -144,7 +144,7 @@ impl fmt::Display for PartitionPreview {
         if let Some(pending) = self.pending {
             write!(f, "  pending {pending}")?;
         }
-        if self.trimmed_away {
+        if self.target_trimmed {
             f.write_str("  (target precedes the oldest entry; earlier entries were trimmed)")?;
         }
         Ok(())
@@ -170,7 +170,7 @@ mod tests {
             oldest: Some(id(40)),
             newest: Some(id(90)),
             length: 400_000,
-            trimmed_away: true,
+            target_trimmed: true,
             pending: None,
             owner: Some("1b3a|svc-0".into()),
         };
@@ -181,7 +181,7 @@ mod tests {
             direction: ResetDirection::from_to(StreamId::MIN, id(30)),
             entries: 2,
             exact: true,
-            trimmed_away: false,
+            target_trimmed: false,
             owner: None,
             ..first.clone()
         };
@@ -213,7 +213,7 @@ mod tests {
         );
         assert_eq!(preview.total_to_reprocess(), 250_000);
         assert_eq!(
-            (preview.total_to_skip(), preview.any_trimmed_away()),
+            (preview.total_to_skip(), preview.any_target_trimmed()),
             (2, true)
         );
     }

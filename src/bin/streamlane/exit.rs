@@ -17,7 +17,7 @@ Exit status:
 const FLAGS: &[(&str, &str)] = &[
     ("`PendingPolicy::Keep`", "--pending keep"),
     ("`PendingPolicy::Drop`", "--pending drop"),
-    ("`ReplayTo::EveryConsumerOfTheTopic`", "--to everyone"),
+    ("`ReplayTo::AllConsumers`", "--to everyone"),
     ("`force`", "--force"),
     ("or force the change", "or pass --force"),
     ("or force it", "or pass --force"),

@@ -57,7 +57,7 @@ fn main() -> support::Result {
         dead_letters.count(),
         Ok(1)
     )));
-    let failed = &dead_letters.page(None, 1)?.letters[0];
+    let failed = &dead_letters.page(None, 1)?.entries[0];
     println!("dead letter {}: {}", failed.id, failed.error);
 
     MAILBOX_FULL.store(false, Ordering::SeqCst);

@@ -58,7 +58,7 @@ fn with_dead_letters(server: &PrivateServer, topic: &str, letters: usize) -> Adm
     let first = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let fields = first.items()[0].items()[1].items();
     let fields: Vec<_> = fields.iter().map(testing::Reply::text).collect();
-    for _ in 1..letters {
+    for _ in 1..entries {
         let more = ["XADD", &key, "*"].map(String::from);
         server.command(&[&more[..], &fields].concat()).unwrap();
     }
@@ -70,7 +70,7 @@ fn dead_letter_replay_and_delete_stop_when_cancelled() {
     let server = server();
     let admin = with_dead_letters(&server, "off-letters", 1200);
     let progress = ProgressLog::default();
-    let all = ReplayTo::EveryConsumerOfTheTopic;
+    let all = ReplayTo::AllConsumers;
     for (round, replayed, before) in [(1, 3, 0), (2, 2, 3)] {
         let letters = progress.cancelling_at(&admin, before + replayed);
         let letters = letters.dead_letters("off-letters", "c");

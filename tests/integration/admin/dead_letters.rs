@@ -67,8 +67,8 @@ fn by_pages(letters: &DeadLetters, page_size: usize) -> Vec<DeadLetter> {
     let (mut all, mut from) = (Vec::new(), None);
     loop {
         let page = letters.page(from, page_size).unwrap();
-        assert!(page.letters.len() <= page_size);
-        all.extend(page.letters);
+        assert!(page.entries.len() <= page_size);
+        all.extend(page.entries);
         from = page.next;
         if from.is_none() {
             return all;
@@ -116,9 +116,9 @@ fn dead_letters_are_paginated_and_filtered() {
     assert_eq!(since.len() + until.len(), 200 + same);
     assert!(since.iter().all(|l| l.id.ms() >= middle.id.ms()) && since.contains(middle));
     assert!(until.iter().all(|l| l.id.ms() <= middle.id.ms()) && until.contains(middle));
-    let shown = all.clone().partition(9).show(middle.id).unwrap();
+    let shown = all.clone().partition(9).get(middle.id).unwrap();
     assert_eq!(shown.as_ref(), Some(middle), "show ignores filters");
-    assert_eq!(all.show(StreamId::new(1, 1)).unwrap(), None);
+    assert_eq!(all.get(StreamId::new(1, 1)).unwrap(), None);
     let line = middle.to_string();
     for part in [
         middle.id.to_string(),
@@ -148,7 +148,7 @@ fn dead_letters_are_deleted_by_id_or_filter() {
     let two = [listed[0].id, listed[7].id];
     assert_eq!(all.delete(&two).unwrap(), 2);
     assert_eq!(all.delete(&two).unwrap(), 0);
-    assert_eq!(all.show(two[0]).unwrap(), None);
+    assert_eq!(all.get(two[0]).unwrap(), None);
     let handler = all.clone().reason(DeadLetterReason::Handler);
     let n = handler.count().unwrap();
     assert_eq!(handler.delete_all().unwrap(), n);
@@ -162,7 +162,7 @@ fn dead_letters_are_deleted_by_id_or_filter() {
     // One metadata field per partition remains.
     let meta_fields = server.command(&["HLEN", "re:d:{deletes}:c:meta"]).unwrap();
     assert_eq!(meta_fields.int(), Some(2));
-    assert!(all.page(None, 10).unwrap().letters.is_empty());
+    assert!(all.page(None, 10).unwrap().entries.is_empty());
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn replay_keeps_partition_and_original_id() {
     let ReplayResult::Replayed(new) = all.replay(letter.id, TO_ALL).unwrap() else {
         panic!("expected Replayed");
     };
-    let shown = all.show(letter.id).unwrap().unwrap();
+    let shown = all.get(letter.id).unwrap().unwrap();
     let replayed = shown.replayed.unwrap();
     assert_eq!(replayed.id, new);
     assert_eq!(replayed.at.max(new.timestamp()), replayed.at);

@@ -111,16 +111,16 @@ fn inspect(admin: &Admin) {
     let letters = admin.dead_letters("million", "o");
     assert_eq!(letters.count().unwrap(), DEAD_LETTERS + 1);
     let page = letters.page(None, 1000).unwrap();
-    assert!(page.letters.len() == 1000 && page.next.is_some());
-    for letter in &page.letters[..100] {
-        let to = ReplayTo::EveryConsumerOfTheTopic;
+    assert!(page.entries.len() == 1000 && page.next.is_some());
+    for letter in &page.entries[..100] {
+        let to = ReplayTo::AllConsumers;
         let replay = letters.replay(letter.id, to).unwrap();
         assert!(matches!(
             replay,
             ReplayResult::Replayed(_) | ReplayResult::AlreadyReplayed(_)
         ));
     }
-    let late = page.letters[0].id.timestamp() + Duration::from_secs(80);
+    let late = page.entries[0].id.timestamp() + Duration::from_secs(80);
     let others = letters.since(late).partition(1);
     assert_eq!(
         others.count().unwrap(),

@@ -97,7 +97,7 @@ fn reset_to_date_previews_and_replays_entries() {
     assert_eq!(p.target, id(30).before());
     assert_eq!((p.entries, p.exact, p.length), (30, true, 60));
     assert_eq!((p.oldest, p.newest), (Some(id(0)), Some(id(59))));
-    assert!(!preview.any_trimmed_away() && p.owner.is_none());
+    assert!(!preview.any_target_trimmed() && p.owner.is_none());
     assert_eq!(preview.total_to_reprocess(), 30);
     assert_eq!(preview.total_to_skip(), 0);
     let text = preview.to_string();
@@ -234,7 +234,7 @@ fn preview_reports_trimmed_entries() {
     let admin = streams.admin();
     let preview = |to| admin.reset("trimmed", "c", to).preview().unwrap();
     assert!(
-        !preview(ResetTo::Start).any_trimmed_away(),
+        !preview(ResetTo::Start).any_target_trimmed(),
         "nothing is trimmed yet"
     );
     server
@@ -242,15 +242,15 @@ fn preview_reports_trimmed_entries() {
         .unwrap();
     let older = preview(ResetTo::Date(timestamp(5)));
     let p = single_partition(&older);
-    assert!(p.trimmed_away && p.oldest == Some(id(30)) && p.entries == 10);
+    assert!(p.target_trimmed && p.oldest == Some(id(30)) && p.entries == 10);
     assert!(older.to_string().contains("were trimmed"), "{older}");
-    assert!(preview(ResetTo::Start).any_trimmed_away());
+    assert!(preview(ResetTo::Start).any_target_trimmed());
     for inside in [
         ResetTo::Date(timestamp(30)),
         ResetTo::Id(id(35)),
         ResetTo::End,
     ] {
-        assert!(!preview(inside).any_trimmed_away(), "{inside:?}");
+        assert!(!preview(inside).any_target_trimmed(), "{inside:?}");
     }
 }
 

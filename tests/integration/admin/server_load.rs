@@ -37,9 +37,7 @@ fn admin_operations_do_not_scan_keyspace() {
     run_command(&server, &["CONFIG", "RESETSTAT"]);
     let (admin, all) = (streams.admin(), dead_letter_admin(&streams, "no-key-scan"));
     all.replay(dead[0].id, ReplayTo::ThisConsumer).unwrap();
-    let replayed = all
-        .replay_all(ReplayTo::EveryConsumerOfTheTopic, 1000)
-        .unwrap();
+    let replayed = all.replay_all(ReplayTo::AllConsumers, 1000).unwrap();
     assert_eq!((replayed.replayed, replayed.already_replayed), (2, 1));
     assert_eq!(all.delete_all().unwrap(), 3);
     admin.ownership("no-key-scan", "c").unwrap();
@@ -121,9 +119,9 @@ fn reading_dead_letters_does_not_modify_them() {
     let stored = || run_command(&server, &["XINFO", "STREAM", "re:d:{peek-dlq}:c", "FULL"]);
     let (before, all) = (stored(), dead_letter_admin(&streams, "peek-dlq"));
     for _ in 0..3 {
-        assert_eq!(all.page(None, 100).unwrap().letters, first);
-        assert_eq!(all.page(Some(first[1].id), 1).unwrap().letters, first[1..2]);
-        assert_eq!(all.show(first[2].id).unwrap().as_ref(), Some(&first[2]));
+        assert_eq!(all.page(None, 100).unwrap().entries, first);
+        assert_eq!(all.page(Some(first[1].id), 1).unwrap().entries, first[1..2]);
+        assert_eq!(all.get(first[2].id).unwrap().as_ref(), Some(&first[2]));
     }
     // This also holds if one of them is corrupt.
     run_command(&server, &["XADD", "re:d:{peek-dlq}:c", "*", "no", "letter"]);

@@ -62,7 +62,11 @@ fn redelivered_message_is_forwarded_once() {
                 .name("c")
                 .shared(move |m: &Message<'_>| -> HandlerResult {
                     let out = [Record::new("Ship", m.body()).key("k")];
-                    seen.push((m.id(), to.forward(&SourcePosition::of(m), &out).or_block()?));
+                    seen.push((
+                        m.id(),
+                        to.forward(&SourcePosition::from_message(m), &out)
+                            .or_block()?,
+                    ));
                     Ok(())
                 });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();

@@ -287,7 +287,7 @@ fn dead_letters(peaks: &mut Peaks) {
     let _short_retention = dead_lettering("d", ms(1000));
     dead_lettering("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
     let dead_letters = streams.admin().dead_letters(topic, "c");
-    let all = dead_letters.page(None, 10).unwrap().letters;
+    let all = dead_letters.page(None, 10).unwrap().entries;
     assert_eq!(all.len(), 2);
     // Approximate trimming removes whole nodes of 100 entries.
     publish_to(&streams, "m-many", 0, &["park"; 250]);
@@ -298,7 +298,7 @@ fn dead_letters(peaks: &mut Peaks) {
     let many = many.shared(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
     for letter in &all {
-        let to = ReplayTo::EveryConsumerOfTheTopic;
+        let to = ReplayTo::AllConsumers;
         dead_letters.replay(letter.id, to).unwrap();
     }
     dead_letters.delete(&[all[0].id]).unwrap();

@@ -642,7 +642,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     let (server, streams, bodies) = with_dead_letters("letters");
     let all = streams.admin().dead_letters("letters", "c");
     for letter in read_dead_letters(&streams, "letters").iter().zip(&bodies) {
-        let (letter, body) = (all.show(letter.0.id).unwrap().unwrap(), letter.1);
+        let (letter, body) = (all.get(letter.0.id).unwrap().unwrap(), letter.1);
         assert!(letter.body() == Some(body.as_bytes()), "{letter}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
         let names: Vec<_> = letter.fields.iter().map(|(n, _)| &n[..]).collect();
@@ -684,7 +684,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         "{ttls:?}"
     );
     // A replay to a missing stream fails without leaving a payload.
-    let lost = all.page(None, 1).unwrap().letters.remove(0);
+    let lost = all.page(None, 1).unwrap().entries.remove(0);
     server
         .command(&["RENAME", "re:s:{letters}:0", "away"])
         .unwrap();

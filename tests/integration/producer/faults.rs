@@ -201,7 +201,11 @@ fn health_is_degraded_while_publishes_are_rejected() {
                     ..TestMessage::default()
                 })
                 .unwrap_err();
-                assert_eq!(streams.health().rule, Rule::Healthy, "{way}, {fault}, {when}");
+                assert_eq!(
+                    streams.health().rule,
+                    Rule::Healthy,
+                    "{way}, {fault}, {when}"
+                );
             }
         }
     }

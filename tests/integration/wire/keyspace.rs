@@ -178,7 +178,7 @@ fn use_everything(server: &PrivateServer) {
         wait_until("dead letters", || letters.count().unwrap() >= n);
     }
     let letters = streams.admin().dead_letters("used", "queue");
-    let id = letters.page(None, 1).unwrap().letters[0].id;
+    let id = letters.page(None, 1).unwrap().entries[0].id;
     let replayed = letters.replay(id, ReplayTo::ThisConsumer).unwrap();
     assert!(
         matches!(replayed, ReplayResult::Replayed(_)),

@@ -292,11 +292,11 @@ impl List {
         let mut found = Vec::new();
         loop {
             let page = query.page(from, left.min(PAGE_LEN))?;
-            left -= page.letters.len().min(left);
-            for letter in &page.letters {
+            left -= page.entries.len().min(left);
+            for letter in &page.entries {
                 out.object(&to_json(letter))?;
             }
-            found.extend(page.letters.iter().map(row));
+            found.extend(page.entries.iter().map(row));
             from = page.next;
             if left == 0 || from.is_none() {
                 break;
@@ -318,7 +318,7 @@ impl List {
 
 impl Show {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let Some(letter) = self.source.query(admin, global).show(self.id)? else {
+        let Some(letter) = self.source.query(admin, global).get(self.id)? else {
             report_not_found(self.id);
             return Ok(Exit::CheckFailed);
         };
@@ -338,10 +338,7 @@ impl ReplayArgs {
             query = query.allow_missing_payload();
         }
         let (to, recipients) = match self.to {
-            Recipient::Everyone => (
-                ReplayTo::EveryConsumerOfTheTopic,
-                "to every consumer of the topic",
-            ),
+            Recipient::Everyone => (ReplayTo::AllConsumers, "to every consumer of the topic"),
             Recipient::Consumer => (ReplayTo::ThisConsumer, "to this consumer only"),
         };
         let ConsumerArgs { topic, consumer } = &self.selection.source;
@@ -435,7 +432,7 @@ impl Delete {
             0
         };
         for id in &self.selection.ids {
-            count += u64::from(query.show(*id)?.is_some_and(|l| l.replayed.is_none()));
+            count += u64::from(query.get(*id)?.is_some_and(|l| l.replayed.is_none()));
         }
         if count == 0 {
             return Ok(());

@@ -102,7 +102,7 @@ fn to_json(p: &PartitionPreview, applied: bool) -> Value {
         "first": json::id(p.oldest),
         "tail": json::id(p.newest),
         "length": p.length,
-        "trimmed_away": p.trimmed_away,
+        "trimmed_away": p.target_trimmed,
         "pending": p.pending,
         "owner": p.owner,
         "applied": applied,

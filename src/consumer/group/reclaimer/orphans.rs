@@ -256,7 +256,7 @@ impl OrphanClaimer {
         let bug = client
             .connection()?
             .server_version()
-            .and_then(KnownServerBug::of);
+            .and_then(KnownServerBug::for_version);
         if bug.is_some_and(|t| t.no_autoclaim) {
             return Ok(());
         }

@@ -83,7 +83,7 @@ fn failed_message_is_retried_then_dead_lettered() {
         .dead_letters("retried", "c")
         .page(None, 10)
         .unwrap();
-    let letter = &page.letters[0];
+    let letter = &page.entries[0];
     assert_eq!((letter.attempts, letter.deliveries), (2, 3));
     assert_eq!(letter.first_id, of_1[0].2);
     assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
@@ -142,7 +142,7 @@ fn forwarder_rejects_queue_messages() {
             let out = [Record::new("T", m.body())];
             errors.push(
                 forwarder
-                    .forward(&SourcePosition::of(m), &out)
+                    .forward(&SourcePosition::from_message(m), &out)
                     .unwrap_err()
                     .to_string(),
             );

@@ -149,7 +149,7 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
             .dead_letters("many-fields", "c")
             .page(None, 10)
             .unwrap()
-            .letters
+            .entries
     };
     wait_until("the dead letter", || letters().len() == 1);
     assert_eq!(

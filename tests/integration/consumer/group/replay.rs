@@ -37,8 +37,7 @@ fn large_body_reaches_every_group_and_replay() {
     let d = d.start().unwrap();
     let all = dead_letter_admin(&streams, "large-body");
     late.wait_for(2);
-    all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
-        .unwrap();
+    all.replay(letter.id, ReplayTo::AllConsumers).unwrap();
     let calls = late.wait_for(3);
     assert_eq!(bodies(&calls), [large(0), large(1), large(1)]);
     d.stop();
@@ -90,8 +89,7 @@ fn replay_keeps_key_and_headers() {
     let letter = wait_for_dead_letters(&streams, "replay-fields", 1).remove(0);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "replay-fields");
-    all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
-        .unwrap();
+    all.replay(letter.id, ReplayTo::AllConsumers).unwrap();
     let received = received.wait_for(2);
     let texts = ["k", "T", "c-1", trace].map(str::to_owned);
     assert_eq!(received[0], (texts.clone(), Some(b"v".to_vec()), None));
@@ -130,16 +128,14 @@ fn failed_replay_writes_nothing() {
     {
         let before = keys();
         run_command(&server, &["CONFIG", "SET", config, refuses]);
-        for to in [ReplayTo::ThisConsumer, ReplayTo::EveryConsumerOfTheTopic] {
+        for to in [ReplayTo::ThisConsumer, ReplayTo::AllConsumers] {
             let e = all.replay(letter.id, to).unwrap_err();
             assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
         }
         run_command(&server, &["CONFIG", "SET", config, allows]);
         assert_eq!(keys(), before, "{config}");
     }
-    let done = all
-        .replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
-        .unwrap();
+    let done = all.replay(letter.id, ReplayTo::AllConsumers).unwrap();
     assert!(matches!(done, ReplayResult::Replayed(_)), "{done:?}");
     assert_eq!(stream_len(&server, "replay-atomic", 0), 2);
 }
@@ -161,8 +157,7 @@ fn dead_letter_is_replayed_to_original_partition() {
         (2, 1)
     );
     let all = dead_letter_admin(&streams, "same-partition");
-    all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
-        .unwrap();
+    all.replay(letter.id, ReplayTo::AllConsumers).unwrap();
     assert_eq!(stream_len(&server, "same-partition", 2), 2);
     let calls = seen.wait_for(3);
     assert!(calls.iter().all(|call| call.partition == 2), "{calls:?}");
@@ -245,7 +240,7 @@ fn retry_or_replay_creates_one_copy() {
     );
     assert_eq!(stream_len(&server, "one-copy", 0), 2);
     let all = dead_letter_admin(&streams, "one-copy");
-    let to_all = ReplayTo::EveryConsumerOfTheTopic;
+    let to_all = ReplayTo::AllConsumers;
     assert!(matches!(
         all.replay(letter.id, to_all),
         Ok(ReplayResult::Replayed(_))

@@ -74,7 +74,7 @@ fn version(facts: &ServerFacts) -> Finding {
             .with_fix("upgrade to Redis 7.0 or later, or to Valkey");
     }
     if family == Family::Redis
-        && let Some(bug) = KnownServerBug::of(text)
+        && let Some(bug) = KnownServerBug::for_version(text)
     {
         let message = format!("{name} {text}: {}; {}", bug.description, bug.workaround);
         let fix = format!("upgrade to {} or later", bug.fixed_in);
