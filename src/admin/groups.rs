@@ -1,4 +1,6 @@
 //! Lists pending entries and describes consumer groups.
+//!
+//! Only queue consumers have a group. Start with [`Admin::group`] or [`Admin::pending`].
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, time::Duration};
 

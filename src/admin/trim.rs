@@ -1,4 +1,7 @@
 //! Trims a topic on request.
+//!
+//! [`Admin::trim`] trims to a given length or age. [`Admin::trim_now`] applies the retention limits
+//! of the topic.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 

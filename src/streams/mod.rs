@@ -1,7 +1,7 @@
 //! [`Streams`], the entry point of the library.
-//!
-//! This file creates publishers and consumers. `status` has the health and metrics accessors,
-//! `tracing` installs trace hooks, and `http_routes` serves the HTTP endpoint.
+
+// This file creates publishers and consumers. `status` has the health and metrics accessors,
+// `tracing` installs trace hooks, and `http_routes` serves the HTTP endpoint.
 
 #[cfg(feature = "http")]
 mod http_routes;
@@ -56,7 +56,7 @@ use crate::{
 ///
 /// # Fork
 ///
-/// After `fork`, open a new `Streams` in the child. Inherited handles fail with [`ErrorKind::Stopped`], and
+/// After `fork`, open a new `Streams` in the child. Inherited handles fail with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped), and
 /// dropping them does not affect the parent.
 #[derive(Clone)]
 pub struct Streams {

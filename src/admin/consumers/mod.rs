@@ -1,4 +1,6 @@
 //! Lists and deletes the consumers of a topic, and reports their progress.
+//!
+//! Start with [`Admin::consumers`], [`Admin::progress`] or [`Admin::delete_consumer`].
 
 mod delete;
 mod ownership;

@@ -1,4 +1,6 @@
 //! Lists, deletes and replays dead letters.
+//!
+//! [`Admin::dead_letters`] returns a [`DeadLetters`] handle for one consumer.
 
 mod replay;
 

@@ -1,4 +1,7 @@
 //! Reads and tails the entries of a topic without a consumer.
+//!
+//! Use [`Admin::entry`] for one entry, [`Admin::entries`] to page through a partition, and
+//! [`Admin::tail`] to follow new entries.
 
 mod payload_fetch;
 mod payloads;

@@ -1,4 +1,7 @@
 //! Moves the positions of a consumer, to reprocess or skip messages.
+//!
+//! [`Admin::reset`] returns a [`Reset`] builder. Call [`Reset::preview`] to see its effect before
+//! you apply it.
 
 mod group;
 mod preview;

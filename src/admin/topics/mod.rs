@@ -1,4 +1,7 @@
 //! Lists, describes, creates, grows, alters and deletes topics.
+//!
+//! Start with [`Admin::topics`] or [`Admin::describe`]. [`Admin::alter`] and [`Admin::delete`]
+//! return builders with a preview.
 
 mod alter;
 mod delete;
