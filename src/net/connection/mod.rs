@@ -199,21 +199,6 @@ impl Connection {
         redis::from_redis_value(result).map_err(|e| self.protocol_error(cmd, e.to_string()))
     }
 
-    /// Like [`Self::query`], for a reply of exactly `n` optional values.
-    pub(crate) fn query_fields(
-        &mut self,
-        cmd: &Cmd,
-        n: usize,
-        timeout: Duration,
-    ) -> Result<Vec<Option<Vec<u8>>>> {
-        let values: Vec<_> = self.query(cmd, timeout)?;
-        if values.len() == n {
-            return Ok(values);
-        }
-        let description = format!("{} values for {n} fields", values.len());
-        Err(self.protocol_error(cmd, description))
-    }
-
     #[cold]
     pub(crate) fn protocol_error(&self, cmd: &Cmd, description: String) -> Error {
         let e = Error::new(ErrorKind::Protocol, "call", description);
