@@ -58,7 +58,7 @@ fn with_dead_letters(server: &PrivateServer, topic: &str, letters: usize) -> Adm
     let first = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let fields = first.items()[0].items()[1].items();
     let fields: Vec<_> = fields.iter().map(testing::Reply::text).collect();
-    for _ in 1..entries {
+    for _ in 1..letters {
         let more = ["XADD", &key, "*"].map(String::from);
         server.command(&[&more[..], &fields].concat()).unwrap();
     }
