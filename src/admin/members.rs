@@ -38,7 +38,10 @@ impl Leases {
         ))?;
         let (expiries, mut leases) = (BTreeMap::from_iter(expiries), Self::default());
         for (field, value) in fields {
-            if expiries.get(&field).is_some_and(|end| *end as u64 <= now) {
+            if expiries
+                .get(&field)
+                .is_some_and(|end| *end as i64 <= now.cast_signed())
+            {
                 continue;
             }
             leases.exist = true;
