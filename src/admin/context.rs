@@ -68,6 +68,6 @@ impl AdminContext {
 
     pub(super) fn connect_to(&self, target: &Target, deadline: Deadline) -> Result<Connection> {
         let timeout = deadline.remaining().min(self.settings.connect_timeout);
-        Connection::dial(target, &self.client_name, None, timeout)
+        target.connect(&self.client_name, None, timeout)
     }
 }

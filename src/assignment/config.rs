@@ -42,8 +42,9 @@ impl AssignmentConfig {
         stop: &Arc<Interrupt>,
         timeout: Duration,
     ) -> Result<(Connection, bool)> {
-        let mut connection =
-            Connection::dial(&self.target, &self.client_name, Some(stop), timeout)?;
+        let mut connection = self
+            .target
+            .connect(&self.client_name, Some(stop), timeout)?;
         let probe = commands::hpttl(&self.owners_key, PRESENCE);
         let has_field_ttl = match connection.call(&probe, timeout) {
             Ok(_) => true,

@@ -39,7 +39,7 @@ mod tests {
     fn lock_is_exclusive_until_its_holder_releases_it() {
         let (server, minute) = (PrivateServer::start().unwrap(), Duration::from_mins(1));
         let target = Target::parse(&server.url()).unwrap();
-        let c = &mut Connection::dial(&target, "test", None, minute).unwrap();
+        let c = &mut target.connect("test", None, minute).unwrap();
         let holds = |c: &mut _, token| acquire("lock", token, minute).run(c, minute).unwrap();
         assert_eq!(["a", "a", "b"].map(|t| holds(c, t)), [true, true, false]);
         let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();

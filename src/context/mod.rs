@@ -156,12 +156,7 @@ impl Context {
         timeout: Duration,
     ) -> Result<Connection> {
         let name = client_name(&[role, &self.pod]);
-        Connection::dial(
-            target,
-            &name,
-            None,
-            timeout.min(self.settings.connect_timeout),
-        )
+        target.connect(&name, None, timeout.min(self.settings.connect_timeout))
     }
 
     /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready.

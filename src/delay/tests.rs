@@ -28,7 +28,7 @@ fn fixture() -> Fixture {
 
 fn fixture_with(server: PrivateServer) -> Fixture {
     let target = Target::parse(&server.url()).unwrap();
-    let connection = Connection::dial(&target, "test", None, LONG).unwrap();
+    let connection = target.connect("test", None, LONG).unwrap();
     Fixture { server, connection }
 }
 
@@ -391,7 +391,7 @@ fn items_stay_queued_without_xadd_permission() {
     let path = w.server.socket_path();
     let target = Target::parse(&format!("unix://poor:x@{}", path.display())).unwrap();
 
-    let connection = Connection::dial(&target, "test", None, LONG).unwrap();
+    let connection = target.connect("test", None, LONG).unwrap();
     let mut w = Fixture { connection, ..w };
     let refused = match w.run(1, None) {
         Ok(moved) => {

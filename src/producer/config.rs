@@ -214,7 +214,7 @@ pub(crate) fn dial(
 ) -> Result<Connection> {
     loop {
         let wait = deadline.remaining().min(connect_timeout);
-        match Connection::dial(target, client_name, interrupt, wait) {
+        match target.connect(client_name, interrupt, wait) {
             Err(e) if e.is_retryable() && !deadline.remaining().is_zero() => {}
             done => return done,
         }

@@ -65,7 +65,7 @@ impl TopicRegistry {
                 Some(_) => OUTAGE_CONNECT_TIMEOUT.min(deadline.remaining()),
                 None => deadline.remaining() / TIMEOUT_DIVISOR,
             };
-            let connection = Connection::dial(&self.server, &self.client_name, None, timeout);
+            let connection = self.server.connect(&self.client_name, None, timeout);
             connection.and_then(|mut c| c.call(&cmd, deadline.remaining() / TIMEOUT_DIVISOR))
         };
         let e = match result {

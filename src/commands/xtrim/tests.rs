@@ -13,7 +13,7 @@ struct Fixture {
 /// Fills stream `s` with `n` entries, starting at ID 1-0.
 fn fixture(server: PrivateServer, n: u64) -> Fixture {
     let target = Target::parse(&server.url()).unwrap();
-    let connection = Connection::dial(&target, "test", None, LONG).unwrap();
+    let connection = target.connect("test", None, LONG).unwrap();
     for i in 1..=n {
         server
             .command(&["XADD", "s", &format!("{i}-0"), "b", "x"])

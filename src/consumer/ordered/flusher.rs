@@ -313,7 +313,7 @@ impl Flusher {
 
     fn dial(&self) -> Result<Connection> {
         let (name, interrupt) = (&self.client_name, Some(&self.interrupt));
-        Connection::dial(&self.target, name, interrupt, self.timeout)
+        self.target.connect(name, interrupt, self.timeout)
     }
 
     /// Logs a failed commit. The positions stay in the table for the next flush.

@@ -153,18 +153,6 @@ impl Target {
     }
 }
 
-impl Connection {
-    /// Same as [`Target::connect`].
-    pub(crate) fn dial(
-        target: &Target,
-        name: &str,
-        interrupt: Option<&Arc<Interrupt>>,
-        timeout: Duration,
-    ) -> Result<Self> {
-        target.connect(name, interrupt, timeout)
-    }
-}
-
 /// Returns whether the error is a redirect or temporary cluster error, and the command was not
 /// executed.
 pub(crate) fn is_redirect(e: &Error) -> bool {

@@ -75,7 +75,7 @@ impl Client {
     pub(super) fn connection(&mut self) -> Result<&mut Connection> {
         let (interrupt, timeout) = (Some(&self.interrupt), self.group.timeout);
         self.connection
-            .get_or_connect(|| Connection::dial(&self.target, &self.name, interrupt, timeout))
+            .get_or_connect(|| self.target.connect(&self.name, interrupt, timeout))
     }
 
     pub(super) fn disconnect(&mut self) {

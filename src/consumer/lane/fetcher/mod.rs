@@ -261,12 +261,9 @@ impl Fetcher {
 
     pub(crate) fn connect(&mut self) -> Result<()> {
         let timeout = self.config.connect_timeout;
-        let c = Connection::dial(
-            &self.target,
-            &self.client_name,
-            Some(&self.interrupt),
-            timeout,
-        )?;
+        let c = self
+            .target
+            .connect(&self.client_name, Some(&self.interrupt), timeout)?;
         self.connection = Some(c);
         Ok(())
     }
@@ -304,7 +301,7 @@ impl Fetcher {
 
     /// Opens a separate connection that the lane's signals do not interrupt.
     pub(crate) fn dial_separate(&self, timeout: Duration) -> Result<Connection> {
-        Connection::dial(&self.target, &self.client_name, None, timeout)
+        self.target.connect(&self.client_name, None, timeout)
     }
 
     /// Limits `COUNT` for all following reads.

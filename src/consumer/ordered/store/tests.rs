@@ -23,7 +23,7 @@ impl Fixture {
     fn new() -> Self {
         let server = PrivateServer::start().unwrap();
         let target = Target::parse(&server.url()).unwrap();
-        let connection = Connection::dial(&target, "store", None, LONG).unwrap();
+        let connection = target.connect("store", None, LONG).unwrap();
         let store = PositionStore::new(&Keys::default(), "t", "c", InstanceId::derive("me"));
         Self {
             server,
@@ -607,7 +607,7 @@ fn concurrent_start_is_not_mistaken_for_lost_position() {
     })
     .unwrap();
     let target = Target::parse(&stub.url()).unwrap();
-    let mut connection = Connection::dial(&target, "store", None, LONG).unwrap();
+    let mut connection = target.connect("store", None, LONG).unwrap();
     let store = PositionStore::new(&Keys::default(), "t", "c", InstanceId::derive("me"));
     let LoadedPositions { positions, .. } = store.load(&mut connection, 0..1, LONG).unwrap();
     let began = CommittedPosition {
