@@ -60,7 +60,9 @@ pub(crate) fn create_groups(
     let known = known_partitions(group, connection)?;
     // An earlier run of this consumer in this process already reported its losses.
     let lanes = (0..streams.len() as u32).chain([RETRIES]);
-    let fields = Vec::from_iter(lanes.map(|lane| missed_field(lane, &group.member.name)));
+    let fields: Vec<_> = lanes
+        .map(|lane| missed_field(lane, &group.member.name))
+        .collect();
     commands::hdel(&group.keys.meta, fields).run(connection, group.timeout)?;
     let all = (0..).zip(streams.iter().map(|s| &**s));
     for (lane, stream) in all.chain([(RETRIES, group.keys.retries.as_bytes())]) {
