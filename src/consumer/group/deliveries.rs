@@ -187,7 +187,7 @@ impl Deliveries {
     }
 
     /// Loads the delivery counts of the next pending entries and limits the read to isolate suspected poison messages.
-    /// Then cancels out the increment that the read will cause.
+    /// Then cancels out the increment that the read will cause. Ends the reread if no entries remain.
     pub(super) fn prepare_reread(
         &mut self,
         fetcher: &mut Fetcher,
@@ -201,13 +201,18 @@ impl Deliveries {
         let pending =
             commands::xpending(control.key(), &member.group, range, max, Some(&member.name))
                 .run(fetcher.connection("list pending entries")?, read.slack)?;
+        // Read no more than these entries: the reclaimer may claim others meanwhile, whose counts are unknown.
+        if pending.is_empty() {
+            fetcher.end_reread();
+            return Ok(());
+        }
         // The count is 0 if it was decremented for a read that Redis never ran.
         let clamp = |n: u64| u32::try_from(n.max(1)).unwrap_or(u32::MAX);
         let counts = pending.iter().map(|e| (e.id, clamp(e.deliveries)));
         self.pending_counts = counts.collect();
         let (counts, threshold) = (&self.pending_counts, isolation_threshold(control.config()));
         let suspect = counts.iter().position(|(_, n)| *n >= threshold);
-        fetcher.set_max_count(suspect.map_or(u32::MAX, |index| index.max(1) as u32));
+        fetcher.set_max_count(suspect.unwrap_or(counts.len()).max(1) as u32);
 
         let next = counts.iter().take(fetcher.next_count() as usize);
         let counts: Vec<_> = next.map(|(id, n)| (*id, n - 1)).collect();

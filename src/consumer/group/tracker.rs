@@ -135,7 +135,12 @@ impl AckTracker {
             fetcher.reread_pending();
         }
         if fetcher.is_reading_pending() {
-            return self.deliveries.prepare_reread(fetcher, control);
+            self.deliveries.prepare_reread(fetcher, control)?;
+            if fetcher.is_reading_pending() {
+                return Ok(());
+            }
+            // More entries may have been claimed during the reread.
+            return self.prepare_read(fetcher, control);
         }
         fetcher.set_max_count(u32::MAX);
         Ok(())
@@ -248,6 +253,8 @@ impl AckTracker {
             self.deliveries.store_counts(c, control, &counts, false)
         });
         if let Err(e) = stored {
+            // A stop interrupts the request. Assume that the delivery still counts, so that `on_stop` uncounts it.
+            self.deliveries.change_redelivery(Redelivery::Counted);
             log::debug!("cannot update delivery counts: {e} ({control})");
             fetcher.disconnect_if_broken(&e);
         }

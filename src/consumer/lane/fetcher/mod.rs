@@ -295,6 +295,11 @@ impl Fetcher {
         self.cursor = StreamId::MIN;
     }
 
+    /// Continues with new entries.
+    pub(crate) fn end_reread(&mut self) {
+        self.reading_pending = false;
+    }
+
     pub(crate) fn is_reading_pending(&self) -> bool {
         self.reading_pending
     }

@@ -474,3 +474,32 @@ fn idle_entries_are_claimed_behind_1500_active_ones() {
     );
     assert_eq!(seen.len(), 2);
 }
+
+#[test]
+fn entry_claimed_during_reread_keeps_its_delivery_count() {
+    let topic = "claim-race";
+    let (server, _streams, _) = topic_with_messages(topic, 1);
+    let key = stream_key(topic, 0);
+    let mut ids = orphan(&server, &key, 1);
+    // Claim the entry just after the lane has listed its own pending entries.
+    let proxy = intercepting_proxy(&server, move |args, client| {
+        if !is_command(args, "XPENDING") || args[1] != key.as_bytes() {
+            return None;
+        }
+        let (member, id) = (String::from_utf8_lossy(args.get(6)?), ids.pop()?);
+        let reply = forward(client, args);
+        client
+            .command(&["XCLAIM", &key, "c", &member, "0", &id, "JUSTID"])
+            .unwrap();
+        Some(StubResponse::Reply(reply))
+    });
+    let (streams, seen) = (open(&proxy.url(), topic, 1), Seen::default());
+    let builder = worker(&streams, topic)
+        .claim_idle(SECOND)
+        .claim_interval(SHORT);
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| false))
+        .start()
+        .unwrap();
+    assert_eq!(seen.wait_for(1)[0].attempt, 2);
+}
