@@ -106,7 +106,7 @@ mod tests {
         let few: Vec<_> = texts.iter().map(|t| (*t, *t)).collect();
         let one: &[u8] = b"1";
         let many = vec![(one, one); 3000];
-        let largest = vec![(&b""[..], &all[..]); 33_000]; // requires a 32-bit array length
+        let largest = vec![(&b""[..], one); 33_000]; // requires a 32-bit array length
         for fields in [&few[..], &few[..6], &few[..7], &[], &many, &largest] {
             let bytes = item(3, Trim::Exact, fields);
             // Returns the length-prefixed strings, and whether repacking reproduces the item.

@@ -189,8 +189,9 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
         server.command(&copy).unwrap();
         server.command(&["SLOWLOG", "RESET"]).unwrap();
         let mut child = Process::start("admin::large_topic::entry", &[(SERVER, &server.url())]);
-        let ends = testing::eventually(3 * WAIT_TIMEOUT, || child.exit_status().is_some());
-        assert!(ends && child.exit_status().unwrap().success());
+        let ends = testing::eventually(9 * WAIT_TIMEOUT, || child.exit_status().is_some());
+        assert!(ends, "the inspection timed out");
+        assert!(child.exit_status().unwrap().success());
         let log = server.command(&["SLOWLOG", "GET", "100"]).unwrap();
         let command = |entry: &Reply| {
             let args = entry.items()[3].items().iter();

@@ -290,7 +290,7 @@ fn conflict_only_warns_during_grace_period() {
 #[test]
 fn same_pod_name_is_conflict_only_after_startup() {
     let server = server();
-    let hash = "re:o:{duplicate}:c";
+    let hash = "re:o:{double}:c";
     let old_epoch_value = |id: &str| format!("{id}|double-0#deadbeef");
     let id = join(&server, "double-0", "double", [0, 1]).id();
     let claim = |p: &str| {

@@ -100,37 +100,36 @@ fn drain_times_out_when_server_is_unresponsive() {
     });
 }
 
-/// Complete entries in a partially received reply count as progress.
+/// Complete entries in a partially received reply count as progress. Ordered only: a queue first needs a complete
+/// `XPENDING` reply within the read slack.
 #[test]
 fn slow_link_delivers_messages_from_partial_replies() {
-    for_modes("slow", ALL_MODES, |mode, topic| {
-        let server = server();
-        let relay = Relay::to(&server).unwrap();
-        let streams = open(&relay.url(), topic, 1);
-        let seen = Seen::default();
-        let consumer = streams
-            .consumer(topic)
-            .delivery(mode)
-            .name("c")
-            .read_slack(Duration::from_millis(300));
-        let consumer = recording(consumer, &seen).start().unwrap();
-        wait_until_running(&consumer);
-        consumer.pause();
-        let body = "x".repeat(300);
-        publish_to(&open(&server.url(), topic, 1), topic, 0, &[&*body; 40]);
-        wait_until("the lane to pause", || {
-            consumer.partitions()[0].state == LaneState::Paused
-        });
-        relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
-        consumer.resume();
-        // The relay slows down on a busy machine, so each message gets its own timeout.
-        for n in 1..=10 {
-            seen.wait_for(n);
-        }
-        relay.heal();
-        seen.wait_for(40);
-        assert_eq!(seen.len(), 40);
+    let topic = "slow-link";
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), topic, 1);
+    let seen = Seen::default();
+    let consumer = streams
+        .consumer(topic)
+        .name("c")
+        .read_slack(Duration::from_millis(300));
+    let consumer = recording(consumer, &seen).start().unwrap();
+    wait_until_running(&consumer);
+    consumer.pause();
+    let body = "x".repeat(300);
+    publish_to(&open(&server.url(), topic, 1), topic, 0, &[&*body; 40]);
+    wait_until("the lane to pause", || {
+        consumer.partitions()[0].state == LaneState::Paused
     });
+    relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
+    consumer.resume();
+    // The relay slows down on a busy machine, so each message gets its own timeout.
+    for n in 1..=10 {
+        seen.wait_for(n);
+    }
+    relay.heal();
+    seen.wait_for(40);
+    assert_eq!(seen.len(), 40);
 }
 
 #[test]

@@ -29,8 +29,13 @@ fn assert_rejected(e: &Error, class: ServerErrorKind, code: &str, retryable: boo
 fn assert_few_warnings(topic: &str, partitions: u32, at_most: usize) {
     for p in 0..partitions {
         let mut lines = warned(&format!("topic={topic} partition={p} "));
-        // Gap reports are not throttled.
-        lines.retain(|l| !l.contains("event=gap_detected") && !l.contains("event=unread_trimmed"));
+        // Reports of lost data are separate from the throttled read errors.
+        let losses = [
+            "event=gap_detected",
+            "event=unread_trimmed",
+            "event=group_lost",
+        ];
+        lines.retain(|l| !losses.iter().any(|event| l.contains(event)));
         assert!(lines.len() <= at_most, "{lines:#?}");
     }
 }

@@ -351,6 +351,9 @@ fn clients_wait_for_loading_server() {
             assert_resumes(&publisher, 2, &seen, "loaded", up);
             late_seen.wait_for(2);
             assert!(up.elapsed() < RECOVERY_LIMIT, "{:?}", up.elapsed());
+            // An idle retry lane is `Running` only after its first read returns.
+            wait_until_running(&late);
+            wait_until_running(&consumer);
             for p in late.partitions().iter().chain(&consumer.partitions()) {
                 assert_eq!((p.failures, p.state), (0, LaneState::Running));
             }

@@ -353,6 +353,10 @@ fn handshake_timeout_names_server() {
     .unwrap();
     wait_until_running(&lanes);
     server.pause().unwrap();
+    // Stop before the next background request, which `stop` would wait for.
+    let started = Instant::now();
+    lanes.stop();
+    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
     let frozen = format!("127.0.0.1:{}", server.port());
     for address in [frozen, mute.addr().to_string()] {
         let settings = settings(&address, "t", 1).connect_timeout(ms(400));
@@ -365,9 +369,7 @@ fn handshake_timeout_names_server() {
         );
         assert_timeout_message(&e, &["connect at", &address, "HELLO", "within 400 ms"]);
     }
-    let started = Instant::now();
-    lanes.stop();
-    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+
     server.resume().unwrap();
 }
 

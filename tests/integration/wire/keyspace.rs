@@ -98,7 +98,7 @@ fn publish_with_each_api(streams: &Streams, topic: &str) {
 }
 
 /// Uses every feature that creates keys.
-fn use_everything(server: &PrivateServer) {
+fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> bool) {
     let external = TopicSettings::default()
         .claim_check(true)
         .payload_inline_max(1024);
@@ -195,10 +195,7 @@ fn use_everything(server: &PrivateServer) {
         .apply()
         .unwrap();
     wait_until("the background trimmer to take its lease", || {
-        let key = format!("{PREFIX}tr:{{used}}");
-        // Long enough for the final scan to find the key.
-        server.command(&["PTTL", &key]).unwrap().int() > Some(0)
-            && server.command(&["PEXPIRE", &key, "60000"]).unwrap().int() == Some(1)
+        has_scanned("tr:{T}")
     });
     for consumer in consumers.into_iter().chain([queue, leased]) {
         consumer.stop();
@@ -221,9 +218,14 @@ fn documented_keys_match_created_keys() {
             (found, wrong)
         });
         let ended = StopOnDrop(&stop_flag);
-        use_everything(&server);
+        use_everything(&server, |row| {
+            scan_keys(&server, &mut found, &mut wrong);
+            found.contains_key(row)
+        });
         drop(ended);
-        (found, wrong) = scanner.join().unwrap();
+        let scanned = scanner.join().unwrap();
+        found.extend(scanned.0);
+        wrong.extend(scanned.1);
     });
     scan_keys(&server, &mut found, &mut wrong);
     assert!(wrong.is_empty(), "{wrong:#?}");
