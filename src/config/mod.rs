@@ -1,4 +1,4 @@
-//! The sections and values of [`Settings`](crate::Settings).
+//! The sections and values of [`Settings`].
 //!
 //! [`TopicSettings`] configures partitions and retention, [`ConsumerSettings`] a consumer, and
 //! [`ProducerSettings`] a publisher. The most important choices are [`Delivery`], [`OnError`] and

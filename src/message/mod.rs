@@ -1,4 +1,4 @@
-//! The parts of a received [`Message`](crate::Message) or [`Batch`](crate::Batch).
+//! The parts of a received [`Message`] or [`Batch`].
 //!
 //! [`Text`], [`Headers`] and [`Fields`] borrow from the receive buffer, so they are valid only
 //! during the handler call. To keep a message, copy it into an [`OwnedMessage`] or [`OwnedBatch`].

@@ -2,7 +2,7 @@
 //!
 //! | Publisher | Use it to |
 //! |---|---|
-//! | [`Publisher`](crate::Publisher) | Publish from any thread and wait for the stream ID |
+//! | [`Publisher`] | Publish from any thread and wait for the stream ID |
 //! | [`DedicatedPublisher`] | Give one thread its own connection |
 //! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
 //!
