@@ -112,7 +112,9 @@ mod tests {
             // Field names match key names, apart from case, underscores and unit suffixes.
             let plain = |s: &str| s.replace([':', '_'], "").to_lowercase();
             let (full_name, last) = (key.name, key.name.rsplit(':').next().unwrap_or_default());
-            let named = |s: &str| plain(s).starts_with(&plain(key.field));
+            // The `Park:*` keys predate the name "dead letter".
+            let field = plain(&key.field.replace("dead_letter_", "park_"));
+            let named = |s: &str| plain(s).starts_with(&field);
             assert!(named(full_name) || named(last), "{full_name}");
         }
     }
@@ -125,12 +127,12 @@ mod tests {
             "producers",
             "environment",
             "warnings",
-            "marks",
+            "origins",
         ];
         each_field_has_a_row::<Settings>(&sections);
-        each_field_has_a_row::<TopicSettings>(&["marks"]);
-        each_field_has_a_row::<ConsumerSettings>(&["marks"]);
-        each_field_has_a_row::<ProducerSettings>(&["marks"]);
+        each_field_has_a_row::<TopicSettings>(&["origins"]);
+        each_field_has_a_row::<ConsumerSettings>(&["origins"]);
+        each_field_has_a_row::<ProducerSettings>(&["origins"]);
     }
 
     #[test]
