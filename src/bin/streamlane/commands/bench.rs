@@ -1,9 +1,6 @@
 //! `streamlane bench`: measures throughput and latency against a server.
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    time::Duration,
-};
+use std::time::Duration;
 
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -75,7 +72,8 @@ struct Rates {
 
 impl Bench {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let topic = format!("bench-{:016x}", RandomState::new().hash_one(0));
+        let suffix = getrandom::u64().expect("the operating system provides random bytes");
+        let topic = format!("bench-{suffix:016x}");
         let settings = global.settings()?.with_topic(
             &topic,
             TopicSettings::default()

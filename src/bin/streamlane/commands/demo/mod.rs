@@ -11,10 +11,7 @@ mod text;
 mod verify;
 mod workload;
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    time::Duration,
-};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, unbounded};
 use streamlane::{
@@ -93,7 +90,8 @@ impl Demo {
             temporary = PrivateServer::builder().config("save 3600 1").start()?;
             temporary.url()
         };
-        let topic = format!("demo-{:016x}", RandomState::new().hash_one(0));
+        let suffix = getrandom::u64().expect("the operating system provides random bytes");
+        let topic = format!("demo-{suffix:016x}");
         let limits = TopicSettings::default()
             .partitions(PARTITIONS)
             .max_len(self.messages.into());
