@@ -164,7 +164,7 @@ impl Supervisor {
         self.spawn("positions".into(), move || {
             let label = format_args!("{this} thread=positions");
             supervise(label, &this.flush_interrupt, || {
-                flusher.run(schedule, CLOSING)
+                flusher.run(schedule, CLOSING);
             });
             // Keep committing at the normal interval while slow handlers finish, because the
             // process may be killed first. Reserve a tenth of the timeout for the final flush.
@@ -291,7 +291,7 @@ impl Supervisor {
                 interrupt.bits() & CLOSING != 0 && this.state.lanes.wait_all_exited(clock::now())
             };
             supervise(format_args!("{this} thread=claims"), interrupt, || {
-                reclaimer.run(is_done)
+                reclaimer.run(is_done);
             });
         })
     }

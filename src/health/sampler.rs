@@ -309,7 +309,7 @@ impl SampleReply {
             SampleRequest::DeadLetters => self.sample.dead_letters = decode(reply),
             _ if self.check_error(request, reply) => {}
             SampleRequest::Groups => {
-                self.sample.group = parse_group(reply, target.consumer.as_bytes())
+                self.sample.group = parse_group(reply, target.consumer.as_bytes());
             }
             SampleRequest::Pending => self.sample.pending_sample = parse_pending(reply),
         }
