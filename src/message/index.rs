@@ -111,7 +111,7 @@ enum ParseState {
 /// How the streams of the reply are laid out.
 #[derive(Clone, Copy, Debug, Default)]
 enum ReplyLayout {
-    /// An array of pairs, each an array of its own.
+    /// An array of two-element arrays.
     #[default]
     Nested,
     /// A map, or the same flattened: key, entries, key, entries.

@@ -1,6 +1,6 @@
 //! Finds partition streams beyond the recorded partition count.
 //!
-//! The `RedisEvents` outbox appends to as many partitions as its own settings say and writes no topic
+//! The `RedisEvents` outbox uses the partition count from its own settings and writes no topic
 //! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
 //! and stop services with a lower `Partitions` setting from starting.
 

@@ -36,7 +36,7 @@ fn expect_warning(text: &str) {
     wait_until(text, || !warned(text).is_empty());
 }
 
-/// Runs the cases in parallel on one server, each with a topic of its own.
+/// Runs the cases in parallel on one server, each with its own topic.
 fn for_each<T: Send>(
     name: &str,
     cases: impl IntoIterator<Item = T>,
