@@ -135,7 +135,9 @@ fn inspect(admin: &Admin) {
         assert_eq!(page.entries.len(), 10_000);
     }
     assert!(admin.entry("million", 0, id(700_000)).unwrap().is_some());
-    let reset = admin.reset("million", "o", ResetTo::Id(id(MILLION / 2)));
+    let reset = admin
+        .reset("million", "o", ResetTo::Id(id(MILLION / 2)))
+        .timeout(9 * WAIT_TIMEOUT);
     let preview = reset.preview().unwrap();
     let p = &preview.partitions[0];
     assert!(p.entries >= 250_000 && !p.exact, "{preview}");

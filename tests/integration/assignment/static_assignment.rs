@@ -94,6 +94,9 @@ fn partitions_are_divided_by_index() {
     wait_until("all partitions to be assigned", || {
         a.map().is_fully_assigned() && b.map().is_fully_assigned()
     });
+    // The first instance rightly reports unassigned partitions if the second is slow to start.
+    let mut startup_errors = errors("numbers");
+    startup_errors.retain(|l| l.contains("event=partitions_unassigned"));
     let line = "instance 0/2 (pod svc-0) owns partitions [0,1,2,3] of 8 | full map: 0->svc-0";
     assert_eq!(logged(&["INFO", "topic=numbers consumer=c", line]).len(), 1);
     for (pod, own) in [("svc-0", "0,1,2,3"), ("svc-1", "4,5,6,7")] {
@@ -120,7 +123,7 @@ fn partitions_are_divided_by_index() {
     wait_until("all to be handled", || a.seen.len() + b.seen.len() >= 16);
     thread::sleep(3 * RENEW);
     assert_eq!((a.seen.len(), b.seen.len()), (8, 8));
-    assert_eq!(errors("numbers"), [""; 0]);
+    assert_eq!(errors("numbers"), startup_errors);
     assert_eq!(a.streams.health().status, Status::Healthy);
     drop((a, b));
     assert_eq!(ownership_fields(&server, "numbers"), BTreeSet::new());

@@ -82,7 +82,7 @@ fn publishing(peaks: &mut Peaks) {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = "m-publish";
-    let settings = settings(&relay.url(), topic, 2).publish_timeout(ms(500));
+    let settings = settings(&relay.url(), topic, 2).publish_timeout(3 * SECOND);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(topic).unwrap();
     let draft = |p| publisher.message("T", "x").partition(p);

@@ -886,7 +886,8 @@ fn temporary_auth_failure_loses_no_messages() {
     wait_until("the authentication error", || {
         let flushed = orders.flush(Duration::from_millis(10));
         assert_eq!(report_counts(&flushed), [0, 0, 0, 0, 0, 99], "{flushed:?}");
-        e = flushed.error;
+        // Until the sender has failed itself, a flush reports only the outage that another thread saw.
+        e = flushed.error.filter(|e| e.server_error_kind().is_some());
         e.is_some()
     });
     let e = e.unwrap();
