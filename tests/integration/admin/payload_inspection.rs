@@ -8,7 +8,6 @@ use streamlane::{
         entries::{PayloadState, StoredEntry},
         reset::ResetTo,
     },
-    error::ServerErrorKind,
     testing::PrivateServer,
     *,
 };

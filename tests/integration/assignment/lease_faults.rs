@@ -10,7 +10,6 @@ use std::{
 use streamlane::{
     config::{Persist, StartFrom},
     consumer::{ConsumerBuilder, LeaseState},
-    error::ServerErrorKind,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

@@ -3,7 +3,6 @@
 use streamlane::{
     config::{ConsumerSettings, Delivery, Persist, StartFrom, TopicSettings},
     consumer::ConsumerBuilder,
-    error::ServerErrorKind,
     testing::PrivateServer,
     *,
 };

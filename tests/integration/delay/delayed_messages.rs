@@ -8,7 +8,6 @@ use std::{
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    error::ServerErrorKind,
     metrics::PublishStats,
     producer::ScheduledMessage,
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},

@@ -7,7 +7,6 @@ use std::{
 };
 
 use streamlane::{
-    error::ServerErrorKind,
     idempotency::{Claim, ClaimResult, Completion, Idempotency},
     testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
     *,

@@ -11,7 +11,6 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    error::ServerErrorKind,
     idempotency::{ForwardResult, Forwarder, SourcePosition},
     producer::Record,
     testing::{PrivateServer, Stub, StubResponse},

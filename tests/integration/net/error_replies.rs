@@ -5,7 +5,6 @@ use std::{fmt::Debug, thread, time::Instant};
 use streamlane::{
     config::{Delivery, Persist},
     consumer::LaneState,
-    error::ServerErrorKind,
     health::Rule,
     testing::{Aof, PrivateServer, Reply, Stub, StubResponse},
     *,

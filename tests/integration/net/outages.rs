@@ -9,7 +9,6 @@ use std::{
 
 use streamlane::{
     consumer::LaneState,
-    error::ServerErrorKind,
     health::{Rule, Status},
     testing::{Aof, PrivateServer, Relay},
     *,

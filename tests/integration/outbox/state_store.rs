@@ -4,7 +4,6 @@ use std::thread;
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    error::ServerErrorKind,
     outbox::{AppendResult, StateStore},
     producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay},

@@ -13,7 +13,6 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    error::ServerErrorKind,
     outbox::{Command, CommitResult, Committed, Condition, Outbox, Reply, Transaction},
     producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},

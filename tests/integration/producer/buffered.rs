@@ -10,7 +10,6 @@ use std::{
 
 use streamlane::{
     config::{ProducerSettings, TopicSettings},
-    error::ServerErrorKind,
     producer::{FlushReport, Receipt, Record, Undelivered},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
     *,

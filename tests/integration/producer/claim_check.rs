@@ -15,7 +15,6 @@ use streamlane::{
     admin::dead_letters::{DeadLetterReason, ReplayResult, ReplayTo},
     config::{Delivery, OnError, Persist},
     consumer::LaneState,
-    error::ServerErrorKind,
     handler::{Action, Schema, typed},
     idempotency::SourcePosition,
     outbox::Condition,

@@ -9,7 +9,6 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    error::ServerErrorKind,
     producer::{PublishAck, Record},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
     *,

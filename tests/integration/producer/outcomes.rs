@@ -6,7 +6,6 @@ use std::{
 };
 
 use streamlane::{
-    error::ServerErrorKind,
     producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
     *,

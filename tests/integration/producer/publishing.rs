@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, thread, time::Duration};
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    error::ServerErrorKind,
     producer::Record,
     testing::{Reply, Stub, StubResponse},
     *,

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use streamlane::{
     admin::dead_letters::{ReplayResult, ReplayTo},
-    error::ServerErrorKind,
     *,
 };
 
