@@ -294,10 +294,10 @@ impl<'a> TopicClient<'a> {
     /// Finds the consumers that have positions or leases with a throttled `SCAN`. `hint` is
     /// appended to the timeout error.
     pub(super) fn scan_consumers(&mut self, hint: &str) -> Result<BTreeSet<String>> {
-        let (mut names, deadline) = (BTreeSet::new(), self.deadline());
+        let mut names = BTreeSet::new();
         let mut scan = ConsumerScan::new(self.keys, Some(self.topic));
         while !scan.done {
-            let pause = clock::until(scan.next);
+            let (pause, deadline) = (clock::until(scan.next), self.deadline());
             if deadline.remaining() <= pause {
                 let message =
                     format!("timed out scanning the keyspace for unregistered consumers{hint}");

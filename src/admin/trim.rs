@@ -230,10 +230,21 @@ impl TrimTopic {
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview). Some entries may already be deleted. Safe to retry.
+    /// Unless forced, returns [`ErrorKind::Argument`] and deletes nothing if the trim affects a
+    /// partition for which no consumer stores progress.
     pub fn apply(&self) -> Result<Vec<PartitionTrim>> {
         self.operation.run("trim", |client| {
+            let plans = self.plan(client, SCAN_HINT)?;
+            if !self.operation.force && plans.iter().any(TrimBounds::deletes_untracked) {
+                let message = format!(
+                    "no consumer stores progress, so the trim would discard unprocessed messages \
+                     (topic={}); process them first, or force it",
+                    client.topic
+                );
+                return Err(Error::new(ErrorKind::Argument, "trim", message));
+            }
             let mut all = Vec::new();
-            let done = self.trim_each(client, &mut all);
+            let done = self.trim_each(client, plans, &mut all);
             // Log even after an error, so that operators can trace the deleted messages.
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
@@ -253,14 +264,19 @@ impl TrimTopic {
     }
 
     /// Trims each partition and appends its result to `all`, including a partial result on timeout.
-    fn trim_each(&self, client: &mut TopicClient<'_>, all: &mut Vec<PartitionTrim>) -> Result<()> {
+    fn trim_each(
+        &self,
+        client: &mut TopicClient<'_>,
+        plans: Vec<TrimBounds>,
+        all: &mut Vec<PartitionTrim>,
+    ) -> Result<()> {
         let deadline = client.deadline();
         let reason = match self.to {
             TrimTo::Length(_) => TrimReason::MaxLen,
             TrimTo::Age(_) => TrimReason::Age,
         };
         let (mut before, mut is_cancelled) = (0, false);
-        for plan in self.plan(client, SCAN_HINT)? {
+        for plan in plans {
             if !client.context.report_progress(before) {
                 break;
             }
@@ -274,8 +290,7 @@ impl TrimTopic {
             let (c, proceed) = (&mut *client.connection, &mut should_continue);
             let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
             let trimmed = match self.to {
-                // A forced trim has no low watermark.
-                TrimTo::Length(n) if plan.low_watermark.is_none() => trim(TrimStrategy::MaxLen(n)),
+                TrimTo::Length(n) if self.operation.force => trim(TrimStrategy::MaxLen(n)),
                 TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),
                 TrimTo::Length(_) => {
                     trim_oldest(c, stream, (plan.from, plan.limit), timeout, proceed)
@@ -374,6 +389,12 @@ impl TrimTopic {
 }
 
 impl TrimBounds {
+    /// Returns whether the trim deletes entries although no consumer stores progress.
+    fn deletes_untracked(&self) -> bool {
+        let deletes = self.limit > 0 && self.info.first.is_some_and(|id| id < self.from);
+        deletes && self.low_watermark.is_none()
+    }
+
     fn into_report(self, trimmed: u64, exact: bool) -> PartitionTrim {
         let is_held = trimmed < self.limit;
         PartitionTrim {

@@ -1,7 +1,5 @@
 //! Finds the unprocessed messages that deleting a topic, partition or consumer would discard.
 
-use std::collections::BTreeSet;
-
 use super::{
     Admin,
     client::{StoredLayout, TopicClient},
@@ -10,8 +8,7 @@ use super::{
 use crate::{
     commands,
     error::{Error, ErrorKind, Result},
-    topic::CommitMode,
-    wire::{KeyKind, escape_glob},
+    retention::{readers, slowest},
 };
 
 /// Returns the partitions, starting at `first`, that have unprocessed entries. Without consumers,
@@ -22,33 +19,21 @@ pub(super) fn partitions(
     first: u32,
 ) -> Result<Vec<u32>> {
     let (keys, streams) = (client.keys, &layout.streams[first as usize..]);
-    let mut registry = client.registered()?;
-    registry.retain(|_, mode| *mode == CommitMode::Positions);
-    let mut consumers: BTreeSet<_> = registry.into_keys().collect();
-    // Include unregistered consumers.
-    let pattern = format!("{}*", escape_glob(&keys.positions(client.topic, "")));
-    commands::scan(client.connection, &pattern, client.timeout(), |_, found| {
-        let names = found.iter().filter_map(|key| keys.read(key));
-        let names = names.filter(|name| name.kind == KeyKind::Positions);
-        consumers.extend(names.map(|name| name.consumer.to_owned()));
-        Ok(true)
-    })?;
-    let mut positions = Vec::new();
-    for consumer in consumers {
-        positions.push(client.positions(&consumer, first..layout.partitions)?);
-    }
+    let names = client.scan_consumers("")?;
     let infos = client.stream_infos(streams)?;
-    let groups = client.run_all(streams, commands::xinfo_groups)?;
-    let is_unprocessed = |partition: &u32| {
-        let i = (partition - first) as usize;
-        let acked = groups[i]
-            .iter()
-            .map(|g| (g.pending == 0).then_some(g.delivered));
-        // `None`, for no progress or no entries, is lower than every ID.
-        let slowest = positions.iter().map(|p| p[i]).chain(acked).min().flatten();
-        slowest < infos[i].and_then(|info| info.newest)
-    };
-    Ok((first..layout.partitions).filter(is_unprocessed).collect())
+    let mut unprocessed = Vec::new();
+    for ((partition, stream), info) in (first..).zip(streams).zip(infos) {
+        let Some(newest) = info.and_then(|info| info.newest) else {
+            continue;
+        };
+        let location = (client.topic, partition, stream.as_bytes());
+        let timeout = client.timeout();
+        let all = readers(client.connection, keys, location, &names, timeout)?;
+        if slowest(&all).is_none_or(|(low, _)| low < newest) {
+            unprocessed.push(partition);
+        }
+    }
+    Ok(unprocessed)
 }
 
 /// Counts the topic's delayed messages.

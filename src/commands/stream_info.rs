@@ -40,6 +40,12 @@ impl StreamInfo {
         self.added - self.removed
     }
 
+    /// Returns whether `position` can refer to this stream. Only a position derived from a
+    /// timestamp may be above the last generated ID.
+    pub(crate) fn is_valid_position(&self, position: StreamId) -> bool {
+        position <= self.last || position.is_time_boundary()
+    }
+
     /// Returns the number of entries after `id`, or `None` if unknown. `ordinal` is the number of
     /// entries ever added up to and including `id`.
     ///

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 
 use crate::{
-    commands,
+    commands::{self, StreamInfo},
     error::Result,
     net::Connection,
     topic::{CommitMode, registered},
@@ -18,7 +18,7 @@ use crate::{
 pub(crate) enum ReaderProgress {
     /// All entries up to this ID are processed.
     At(StreamId),
-    /// An ordered consumer without a position for this partition.
+    /// A consumer whose position for this partition is missing or beyond the end of the stream.
     NoPosition,
     /// A queue consumer whose group does not exist on this stream.
     NoGroup,
@@ -33,8 +33,8 @@ pub(crate) struct PartitionReader {
     pub(crate) progress: ReaderProgress,
 }
 
-/// Returns the readers of a partition: the stream's groups, the topic's registered consumers, and
-/// those of the `unregistered` consumers that have positions or leases.
+/// Returns the readers of a partition: the groups on its stream or on partition 0, the topic's
+/// registered consumers, and those of the `unregistered` consumers that have positions or leases.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -104,6 +104,23 @@ pub(crate) fn readers(
             ReaderProgress::At(at),
         );
     }
+    if partition > 0 {
+        // An unregistered group may not exist yet on a partition that was added later.
+        let first = keys.first_stream(topic, partition, stream);
+        for group in commands::xinfo_groups(first).run(connection, timeout)? {
+            let (name, progress) = (group.display_name(), ReaderProgress::NoGroup);
+            if readers.iter().all(|reader| reader.name != name) {
+                readers.push(PartitionReader { name, progress });
+            }
+        }
+    }
+    // Query the stream last, so that a concurrent commit does not appear to be beyond its end.
+    let info = StreamInfo::without_bodies(connection, stream, timeout)?;
+    for reader in &mut readers {
+        if matches!(reader.progress, ReaderProgress::At(id) if !info.is_valid_position(id)) {
+            reader.progress = ReaderProgress::NoPosition;
+        }
+    }
     Ok(readers)
 }
 
@@ -125,7 +142,7 @@ pub(crate) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
                 continue;
             }
             ReaderProgress::NoGroup => "has no group on this partition",
-            ReaderProgress::NoPosition => "has no position for this partition",
+            ReaderProgress::NoPosition => "has no position within this partition",
             ReaderProgress::Untracked => "does not store its progress (Persist None)",
         };
         return LowWatermark::Unknown(format!("consumer {name:?} {reason}"));

@@ -55,6 +55,12 @@ impl Keys {
         }
     }
 
+    /// The stream of partition 0, in the same key layout as `stream`, which stores `partition`.
+    pub(crate) fn first_stream(&self, topic: &str, partition: u32, stream: &[u8]) -> String {
+        let co_located = stream == self.stream(topic, partition, true).as_bytes();
+        self.stream(topic, 0, co_located)
+    }
+
     /// The hash of a consumer's positions and reset markers.
     pub(crate) fn positions(&self, topic: &str, consumer: &str) -> String {
         format!("{}p:{{{topic}}}:{consumer}", self.prefix)

@@ -87,7 +87,7 @@ fn commands_are_routed_to_each_topics_node() {
                 "",
             ),
             (format!("consumers delete {topic} billing --yes"), 0, ""),
-            (format!("trim {topic} --max-len 1 --yes"), 0, ""),
+            (format!("trim {topic} --max-len 1 --yes --force"), 0, ""),
         ] {
             let output = run(&cluster, &line).stdout(status);
             assert!(output.contains(expected), "{line}: {output}");

@@ -43,12 +43,12 @@ fn publish_respects_the_topics_limit_and_alter_lowers_it() {
             .err
             .contains("event=trimming_suspended")
     );
-    refused(&server, "topics alter t --max-len 2", 3);
+    refused(&server, "topics alter t --max-len 2 --force", 3);
     let preview = refused(&server, "topics alter t --max-len 2 --dry-run --json -y", 0);
     assert_eq!(preview.object(0)["deleted"], 50_000);
     cli(
         &server,
-        "topics alter t --max-len 2 --trim exact --retention 1h -y",
+        "topics alter t --max-len 2 --trim exact --retention 1h -y --force",
     )
     .stdout(0);
     cli(&server, "publish t --type T x").stdout(0);
@@ -101,6 +101,10 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
 #[test]
 fn discarding_unprocessed_messages_needs_force() {
     const BEHIND: &str = "HSET re:p:{t}:c 0 1-0";
+    const AHEAD: &str = "HSET re:p:{t}:c 0 9-0";
+    const GROW: &str = "HSET re:m:{t} partitions 2";
+    const ADDED: &str = "XADD re:s:{t}:1 1-0 b x";
+    const OTHER_DONE: &str = "HSET re:p:{t}:other 0 3-0 1 1-0";
     const DONE: &str = "XGROUP CREATE re:s:{t}:0 c $";
     const GROUP: &str = "XGROUP CREATE re:s:{t}:0 c 0";
     const PENDING: &str = "XREADGROUP GROUP c gone#0a1b2c3d STREAMS re:s:{t}:0 >";
@@ -120,6 +124,14 @@ fn discarding_unprocessed_messages_needs_force() {
         (&[DONE, DUE_RETRY], "consumers delete t c"),
         (&[BEHIND], "topics alter t --max-len 1"),
         (&[GROUP, PENDING], "topics alter t --max-len 1"),
+        (&[], "topics alter t --max-len 1"),
+        (&[], "topics alter t --retention 1h"),
+        (&[], "trim t --max-len 1"),
+        (&[], "trim t --older-than 1h"),
+        (&[AHEAD], "reset t c --to end --apply"),
+        (&[AHEAD], "topics alter t --max-len 1"),
+        (&[AHEAD], "topics delete t"),
+        (&[DONE, GROW, ADDED, OTHER_DONE], "topics delete t"),
         (&[], "topics delete t"),
         (&[BEHIND], "topics delete t"),
         (&[GROUP, PENDING], "topics delete t"),

@@ -131,7 +131,7 @@ fn trim_keeps_unread_messages() {
     let lengths = || [0, 1].map(|p| number(&server, &format!("XLEN re:s:{{long}}:{p}")));
     let [first, second] = lengths();
     let args = ["trim", "long", "--max-len", "10"];
-    let refused = run(&server, &args);
+    let refused = run(&server, &[&args[..], &["--force"]].concat());
     assert!(
         refused.status == 3 && refused.err.contains("permanently"),
         "{refused:?}"

@@ -357,8 +357,7 @@ fn state_of(
             ProgressState::NoPosition
         };
     };
-    // A position derived from a timestamp may be beyond the end of the stream.
-    if id > stream.last && !id.is_time_boundary() {
+    if !stream.is_valid_position(id) {
         return ProgressState::Ahead;
     }
     let unread = stream.first.is_some_and(|first| id < first);

@@ -301,11 +301,12 @@ impl Reset {
                 pending = Some(groups[i].as_ref().map_or(0, |g| g.pending));
                 owner = owner.or(leases.members.first());
             }
+            let valid = current.filter(|id| stream.is_valid_position(*id));
             resets.push(PartitionReset {
                 partition,
                 key,
                 current,
-                baseline: current.unwrap_or(match self.when_missing {
+                baseline: valid.unwrap_or(match self.when_missing {
                     StartFrom::Now => stream.last,
                     _ => StreamId::MIN,
                 }),

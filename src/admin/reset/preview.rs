@@ -31,7 +31,8 @@ pub struct PartitionPreview {
     pub assumed: Option<StreamId>,
     /// The new position. The consumer resumes after this ID.
     pub target: StreamId,
-    /// The direction in which the position moves.
+    /// The direction in which the position moves. A stored position beyond the end of the stream
+    /// counts as missing.
     pub direction: ResetDirection,
     /// The number of entries that would be reprocessed or skipped.
     pub entries: u64,

@@ -56,7 +56,8 @@ pub struct AlterPreview {
     pub after: RetentionLimits,
     /// The number of messages that the new limits delete, over all partitions.
     pub deleted: u64,
-    /// How many of those at least one consumer has not processed.
+    /// How many of those at least one consumer has not processed. All of them if no consumer
+    /// stores progress.
     pub unprocessed: u64,
     /// False if counting timed out. The counts are estimates then.
     pub exact: bool,
@@ -242,7 +243,10 @@ impl AlterTopic {
                 excess = excess.max(policy.limits.deletable(length, processed, expired));
             }
             deleted += excess;
-            unprocessed += excess.saturating_sub(processed);
+            unprocessed += match plan.low_watermark {
+                Some(_) => excess.saturating_sub(processed),
+                None => excess,
+            };
         }
         Ok(AlterPreview {
             before,

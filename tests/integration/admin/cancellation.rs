@@ -112,7 +112,10 @@ fn trim_and_topic_delete_stop_when_cancelled() {
     let progress = ProgressLog::default();
     let trim = |at| {
         let admin = progress.cancelling_at(&admin, at);
-        let done = admin.trim("off-topic", TrimTo::Length(1000)).apply();
+        let done = admin
+            .trim("off-topic", TrimTo::Length(1000))
+            .force()
+            .apply();
         let done = done.unwrap().into_iter();
         let done: Vec<_> = done.map(|p| (p.partition, p.trimmed)).collect();
         (progress.take(), done)

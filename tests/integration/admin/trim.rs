@@ -37,7 +37,9 @@ fn trim_to_length_keeps_unread_unless_forced() {
         350,
         "a preview must not write"
     );
-    assert_eq!(only(to(345).apply().unwrap()), planned);
+    assert_eq!(to(345).apply().unwrap_err().kind(), ErrorKind::Argument);
+    assert_eq!(only(to(350).apply().unwrap()).trimmed, 0);
+    assert_eq!(only(to(345).force().apply().unwrap()), planned);
     assert_eq!(first(&server, "cutlen"), old_id(5));
     // The position of an unregistered consumer.
     set_position(&server, "cutlen", "slow", 210);
@@ -190,11 +192,11 @@ fn million_entries_are_trimmed_in_small_steps() {
         .timeout(WAIT_TIMEOUT * 3);
     let planned = only(to.preview().unwrap());
     assert!(planned.exact && planned.trimmed == 500_000, "{planned}");
-    assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
+    assert_eq!(only(to.force().apply().unwrap()).trimmed, 500_000);
     let to = admin
         .trim("million", TrimTo::Age(HOUR))
         .timeout(WAIT_TIMEOUT * 3);
-    assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
+    assert_eq!(only(to.force().apply().unwrap()).trimmed, 500_000);
     // Count commands instead of timing them, to be independent of machine speed.
     let stats = client.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = |name: &str| -> u64 {

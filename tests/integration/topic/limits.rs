@@ -80,7 +80,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
     let newest = || admin.describe(topic).unwrap().unwrap().partitions[0].last_generated;
     for limit in [11_000, 5, 8] {
         if limit < 11_000 {
-            admin.alter(topic).max_len(limit).apply().unwrap();
+            admin.alter(topic).max_len(limit).force().apply().unwrap();
             wait_until("the new limit", || {
                 publisher.publish("k", "T", "x").unwrap();
                 stream_len(&server, topic, 0) == limit.cast_signed()
@@ -228,7 +228,10 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
             .apply()
             .unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Argument);
-        assert_eq!(admin.alter(topic).max_len(100).apply().unwrap(), 901);
+        assert_eq!(
+            admin.alter(topic).max_len(100).force().apply().unwrap(),
+            901
+        );
         wait_until("trimming to resume", || {
             publisher.publish("k", "T", "x").unwrap();
             stream_len(&server, topic, 0) == 100

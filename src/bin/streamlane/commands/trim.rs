@@ -7,7 +7,7 @@ use streamlane::admin::trim::{PartitionTrim, TrimTo};
 
 use crate::{
     args::{GlobalArgs, time::parse_duration},
-    exit::{Exit, Result},
+    exit::{CliError, Exit, Result},
     output::{
         Output,
         format::{escape, with_commas},
@@ -75,6 +75,12 @@ impl Trim {
         let preview = progress::with_spinner("counting", || trim.preview())?;
         for p in &preview {
             out.line(escape(p.to_string()))?;
+        }
+        let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
+        if !self.force && preview.iter().any(is_untracked) {
+            return Err(CliError::needs_force(
+                "messages for which no consumer stores progress",
+            ));
         }
         let total: u64 = preview.iter().map(|p| p.trimmed).sum();
         let least = if preview.iter().all(|p| p.exact) {

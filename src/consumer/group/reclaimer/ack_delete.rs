@@ -97,7 +97,12 @@ impl AckDeleter {
         if group.ack_delete != AckDelete::Immediate {
             return Ok(());
         }
+        // Another group may exist only on partition 0, which this instance may not own.
+        let first = lanes.first().filter(|(lane, ..)| *lane > 0);
+        let first = first
+            .map(|(lane, stream, _)| group.key_names.first_stream(&group.topic, *lane, stream));
         let streams = lanes.iter().map(|(_, stream, _)| &**stream);
+        let streams = streams.chain(first.as_ref().map(String::as_bytes));
         let other = discovery.other_consumer(client.connection()?, &group, streams);
         let Some(other) = ignore_missing(other)? else {
             return Ok(());
@@ -112,7 +117,7 @@ impl AckDeleter {
             log::warn!(
                 "AckDelete Immediate acts as AllGroups because the topic has another consumer \
                  (event=ack_delete_deferred topic={} consumer={} other={}); set AckDelete to AllGroups, or \
-                 remove an unused consumer with `streamlane consumers forget`",
+                 remove an unused consumer with `streamlane consumers delete`",
                 group.topic,
                 group.member.group,
                 other.escape_debug()
