@@ -1,21 +1,25 @@
 //! Waits until a consumer has processed its backlog.
+//!
+//! A crashed instance remains a member until its lease expires. Work is therefore left to another member only
+//! after that member is seen to renew its lease or make progress.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use super::{lane_set::LaneHandle, state::ConsumerState};
+use super::{lane::RETRIES, lane_set::LaneHandle, state::ConsumerState};
 use crate::{
-    assignment::LeaseState,
-    commands::last_id,
+    assignment::{LeaseState, Member, Ownership},
+    commands::{self, last_id},
     context::{ConsumerStatus, Context},
     error::{Error, ErrorKind, Result},
     metrics::LaneState,
     net::{Connection, Interrupt, LazyConnection, STOP},
     runtime::{Deadline, log},
-    wire::StreamId,
+    topic::{count_streams, read_metadata, read_positions},
+    wire::{PRESENCE, StreamId},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -34,7 +38,12 @@ pub(super) fn await_drained(
         deadline,
         connection: LazyConnection::default(),
         drained: BTreeSet::new(),
+        grown_to: None,
+        activity: BTreeMap::new(),
     };
+    if state.lanes.resources().is_some() {
+        drain.find_new_partitions()?;
+    }
     let mut remaining = None;
     loop {
         let checked = drain.await_tails().and_then(|()| drain.outstanding_work());
@@ -70,6 +79,20 @@ struct Drain<'a> {
     connection: LazyConnection,
     /// The partitions that have reached their tail.
     drained: BTreeSet<u32>,
+    /// The partition count, if it was higher than the consumer's when the drain started.
+    grown_to: Option<u32>,
+    /// The last observation of each other member, by lane.
+    activity: BTreeMap<(Member, u32), Activity>,
+}
+
+/// IDs that change when a member processes messages.
+type Progress = [Option<StreamId>; 2];
+
+struct Activity {
+    progress: Progress,
+    /// The lease's TTL or expiry time, depending on the server. Only a renewal increases it.
+    expiry: u64,
+    is_active: bool,
 }
 
 /// A lane and the end of its backlog.
@@ -81,11 +104,41 @@ struct Backlog {
     required_empty_reads: u64,
 }
 
+fn stream_key(context: &Context, topic: &str, partition: u32) -> String {
+    let co_located = context.settings.topic(topic).co_locate_partitions;
+    context.keys.stream(topic, partition, co_located)
+}
+
+fn other_members(ownership: &Ownership) -> impl Iterator<Item = &Member> {
+    ownership
+        .members
+        .iter()
+        .filter(|m| Some(*m) != ownership.me.as_ref())
+}
+
 fn empty_reads(lane: &LaneHandle) -> u64 {
     lane.spec.stats.empty_reads.load(Ordering::Relaxed)
 }
 
 impl Drain<'_> {
+    /// Requests a topic refresh if partitions were added since the last one.
+    fn find_new_partitions(&mut self) -> Result<()> {
+        let (context, state, deadline) = (self.context, self.state, self.deadline);
+        let known = state.table.len();
+        let count = self.query(|c, _| {
+            let recorded = read_metadata(&context.keys, &state.topic)
+                .run(c, deadline)?
+                .partitions;
+            let key = |p| stream_key(context, &state.topic, p);
+            count_streams(c, key, known.max(recorded.unwrap_or(0)), deadline)
+        })?;
+        if count > known {
+            self.grown_to = Some(count);
+            state.partition_count.request_refresh();
+        }
+        Ok(())
+    }
+
     /// Waits until each current lane has reached the current end of its stream or was revoked.
     fn await_tails(&mut self) -> Result<()> {
         let state = self.state;
@@ -142,45 +195,140 @@ impl Drain<'_> {
         let Some(group) = &self.state.group else {
             return Ok(self.state.position(spec.partition).id >= end);
         };
-        let members = self.state.ownership().members;
-        self.query(|c, timeout| group.is_drained(c, &spec.key, end, &members, timeout))
+        let ownership = self.state.ownership();
+        let mut is_drained = self
+            .query(|c, timeout| group.is_drained(c, &spec.key, end, &ownership.members, timeout))?;
+        if is_drained && self.state.is_work_queue() {
+            for member in other_members(&ownership) {
+                let name = format!("{}#{}", member.pod, member.epoch);
+                let all = (StreamId::MIN, StreamId::MAX);
+                let oldest =
+                    commands::xpending(&spec.key, &group.member.group, all, 1, Some(&name));
+                if let Some(entry) = self.query(|c, timeout| oldest.run(c, timeout))?.first() {
+                    is_drained &= self.is_active(member, spec.partition, [Some(entry.id), None])?;
+                }
+            }
+            // This instance may have claimed the entries in the meantime.
+            if is_drained && ownership.members.len() > 1 {
+                let members = self.state.ownership().members;
+                return self
+                    .query(|c, timeout| group.is_drained(c, &spec.key, end, &members, timeout));
+            }
+        }
+        Ok(is_drained)
+    }
+
+    /// Returns whether `member` has renewed its lease or made progress since the first call for this lane.
+    fn is_active(&mut self, member: &Member, lane: u32, progress: Progress) -> Result<bool> {
+        let (keys, state) = (&self.context.keys, self.state);
+        let Some(lease) = state.assignor.lease() else {
+            return Ok(true);
+        };
+        // Other implementations may hold leases without a heartbeat.
+        let field = if member.epoch.is_empty() && lane != RETRIES {
+            lane.to_string()
+        } else {
+            format!("{PRESENCE}{}", member.instance)
+        };
+        let request = if lease.has_field_ttl() {
+            commands::hpttl(keys.ownership(&state.topic, &state.name), field)
+        } else {
+            commands::zscore(keys.expiries(&state.topic, &state.name), field)
+                .map(|ms| (ms.unwrap_or(0.0) as i64).unsigned_abs())
+        };
+        let expiry = self.query(|c, timeout| request.run(c, timeout))?;
+        let key = (member.clone(), lane);
+        let last = self.activity.get(&key);
+        let is_active =
+            last.is_some_and(|a| a.is_active || a.progress != progress || a.expiry < expiry);
+        self.activity.insert(
+            key,
+            Activity {
+                progress,
+                expiry,
+                is_active,
+            },
+        );
+        Ok(is_active)
+    }
+
+    /// Returns the stored progress of a partition, or `None` if it has no backlog.
+    fn backlog_progress(&mut self, partition: u32) -> Result<Option<Progress>> {
+        let (context, state, deadline) = (self.context, self.state, self.deadline);
+        let stream = stream_key(context, &state.topic, partition);
+        let stream = stream.as_bytes();
+        self.query(|c, _| {
+            let tail = last_id(stream).run(c, deadline)?;
+            let (read, pending) = if let Some(group) = &state.group {
+                let name = group.member.group.as_bytes();
+                let groups = commands::xinfo_groups(stream).run(c, deadline)?;
+                let own_group = groups.iter().find(|g| *g.name == *name);
+                let pending = commands::xpending_summary(stream, name).run(c, deadline)?;
+                (own_group.map(|g| g.delivered), pending.first)
+            } else {
+                let key = context.keys.positions(&state.topic, &state.name);
+                let positions = read_positions(key.as_bytes(), partition..partition + 1);
+                (positions.run(c, deadline)?.pop().flatten(), None)
+            };
+            Ok((read < tail || pending.is_some()).then_some([read, pending]))
+        })
     }
 
     /// Describes the work outside the `drained` partitions that no other instance is doing, if there is any.
     fn outstanding_work(&mut self) -> Result<Option<String>> {
-        let (state, drained) = (self.state, &self.drained);
-        if state.assignor.lease().is_none() {
+        let state = self.state;
+        let is_leased = state.assignor.lease().is_some();
+        if !is_leased && self.grown_to.is_none() {
             return Ok(None);
         }
         let ownership = state.ownership();
-        if ownership.lease_state != LeaseState::Held
-            && drained.range(..state.table.len()).count() < state.table.len() as usize
+        if is_leased
+            && ownership.lease_state != LeaseState::Held
+            && self.drained.range(..state.table.len()).count() < state.table.len() as usize
         {
             let lease_state = ownership.lease_state;
             return Ok(Some(format!(
                 "this instance holds no leases (lease_state={lease_state:?})"
             )));
         }
+        let count = self.grown_to.unwrap_or(state.table.len());
+        let assigned = ownership.owners.len().max(ownership.owned.len()) as u32;
         let mut remaining = ownership.owned.clone();
+        remaining.extend(assigned..count);
         let max_partitions = state.settings.max_partitions;
-        if max_partitions.is_none_or(|max| remaining.len() < max as usize) {
+        if is_leased && max_partitions.is_none_or(|max| ownership.owned.len() < max as usize) {
             let unread = ownership.orphaned().into_iter().chain(ownership.unowned());
             remaining.extend(unread.filter(|p| state.is_eligible(*p)));
+            for (p, owner) in (0..).zip(&ownership.owners) {
+                if let Some(owner) = owner
+                    && state.is_eligible(p)
+                    && !remaining.contains(&p)
+                    && let Some(progress) = self.backlog_progress(p)?
+                    && !self.is_active(owner, p, progress)?
+                {
+                    remaining.push(p);
+                }
+            }
+            // The progress may be this instance's own, after a takeover during the queries.
+            remaining.extend(state.ownership().owned);
+            remaining.sort_unstable();
+            remaining.dedup();
         }
-        remaining.retain(|p| !drained.contains(p));
+        remaining.retain(|p| !self.drained.contains(p));
         if !remaining.is_empty() {
             return Ok(Some(format!(
                 "still waiting for leases (partitions={remaining:?}): {ownership}"
             )));
         }
-        let Some(group) = state
-            .group
-            .as_ref()
-            .filter(|_| ownership.members.len() <= 1)
-        else {
+        let Some(group) = state.group.as_ref().filter(|_| is_leased) else {
             return Ok(None);
         };
         let retries = self.query(|c, timeout| group.count_retries(c, timeout))?;
+        for member in other_members(&ownership) {
+            if retries == 0 || self.is_active(member, RETRIES, Progress::default())? {
+                return Ok(None);
+            }
+        }
         Ok((retries > 0).then(|| format!("retries are still waiting (retries={retries})")))
     }
 

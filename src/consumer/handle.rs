@@ -98,8 +98,10 @@ impl Consumer {
     ///
     /// It also waits for work that no other instance is doing: unassigned or [orphaned](Ownership::orphaned)
     /// partitions that this instance may take, pending entries of members that are gone and, if this is the only
-    /// instance of a queue, scheduled retries. A crashed instance with another pod name counts as live until its
-    /// lease expires.
+    /// instance of a queue, scheduled retries. Partitions added before the call are included.
+    ///
+    /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
+    /// can take `Instances:LeaseRenewMs` (default 10 s).
     ///
     /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
     /// others. The partitions of a crashed instance are not reassigned until its leases expire.

@@ -12,7 +12,7 @@ use crate::{
     runtime::Deadline,
 };
 
-/// Interrupt bit for the topic watcher: this process added partitions.
+/// Interrupt bit for the topic watcher: this process added or found new partitions.
 pub(crate) const GROWN: u32 = 1 << 1;
 
 /// A topic's partition count, shared by its publishers and consumers in this process. It never
@@ -101,8 +101,13 @@ impl PartitionCount {
     pub(crate) fn update_and_notify(&self, n: u32) {
         let before = self.update(n);
         if before > 0 && before < n {
-            self.watcher.set(GROWN);
+            self.request_refresh();
         }
+    }
+
+    /// Wakes the topic watcher.
+    pub(crate) fn request_refresh(&self) {
+        self.watcher.set(GROWN);
     }
 }
 

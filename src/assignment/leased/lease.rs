@@ -44,7 +44,7 @@ impl Lease {
     }
 
     /// Returns `true` if the server supports hash field expiry.
-    pub(super) fn has_field_ttl(&self) -> bool {
+    pub(crate) fn has_field_ttl(&self) -> bool {
         self.has_field_ttl.load(Relaxed)
     }
 

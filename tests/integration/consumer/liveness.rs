@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Instances, OnError, Persist},
+    config::{Delivery, Instances, OnError, Persist},
     consumer::LaneState,
     testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
     *,
@@ -97,6 +97,68 @@ fn drain_times_out_when_server_is_unresponsive() {
         let start = Instant::now();
         consumer.drain(Duration::from_millis(300)).unwrap_err();
         assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
+    });
+}
+
+#[test]
+fn drain_includes_partitions_added_since_the_last_refresh() {
+    let check = |mode, is_static, topic: &str| {
+        let (server, seen) = (server(), Seen::default());
+        let streams = Streams::open(settings(&server.url(), topic, 1).topic_refresh(HOUR)).unwrap();
+        let mut builder = streams.consumer(topic).delivery(mode).name("c");
+        if is_static {
+            builder = builder.instances(Instances::Static);
+        }
+        let consumer = recording(builder, &seen).start().unwrap();
+        wait_until_running(&consumer);
+        publish_to(&open(&server.url(), topic, 2), topic, 1, &["new"]);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.len(), 1);
+    };
+    for_modes("drain-grown", ALL_MODES, |mode, topic| {
+        check(mode, false, topic)
+    });
+    check(Delivery::Ordered, true, "drain-grown-static");
+}
+
+#[test]
+fn drain_leaves_a_backlog_only_to_a_member_that_renews() {
+    for_modes("drain-peer", ALL_MODES, |mode, topic| {
+        let (server, seen) = (server(), Seen::default());
+        let streams = open(&server.url(), topic, 1);
+        let start = || {
+            let builder = streams.consumer(topic).delivery(mode).name("c");
+            recording(builder, &seen).start().unwrap()
+        };
+        let run = |line: String| server.command(&line.split(' ').collect::<Vec<_>>());
+        let (id, name) = ("11c7db43-78ec-ec85-be43-a32aea5fd96e", "peer#0a1b2c3d");
+        let (stream, owners) = (stream_key(topic, 0), format!("re:o:{{{topic}}}:c"));
+        publish_to(&streams, topic, 0, &["waiting"]);
+        run(format!("HSET {owners} i:{id} {id}|{name}")).unwrap();
+        if mode != Delivery::WorkQueue {
+            run(format!("HSET {owners} 0 {id}|{name}")).unwrap();
+        }
+        if mode != Delivery::Ordered {
+            run(format!("XGROUP CREATE {stream} c 0")).unwrap();
+            run(format!("XREADGROUP GROUP c {name} STREAMS {stream} >")).unwrap();
+        }
+        assert_eq!(
+            start().drain(SECOND).unwrap_err().kind(),
+            ErrorKind::Timeout
+        );
+
+        let consumer = start();
+        let drain = thread::spawn(move || consumer.drain(WAIT_TIMEOUT));
+        let mut ttl = 60;
+        wait_until("the drain", || {
+            // Renew in both expiry modes. Older servers reject HEXPIRE.
+            ttl += 60;
+            let _ = run(format!("HEXPIRE {owners} {ttl} FIELDS 1 i:{id}"));
+            run(format!("ZADD re:e:{{{topic}}}:c XX INCR 1 i:{id}")).unwrap();
+            drain.is_finished()
+        });
+        drain.join().unwrap().unwrap();
+        assert_eq!(seen.len(), 0);
     });
 }
 
