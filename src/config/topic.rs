@@ -28,7 +28,7 @@ section! {
         trim: Trim = Trim::Approx, "Trim", choice::<Trim>();
         /// Minimum age of messages that the background trimmer deletes. It keeps messages that a
         /// consumer has not read. Requires `MaxLen`, which still applies. Unset: the topic's recorded age, if any.
-        /// Recorded with the topic, like `MaxLen`.
+        /// Recorded with the topic, like `MaxLen`. Only `topics alter` adds an age limit to a topic that has messages.
         retention: Option<Duration> = None, "RetentionSeconds", Opt(seconds(1, 3650 * DAY)),
             set(age: Duration) Some(age);
         /// How often one of the topic's processes trims messages older than `RetentionSeconds`, by

@@ -53,7 +53,14 @@ pub(crate) fn ensure_topic(
         if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
             inferred = None; // Another process created the topic concurrently.
         }
-        record = create_metadata(connection, topic, inferred.unwrap_or(wanted), deadline)?;
+        let is_new = record.partitions.is_none();
+        record = create_metadata(
+            connection,
+            topic,
+            inferred.unwrap_or(wanted),
+            is_new,
+            deadline,
+        )?;
         if let Some(n) = inferred {
             raise_partitions(connection, topic, n, deadline)?;
             record.partitions = record.partitions.max(inferred);
@@ -109,7 +116,8 @@ pub(crate) fn restore_metadata(
     }
     let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
     let n = n.map_or(seen, |n| n.max(seen));
-    create_metadata(connection, topic, n, deadline)?;
+    // `LimitsCache` restores the age limit that was in effect, which may not be the configured one.
+    create_metadata(connection, topic, n, false, deadline)?;
     raise_partitions(connection, topic, n, deadline)?;
     let problem = match found {
         Some(found) => format!("listed only {found} partitions"),
@@ -130,6 +138,7 @@ fn create_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     partitions: u32,
+    with_age_limit: bool,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
     let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
@@ -140,9 +149,11 @@ fn create_metadata(
         (field::VERSION, topic::VERSION.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
+    let configured = RetentionRecord::configured(settings);
     let limits = RetentionRecord {
         max_len: Some(settings.max_len),
-        ..RetentionRecord::configured(settings)
+        seconds: configured.seconds.filter(|_| with_age_limit),
+        ..configured
     };
     let fields = fields.into_iter().chain(limits.fields());
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));

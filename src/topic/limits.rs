@@ -2,7 +2,7 @@
 //!
 //! Publishers and consumers only ever raise a limit. `Admin::alter` may lower one, and increases the record's
 //! version when it does. A record that is lower without a newer version was lost, for example in a failover,
-//! and is restored.
+//! and is restored. A topic without an age limit keeps messages of any age, so adding one counts as lowering.
 
 use std::{
     fmt,
@@ -62,6 +62,10 @@ impl RetentionLimits {
     pub(crate) fn is_far_exceeded_by(&self, length: u64) -> bool {
         let slack = (self.max_len / 4).max(MIN_SLACK);
         self.trim != Trim::None && length > self.max_len.saturating_add(slack)
+    }
+
+    fn is_shorter_than(&self, other: &Self) -> bool {
+        self.trim != Trim::None && (other.trim == Trim::None || self.max_len < other.max_len)
     }
 }
 
@@ -235,7 +239,7 @@ struct State {
     record: Option<RetentionRecord>,
     /// A stream is far longer than the limit, so trimming by length is suspended.
     suspended: bool,
-    /// The topic was altered and its streams have not been within the new limit since. They are expected to be long.
+    /// The length limit was lowered and the streams have not been within it since. They are expected to be long.
     shrinking: bool,
     /// The ACL denies `XLEN`.
     lengths_denied: bool,
@@ -318,14 +322,27 @@ impl LimitsCache {
     ) -> Result<()> {
         let known_version = self.state.lock().record.map(|r| r.version);
         let stored = RetentionRecord::read(c, &self.meta, (out, reader), by)?;
-        let longest = self.longest_stream(c, partitions, (out, reader), by)?;
+        let mut configured = self.configured;
+        // A `MaxLen` below the record is ignored, so it does not replace the length check.
+        let checks_length = self.enforced.load(Relaxed)
+            && (configured.max_len.is_none() || configured.max_len < stored.max_len);
+        let adds_age_limit =
+            known_version.is_none() && stored.seconds.is_none() && configured.seconds.is_some();
+        let longest = if checks_length || adds_age_limit {
+            self.longest_stream(c, partitions, (out, reader), by)?
+        } else {
+            None
+        };
+        if adds_age_limit && longest != Some(0) {
+            configured.seconds = None;
+        }
 
         let mut state = self.state.lock();
         let (previous, before) = (state.record, state.current());
         let record = match previous {
-            None => stored.max(self.configured),
+            None => stored.max(configured),
             Some(known) if stored.version > known.version => {
-                state.shrinking = true;
+                state.shrinking |= stored.limits().is_shorter_than(&known.limits());
                 stored
             }
             // Another thread read a newer version during our round trips.
@@ -338,8 +355,8 @@ impl LimitsCache {
         };
         let limits = record.limits();
         state.record = Some(record);
-        let too_long = longest.filter(|n| limits.is_far_exceeded_by(*n));
-        if longest.is_some() || !self.enforced.load(Relaxed) {
+        let too_long = longest.filter(|n| checks_length && limits.is_far_exceeded_by(*n));
+        if longest.is_some() || !checks_length {
             state.shrinking &= too_long.is_some();
             state.suspended = too_long.is_some() && !state.shrinking;
         }
@@ -355,16 +372,22 @@ impl LimitsCache {
             log::warn!(
                 "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
                  (event=trimming_suspended topic={topic} length={length} max_len={}); record the intended limit \
-                 with `streamlane topics alter --max-len`, or set MaxLen",
+                 with `streamlane topics alter --max-len`, or set a larger MaxLen",
                 limits.max_len
             );
         }
         let configured = self.configured.or(record).limits();
         if configured != limits && previous.map(RetentionRecord::limits) != Some(limits) {
+            let age = configured
+                .retention
+                .filter(|age| Some(*age) != limits.retention);
+            let option = age.map_or_else(String::new, |age| {
+                format!(" --retention {}s", age.as_secs())
+            });
             log::warn!(
                 "using the topic's recorded retention instead of the configured [{configured}] \
                  (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or change \
-                 the topic with `streamlane topics alter`"
+                 the topic with `streamlane topics alter {topic}{option}`"
             );
         }
         if record != stored && !self.read_only {
@@ -373,7 +396,7 @@ impl LimitsCache {
         Ok(())
     }
 
-    /// Returns the length of the longest partition, or `None` if it is irrelevant or unavailable.
+    /// Returns the length of the longest partition, or `None` if it is unavailable.
     fn longest_stream(
         &self,
         c: &mut Connection,
@@ -382,8 +405,7 @@ impl LimitsCache {
         by: Deadline,
     ) -> Result<Option<u64>> {
         let mut state = self.state.lock();
-        if self.configured.max_len.is_some() || state.lengths_denied || !self.enforced.load(Relaxed)
-        {
+        if state.lengths_denied {
             return Ok(None);
         }
         let topic = TopicRef::new(&self.keys, &self.topic, &self.settings);

@@ -22,6 +22,15 @@ pub fn old_id(n: u64) -> String {
     format!("{}-0", PAST_MS + n)
 }
 
+/// Like [`add_old_topic`], with an age limit of one hour.
+pub fn add_expired_topic(server: &PrivateServer, topic: &str, n: u64) {
+    let meta = format!("re:m:{{{topic}}}");
+    server
+        .command(&["HSET", &meta, "retentionSeconds", "3600"])
+        .unwrap();
+    add_old_topic(server, topic, n);
+}
+
 /// Creates a single-partition topic with `n` old entries.
 pub fn add_old_topic(server: &PrivateServer, topic: &str, n: u64) {
     let meta = format!("re:m:{{{topic}}}");

@@ -238,7 +238,7 @@ fn recently_active_external_group_counts_as_live() {
 #[test]
 fn deleting_consumer_unblocks_retention() {
     let server = server();
-    add_old_topic(&server, "freed", 100);
+    add_expired_topic(&server, "freed", 100);
     set_position(&server, "freed", "dead", 9);
     set_position(&server, "freed", "fast", 99);
     let (streams, _publisher) = open_trimmer(&server.url(), "freed", retention_settings(HOUR), "p");

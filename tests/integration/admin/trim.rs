@@ -118,7 +118,7 @@ fn invalid_trim_requests_are_rejected() {
 #[test]
 fn trim_now_applies_retention_settings() {
     let server = server();
-    add_old_topic(&server, "byhand", 30);
+    add_expired_topic(&server, "byhand", 30);
     set_position(&server, "byhand", "slow", 9);
     let settings = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
     let (streams, publisher) = open_trimmer(&server.url(), "byhand", settings, "p");

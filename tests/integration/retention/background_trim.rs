@@ -30,7 +30,7 @@ fn trimmed(streams: &Streams, reason: TrimReason) -> u64 {
 #[test]
 fn old_entries_are_trimmed_up_to_slowest_consumer() {
     let server = server();
-    add_old_topic(&server, "slowest", 200);
+    add_expired_topic(&server, "slowest", 200);
     // Neither consumer is registered.
     set_position(&server, "slowest", "slow", 50);
     set_position(&server, "slowest", "fast", 120);
@@ -70,7 +70,7 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
 fn recent_and_unacknowledged_entries_are_kept() {
     let server = server();
     for topic in ["young", "group"] {
-        add_old_topic(&server, topic, 10);
+        add_expired_topic(&server, topic, 10);
     }
     let group = stream_key("group", 0);
     for n in 0..2 {
@@ -131,7 +131,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
 #[test]
 fn caught_up_and_stateless_consumers_do_not_block_trim() {
     let server = server();
-    add_old_topic(&server, "idle", 30);
+    add_expired_topic(&server, "idle", 30);
     set_position(&server, "idle", "done", 29);
     let register = "re:c:{idle}";
     server
@@ -158,7 +158,7 @@ fn caught_up_and_stateless_consumers_do_not_block_trim() {
 #[test]
 fn registered_consumer_without_position_blocks_trim() {
     let server = server();
-    add_old_topic(&server, "fresh", 30);
+    add_expired_topic(&server, "fresh", 30);
     server
         .command(&["HSET", "re:c:{fresh}", "new", "positions"])
         .unwrap();
@@ -240,7 +240,7 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
 #[test]
 fn forced_trim_keeps_recent_entries_that_fit() {
     let server = server();
-    add_old_topic(&server, "room", 40);
+    add_expired_topic(&server, "room", 40);
     set_position(&server, "room", "slow", 9);
     let settings = retention_settings(HOUR).max_len(100);
     let (streams, publisher) = open_trimmer(&server.url(), "room", settings, "p");
@@ -264,7 +264,7 @@ fn forced_trim_keeps_recent_entries_that_fit() {
 #[test]
 fn one_process_trims_and_another_takes_over_on_stop() {
     let server = server();
-    add_old_topic(&server, "two", 10);
+    add_expired_topic(&server, "two", 10);
     let one = open_trimmer(&server.url(), "two", retention_settings(HOUR), "one");
     wait_for_trim("a lease", || {
         command_int(&server, &["EXISTS", &trim_lease_key("two")]) == 1
@@ -295,7 +295,7 @@ fn one_process_trims_and_another_takes_over_on_stop() {
 #[test]
 fn disconnected_trimmer_loses_lease() {
     let server = server();
-    add_old_topic(&server, "cut", 10);
+    add_expired_topic(&server, "cut", 10);
     let relay = Relay::to(&server).unwrap();
     let one = open_trimmer(&relay.url(), "cut", retention_settings(HOUR), "one");
     wait_for_trim("a trim pass", || stream_len(&server, "cut", 0) == 0);
@@ -348,7 +348,7 @@ fn consumer_that_starts_between_slow_scans_keeps_its_entries() {
     let server = server();
     // Scans of this many keys are several trim intervals apart.
     server.command(&["DEBUG", "POPULATE", "80000"]).unwrap();
-    add_old_topic(&server, "late", 1);
+    add_expired_topic(&server, "late", 1);
     let _trimmer = open_trimmer(&server.url(), "late", retention_settings(HOUR), "p");
     wait_for_trim("the first sweep", || stream_len(&server, "late", 0) == 0);
     set_position(&server, "late", "unregistered", 4);
@@ -360,7 +360,7 @@ fn consumer_that_starts_between_slow_scans_keeps_its_entries() {
 #[test]
 fn nothing_is_trimmed_without_scan_permission() {
     let server = server();
-    add_old_topic(&server, "rights", 10);
+    add_expired_topic(&server, "rights", 10);
     let user = [
         "ACL", "SETUSER", "u", "on", ">p", "~*", "&*", "+@all", "-scan",
     ];
@@ -538,7 +538,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
         .start()
         .unwrap();
     // Build a node of old entries that ends in a recent tombstone.
-    add_old_topic(&server, "loadable-rdb-hole", 120);
+    add_expired_topic(&server, "loadable-rdb-hole", 120);
     let kept = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
     let (others, young) = open_trimmer(&server.url(), "loadable-rdb-hole", kept, "q");
     let last = young.publish("k", "T", "x").unwrap().to_string();

@@ -201,10 +201,14 @@ fn a_running_process_restores_a_lost_record_but_does_not_undo_alter() {
 #[test]
 fn a_stream_far_longer_than_the_record_is_not_cut() {
     let server = server();
-    for (topic, is_running) in [("limits-long-start", false), ("limits-long-running", true)] {
+    for (topic, settings, is_running) in [
+        ("limits-long-start", unset(), false),
+        ("limits-long-running", unset(), true),
+        ("limits-long-ignored", exact(5), false),
+    ] {
         let admin = create(&server, topic, exact(100));
         // The publisher outlives its `Streams`, and must still follow the record.
-        let publisher = process(&server.url(), topic, unset())
+        let publisher = process(&server.url(), topic, settings)
             .publisher(topic)
             .unwrap();
         if is_running {
@@ -235,6 +239,49 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         wait_until("trimming to resume", || {
             publisher.publish("k", "T", "x").unwrap();
             stream_len(&server, topic, 0) == 100
+        });
+    }
+}
+
+#[test]
+fn raising_the_limit_keeps_trimming_suspended() {
+    let (server, topic) = (server(), "limits-long-raised");
+    create(&server, topic, exact(100));
+    append(&server, topic, 1000);
+    let publisher = process(&server.url(), topic, exact(5))
+        .publisher(topic)
+        .unwrap();
+    publisher.publish("k", "T", "x").unwrap();
+    // Writes the same fields as `alter`, without trimming.
+    let meta = "re:m:{limits-long-raised}";
+    command_int(
+        &server,
+        &["HSET", meta, "maxLen", "200", "retentionVersion", "1"],
+    );
+    wait_until("a refresh", || {
+        warnings("retention_setting_ignored", topic) == 2
+    });
+    publisher.publish("k", "T", "x").unwrap();
+    assert_eq!(stream_len(&server, topic, 0), 1002);
+}
+
+#[test]
+fn settings_add_an_age_limit_only_to_an_empty_topic() {
+    let server = server();
+    for (topic, length, age) in [("limits-empty", 0, Some(HOUR)), ("limits-used", 1, None)] {
+        let admin = create(&server, topic, exact(50));
+        append(&server, topic, length);
+        let streams = process(&server.url(), topic, exact(50).retention(HOUR));
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "x").unwrap();
+        assert_eq!(recorded(&admin, topic).retention, age);
+        let advice = warned(&format!("topics alter {topic} --retention 3600s"));
+        assert_eq!(advice.len(), length as usize);
+
+        command_int(&server, &["DEL", &format!("re:m:{{{topic}}}")]);
+        let restored = format!("event=topic_metadata_restored topic={topic} ");
+        wait_until("the same limit to be restored", || {
+            !logged(&[&restored]).is_empty() && recorded(&admin, topic).retention == age
         });
     }
 }

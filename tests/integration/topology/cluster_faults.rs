@@ -278,7 +278,7 @@ fn topics_are_trimmed_by_age_while_another_node_hangs() {
     first.publish("k", "T", "x").unwrap();
     let (hangs, healthy_node) = (node(hangs), node(healthy));
     hangs.pause().unwrap();
-    add_old_topic(healthy_node, healthy, 5);
+    add_expired_topic(healthy_node, healthy, 5);
     second.publish("k", "T", "x").unwrap();
     wait_until("old entries to be trimmed", || {
         stream_len(healthy_node, healthy, 0) == 1
