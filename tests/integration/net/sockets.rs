@@ -346,14 +346,24 @@ fn handshake_timeout_names_server() {
     let server = server();
     let (live, block) = (open(&server.tcp_url(), "mute", 2), Duration::from_secs(30));
     let lanes = recording(
-        live.consumer("mute").name("c").block(block),
+        live.consumer("mute")
+            .name("c")
+            .block(block)
+            .persist_interval(block),
         &Seen::default(),
     )
     .start()
     .unwrap();
     wait_until_running(&lanes);
+    // `stop` would wait for a position flush in progress, so let the startup requests finish.
+    wait_until("both reads to have blocked for a second", || {
+        let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
+        let is_idle = |line: &&str| {
+            line.contains("cmd=xread") && !line.contains(" idle=0 ") && !line.contains(" idle=1 ")
+        };
+        clients.lines().filter(is_idle).count() == 2
+    });
     server.pause().unwrap();
-    // Stop before the next background request, which `stop` would wait for.
     let started = Instant::now();
     lanes.stop();
     assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
