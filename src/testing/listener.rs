@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, UdpSocket},
+    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -99,8 +99,12 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Relaxed);
-        // Wakes the thread from accept.
-        let _ = self.socket.shutdown(Shutdown::Both);
+        // Wakes the thread from accept. macOS cannot shut down a listening socket; connect instead.
+        if self.socket.shutdown(Shutdown::Both).is_err()
+            && let Some(address) = self.socket.local_addr().ok().and_then(|a| a.as_socket())
+        {
+            let _ = TcpStream::connect_timeout(&address, Duration::from_secs(1));
+        }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -109,8 +113,6 @@ impl Drop for Listener {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpStream;
-
     use super::*;
 
     #[test]
