@@ -88,7 +88,7 @@ impl ShortReplyReader {
     }
 
     /// Like [`take`](Self::take), but also accepts aggregate headers.
-    #[inline]
+    #[inline(always)]
     fn take_head(&mut self) -> Result<Option<Head>> {
         match self.buffer.consume_head() {
             Ok(head) => Ok(Some(head)),

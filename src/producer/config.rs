@@ -106,7 +106,7 @@ impl PublishConfig {
     }
 
     /// Builds the entry and runs every check that needs no server.
-    #[inline]
+    #[inline(always)]
     fn build_entry<'a>(
         &self,
         m: &'a Record<'_>,

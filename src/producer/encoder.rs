@@ -66,6 +66,7 @@ impl Encoder {
     }
 
     /// Replaces a stale encoder.
+    #[inline(always)]
     pub(super) fn refresh(self: &mut Arc<Self>) {
         if self.is_stale() {
             let config = &self.config;
@@ -294,7 +295,10 @@ fn hash_tag<'a>(config: &'a PublishConfig, stream: &'a [u8]) -> Cow<'a, str> {
 
 #[inline]
 pub(super) fn encode_fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
-    entry.each_pair(|name, value| resp::pair(out, *name, value));
+    entry.each_pair(
+        #[inline(always)]
+        |name, value| resp::pair(out, *name, value),
+    );
 }
 
 /// Creates the error for an unexpected reply to a write, whose outcome is therefore unknown.

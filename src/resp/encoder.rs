@@ -1,13 +1,13 @@
 //! Appends commands to a buffer in RESP format.
 
 /// Begins a command of `args` arguments, its name included.
-#[inline]
+#[inline(always)]
 pub(crate) fn command(out: &mut Vec<u8>, args: usize) {
     write_header(out, b'*', args);
 }
 
 /// Adds one argument.
-#[inline]
+#[inline(always)]
 pub(crate) fn arg(out: &mut Vec<u8>, bytes: &[u8]) {
     write_header(out, b'$', bytes.len());
     out.extend_from_slice(bytes);
@@ -15,7 +15,7 @@ pub(crate) fn arg(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Adds a one-byte field name and its value.
-#[inline]
+#[inline(always)]
 pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
     out.extend_from_slice(&[b'$', b'1', b'\r', b'\n', name, b'\r', b'\n']);
     arg(out, value);
@@ -41,21 +41,22 @@ pub(crate) fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn write_header(out: &mut Vec<u8>, tag: u8, n: usize) {
-    let digit = |unit: usize| b'0' + (n / unit % 10) as u8;
+    let digit = |unit: u16| b'0' + (n as u16 / unit % 10) as u8;
     match n {
         0..10 => out.extend_from_slice(&[tag, digit(1), b'\r', b'\n']),
         10..100 => out.extend_from_slice(&[tag, digit(10), digit(1), b'\r', b'\n']),
-        100..1000 => {
-            out.extend_from_slice(&[tag, digit(100), digit(10), digit(1), b'\r', b'\n']);
-        }
-        _ => {
-            out.push(tag);
-            out.extend_from_slice(decimal(&mut [0; 20], n as u64));
-            out.extend_from_slice(b"\r\n");
-        }
+        100..1000 => out.extend_from_slice(&[tag, digit(100), digit(10), digit(1), b'\r', b'\n']),
+        _ => write_long_header(out, tag, n),
     }
+}
+
+#[inline(never)]
+fn write_long_header(out: &mut Vec<u8>, tag: u8, n: usize) {
+    out.push(tag);
+    out.extend_from_slice(decimal(&mut [0; 20], n as u64));
+    out.extend_from_slice(b"\r\n");
 }
 
 fn decimal(buf: &mut [u8; 20], mut n: u64) -> &[u8] {

@@ -70,7 +70,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Like [`pairs`](Self::pairs), but uses a callback for the hot path.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn each_pair(&self, mut pair: impl FnMut(&'static [u8; 1], &'a [u8])) {
         pair(BODY, self.body);
         pair(TYPE, self.message_type);

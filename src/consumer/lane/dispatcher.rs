@@ -191,7 +191,7 @@ impl Dispatcher {
 
     /// Fetches the payload of the message at `start` and counts its delivery, where needed. Checks the signals and the
     /// fence after each wait. Returns the coarse time.
-    #[inline]
+    #[inline(always)]
     fn prepare(
         &mut self,
         tracker: &mut impl Tracker,
@@ -221,7 +221,7 @@ impl Dispatcher {
 
     /// Waits for a `MaxInFlight` permit if one is needed, and returns it with the coarse time.
     /// Returns `None` if interrupted or if the lease expired.
-    #[inline]
+    #[inline(always)]
     fn acquire_permit(
         &mut self,
         control: &Control,
@@ -253,7 +253,7 @@ impl Dispatcher {
     }
 
     /// Calls the handler once, starting with the message at `start`.
-    #[inline]
+    #[inline(always)]
     fn call(
         &mut self,
         tracker: &mut impl Tracker,
@@ -476,7 +476,7 @@ impl Dispatcher {
 }
 
 /// Marks the messages before `end` as processed. The commit of a whole batch is left to the next read.
-#[inline]
+#[inline(always)]
 fn advance(
     tracker: &mut impl Tracker,
     fetcher: &mut Fetcher,

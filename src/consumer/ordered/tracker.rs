@@ -73,7 +73,7 @@ impl PositionTracker {
     }
 
     /// Moves the position to `id`, the `nth` entry of the last read.
-    #[inline]
+    #[inline(always)]
     fn advance_to(&mut self, id: StreamId, nth: u32) {
         self.committer.advance(id, self.committer.ordinal(nth));
         if !self.poison.is_normal() {
@@ -293,7 +293,7 @@ impl Tracker for PositionTracker {
             .set(record.id, self.committer.ordinal(record.nth));
     }
 
-    #[inline]
+    #[inline(always)]
     fn mark_processed(&mut self, fetcher: &Fetcher, end: usize) {
         let (records, index) = (fetcher.records(), fetcher.index());
         let last = if end < records.len() {
@@ -306,7 +306,7 @@ impl Tracker for PositionTracker {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Step {
         if control.config().persist == Persist::SyncMessage && self.committer.has_pending_commit() {
             retry(self, fetcher, control, |tracker, fetcher| {

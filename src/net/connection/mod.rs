@@ -140,7 +140,7 @@ impl Connection {
     }
 
     /// Like [`Self::recv`], but does not read the clock. `timeout` is the time left until `by`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn recv_by(
         &mut self,
         buf: &mut [u8],
