@@ -7,7 +7,7 @@ use crate::{
     config::Settings,
     error::Result,
     metrics::{DeadLetterStats, TrimCounters},
-    net::{Connection, Target},
+    net::{Connection, Target, follow_redirects},
     runtime::Deadline,
     wire::{Keys, slot_of},
 };
@@ -51,7 +51,7 @@ impl AdminContext {
     /// may have moved.
     pub(super) fn connect_for_key(&self, key: &[u8], deadline: Deadline) -> Result<Connection> {
         let target = self.target.for_slot(slot_of(key));
-        target.follow_redirects(deadline, || {
+        follow_redirects(&target, deadline, || {
             let mut c = self.connect_to(&target, deadline)?;
             let probe = commands::exists(key);
             match c.is_in_cluster().then(|| probe.run(&mut c, deadline)) {

@@ -29,7 +29,7 @@ impl DelayQueueKeys {
         Self {
             queue: keys.delays(tag),
             items: keys.delay_items(tag),
-            lock: keys.delay_lease(tag),
+            lock: keys.delay_lock(tag),
         }
     }
 }

@@ -43,15 +43,7 @@ fn item(target: u32, body: &[u8]) -> Vec<u8> {
 
 fn trimmed(target: u32, mode: Trim, max_len: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    item::write_header(
-        &mut out,
-        target,
-        item::ItemTrim {
-            mode: mode,
-            max_len,
-        },
-        1,
-    );
+    item::write_header(&mut out, target, item::ItemTrim { mode, max_len }, 1);
     item::write_string(&mut out, b"b");
     item::write_string(&mut out, body);
     out

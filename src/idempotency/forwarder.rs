@@ -8,6 +8,7 @@ use redis::Value;
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
+    net::follow_redirects,
     outbox::Reply,
     producer::{
         EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, check_marker,
@@ -244,7 +245,7 @@ impl Forwarder {
             let holders = "other callers of this forwarder";
             let mut state = lock_until(&self.shared.state, deadline, holders)?;
             let forward = || state.forward(self, source, messages, deadline);
-            let result = config.target.follow_redirects(deadline, forward);
+            let result = follow_redirects(&config.target, deadline, forward);
             state.exclusive.mark_idle();
             result
         });

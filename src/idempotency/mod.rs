@@ -19,7 +19,7 @@ pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     commands,
     error::{Error, Result},
-    net::{LazyConnection, Target},
+    net::{LazyConnection, Target, follow_redirects},
     producer::{check_marker, check_ttl, dial, lock_until, requires_reconnect},
     runtime::{Deadline, clock, log},
     scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
@@ -332,7 +332,7 @@ impl IdempotencyShared {
     fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
         let lock = lock_until(&self.connection, deadline, "other callers");
         let mut connection = lock.map_err(|e| self.add_context(e))?;
-        self.target.follow_redirects(deadline, || {
+        follow_redirects(&self.target, deadline, || {
             let c = connection.get_or_connect(|| {
                 let (name, timeout) = (&self.client_name, self.connect_timeout);
                 dial(&self.target, name, timeout, None, deadline).map_err(|e| self.add_context(e))

@@ -633,7 +633,7 @@ mod tests {
             breaker
                 .acquire(&idle, clock::now() + LONG)
                 .unwrap()
-                .succeeded()
+                .succeeded();
         };
         dial();
         breaker.on_timeout("no answer".to_owned());

@@ -31,7 +31,7 @@ pub(crate) use self::{
     eliding_reader::ElidingReader,
     interrupt::{Interrupt, STOP},
     pool::{ConnectionPool, LazyConnection},
-    routing::{RedirectState, Target, is_redirect},
+    routing::{RedirectState, Target, follow_redirects, is_redirect},
     short_reply_reader::ShortReplyReader,
     worker::{Worker, supervise},
 };

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     commands,
     error::{Error, ErrorKind, Outcome, Result},
-    net::Connection,
+    net::{Connection, follow_redirects},
     producer::{
         EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, requires_reconnect,
     },
@@ -129,7 +129,7 @@ impl TransactionConnection {
         mut f: impl FnMut(&mut Connection) -> Result<T>,
     ) -> Result<T> {
         let target = Arc::clone(&self.config.target);
-        target.follow_redirects(deadline, || {
+        follow_redirects(&target, deadline, || {
             let mut c = self.exclusive.take_connection(deadline)?;
             let reply = f(&mut c).map_err(|e| e.with_outcome(Outcome::NotApplied));
             if !reply.as_ref().is_err_and(requires_reconnect) {
@@ -145,7 +145,7 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         let target = Arc::clone(&self.config.target);
-        let commit = target.follow_redirects(deadline, || self.try_commit(parts, deadline));
+        let commit = follow_redirects(&target, deadline, || self.try_commit(parts, deadline));
         self.exclusive.mark_idle();
         commit
     }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Interrupt, RedirectState, ShortReplyReader, is_redirect},
+    net::{Connection, Interrupt, RedirectState, ShortReplyReader, follow_redirects, is_redirect},
     resp::Head,
     runtime::{Deadline, clock},
     scripts::{EvalMode, with_eval_fallback},
@@ -135,7 +135,7 @@ impl ExclusiveConnection {
     ) -> Result<ScheduledMessage> {
         let config = Arc::clone(&self.config);
         let attempt = || self.try_schedule(m, when, deadline);
-        let schedule = || config.target.follow_redirects(deadline, attempt);
+        let schedule = || follow_redirects(&config.target, deadline, attempt);
         let scheduled = config.with_span(slice::from_ref(m), schedule, error_of);
         self.mark_idle();
         scheduled.inspect_err(|e| config.counts.count_failure(e))
@@ -177,7 +177,7 @@ impl ExclusiveConnection {
         message: &ScheduledMessage,
         deadline: Deadline,
     ) -> Result<bool> {
-        let cancelled = Arc::clone(&self.config.target).follow_redirects(deadline, || {
+        let cancelled = follow_redirects(&Arc::clone(&self.config.target), deadline, || {
             let encoder = self.ensure_ready(deadline)?;
             let partition = encoder.check_partition(message.partition())?;
             self.run_script(

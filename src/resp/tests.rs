@@ -52,7 +52,7 @@ fn fast_paths_match_general_parser() {
         "$1\r\nbb\r\n",
     ] {
         let bad = |scan: ParseResult<Head>| {
-            assert!(matches!(scan, Err(ParseError::Invalid(_))), "{other:?}")
+            assert!(matches!(scan, Err(ParseError::Invalid(_))), "{other:?}");
         };
         bad(Cursor::new(other.as_bytes(), 0).head());
         bad(Cursor::new(other.as_bytes(), 0).aggregate());

@@ -311,7 +311,7 @@ impl Trimmer {
 
     fn renew_lock(&mut self, i: usize) -> Result<()> {
         let (config, state) = (&self.shared.config, &mut self.topics[i]);
-        let key = config.keys.trim_lease(&state.topic.name);
+        let key = config.keys.trim_lock(&state.topic.name);
         let connection = self.pool.get(&state.topic.server)?;
         let result = lock::acquire(&key, &config.token, LOCK_TTL).run(connection, config.timeout);
         let was_held = std::mem::replace(&mut state.holds_lock, matches!(result, Ok(true)));
@@ -334,7 +334,7 @@ impl Trimmer {
     fn release_locks(&mut self, topics: &[TopicState]) -> Result<()> {
         let config = &self.shared.config;
         for TopicState { topic, .. } in topics.iter().filter(|t| t.holds_lock) {
-            let key = config.keys.trim_lease(&topic.name);
+            let key = config.keys.trim_lock(&topic.name);
             let connection = self.pool.get(&topic.server)?;
             lock::release(connection, &key, &config.token, config.timeout.min(GRACE))?;
         }

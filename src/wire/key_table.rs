@@ -305,7 +305,7 @@ impl KeyRow {
             _ if rest.contains(['{', '}']) => return None,
             ":p" => name.partition = Some(partition(rest.strip_prefix(':')?)?),
             "s:T:p" => {
-                (name.topic, name.partition) = topic_and_partition(rest.strip_prefix("s:")?)?
+                (name.topic, name.partition) = topic_and_partition(rest.strip_prefix("s:")?)?;
             }
             ":C" => name.consumer = rest.strip_prefix(':').filter(|c| !c.ends_with(":meta"))?,
             ":C:meta" => name.consumer = rest.strip_prefix(':')?.strip_suffix(":meta")?,
@@ -455,9 +455,9 @@ mod tests {
             (keys.delays("a:b"), KeyKind::Delays, "", None),
             (keys.delays(&spread), KeyKind::Delays, "", Some(3)),
             (keys.delay_items(&spread), KeyKind::DelayItems, "", Some(3)),
-            (keys.delay_lease("a:b"), KeyKind::DelayLease, "", None),
-            (keys.delay_lease(&spread), KeyKind::DelayLease, "", Some(3)),
-            (keys.trim_lease("a:b"), KeyKind::TrimLease, "", None),
+            (keys.delay_lock("a:b"), KeyKind::DelayLease, "", None),
+            (keys.delay_lock(&spread), KeyKind::DelayLease, "", Some(3)),
+            (keys.trim_lock("a:b"), KeyKind::TrimLease, "", None),
             (keys.state("a:b", "x:{y}"), KeyKind::State, "", None),
             (
                 keys.idempotency_prefix("a:b") + "1",

@@ -135,12 +135,12 @@ impl Keys {
     }
 
     /// The scheduler's lease.
-    pub(crate) fn delay_lease(&self, tag: &str) -> String {
+    pub(crate) fn delay_lock(&self, tag: &str) -> String {
         format!("{}dl:{{{tag}}}:mover", self.prefix)
     }
 
     /// The background trimmer's lease.
-    pub(crate) fn trim_lease(&self, topic: &str) -> String {
+    pub(crate) fn trim_lock(&self, topic: &str) -> String {
         format!("{}tr:{{{topic}}}", self.prefix)
     }
 
@@ -314,8 +314,8 @@ mod tests {
         );
         assert_eq!(keys.delays("orders"), "re:dl:{orders}");
         assert_eq!(keys.delay_items(&spread), "re:di:{re:s:orders:3}");
-        assert_eq!(keys.delay_lease("orders"), "re:dl:{orders}:mover");
-        assert_eq!(keys.trim_lease("orders"), "re:tr:{orders}");
+        assert_eq!(keys.delay_lock("orders"), "re:dl:{orders}:mover");
+        assert_eq!(keys.trim_lock("orders"), "re:tr:{orders}");
         assert_eq!(keys.payload("orders"), "re:x:{orders}:");
         assert_eq!(keys.payload(&spread), "re:x:{re:s:orders:3}:");
         assert_eq!(keys.state("bets", "123"), "re:{bets}:state:123");

@@ -2,6 +2,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
+    clippy::too_many_lines,
     clippy::unwrap_used,
     unreachable_pub
 )]

@@ -16,7 +16,7 @@ struct Start {
     ns: u64,
     lane: LaneId,
     /// The process was frozen just before the call, possibly after its lease check.
-    frozen_at_start: bool,
+    was_frozen: bool,
 }
 
 /// Matches lease values to instances.
@@ -50,7 +50,7 @@ pub fn assert_exclusive(fleet: &Fleet) {
                     of.insert(&start.lane, i);
                     at = i;
                 }
-                _ if start.frozen_at_start => under_way += 1,
+                _ if start.was_frozen => under_way += 1,
                 _ => panic!(
                     "stale owner of partition {p} started a call: {start:?} after {:?}, \
                      leases {:?}",
@@ -75,7 +75,7 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
         Kind::Started => all.entry(e.partition).or_default().push(Start {
             ns: e.time_ns,
             lane: (e.instance.to_string(), e.epoch),
-            frozen_at_start: false,
+            was_frozen: false,
         }),
         _ => {}
     });
@@ -87,7 +87,7 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
             let before = before.unwrap_or(start.lane.1);
             let ends = ends.get(&start.lane.0).into_iter().flatten();
             // A freeze is recorded twice, and the first record can predate the previous call.
-            start.frozen_at_start = ends.clone().any(|end| (before..start.ns).contains(end));
+            start.was_frozen = ends.clone().any(|end| (before..start.ns).contains(end));
         }
     }
     all

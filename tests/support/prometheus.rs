@@ -20,7 +20,9 @@ pub fn promtool(args: &[&str], input: &str) {
     let mut child = match child {
         Err(e) if e.kind() == io::ErrorKind::NotFound && !is_ci => {
             // The test harness would hide the output of `eprintln!`.
-            return writeln!(io::stderr(), "skipped: promtool is not installed").unwrap();
+            return io::stderr()
+                .write_all(b"skipped: promtool is not installed\n")
+                .unwrap();
         }
         child => child.expect("cannot run promtool"),
     };

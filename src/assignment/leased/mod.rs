@@ -1,7 +1,7 @@
 //! Assignment by leases. `scripts/renew_leases.lua` decides which instance gets which partition.
 //!
 //! - `lease`: the state that lanes use to fence their writes.
-//! - `renewer`: renews and releases leases. `renewal` parses the reply.
+//! - `renewer`: renews and releases leases. `renewal_reply` parses the reply.
 //! - `rebalance`: turns a renewal into lane starts and stops.
 //! - `faults`: gives up partitions that this instance cannot read.
 //! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
@@ -9,7 +9,7 @@
 mod faults;
 mod lease;
 mod rebalance;
-mod renewal;
+mod renewal_reply;
 mod renewer;
 mod takeover_delay;
 #[cfg(all(test, not(loom)))]

@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn adopted_partition_is_offered_again_after_ten_intervals() {
+    fn partition_above_fair_share_is_released_again_after_ten_renewal_intervals() {
         let now = clock::now();
         let at = |seconds| now + Duration::from_secs(seconds);
         let mut rebalancer = Rebalancer::default();

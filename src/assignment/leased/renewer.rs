@@ -14,7 +14,7 @@ use super::{
     faults::FaultTracker,
     lease::Lease,
     rebalance::{LeaseTiming, Rebalancer, RenewalView},
-    renewal::{Renewal, parse_renewal},
+    renewal_reply::{Renewal, parse_renewal},
     takeover_delay::TakeoverDelay,
 };
 use crate::{

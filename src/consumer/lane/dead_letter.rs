@@ -1,4 +1,5 @@
-//! Builds dead letters. Each tracker stores them with its own script, which also commits the message.
+//! Builds dead letters. They are written by `ordered/store` or, for queues, by `group/reject`,
+//! each with a script that also commits the message.
 
 use std::time::{Duration, Instant};
 

@@ -15,10 +15,10 @@ use crate::{
 
 #[derive(Default)]
 pub(super) struct FailureLog {
-    failure_throttle: LogThrottle,
-    skip_throttle: LogThrottle,
-    dead_letter_throttle: LogThrottle,
-    eviction_throttle: LogThrottle,
+    failure: LogThrottle,
+    skip: LogThrottle,
+    dead_letter: LogThrottle,
+    eviction: LogThrottle,
 }
 
 impl FailureLog {
@@ -55,9 +55,9 @@ impl FailureLog {
         };
         // Throttle skips separately so that a retry cannot hide a skipped message.
         let suppressed = match next {
-            NextAction::Continue => self.skip_throttle.permit(),
+            NextAction::Continue => self.skip.permit(),
             NextAction::DeadLetter(_) => None, // Logged once the dead letter is stored.
-            _ => self.failure_throttle.permit(),
+            _ => self.failure.permit(),
         };
         let level = match next {
             NextAction::StopPartition | NextAction::Fail => log::Level::Error,
@@ -90,7 +90,7 @@ impl FailureLog {
         count(&control.stats().dead_lettered, 1);
         count(&control.stats().dead_letters_evicted, trimmed);
         if trimmed > 0
-            && let Some(suppressed) = self.eviction_throttle.permit_weighted(trimmed)
+            && let Some(suppressed) = self.eviction.permit_weighted(trimmed)
         {
             log::error!(
                 "oldest dead letters were permanently deleted to make room \
@@ -99,7 +99,7 @@ impl FailureLog {
                 trimmed + suppressed
             );
         }
-        let permit = self.dead_letter_throttle.permit();
+        let permit = self.dead_letter.permit();
         let level = match permit {
             Some(_) => log::Level::Error,
             None => log::Level::Debug,
@@ -119,7 +119,7 @@ impl FailureLog {
     }
 
     pub(super) fn report_unblocked(&mut self, control: &Control, attempts: u32, since: Instant) {
-        self.failure_throttle.reset();
+        self.failure.reset();
         log::info!(
             "partition recovered after {attempts} attempts and {:.1} s \
                  (event=partition_unblocked {control})",
@@ -129,14 +129,14 @@ impl FailureLog {
 
     /// Logs how many skips and dead letters the throttles have suppressed since their last record.
     pub(super) fn flush(&self, control: &Control) {
-        let suppressed = self.skip_throttle.suppressed();
+        let suppressed = self.skip.suppressed();
         if suppressed > 0 {
             log::warn!(
                 "more failed handler calls were skipped since the last report \
              (event=skips_suppressed {control} count={suppressed})"
             );
         }
-        let suppressed = self.dead_letter_throttle.suppressed();
+        let suppressed = self.dead_letter.suppressed();
         if suppressed > 0 {
             log::warn!(
                 "more messages were dead-lettered since the last report \

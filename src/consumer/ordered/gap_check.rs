@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_tail_resumes_at_remaining_end() {
+    fn read_resumes_at_stream_end_when_newest_entries_are_lost() {
         use GapCause::TailLost;
         let hundred = info(1, 100, 100, 100);
         assert_checks(&[

@@ -1,25 +1,19 @@
-//! The destination of a command, and retries after cluster redirects.
+//! The destination of a command.
 
 use std::{sync::Arc, time::Duration};
 
 use super::router::Router;
 use crate::{
     config::{Address, ConnectOptions},
-    error::{Error, Outcome, Result},
+    error::{Error, Result},
     net::{
         connection::{Connection, ErrorListener},
         interrupt::Interrupt,
     },
-    runtime::{Deadline, exponential, fork::Process},
+    runtime::fork::Process,
 };
 
-/// Backoff while a slot is migrating or has no primary.
-const MIN_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
-/// `MOVED` replies beyond this number are delayed, in case two nodes redirect to each other.
-const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
-
-/// Whichever server currently serves one hash slot. Outside a cluster, that is the primary.
+/// The server that currently serves one hash slot. Outside a cluster, that is the primary.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     router: Arc<Router>,
@@ -130,122 +124,11 @@ impl Target {
             (None, Some(node)) => e.with_endpoint(node.to_string()),
             (None, None) => e.with_endpoint(self.endpoint()),
         };
-        self.router.cluster().on_error_reply(&e);
+        self.update_slot_map(&e);
         e
     }
 
-    /// Runs `f`, retrying on cluster redirects until the deadline.
-    pub(crate) fn follow_redirects<T>(
-        &self,
-        deadline: Deadline,
-        mut f: impl FnMut() -> Result<T>,
-    ) -> Result<T> {
-        let mut redirects = RedirectState::default();
-        loop {
-            let e = match f() {
-                Err(e) => e,
-                done => return done,
-            };
-            if let Some(e) = redirects.on_error(e, self, deadline) {
-                return Err(e);
-            }
-        }
-    }
-}
-
-/// Returns whether the error is a redirect or temporary cluster error, and the command was not
-/// executed.
-pub(crate) fn is_redirect(e: &Error) -> bool {
-    const CODES: [&str; 5] = ["MOVED", "ASK", "TRYAGAIN", "READONLY", "CLUSTERDOWN"];
-    e.outcome() == Outcome::NotApplied && e.server_code().is_some_and(|code| CODES.contains(&code))
-}
-
-/// Tracks the redirects of one call.
-#[derive(Debug, Default)]
-pub(crate) struct RedirectState {
-    last_redirect: Option<Error>,
-    /// `MOVED` replies since the slot was last seen migrating.
-    moves: u32,
-    backoffs: u32,
-}
-
-impl RedirectState {
-    /// Returns `None` if the call should be retried, or the final error. May sleep with exponential
-    /// backoff before a retry.
-    #[cold]
-    pub(crate) fn on_error(
-        &mut self,
-        e: Error,
-        target: &Target,
-        deadline: Deadline,
-    ) -> Option<Error> {
-        target.router.cluster().on_error_reply(&e);
-        if e.outcome() != Outcome::NotApplied || !target.is_in_cluster() {
-            return Some(e);
-        }
-        if deadline.remaining().is_zero() {
-            // Prefer the redirect error, which is more informative than a timeout.
-            return Some(self.last_redirect.take().unwrap_or(e));
-        }
-        if !is_redirect(&e) {
-            return Some(e);
-        }
-        if let Some(delay) = self.next_delay(&e) {
-            let remaining = deadline.remaining();
-            Interrupt::default().pause(delay.min(remaining));
-            if delay >= remaining {
-                // A command sent now would time out with an unknown outcome.
-                return Some(e);
-            }
-        }
-        self.last_redirect = Some(e);
-        None
-    }
-
-    /// Returns the backoff before the next attempt, or `None` to retry immediately.
-    ///
-    /// `MOVED` ends a migration, so it must not inherit the backoff that grew during the migration.
-    fn next_delay(&mut self, redirect: &Error) -> Option<Duration> {
-        match redirect.server_code() {
-            Some("MOVED") if self.moves < MAX_IMMEDIATE_REDIRECTS => {
-                self.moves += 1;
-                self.backoffs = 0;
-                return None;
-            }
-            Some("ASK" | "TRYAGAIN") => self.moves = 0,
-            _ => {}
-        }
-        self.backoffs += 1;
-        Some(exponential(self.backoffs, MIN_BACKOFF, MAX_BACKOFF, 25))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn delay(state: &mut RedirectState, code: &str) -> Option<Duration> {
-        state.next_delay(&Error::server("call", format!("{code} 7 a:1").as_bytes()))
-    }
-
-    #[test]
-    fn moved_is_followed_immediately_after_each_long_migration() {
-        let mut state = RedirectState::default();
-        for _ in 0..10 {
-            assert!(delay(&mut state, "ASK").unwrap() < 2 * MIN_BACKOFF);
-            for _ in 0..10 {
-                delay(&mut state, "TRYAGAIN");
-            }
-            assert!(delay(&mut state, "ASK").unwrap() >= MAX_BACKOFF);
-            assert_eq!(delay(&mut state, "MOVED"), None);
-        }
-    }
-
-    #[test]
-    fn redirect_loop_backs_off() {
-        let mut state = RedirectState::default();
-        let delays: Vec<_> = (0..12).map(|_| delay(&mut state, "MOVED")).collect();
-        assert_eq!(delays[..4], [None; 4]);
-        assert!(delays[4].is_some() && delays[11] >= Some(MAX_BACKOFF));
+    pub(super) fn update_slot_map(&self, e: &Error) {
+        self.router.cluster().on_error_reply(e);
     }
 }

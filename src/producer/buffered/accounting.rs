@@ -306,7 +306,7 @@ mod tests {
         (0..n).for_each(|_| {
             queue
                 .try_send(BoxedMessage::default())
-                .expect("queue should have capacity")
+                .expect("queue should have capacity");
         });
     }
 

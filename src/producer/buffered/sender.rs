@@ -407,7 +407,7 @@ fn preserve_order(results: &mut [SendResult], partitions: &[u32], has_later_writ
         match result {
             SendResult::Stored(_) => has_later_write[partition] = true,
             SendResult::Failed(e) => {
-                has_later_write[partition] |= e.outcome() != Outcome::NotApplied
+                has_later_write[partition] |= e.outcome() != Outcome::NotApplied;
             }
             SendResult::Retry(e) if has_later_write[partition] => {
                 let description = format!(

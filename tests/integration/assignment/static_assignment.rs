@@ -358,7 +358,7 @@ fn growth_reassigns_partition_without_duplicates() {
 fn static_assignment_survives_panicking_logger() {
     let server = server();
     on_log(|line| {
-        assert!(!line.contains("topic=panics consumer=c") || !line.contains("partition"))
+        assert!(!line.contains("topic=panics consumer=c") || !line.contains("partition"));
     });
     let a = join_as(&server, "panics-0", ("panics", 2), [0, 1], |b| b);
     wait_until("the ownership map", || a.map().owners.len() == 2);

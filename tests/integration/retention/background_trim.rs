@@ -182,15 +182,15 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
     let settings = retention_settings(SECOND)
         .max_len(100)
         .clamp_release_threshold(0.5);
-    let (streams, publisher) = open_trimmer(&server.url(), "dead", settings, "p");
+    let (streams, _publisher) = open_trimmer(&server.url(), "dead", settings, "p");
     let send = |n: u32| {
-        // One batch, so that the entries reach the age limit together.
-        let batch: Vec<_> = (0..n)
-            .map(|_| streamlane::producer::Record::new("T", "0").key("k"))
-            .collect();
-        for result in publisher.publish_batch(&batch) {
-            result.unwrap();
-        }
+        // The entries share one timestamp, so that they reach the age limit together.
+        let script = "local now = redis.call('TIME')
+            local id = string.format('%d-*', now[1] * 1000 + math.floor(now[2] / 1000))
+            for _ = 1, ARGV[1] do redis.call('XADD', KEYS[1], 'MAXLEN', 100, id, 'b', '0', 't', 'T') end";
+        server
+            .command(&["EVAL", script, "1", "re:s:{dead}:0", &n.to_string()])
+            .unwrap();
     };
     send(1);
     let seen = Seen::default();

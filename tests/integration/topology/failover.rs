@@ -111,7 +111,7 @@ fn clients_reconnect_to_new_primary_after_demotion() {
         for (name, work) in [("moved-idle", ms(0)), ("moved-busy", ms(20))] {
             s.spawn(move || {
                 for_modes(name, ALL_MODES, |mode, topic| {
-                    run_failover(topic, mode, work, |b| b)
+                    run_failover(topic, mode, work, |b| b);
                 })
             });
         }
@@ -119,7 +119,7 @@ fn clients_reconnect_to_new_primary_after_demotion() {
         s.spawn(move || {
             run_failover("moved-sync", mode, ms(20), |b| {
                 b.persist(Persist::SyncBatch)
-            })
+            });
         });
         s.spawn(move || run_failover("moved-static", mode, ms(20), |b| b.instance_of(0, 1)));
     });

@@ -10,7 +10,7 @@ use super::plan::plan;
 use crate::{
     assignment::leased::{
         rebalance::{LeaseTiming, Rebalancer},
-        renewal::{Renewal, parse_renewal},
+        renewal_reply::{Renewal, parse_renewal},
     },
     runtime::clock,
     scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
