@@ -134,7 +134,7 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
-        let config = self.publish_config("streams-pump", topic.clone())?;
+        let config = self.publish_config("streams-sender", topic.clone())?;
         let publisher = BufferedPublisher::start(config, producer)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)

@@ -93,7 +93,7 @@ struct Link {
     ends: [Arc<Socket>; 2],
     faults: [Fault; 2],
     ended: [bool; 2],
-    pumps: Vec<JoinHandle<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 /// The action for a chunk of data.
@@ -277,7 +277,7 @@ impl Shared {
             ends: [client, server].map(Arc::new),
             faults,
             ended: [false; 2],
-            pumps: Vec::new(),
+            threads: Vec::new(),
         });
         let link = link.into_mut();
         for direction in 0..2 {
@@ -285,7 +285,7 @@ impl Shared {
             let to = Arc::clone(&link.ends[1 - direction]);
             let forward = Builder::new().name(format!("relay-{id}-{direction}"));
             match forward.spawn(move || shared.forward(id, direction, &from, &to)) {
-                Ok(forward) => link.pumps.push(forward),
+                Ok(forward) => link.threads.push(forward),
                 Err(e) => {
                     drop(state);
                     self.cut(id);
@@ -398,9 +398,9 @@ impl Shared {
         self.changed.notify_all();
         for mut link in links.into_values() {
             link.ends.iter().for_each(|e| end(e));
-            let pumps = std::mem::take(&mut link.pumps);
+            let threads = std::mem::take(&mut link.threads);
             drop(link);
-            for forward in pumps {
+            for forward in threads {
                 let _ = forward.join();
             }
         }

@@ -368,7 +368,7 @@ fn measure_buffered(
             thread::sleep(Duration::from_millis(50));
             fixture.server.resume().unwrap();
         });
-        on_publisher_threads_and(&["pump"], vec![Box::new(call)], 1)
+        on_publisher_threads_and(&["sender"], vec![Box::new(call)], 1)
     });
     assert_eq!(counts.len(), 2, "{counts:?}");
     assert!(publisher.flush(Duration::from_secs(20)).is_clean());

@@ -135,12 +135,7 @@ impl AckTracker {
             fetcher.reread_pending();
         }
         if fetcher.is_reading_pending() {
-            self.deliveries.prepare_reread(fetcher, control)?;
-            if fetcher.is_reading_pending() {
-                return Ok(());
-            }
-            // More entries may have been claimed during the reread.
-            return self.prepare_read(fetcher, control);
+            return self.deliveries.prepare_reread(fetcher, control);
         }
         fetcher.set_max_count(u32::MAX);
         Ok(())

@@ -143,6 +143,9 @@ fn long_outage_limits_logs_cpu_and_reconnects() {
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", "first").unwrap();
         seen.wait_for(1);
+        wait_until("all lane threads to start", || {
+            lane_threads(topic).0 == total_lanes(mode, 16)
+        });
 
         let stop_flag = AtomicBool::new(false);
         thread::scope(|s| {

@@ -761,7 +761,7 @@ fn handles_share_one_queue_per_topic_until_closed() {
     a.enqueue(&message("0")).unwrap();
     b.enqueue(&message("1")).unwrap();
     assert!(a.flush(WAIT_TIMEOUT).is_clean());
-    assert_eq!(connections(&server, "streams-pump").len(), 1);
+    assert_eq!(connections(&server, "streams-sender").len(), 1);
     assert_eq!(lane_threads("solo").0, 1);
     drop(a);
     b.enqueue(&message("2")).unwrap();
@@ -775,7 +775,7 @@ fn handles_share_one_queue_per_topic_until_closed() {
         "drop flushes the queue"
     );
     wait_until("the thread and connection to close", || {
-        connections(&server, "streams-pump").is_empty() && lane_threads("solo").0 == 0
+        connections(&server, "streams-sender").is_empty() && lane_threads("solo").0 == 0
     });
 }
 

@@ -295,9 +295,11 @@ impl Fetcher {
         self.cursor = StreamId::MIN;
     }
 
-    /// Continues with new entries.
+    /// Makes the next read of pending entries return nothing, which ends the reread. That read is
+    /// still needed: on Redis 7.0, it adds an idle member to the group.
     pub(crate) fn end_reread(&mut self) {
-        self.reading_pending = false;
+        // Redis would interpret the maximum ID as `>`.
+        self.cursor = StreamId::MAX.before();
     }
 
     pub(crate) fn is_reading_pending(&self) -> bool {
