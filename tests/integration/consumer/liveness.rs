@@ -116,7 +116,7 @@ fn drain_includes_partitions_added_since_the_last_refresh() {
         assert_eq!(seen.len(), 1);
     };
     for_modes("drain-grown", ALL_MODES, |mode, topic| {
-        check(mode, false, topic)
+        check(mode, false, topic);
     });
     check(Delivery::Ordered, true, "drain-grown-static");
 }

@@ -112,7 +112,7 @@ fn clients_reconnect_to_new_primary_after_demotion() {
             s.spawn(move || {
                 for_modes(name, ALL_MODES, |mode, topic| {
                     run_failover(topic, mode, work, |b| b);
-                })
+                });
             });
         }
         let mode = Delivery::Ordered;
