@@ -86,7 +86,9 @@ pub fn assert_drained(server: &PrivateServer, topic: &str, partitions: u32) {
     let keys = (0..partitions).map(|p| stream_key(topic, p));
     for key in keys.chain([retries.clone()]) {
         wait_until(&format!("nothing pending in {key}"), || {
-            pending_count(server, &key) == 0
+            // Fails with NOGROUP while a lost group is being recreated.
+            let summary = server.command(&["XPENDING", &key, "c"]);
+            summary.is_ok_and(|summary| summary.items()[0].int() == Some(0))
         });
     }
     let length = server.command(&["XLEN", &retries]).unwrap();

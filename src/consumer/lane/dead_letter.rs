@@ -1,5 +1,6 @@
 //! Builds dead letters. They are written by `ordered/store` or, for queues, by `group/reject`,
-//! each with a script that also commits the message.
+//! each with a script that also commits the message. The `XADD` is in
+//! `scripts/prelude/dead_letter.lua`.
 
 use std::time::{Duration, Instant};
 

@@ -397,7 +397,7 @@ impl Dispatcher {
             let message = FailedMessage::new(fetcher, &self.context, index, &failures, retry_after);
             if let Some(stored) = tracker.reject(fetcher, control, &message)? {
                 self.log
-                    .report_dead_letter(control, fetcher.bytes(), &message, stored);
+                    .report_dead_letter(control, fetcher.bytes(), &message, stored, attempt);
             }
         }
         self.reset_attempts(control);

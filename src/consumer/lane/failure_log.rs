@@ -84,6 +84,7 @@ impl FailureLog {
         bytes: &[u8],
         message: &FailedMessage<'_>,
         stored: StoredDeadLetter,
+        attempt: u32,
     ) {
         let (letter, trimmed) = (stored.id, stored.trimmed);
         let (record, failures, reason) = (message.record, message.failures, message.reason());
@@ -109,11 +110,10 @@ impl FailureLog {
         log::log!(
             level,
             "message dead-lettered: {} (event=message_dead_lettered {control} id={} type={message_type} \
-             dead_letter={letter} reason={reason} deliveries={}){}; inspect it with streamlane \
+             dead_letter={letter} reason={reason} attempt={attempt}){}; inspect it with streamlane \
              dead-letters show {topic} {consumer} {letter}, then replay or delete it",
             failures.error,
             record.id,
-            failures.deliveries,
             Suppressed(permit.unwrap_or(0)),
         );
     }

@@ -51,7 +51,7 @@ impl Semaphore {
         Some(Permit(Arc::clone(self)))
     }
 
-    #[cfg(test)]
+    #[cfg(all(test, not(loom)))]
     fn used(&self) -> u32 {
         *self.used.lock()
     }

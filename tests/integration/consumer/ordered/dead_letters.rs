@@ -120,7 +120,7 @@ fn message_is_dead_lettered_after_retries() {
         &id,
         &letter,
         "type=T",
-        "deliveries=3",
+        "attempt=3",
         "retries",
         "the ledger is down",
         &format!("streamlane dead-letters show tried-in-place c {letter}"),
