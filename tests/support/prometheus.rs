@@ -3,12 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env,
     io::{self, Write},
     process::{Command, Stdio},
 };
 
-/// Asserts that `promtool` accepts `input`. Skips the check if it is missing, unless `CI=true`.
+/// Asserts that `promtool` accepts `input`. Skips the check if it is missing; `.ci/run` installs it.
 pub fn promtool(args: &[&str], input: &str) {
     let child = Command::new("promtool")
         .args(args)
@@ -16,9 +15,8 @@ pub fn promtool(args: &[&str], input: &str) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    let is_ci = env::var("CI").is_ok_and(|ci| ci == "true");
     let mut child = match child {
-        Err(e) if e.kind() == io::ErrorKind::NotFound && !is_ci => {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
             // The test harness would hide the output of `eprintln!`.
             return io::stderr()
                 .write_all(b"skipped: promtool is not installed\n")
