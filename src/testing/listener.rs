@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use socket2::Socket;
+use socket2::{Domain, Socket, Type};
 
 use super::{io_error, sleep};
 
@@ -34,7 +34,12 @@ impl Port {
             let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else {
                 continue;
             };
-            if TcpListener::bind((Ipv4Addr::LOCALHOST, number)).is_ok() {
+            // The probe must not listen. A process that another thread is spawning inherits it until
+            // `exec`, and would keep the port in use after it is dropped here.
+            let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            probe.set_reuse_address(true)?;
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
+            if probe.bind(&address.into()).is_ok() {
                 return Ok(Self {
                     number,
                     _reservation: reservation,
