@@ -32,7 +32,7 @@ const SEGMENTS: usize = if cfg!(loom) {
 /// The positions of a consumer, by partition.
 #[derive(Debug)]
 pub(crate) struct PositionTable {
-    segments: [OnceLock<Box<[CachePadded<Slot>]>>; SEGMENTS],
+    segments: [OnceLock<Box<[CachePadded<PositionSlot>]>>; SEGMENTS],
     len: AtomicU32,
 }
 
@@ -49,7 +49,7 @@ pub struct Position {
 }
 
 #[derive(Debug)]
-struct Slot {
+struct PositionSlot {
     version: AtomicU64,
     ms: AtomicU64,
     seq: AtomicU64,
@@ -59,7 +59,7 @@ struct Slot {
     has_writer: AtomicBool,
 }
 
-impl Default for Slot {
+impl Default for PositionSlot {
     fn default() -> Self {
         Self {
             version: AtomicU64::new(0),
@@ -113,19 +113,19 @@ impl PositionTable {
         self.len.fetch_max(partitions, Ordering::Release);
     }
 
-    fn get(&self, partition: u32) -> Option<&Slot> {
+    fn get(&self, partition: u32) -> Option<&PositionSlot> {
         let (segment, location) = locate(partition);
         let slots = self.segments[segment].get()?;
         (partition < self.len()).then(|| &*slots[location])
     }
 
     /// Panics if the partition's segment is not allocated.
-    fn slot(&self, partition: u32) -> &Slot {
+    fn slot(&self, partition: u32) -> &PositionSlot {
         self.slot_at(locate(partition))
     }
 
     #[inline]
-    fn slot_at(&self, (segment, location): (usize, usize)) -> &Slot {
+    fn slot_at(&self, (segment, location): (usize, usize)) -> &PositionSlot {
         let slots = self.segments[segment].get();
         &slots.expect("partition out of range")[location]
     }
@@ -174,7 +174,7 @@ impl PositionTable {
     }
 }
 
-impl Slot {
+impl PositionSlot {
     /// Returns `None` if a write was in progress.
     fn try_load(&self) -> Option<Position> {
         // Acquire pairs with the Release of the last store of `PositionWriter::store`: an even version shows

@@ -202,10 +202,10 @@ impl SpanEnd<'_> {
 
 /// The installed tracing hooks, shared by all clones.
 #[derive(Clone, Default)]
-pub(crate) struct Tracing(Arc<Hooks>);
+pub(crate) struct Tracing(Arc<RegisteredHooks>);
 
 #[derive(Default)]
-struct Hooks {
+struct RegisteredHooks {
     current: OnceLock<Box<CurrentTrace>>,
     spans: OnceLock<Box<dyn SpanHooks>>,
     log_throttle: Mutex<LogThrottle>,

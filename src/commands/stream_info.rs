@@ -6,7 +6,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{Connection, ElidingReader},
     resp,
-    resp::{Cursor, Head, ParseError, Span},
+    resp::{ByteRange, Cursor, Head, ParseError},
     scripts::STREAM_INFO,
     wire::StreamId,
 };
@@ -247,7 +247,7 @@ impl fmt::Display for StreamInfo {
     }
 }
 
-fn number(span: Span, bytes: &[u8]) -> Option<u64> {
+fn number(span: ByteRange, bytes: &[u8]) -> Option<u64> {
     std::str::from_utf8(span.of(bytes)).ok()?.parse().ok()
 }
 

@@ -169,9 +169,9 @@ impl SettingCodec for Flag {
 }
 
 /// Any string, unmodified.
-pub(crate) struct Text;
+pub(crate) struct StringCodec;
 
-impl SettingCodec for Text {
+impl SettingCodec for StringCodec {
     type Value = String;
 
     fn allowed(&self) -> String {
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn blank_means_unset_or_default_prefix() {
-        assert_eq!(Opt(Text).read("  "), Some(None));
+        assert_eq!(Opt(StringCodec).read("  "), Some(None));
         assert_eq!(Opt(Integer("", 0u32, 9)).read(""), Some(None));
         assert_eq!(Prefix("re:").read(" ").as_deref(), Some("re:"));
         assert_eq!(Prefix("re:").read(" x ").as_deref(), Some(" x "));

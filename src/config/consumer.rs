@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use super::{
     codec::{
-        Flag, Integer, Opt, SettingCodec, StringList, Text, TimestampCodec, choice, micros, millis,
-        seconds,
+        Flag, Integer, Opt, SettingCodec, StringCodec, StringList, TimestampCodec, choice, micros,
+        millis, seconds,
     },
     section::Section as _,
 };
@@ -17,10 +17,10 @@ section! {
     /// Settings for one consumer of one topic. An entry of `Consumers`.
     pub struct ConsumerSettings in Consumers {
         /// The topic to read. Required.
-        topic: String = String::new(), "Topic", Text, set(topic: impl Into<String>) topic.into();
+        topic: String = String::new(), "Topic", StringCodec, set(topic: impl Into<String>) topic.into();
         /// The consumer name, under which positions are stored. Services with the same name share
         /// positions. Defaults to the top-level `Consumer`.
-        consumer: Option<String> = None, "Consumer", Opt(Text),
+        consumer: Option<String> = None, "Consumer", Opt(StringCodec),
             set(name: impl Into<String>) Some(name.into());
         /// Maximum number of messages per batch.
         batch_size: u32 = 100, "BatchSize", Integer("messages", 1, 1_000_000);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::codec::{Flag, Integer, Opt, SettingCodec, Text, millis, seconds};
+use super::codec::{Flag, Integer, Opt, SettingCodec, StringCodec, millis, seconds};
 
 /// A day, in seconds.
 const DAY: u64 = 86_400;
@@ -11,7 +11,7 @@ section! {
     /// Settings for publishing to one topic. An entry of `Producers`.
     pub struct ProducerSettings in Producers {
         /// The topic. Required.
-        topic: String = String::new(), "Topic", Text, set(topic: impl Into<String>) topic.into();
+        topic: String = String::new(), "Topic", StringCodec, set(topic: impl Into<String>) topic.into();
         /// Whether messages are queued in memory and sent in batches by a background thread. If
         /// set, creating the other kind of publisher fails. If unset, both kinds are allowed.
         buffered: Option<bool> = None, "Buffered", Opt(Flag), set(yes: bool) Some(yes);

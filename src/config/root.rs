@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
-    codec::{Flag, Integer, Opt, Password, Prefix, ServerAddress, SettingCodec, Text, millis},
+    codec::{
+        Flag, Integer, Opt, Password, Prefix, ServerAddress, SettingCodec, StringCodec, millis,
+    },
     consumer::ConsumerSettings,
     producer::ProducerSettings,
     secret::{Secret, SecretBytes},
@@ -43,7 +45,7 @@ section! {
         connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ServerAddress),
             set(text: impl Into<ConnectionString>) Some(text.into());
         /// The ACL user name. Overrides the connection string.
-        username: Option<String> = None, "Username", Opt(Text),
+        username: Option<String> = None, "Username", Opt(StringCodec),
             set(name: impl Into<String>) Some(name.into());
         /// The password. Overrides the connection string. Never printed.
         password: Option<Secret> = None, "Password", Opt(Password),
@@ -53,7 +55,7 @@ section! {
             set(n: u32) Some(n);
         /// The default consumer name. If unset, the executable's name without its extension is
         /// used.
-        consumer: Option<String> = None, "Consumer", Opt(Text),
+        consumer: Option<String> = None, "Consumer", Opt(StringCodec),
             set(name: impl Into<String>) Some(name.into());
         /// The prefix of every Redis key, used verbatim. Must be the same for all services that
         /// share topics.
@@ -67,7 +69,7 @@ section! {
         /// The instance name, shown to operators and stored in leases. It should be unique among a
         /// consumer's instances and stable across restarts. Defaults to the `POD_NAME` environment
         /// variable, or else the host name with a random instance ID.
-        pod_name: Option<String> = None, "PodName", Opt(Text), set(name: impl Into<String>) Some(name.into());
+        pod_name: Option<String> = None, "PodName", Opt(StringCodec), set(name: impl Into<String>) Some(name.into());
         /// Total timeout for one publish call. Reconnects are a second apart, so with less than 1.5
         /// s a call just after an outage may fail without an attempt.
         publish_timeout: Duration = Duration::from_secs(5), "PublishTimeoutMs",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::codec::{Flag, Fraction, Integer, Opt, SettingCodec, Text, choice, seconds};
+use super::codec::{Flag, Fraction, Integer, Opt, SettingCodec, StringCodec, choice, seconds};
 
 /// A day, in seconds.
 const DAY: u64 = 24 * 60 * 60;
@@ -48,7 +48,7 @@ section! {
         /// The function that maps keys to partitions. It is stored when the topic is created, and
         /// publishers with a different value are rejected. Only `xxh3` is implemented; with other
         /// values, keyed messages need an explicit partition.
-        partitioner: String = String::from("xxh3"), "Partitioner", Text,
+        partitioner: String = String::from("xxh3"), "Partitioner", StringCodec,
             set(name: impl Into<String>) name.into();
         /// Whether large bodies are stored under separate keys and referenced from the entry. All
         /// streamlane consumers fetch them automatically, but other RedisEvents clients see an

@@ -69,9 +69,9 @@ pub(super) struct LaneHandle {
 }
 
 /// The current lanes by partition. The lock is never held across a blocking call.
-pub(super) struct LaneSet(Mutex<State>);
+pub(super) struct LaneSet(Mutex<LaneSetState>);
 
-struct State {
+struct LaneSetState {
     /// `None` once shutdown has started, which prevents new lanes.
     resources: Option<Arc<LaneResources>>,
     /// Whether the whole consumer is paused. New lanes inherit this.
@@ -108,7 +108,7 @@ impl LaneTotals {
 
 impl LaneSet {
     pub(super) fn new(resources: LaneResources) -> Self {
-        Self(Mutex::new(State {
+        Self(Mutex::new(LaneSetState {
             resources: Some(Arc::new(resources)),
             paused: false,
             lanes: BTreeMap::new(),
@@ -269,7 +269,7 @@ impl LaneSet {
     }
 }
 
-impl State {
+impl LaneSetState {
     fn has(&self, lane: &Arc<LaneHandle>) -> bool {
         let lanes = self.lanes.get(&lane.spec.partition);
         lanes.is_some_and(|l| Arc::ptr_eq(l, lane))

@@ -32,11 +32,11 @@ use crate::{
 
 /// The topics in use, and the thread that watches them.
 pub(crate) struct TopicWatcher {
-    shared: Arc<Shared>,
+    shared: Arc<WatcherState>,
     thread: Arc<Worker>,
 }
 
-struct Shared {
+struct WatcherState {
     target: Arc<Target>,
     keys: Keys,
     client_name: String,
@@ -77,7 +77,7 @@ impl TopicWatcher {
         let interrupt = Arc::<Interrupt>::default();
         Self {
             thread: Arc::new(Worker::new(Arc::clone(&interrupt), Duration::ZERO)),
-            shared: Arc::new(Shared {
+            shared: Arc::new(WatcherState {
                 registry: Arc::new(TopicRegistry::new(keys, target, client_name.clone())),
                 target: Arc::clone(target),
                 keys: keys.clone(),
@@ -132,7 +132,7 @@ impl TopicWatcher {
 }
 
 struct WatchLoop {
-    shared: Arc<Shared>,
+    shared: Arc<WatcherState>,
     pool: ConnectionPool,
     /// The topics to query in this round.
     topics: Vec<(Arc<WatchedTopic>, Arc<PartitionCount>)>,
@@ -146,7 +146,7 @@ struct WatchLoop {
 }
 
 impl WatchLoop {
-    fn new(shared: Arc<Shared>) -> Self {
+    fn new(shared: Arc<WatcherState>) -> Self {
         Self {
             pool: ConnectionPool::new(&shared.client_name, &shared.interrupt, shared.timeout),
             shared,
@@ -333,7 +333,7 @@ impl WatchLoop {
 /// Checks each topic for streams beyond its recorded partition count, and warns while there are any.
 fn find_unrecorded(
     connection: &mut Connection,
-    shared: &Shared,
+    shared: &WatcherState,
     topics: &[(Arc<WatchedTopic>, Arc<PartitionCount>)],
     commands: &mut Vec<u8>,
     reader: &mut ShortReplyReader,
@@ -370,11 +370,12 @@ fn find_unrecorded(
     }
     for (topic, partitions) in topics {
         let (streams, recorded) = (partitions.readable(), partitions.count());
-        if streams > recorded && topic.unrecorded_throttle.lock().permit().is_some() {
-            log::warn!(
+        if streams > recorded {
+            log::warn_throttled!(
+                topic.unrecorded_throttle.lock(),
                 "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
                  on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \
-                 streams={streams}); set the same Partitions in every service, or run `streamlane topics grow`",
+                 streams={streams}); set the same Partitions in every service, or run `streamlane topics grow`{suppressed}",
                 topic.name
             );
         }

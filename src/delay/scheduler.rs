@@ -126,14 +126,14 @@ impl fmt::Debug for SchedulerHandle {
 /// The state of the scheduler thread.
 struct Scheduler {
     shared: Arc<SchedulerShared>,
-    watched: Vec<WatchedTopic>,
+    watched: Vec<ScheduledTopic>,
     commands: Vec<u8>,
     reader: ShortReplyReader,
     log_throttle: LogThrottle,
 }
 
 /// A topic and its delay queues: one if partitions are co-located, otherwise one per partition.
-struct WatchedTopic {
+struct ScheduledTopic {
     topic: Arc<ActiveTopic>,
     queues: Vec<DelayQueueState>,
     streams: StreamKeys,
@@ -199,7 +199,7 @@ impl PollError {
     }
 }
 
-impl WatchedTopic {
+impl ScheduledTopic {
     fn has_items(&self) -> bool {
         self.queues.iter().any(|queue| queue.has_items)
     }
@@ -276,7 +276,7 @@ impl Scheduler {
     fn for_each_server(
         &mut self,
         pool: &mut ConnectionPool,
-        mut f: impl FnMut(&mut Self, &mut Connection, &mut [WatchedTopic]) -> Result<()>,
+        mut f: impl FnMut(&mut Self, &mut Connection, &mut [ScheduledTopic]) -> Result<()>,
     ) -> Result<()> {
         let mut watched = mem::take(&mut self.watched);
         for w in &mut watched {
@@ -302,8 +302,8 @@ impl Scheduler {
     }
 
     /// Refreshes the watched topics and returns those no longer in use.
-    fn refresh_topics(&mut self) -> Vec<WatchedTopic> {
-        let new_state = |topic| WatchedTopic {
+    fn refresh_topics(&mut self) -> Vec<ScheduledTopic> {
+        let new_state = |topic| ScheduledTopic {
             topic,
             queues: Vec::new(),
             streams: Vec::new(),
@@ -334,7 +334,7 @@ impl Scheduler {
         self.for_each_server(pool, |scheduler, c, topics| {
             let mut errors = PollError::default();
             scheduler.check_for_items(c, topics, &mut errors)?;
-            if topics.iter().any(WatchedTopic::has_items) {
+            if topics.iter().any(ScheduledTopic::has_items) {
                 scheduler.acquire_locks(c, topics, &mut errors)?;
                 scheduler.refresh_partitions(c, topics, &mut errors)?;
             }
@@ -350,7 +350,7 @@ impl Scheduler {
     fn check_for_items(
         &mut self,
         c: &mut Connection,
-        topics: &mut [WatchedTopic],
+        topics: &mut [ScheduledTopic],
         errors: &mut PollError,
     ) -> Result<()> {
         let deadline = Deadline::after(self.shared.config.timeout);
@@ -409,7 +409,7 @@ impl Scheduler {
     fn acquire_locks(
         &self,
         c: &mut Connection,
-        topics: &mut [WatchedTopic],
+        topics: &mut [ScheduledTopic],
         errors: &mut PollError,
     ) -> Result<()> {
         let SchedulerShared { config, token, .. } = &*self.shared;
@@ -452,11 +452,11 @@ impl Scheduler {
     fn refresh_partitions(
         &self,
         c: &mut Connection,
-        topics: &mut [WatchedTopic],
+        topics: &mut [ScheduledTopic],
         errors: &mut PollError,
     ) -> Result<()> {
         let SchedulerConfig { keys, timeout, .. } = &self.shared.config;
-        let is_needed = |w: &WatchedTopic| w.topic.settings.co_locate_partitions && w.has_items();
+        let is_needed = |w: &ScheduledTopic| w.topic.settings.co_locate_partitions && w.has_items();
         let requests = topics
             .iter()
             .filter(|w| is_needed(w))
@@ -472,7 +472,7 @@ impl Scheduler {
     }
 
     /// Publishes one batch from each queue that has due items.
-    fn publish_due(&mut self, c: &mut Connection, topics: &mut [WatchedTopic]) -> Result<()> {
+    fn publish_due(&mut self, c: &mut Connection, topics: &mut [ScheduledTopic]) -> Result<()> {
         let SchedulerShared { config, token, .. } = &*self.shared;
         for w in topics {
             let (topic, streams) = (&w.topic, &w.streams);
@@ -538,7 +538,7 @@ impl Scheduler {
     fn release_locks(
         &self,
         pool: &mut ConnectionPool,
-        topics: &[WatchedTopic],
+        topics: &[ScheduledTopic],
         timeout: Duration,
     ) -> Result<()> {
         for w in topics {

@@ -4,7 +4,7 @@ use std::{
     any::type_name, error::Error as StdError, fmt, io, iter, ops::Deref, sync::Arc, time::Duration,
 };
 
-use super::report::{BoxError, Report, boxed};
+use super::report::{BoxError, ErrorReport, boxed};
 use crate::{
     error::{Error, ErrorKind},
     message::Message,
@@ -71,7 +71,7 @@ impl Failure {
     pub fn error(&self) -> &(dyn StdError + Send + Sync + 'static) {
         self.source
             .downcast_ref()
-            .map_or(&*self.source, Report::error)
+            .map_or(&*self.source, ErrorReport::error)
     }
 
     /// Returns true if the error or one of its causes is a `T`. See [`downcast_ref`](Self::downcast_ref).
@@ -168,7 +168,7 @@ fn find<'a, T: StdError + Send + Sync + 'static>(
 ) -> Option<&'a T> {
     let causes = iter::successors(Some(error), |e| cause_of(*e));
     causes.take(MAX_CAUSES).find_map(|e| {
-        let Some(report) = e.downcast_ref::<Report>() else {
+        let Some(report) = e.downcast_ref::<ErrorReport>() else {
             return downcast(e);
         };
         report

@@ -7,7 +7,7 @@ use std::{any::Any, error::Error, fmt};
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug)]
-pub(super) enum Report {
+pub(super) enum ErrorReport {
     Anyhow(anyhow::Error),
     Eyre(eyre::Report),
 }
@@ -18,14 +18,14 @@ pub(super) fn boxed<E: Into<BoxError> + 'static>(error: E) -> BoxError {
         slot.downcast_mut::<Option<T>>()?.take()
     }
     let mut slot = Some(error);
-    let report = take(&mut slot).map(Report::Anyhow);
-    match report.or_else(|| take(&mut slot).map(Report::Eyre)) {
+    let report = take(&mut slot).map(ErrorReport::Anyhow);
+    match report.or_else(|| take(&mut slot).map(ErrorReport::Eyre)) {
         Some(report) => Box::new(report),
         None => slot.expect("only reports are taken").into(),
     }
 }
 
-impl Report {
+impl ErrorReport {
     pub(super) fn error(&self) -> &(dyn Error + Send + Sync + 'static) {
         match self {
             Self::Anyhow(e) => e.as_ref(),
@@ -45,13 +45,13 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for ErrorReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self.error(), f)
     }
 }
 
-impl Error for Report {
+impl Error for ErrorReport {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         Some(self.error())
     }

@@ -2,7 +2,7 @@
 //! messages.
 
 use crate::{
-    resp::{Cursor, Head, ParseError, ParseError::Invalid, ParseResult, Span},
+    resp::{ByteRange, Cursor, Head, ParseError, ParseError::Invalid, ParseResult},
     wire::{DecodeError, Field, Headers, PayloadRef, REFERENCE, StreamId},
 };
 
@@ -11,9 +11,9 @@ use crate::{
 pub(crate) struct IndexEntry {
     pub(crate) id: StreamId,
     /// For an external payload, this is the reference until the body is [fetched](BodyLocation::InArena).
-    pub(crate) body: Span,
-    pub(crate) message_type: Span,
-    pub(crate) key: Span,
+    pub(crate) body: ByteRange,
+    pub(crate) message_type: ByteRange,
+    pub(crate) key: ByteRange,
     /// Offset of the first field, for looking up rarely used fields on demand.
     pub(crate) fields: u32,
     pub(crate) pairs: u32,
@@ -61,7 +61,7 @@ pub(crate) enum ParseProgress {
     /// More bytes are needed, at least up to this offset.
     Partial(usize),
     /// The reply is an error with this message.
-    ErrorReply(Span),
+    ErrorReply(ByteRange),
 }
 
 /// The messages of one read.
@@ -176,7 +176,7 @@ impl Index {
     }
 
     /// Records the fetched body of message `nth`, or marks it as missing.
-    pub(crate) fn set_payload(&mut self, nth: usize, body: Option<Span>) {
+    pub(crate) fn set_payload(&mut self, nth: usize, body: Option<ByteRange>) {
         let record = &mut self.records[nth];
         match body {
             Some(body) => (record.body, record.location) = (body, BodyLocation::InArena),
@@ -270,7 +270,11 @@ impl Index {
         }
     }
 
-    fn top(&mut self, c: &mut Cursor<'_>, bytes: &[u8]) -> ParseResult<Result<ParseState, Span>> {
+    fn top(
+        &mut self,
+        c: &mut Cursor<'_>,
+        bytes: &[u8],
+    ) -> ParseResult<Result<ParseState, ByteRange>> {
         let streams = loop {
             match c.head()? {
                 Head::Nil => return Ok(Ok(ParseState::End)),
@@ -376,9 +380,9 @@ impl Index {
         };
         let mut r = IndexEntry {
             id,
-            body: Span::default(),
-            message_type: Span::default(),
-            key: Span::default(),
+            body: ByteRange::default(),
+            message_type: ByteRange::default(),
+            key: ByteRange::default(),
             fields: c.at() as u32,
             pairs: fields as u32,
             nth: self.read + 1,
@@ -455,7 +459,7 @@ impl Index {
                 return;
             };
             if name.is_some_and(|name| name.of(bytes) == REFERENCE) {
-                reference = value.or(Some(Span::default()));
+                reference = value.or(Some(ByteRange::default()));
             }
         }
         let Some(reference) = reference.filter(|_| r.malformed.is_none()) else {
@@ -473,8 +477,8 @@ impl Index {
 #[derive(Default)]
 struct SeenFields {
     body: bool,
-    first_type: Option<Span>,
-    headers: Option<Span>,
+    first_type: Option<ByteRange>,
+    headers: Option<ByteRange>,
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::{any::type_name, cell::Cell, fmt, mem};
 use serde::{Deserialize, Serialize};
 use simd_json::{Buffers, Tape, fill_tape_padded};
 
-use super::tape::Value;
+use super::tape::TapeValue;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The JSON [`Codec`](crate::handler::Codec), for any type that implements [`Deserialize`].
@@ -71,7 +71,7 @@ impl Json {
         let filled = fill_tape_padded(text, json.len(), &mut self.buffers, &mut tape);
         let inexact = &Cell::new(false);
         let value = match (filled, &tape.0[..]) {
-            (Ok(()), [node, rest @ ..]) => T::deserialize(Value {
+            (Ok(()), [node, rest @ ..]) => T::deserialize(TapeValue {
                 node,
                 rest,
                 inexact,

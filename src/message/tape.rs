@@ -39,7 +39,7 @@ impl de::Error for Mismatch {
 
 /// One JSON value on the tape.
 #[derive(Clone, Copy)]
-pub(super) struct Value<'t, 'de> {
+pub(super) struct TapeValue<'t, 'de> {
     pub(super) node: &'t Node<'de>,
     /// The nodes after `node`, starting with its children.
     pub(super) rest: &'t [Node<'de>],
@@ -47,7 +47,7 @@ pub(super) struct Value<'t, 'de> {
     pub(super) inexact: &'t Cell<bool>,
 }
 
-impl<'t, 'de> Value<'t, 'de> {
+impl<'t, 'de> TapeValue<'t, 'de> {
     /// Calls `visit`, which must consume all `len` children.
     #[inline]
     fn children<T>(
@@ -115,7 +115,7 @@ macro_rules! methods {
     )+)+};
 }
 
-impl<'de> Deserializer<'de> for Value<'_, 'de> {
+impl<'de> Deserializer<'de> for TapeValue<'_, 'de> {
     type Error = Mismatch;
 
     methods! { self, visitor;
@@ -252,7 +252,7 @@ impl<'de> MapAccess<'de> for Children<'_, 'de> {
             _ => rest,
         };
         let inexact = self.inexact;
-        seed.deserialize(Value {
+        seed.deserialize(TapeValue {
             node,
             rest,
             inexact,

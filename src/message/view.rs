@@ -17,7 +17,7 @@ use super::{index::IndexEntry, scratch::Scratch};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{Interrupt, STOP},
-    resp::{Cursor, Span},
+    resp::{ByteRange, Cursor},
     runtime::fence::Fence,
     wire::{DecodeError, Field, Headers, StreamId},
 };
@@ -477,7 +477,7 @@ impl<'a> Iterator for Fields<'a> {
         self.left = self.left.checked_sub(1)?;
         // Cannot fail: the entry was already parsed.
         let mut text =
-            || -> Option<Span> { self.cursor.text().ok().map(Option::unwrap_or_default) };
+            || -> Option<ByteRange> { self.cursor.text().ok().map(Option::unwrap_or_default) };
         let (name, value) = (text()?, text()?);
         Some((name.of(self.arena), value.of(self.arena)))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::connection::Connection;
 use crate::{
     error::{Error, ErrorKind, Result},
-    resp::{Head, ParseError, ReadBuffer, Span},
+    resp::{ByteRange, Head, ParseError, ReadBuffer},
     runtime::Deadline,
 };
 
@@ -120,7 +120,7 @@ impl ShortReplyReader {
         }
     }
 
-    pub(crate) fn text(&self, span: Span) -> &[u8] {
+    pub(crate) fn text(&self, span: ByteRange) -> &[u8] {
         self.buffer.get(span)
     }
 

@@ -71,7 +71,7 @@ impl TransactionParts<'_> {
     }
 
     /// Adds the index, name and key of command `i` to an error.
-    fn add_command_context(&self, e: Error, i: usize, routes: &Routes<'_>) -> Error {
+    fn add_command_context(&self, e: Error, i: usize, routes: &TopicRoutes<'_>) -> Error {
         let (name, key) = match self.commands.get(i) {
             Some(c) => (c.name(), c.keys().next()),
             None => ("XADD".into(), Some(routes.stream(i - self.commands.len()))),
@@ -89,13 +89,13 @@ fn invalid_argument(reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::Argument, "outbox", reason)
 }
 
-struct Routes<'a> {
+struct TopicRoutes<'a> {
     encoder: &'a Encoder,
     /// The partition of each message.
     partitions: Vec<u32>,
 }
 
-impl Routes<'_> {
+impl TopicRoutes<'_> {
     fn stream(&self, message: usize) -> &[u8] {
         self.encoder.stream(self.partitions[message])
     }
@@ -201,7 +201,11 @@ impl TransactionConnection {
         }
     }
 
-    fn route<'e>(&self, parts: &TransactionParts<'_>, encoder: &'e Encoder) -> Result<Routes<'e>> {
+    fn route<'e>(
+        &self,
+        parts: &TransactionParts<'_>,
+        encoder: &'e Encoder,
+    ) -> Result<TopicRoutes<'e>> {
         let spread = !self.config.settings.co_locate_partitions;
         let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
         for m in &parts.messages {
@@ -212,7 +216,7 @@ impl TransactionConnection {
             };
             partitions.push(encoder.route(m, keyless)?);
         }
-        let routes = Routes {
+        let routes = TopicRoutes {
             encoder,
             partitions,
         };
@@ -276,7 +280,7 @@ impl TransactionConnection {
     }
 
     /// Encodes the user commands, the messages and `EXEC`.
-    fn encode(&mut self, parts: &TransactionParts<'_>, routes: &Routes<'_>) -> Result<()> {
+    fn encode(&mut self, parts: &TransactionParts<'_>, routes: &TopicRoutes<'_>) -> Result<()> {
         let out = self.exclusive.out();
         out.clear();
         for command in &parts.commands {
@@ -294,7 +298,7 @@ impl TransactionConnection {
 /// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
 fn split_exec_reply(
     parts: &TransactionParts<'_>,
-    routes: &Routes<'_>,
+    routes: &TopicRoutes<'_>,
     values: Vec<Value>,
 ) -> Result<CommitResult> {
     let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();

@@ -1,6 +1,6 @@
 //! The receive buffer of the reply readers.
 
-use super::parser::{Cursor, Head, ParseResult, Span};
+use super::parser::{ByteRange, Cursor, Head, ParseResult};
 
 /// Received bytes, of which `at..filled` are unread.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl ReadBuffer {
 
     /// Returns the bytes of a consumed head. The span is valid until the next [`Self::spare`].
     #[inline]
-    pub(crate) fn get(&self, span: Span) -> &[u8] {
+    pub(crate) fn get(&self, span: ByteRange) -> &[u8] {
         span.of(&self.bytes)
     }
 

@@ -12,5 +12,5 @@ pub(crate) use self::parser::value_end;
 pub(crate) use self::{
     buffer::ReadBuffer,
     encoder::{arg, arg_joined, arg_number, command, encode_command, pair},
-    parser::{Cursor, Head, ParseError, ParseResult, Span},
+    parser::{ByteRange, Cursor, Head, ParseError, ParseResult},
 };

@@ -18,12 +18,12 @@ const MAX_LINE: usize = 64 * 1024;
 
 /// A byte range in the parsed input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Span {
+pub(crate) struct ByteRange {
     pub(crate) at: u32,
     pub(crate) len: u32,
 }
 
-impl Span {
+impl ByteRange {
     pub(crate) fn of(self, bytes: &[u8]) -> &[u8] {
         &bytes[self.at as usize..][..self.len as usize]
     }
@@ -33,13 +33,13 @@ impl Span {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Head {
     /// A bulk, simple or verbatim string.
-    Text(Span),
+    Text(ByteRange),
     /// An error reply, without its type byte and CRLF.
-    Error(Span),
+    Error(ByteRange),
     /// A RESP2 or RESP3 nil.
     Nil,
     /// A number or boolean.
-    Scalar(Span),
+    Scalar(ByteRange),
     /// An array or set, with its element count.
     Array(usize),
     /// A map, with its pair count.
@@ -108,14 +108,14 @@ impl<'a> Cursor<'a> {
 
     /// Fast path for a complete bulk string. Returns `None` for anything else.
     #[inline]
-    fn bulk(&mut self) -> Option<Span> {
+    fn bulk(&mut self) -> Option<ByteRange> {
         let (n, at) = self.short_header(b'$')?;
         let end = at + n;
         if self.bytes.get(end..end + 2)? != b"\r\n" {
             return None;
         }
         self.at = end + 2;
-        Some(Span {
+        Some(ByteRange {
             at: at as u32,
             len: n as u32,
         })
@@ -160,7 +160,7 @@ impl<'a> Cursor<'a> {
             .of(self.bytes)
             .split_first()
             .ok_or(ParseError::Invalid("an empty line"))?;
-        let span = Span {
+        let span = ByteRange {
             at: line.at + 1,
             len: line.len - 1,
         };
@@ -176,7 +176,7 @@ impl<'a> Cursor<'a> {
                     match tag {
                         b'!' => Head::Error(body),
                         // Skip the verbatim string's `txt:` or `mkd:` prefix.
-                        b'=' if body.len >= 4 => Head::Text(Span {
+                        b'=' if body.len >= 4 => Head::Text(ByteRange {
                             at: body.at + 4,
                             len: body.len - 4,
                         }),
@@ -198,7 +198,7 @@ impl<'a> Cursor<'a> {
 
     /// Consumes `len` bytes and a CRLF.
     #[inline]
-    fn payload(&mut self, len: usize) -> ParseResult<Span> {
+    fn payload(&mut self, len: usize) -> ParseResult<ByteRange> {
         if len > MAX_BULK {
             return Err(ParseError::Invalid("a length out of range"));
         }
@@ -207,7 +207,7 @@ impl<'a> Cursor<'a> {
         match self.bytes.get(end..end + 2) {
             Some(b"\r\n") => {
                 self.at = end + 2;
-                Ok(Span {
+                Ok(ByteRange {
                     at: at as u32,
                     len: len as u32,
                 })
@@ -217,7 +217,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    fn line(&mut self) -> ParseResult<Span> {
+    fn line(&mut self) -> ParseResult<ByteRange> {
         let rest = self.rest();
         let window = &rest[..rest.len().min(MAX_LINE)];
         let Some(n) = window.iter().position(|b| *b == b'\n') else {
@@ -229,7 +229,7 @@ impl<'a> Cursor<'a> {
         if n == 0 || rest[n - 1] != b'\r' {
             return Err(ParseError::Invalid("a line not terminated by CRLF"));
         }
-        let span = Span {
+        let span = ByteRange {
             at: self.at as u32,
             len: (n - 1) as u32,
         };
@@ -249,7 +249,7 @@ impl<'a> Cursor<'a> {
 
     /// Parses a string or nil. Fails on other types.
     #[inline]
-    pub(crate) fn text(&mut self) -> ParseResult<Option<Span>> {
+    pub(crate) fn text(&mut self) -> ParseResult<Option<ByteRange>> {
         match self.bulk() {
             Some(text) => Ok(Some(text)),
             None => self.any_text(),
@@ -258,7 +258,7 @@ impl<'a> Cursor<'a> {
 
     #[cold]
     #[inline(never)]
-    fn any_text(&mut self) -> ParseResult<Option<Span>> {
+    fn any_text(&mut self) -> ParseResult<Option<ByteRange>> {
         match self.any_head()? {
             Head::Text(s) => Ok(Some(s)),
             Head::Nil => Ok(None),

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn parses_resp2_and_resp3_headers() {
-    let text = |at, len| Head::Text(Span { at, len });
+    let text = |at, len| Head::Text(ByteRange { at, len });
     for (bytes, want) in [
         (&b"$0\r\n\r\n"[..], text(4, 0)),
         (b"$3\r\nabc\r\n", text(4, 3)),
@@ -20,11 +20,11 @@ fn parses_resp2_and_resp3_headers() {
         (b"%1\r\n", Head::Map(1)),
         (b">2\r\n", Head::Push(2)),
         (b"|1\r\n", Head::Attribute(1)),
-        (b"-ERR no\r\n", Head::Error(Span { at: 1, len: 6 })),
-        (b"!5\r\nERR x\r\n", Head::Error(Span { at: 4, len: 5 })),
-        (b":-7\r\n", Head::Scalar(Span { at: 1, len: 2 })),
-        (b"#t\r\n", Head::Scalar(Span { at: 1, len: 1 })),
-        (b",1.5\r\n", Head::Scalar(Span { at: 1, len: 3 })),
+        (b"-ERR no\r\n", Head::Error(ByteRange { at: 1, len: 6 })),
+        (b"!5\r\nERR x\r\n", Head::Error(ByteRange { at: 4, len: 5 })),
+        (b":-7\r\n", Head::Scalar(ByteRange { at: 1, len: 2 })),
+        (b"#t\r\n", Head::Scalar(ByteRange { at: 1, len: 1 })),
+        (b",1.5\r\n", Head::Scalar(ByteRange { at: 1, len: 3 })),
     ] {
         let mut c = Cursor::new(bytes, 0);
         assert_eq!(c.head(), Ok(want), "{}", bytes.escape_ascii());

@@ -1,7 +1,7 @@
 //! The retention thread: acquires trim locks, schedules sweeps and expires dead letters.
 //!
 //! Unregistered consumers can only be found with `SCAN`, which may miss a consumer that starts
-//! meanwhile. Each sweep therefore has three steps: take a [`TopicSnapshot`], scan, and trim the
+//! meanwhile. Each sweep therefore has three steps: take a [`ScanBaseline`], scan, and trim the
 //! entries that had expired at the snapshot. A large keyspace makes sweeps less frequent.
 
 use std::{
@@ -72,11 +72,11 @@ impl RetentionConfig {
 
 /// A handle to the trimmer thread, which stops on drop.
 pub(crate) struct Retention {
-    shared: Arc<Shared>,
+    shared: Arc<TrimmerState>,
     thread: Worker,
 }
 
-struct Shared {
+struct TrimmerState {
     config: RetentionConfig,
     interrupt: Arc<Interrupt>,
     topics: ActiveTopics,
@@ -84,7 +84,7 @@ struct Shared {
     dead_letters: Mutex<BTreeMap<[String; 2], DeadLetterRetention>>,
 }
 
-impl Shared {
+impl TrimmerState {
     /// Returns a dead-letter stream that is due, with its maximum age, and schedules its next trim.
     fn take_due_dead_letters(&self, now: Instant) -> Option<([String; 2], Duration)> {
         let mut streams = self.dead_letters.lock();
@@ -107,7 +107,7 @@ impl Retention {
         let interrupt = Arc::<Interrupt>::default();
         Self {
             thread: Worker::new(Arc::clone(&interrupt), GRACE),
-            shared: Arc::new(Shared {
+            shared: Arc::new(TrimmerState {
                 config,
                 interrupt,
                 topics: ActiveTopics::default(),
@@ -126,7 +126,7 @@ impl Retention {
         if settings.background_trim_interval.is_zero() || settings.trim == Trim::None {
             return;
         }
-        let Shared { config, topics, .. } = &*self.shared;
+        let TrimmerState { config, topics, .. } = &*self.shared;
         if topics.insert(name, config.server(name), settings, partitions) {
             self.start();
         }
@@ -176,7 +176,7 @@ impl fmt::Debug for Retention {
 
 /// The state of the retention thread.
 struct Trimmer {
-    shared: Arc<Shared>,
+    shared: Arc<TrimmerState>,
     pool: ConnectionPool,
     topics: Vec<TopicState>,
     /// When to next renew or acquire locks.
@@ -194,7 +194,7 @@ struct TopicState {
     holds_lock: bool,
     due: Instant,
     /// Set while the topic waits for the scan in progress.
-    snapshot: Option<TopicSnapshot>,
+    snapshot: Option<ScanBaseline>,
     /// Consumers found by scanning for position keys.
     unregistered: BTreeSet<String>,
     report_log: ReportLog,
@@ -202,14 +202,14 @@ struct TopicState {
 }
 
 /// The state of a topic before a consumer scan.
-struct TopicSnapshot {
+struct ScanBaseline {
     server_ms: u64,
     /// The last ID of each partition. It protects later entries that have an explicit, old ID.
     last_ids: Vec<StreamId>,
 }
 
 impl Trimmer {
-    fn new(shared: Arc<Shared>) -> Self {
+    fn new(shared: Arc<TrimmerState>) -> Self {
         let (now, config) = (clock::now(), &shared.config);
         Self {
             pool: ConnectionPool::new(&config.client_name, &shared.interrupt, config.timeout),
@@ -257,7 +257,7 @@ impl Trimmer {
 
     /// Runs all tasks that are due.
     fn run_once(&mut self) -> Result<()> {
-        let Shared {
+        let TrimmerState {
             topics,
             dead_letters,
             ..
@@ -383,7 +383,7 @@ impl Trimmer {
                 Err(e) => self.on_sweep_error(i, Some(partition), e.with_key(stream))?,
             }
         }
-        self.topics[i].snapshot = Some(TopicSnapshot {
+        self.topics[i].snapshot = Some(ScanBaseline {
             server_ms,
             last_ids,
         });

@@ -45,7 +45,7 @@ pub struct Checker {
     owners: Vec<Owner>,
     owner_numbers: HashMap<(u32, u64), u32>,
     history_numbers: HashMap<(u32, u32), usize>,
-    histories: Vec<PartitionHistory>,
+    histories: Vec<PartitionEvents>,
     /// The number of publishes with an unknown outcome, by topic and key.
     unknown: HashMap<(u32, u32), u64>,
     /// The kill times of each instance.
@@ -54,7 +54,7 @@ pub struct Checker {
 
 /// The events of one partition.
 #[derive(Debug, Default)]
-struct PartitionHistory {
+struct PartitionEvents {
     topic: u32,
     partition: u32,
     published: Vec<MessageKey>,
@@ -109,10 +109,10 @@ impl Checker {
         }
         let at = (topic, event.partition);
         let history = *self.history_numbers.entry(at).or_insert_with(|| {
-            self.histories.push(PartitionHistory {
+            self.histories.push(PartitionEvents {
                 topic,
                 partition: event.partition,
-                ..PartitionHistory::default()
+                ..PartitionEvents::default()
             });
             self.histories.len() - 1
         });
@@ -196,7 +196,7 @@ impl Checker {
         self.report
     }
 
-    fn find_losses(&mut self, history: &PartitionHistory) {
+    fn find_losses(&mut self, history: &PartitionEvents) {
         let mut handled = history.handled.iter().map(|h| h.message).peekable();
         let mut settled = history.settled.iter().copied().peekable();
         for message in &history.published {
@@ -209,7 +209,7 @@ impl Checker {
 
     /// Finds unexpected, duplicated and reordered messages. Only first deliveries count for
     /// ordering.
-    fn check_deliveries(&mut self, history: &PartitionHistory) {
+    fn check_deliveries(&mut self, history: &PartitionEvents) {
         let mut published = history.published.iter().copied().peekable();
         // For each key, the first delivery with the latest timestamp so far.
         let mut latest: HashMap<u32, Handling> = HashMap::new();
@@ -235,7 +235,7 @@ impl Checker {
         }
     }
 
-    fn record_unexpected(&mut self, history: &PartitionHistory, message: MessageKey) {
+    fn record_unexpected(&mut self, history: &PartitionEvents, message: MessageKey) {
         if let Some(n @ 1..) = self.unknown.get_mut(&(history.topic, message.key)) {
             *n -= 1;
             self.report.counts.unknown_handled += 1;
@@ -247,7 +247,7 @@ impl Checker {
 
     fn duplicate(
         &self,
-        history: &PartitionHistory,
+        history: &PartitionEvents,
         first: &Handling,
         again: &Handling,
     ) -> Duplicate {
@@ -272,7 +272,7 @@ impl Checker {
 
     /// Finds owners that were active after a newer owner started. Owners are ordered by epoch, then
     /// by start time.
-    fn find_overlaps(&mut self, history: &PartitionHistory) {
+    fn find_overlaps(&mut self, history: &PartitionEvents) {
         let periods = if history.started.is_empty() {
             &history.periods
         } else {
@@ -302,7 +302,7 @@ impl Checker {
         self.report.overlaps.extend(found.into_iter().rev());
     }
 
-    fn message_ref(&self, history: &PartitionHistory, message: MessageKey) -> MessageRef {
+    fn message_ref(&self, history: &PartitionEvents, message: MessageKey) -> MessageRef {
         MessageRef {
             topic: self.topics.name(history.topic),
             partition: history.partition,

@@ -67,18 +67,18 @@ pub enum Fault {
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub struct Relay {
-    shared: Arc<Shared>,
+    shared: Arc<RelayState>,
     listener: Mutex<Option<Listener>>,
     port: Port,
 }
 
-struct Shared {
-    state: Mutex<State>,
+struct RelayState {
+    state: Mutex<RelayLinks>,
     /// Notified when faults or connections change.
     changed: Condvar,
 }
 
-struct State {
+struct RelayLinks {
     /// The upstream address for new connections.
     target: SockAddr,
     /// The faults for new connections, by direction.
@@ -125,8 +125,8 @@ impl Relay {
     }
 
     fn start(target: SockAddr) -> io::Result<Self> {
-        let shared = Arc::new(Shared {
-            state: Mutex::new(State {
+        let shared = Arc::new(RelayState {
+            state: Mutex::new(RelayLinks {
                 target,
                 faults: [Fault::Pass; 2],
                 links: BTreeMap::new(),
@@ -246,7 +246,7 @@ impl fmt::Debug for Relay {
     }
 }
 
-impl Shared {
+impl RelayState {
     fn listen(self: &Arc<Self>, port: &Port) -> io::Result<Listener> {
         let shared = Arc::clone(self);
         Listener::start(port, "relay", move |client| {

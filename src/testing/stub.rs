@@ -81,12 +81,12 @@ type Script = dyn FnMut(&[Vec<u8>], u64) -> StubResponse + Send;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub struct Stub {
-    shared: Arc<Shared>,
+    shared: Arc<StubState>,
     listener: Option<Listener>,
     port: Port,
 }
 
-struct Shared {
+struct StubState {
     script: Mutex<Box<Script>>,
     received: Mutex<Vec<ReceivedCommand>>,
     connections: Mutex<Connections>,
@@ -113,7 +113,7 @@ impl Stub {
     pub fn start(
         script: impl FnMut(&[Vec<u8>], u64) -> StubResponse + Send + 'static,
     ) -> io::Result<Self> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(StubState {
             script: Mutex::new(Box::new(script)),
             received: Mutex::default(),
             connections: Mutex::default(),
@@ -189,7 +189,7 @@ impl fmt::Debug for Stub {
     }
 }
 
-impl Shared {
+impl StubState {
     fn accept(self: &Arc<Self>, socket: Socket) -> io::Result<()> {
         let mut c = self.connections.lock();
         c.accepted += 1;

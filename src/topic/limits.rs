@@ -230,11 +230,11 @@ pub(crate) struct LimitsCache {
     /// Whether this process trims the topic. Other processes need not check stream lengths.
     enforced: AtomicBool,
     /// Never held across a round trip or a log call.
-    state: Mutex<State>,
+    state: Mutex<LimitsState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LimitsState {
     /// `None` before the first refresh.
     record: Option<RetentionRecord>,
     /// A stream is far longer than the limit, so trimming by length is suspended.
@@ -248,7 +248,7 @@ struct State {
     write_log: LogThrottle,
 }
 
-impl State {
+impl LimitsState {
     fn current(&self) -> (RetentionLimits, bool) {
         (self.record.unwrap_or_default().limits(), self.suspended)
     }
@@ -454,14 +454,13 @@ impl LimitsCache {
                 "raised the topic's retention (event=retention_raised topic={topic} {limits})"
             ),
             Err(e) if e.is_connection_reusable() => {
-                if self.state.lock().write_log.permit().is_some() {
-                    log::warn!(
-                        "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
+                log::warn_throttled!(
+                    self.state.lock().write_log,
+                    "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
                          (event=retention_not_recorded topic={topic} {limits}); allow HSET on {}, or run \
-                         `streamlane topics alter`",
-                        self.meta
-                    );
-                }
+                         `streamlane topics alter`{suppressed}",
+                    self.meta
+                );
             }
             Err(e) => return Err(e),
         }

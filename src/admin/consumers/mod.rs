@@ -108,7 +108,7 @@ impl Admin {
     pub fn consumers(&self, topic: impl AsRef<str>) -> Result<Vec<ConsumerInfo>> {
         Operation::new(self, topic.as_ref()).run("list consumers", |client| {
             let streams = client.streams()?;
-            let topic = TopicSnapshot {
+            let topic = TopicStreams {
                 infos: client.stream_infos(&streams)?,
                 groups: client.run_all(&streams, commands::xinfo_groups)?,
                 registry: client.registered()?,
@@ -165,14 +165,14 @@ impl Admin {
 }
 
 /// The topic state needed to describe its consumers. The vectors are indexed by partition.
-struct TopicSnapshot {
+struct TopicStreams {
     streams: Vec<String>,
     infos: Vec<Option<StreamInfo>>,
     groups: Vec<Vec<GroupInfo>>,
     registry: BTreeMap<String, CommitMode>,
 }
 
-impl TopicSnapshot {
+impl TopicStreams {
     fn describe_consumer(
         &self,
         client: &mut TopicClient<'_>,

@@ -302,16 +302,15 @@ impl Renewer<'_> {
             return;
         }
         self.faults.start_cooldown(clock::now(), config.ttl);
-        if self.fault_throttle.permit().is_some() {
-            log::warn!(
-                "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
+        log::warn_throttled!(
+            self.fault_throttle,
+            "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
                  topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
-                 limit, maxclients and ACL permissions",
-                config.topic,
-                ranges(&unreadable),
-                config.consumer
-            );
-        }
+                 limit, maxclients and ACL permissions{suppressed}",
+            config.topic,
+            ranges(&unreadable),
+            config.consumer
+        );
     }
 
     /// Logs a warning while partitions are leased to a process that is gone.
@@ -320,15 +319,13 @@ impl Renewer<'_> {
         let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
             return;
         };
-        if self.orphan_throttle.permit().is_none() {
-            return;
-        }
         let config = self.config;
         let remaining = self.remaining_lease(*p, view.now_ms).unwrap_or(config.ttl);
-        log::warn!(
+        log::warn_throttled!(
+            self.orphan_throttle,
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
              topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
-             exiting, or lower the lease TTL",
+             exiting, or lower the lease TTL{suppressed}",
             config.topic,
             Ranges(&orphaned),
             config.consumer,

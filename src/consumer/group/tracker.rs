@@ -17,8 +17,8 @@ use super::{
 use crate::{
     commands::is_group_missing,
     consumer::lane::{
-        Control, Delivery, Event, FailedMessage, FetchResult, Fetched, Fetcher, INTERRUPTS,
-        LaneConfig, LaneSpec, PAUSE, RESET, RETRIES, Step, StoredDeadLetter, Tracker, retry,
+        Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, INTERRUPTS, LaneConfig,
+        LaneEvent, LaneSpec, PAUSE, RESET, RETRIES, Step, StoredDeadLetter, Tracker, retry,
     },
     error::{Error, Outcome, Result, ServerErrorKind},
     message::{IndexEntry, SkipReason},
@@ -386,16 +386,16 @@ impl Tracker for AckTracker {
     }
 
     #[inline]
-    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: Event) {
+    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: LaneEvent) {
         match event {
-            Event::Started => {}
-            Event::BatchStarted => self.start_batch(fetcher, control),
-            Event::BatchDone => self.end_batch(),
-            Event::LongDelay => self.set_redelivery(fetcher, control, Redelivery::Uncounted),
-            Event::Paused => self.on_pause(fetcher, control),
+            LaneEvent::Started => {}
+            LaneEvent::BatchStarted => self.start_batch(fetcher, control),
+            LaneEvent::BatchDone => self.end_batch(),
+            LaneEvent::LongDelay => self.set_redelivery(fetcher, control, Redelivery::Uncounted),
+            LaneEvent::Paused => self.on_pause(fetcher, control),
             // Reset markers do not apply to consumer groups.
-            Event::Reset => control.spec().interrupt.clear(RESET),
-            Event::LeaseExpired => {
+            LaneEvent::Reset => control.spec().interrupt.clear(RESET),
+            LaneEvent::LeaseExpired => {
                 // Shared streams are not fenced, so processed entries can still be acknowledged.
                 let is_shared = self.group.lease.is_none() || self.lane == RETRIES;
                 if is_shared && !self.acks.is_empty() && self.connect(fetcher, control).is_ok() {
@@ -405,8 +405,8 @@ impl Tracker for AckTracker {
                 self.end_batch();
                 self.has_claimed = false;
             }
-            Event::Lost => drop(self.acks.take_all()),
-            Event::Stopped => self.on_stop(fetcher, control),
+            LaneEvent::Lost => drop(self.acks.take_all()),
+            LaneEvent::Stopped => self.on_stop(fetcher, control),
         }
     }
 }

@@ -106,9 +106,9 @@ impl<'a> FailedMessage<'a> {
     }
 
     /// Builds the dead letter from the failures in this lane. The tracker adds any earlier history.
-    pub(crate) fn dead_letter(&'a self, control: &'a Control) -> DeadLetter<'a> {
+    pub(crate) fn dead_letter(&'a self, control: &'a Control) -> PendingDeadLetter<'a> {
         let failures = self.failures;
-        DeadLetter {
+        PendingDeadLetter {
             metadata: DeadLetterMetadata {
                 topic: &control.spec().topic,
                 partition: control.partition(),
@@ -130,7 +130,7 @@ impl<'a> FailedMessage<'a> {
 }
 
 /// A dead letter that is ready to be stored.
-pub(crate) struct DeadLetter<'a> {
+pub(crate) struct PendingDeadLetter<'a> {
     pub(crate) metadata: DeadLetterMetadata<'a>,
     pub(crate) fields: &'a [Field],
     /// The time since the first and since the last failure.
@@ -139,7 +139,7 @@ pub(crate) struct DeadLetter<'a> {
     pub(crate) retention: (u64, Duration),
 }
 
-impl DeadLetter<'_> {
+impl PendingDeadLetter<'_> {
     /// Returns the arguments with which both dead-letter scripts end.
     pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
         let (max_len, max_age) = self.retention;

@@ -20,7 +20,7 @@ use super::{
     handlers::{Handler, Handlers},
     semaphore::Permit,
     spec::{LaneSpec, RETRIES},
-    tracker::{Delivery, Event, Tracker, poll_signals, retry},
+    tracker::{Delivery, LaneEvent, Tracker, poll_signals, retry},
 };
 use crate::{
     config::{OnError, Persist},
@@ -374,7 +374,7 @@ impl Dispatcher {
                 let id = fetcher.records()[start.min(fetcher.records().len() - 1)].id;
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
                     if delay >= LONG_DELAY && tracker.needs_admission() {
-                        tracker.on_event(fetcher, control, Event::LongDelay);
+                        tracker.on_event(fetcher, control, LaneEvent::LongDelay);
                     }
                     control.sleep(delay);
                 }

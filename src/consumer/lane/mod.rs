@@ -32,7 +32,7 @@ pub(crate) use self::{
     backoff::{BackoffFn, RetryConfig},
     config::{Classify, LaneConfig},
     control::{Control, INTERRUPTS, LOST, LaneExit, PAUSE, RESET, Step},
-    dead_letter::{DeadLetter, FailedMessage, FailureHistory, StoredDeadLetter},
+    dead_letter::{FailedMessage, FailureHistory, PendingDeadLetter, StoredDeadLetter},
     fetcher::{Buffers, FetchResult, Fetcher, GroupIdentity, ReadConfig},
     gap::GapHook,
     handlers::{Handler, HandlerFactory},
@@ -40,5 +40,5 @@ pub(crate) use self::{
     semaphore::Semaphore,
     span::traced,
     spec::{LaneSpec, LaneSpecFactory, RETRIES},
-    tracker::{Delivery, Event, Fetched, Tracker, poll_signals, retry},
+    tracker::{Delivery, Fetched, LaneEvent, Tracker, poll_signals, retry},
 };

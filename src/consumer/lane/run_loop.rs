@@ -8,7 +8,7 @@ use super::{
     dispatcher::{Dispatcher, fetch_payloads},
     fetcher::Fetcher,
     spec::{LaneSpec, RETRIES},
-    tracker::{Event, Fetched, Tracker, poll_signals},
+    tracker::{Fetched, LaneEvent, Tracker, poll_signals},
 };
 use crate::{
     metrics::{LaneState, count},
@@ -84,26 +84,31 @@ impl<T: Tracker> Lane<T> {
     }
 
     fn run_loop(&mut self) -> LaneExit {
-        self.notify(Event::Started);
+        self.notify(LaneEvent::Started);
         let exit = loop {
             match self.fetch_and_deliver() {
                 Ok(()) => {}
                 Err(Interruption::Reset) => {
                     self.control.stats().reset_in_flight();
-                    self.notify(Event::Reset);
+                    self.notify(LaneEvent::Reset);
                 }
                 Err(Interruption::LeaseExpired) => {
                     let (tracker, fetcher, control) =
                         (&mut self.tracker, &mut self.fetcher, &self.control);
                     control.stats().reset_in_flight();
-                    control
-                        .wait_for_lease(|| tracker.on_event(fetcher, control, Event::LeaseExpired));
+                    control.wait_for_lease(|| {
+                        tracker.on_event(fetcher, control, LaneEvent::LeaseExpired)
+                    });
                 }
                 Err(Interruption::Exit(exit)) => break exit,
             }
         };
         let lost = self.control.has_signal(LOST);
-        self.notify(if lost { Event::Lost } else { Event::Stopped });
+        self.notify(if lost {
+            LaneEvent::Lost
+        } else {
+            LaneEvent::Stopped
+        });
         self.dispatcher.close(&self.control);
         exit
     }
@@ -121,9 +126,9 @@ impl<T: Tracker> Lane<T> {
                 }
                 poll_signals(tracker, fetcher, control)?;
                 count(&control.stats().filtered, fetcher.index().filtered().into());
-                tracker.on_event(fetcher, control, Event::BatchStarted);
+                tracker.on_event(fetcher, control, LaneEvent::BatchStarted);
                 self.dispatcher.deliver(tracker, fetcher, control)?;
-                tracker.on_event(fetcher, control, Event::BatchDone);
+                tracker.on_event(fetcher, control, LaneEvent::BatchDone);
             }
             Ok(Fetched::Empty { caught_up }) => control.on_empty_read(requested_ms, caught_up),
             Err(e) => control.back_off(fetcher, &e, tracker.error_state()),
@@ -131,7 +136,7 @@ impl<T: Tracker> Lane<T> {
         Ok(())
     }
 
-    fn notify(&mut self, event: Event) {
+    fn notify(&mut self, event: LaneEvent) {
         self.tracker
             .on_event(&mut self.fetcher, &self.control, event);
     }

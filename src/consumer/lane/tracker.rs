@@ -44,7 +44,7 @@ pub(crate) trait Tracker {
         message: &FailedMessage<'_>,
     ) -> Step<Option<StoredDeadLetter>>;
 
-    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: Event);
+    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: LaneEvent);
 
     /// Returns the state to report after a failed request, if it does not follow from the error.
     fn error_state(&self) -> Option<LaneState> {
@@ -63,7 +63,7 @@ pub(crate) enum Fetched {
 
 /// A change in a lane's activity.
 #[derive(Clone, Copy)]
-pub(crate) enum Event {
+pub(crate) enum LaneEvent {
     /// The lane has started and has not read yet.
     Started,
     /// Fetched entries are about to be delivered.
@@ -114,7 +114,7 @@ pub(crate) fn poll_signals(
     fetcher: &mut Fetcher,
     control: &Control,
 ) -> Step {
-    control.poll(|| tracker.on_event(fetcher, control, Event::Paused))
+    control.poll(|| tracker.on_event(fetcher, control, LaneEvent::Paused))
 }
 
 /// Repeats `request` until it succeeds or the lane is interrupted. Each attempt follows a fence check and has a

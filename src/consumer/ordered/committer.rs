@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     config::Persist,
-    consumer::lane::{Control, DeadLetter, FetchResult, Fetcher, StoredDeadLetter},
+    consumer::lane::{Control, FetchResult, Fetcher, PendingDeadLetter, StoredDeadLetter},
     error::{Error, ErrorKind, Outcome, Result},
     message::IndexEntry,
     metrics::LaneState,
@@ -310,7 +310,7 @@ impl Committer {
         fetcher: &mut Fetcher,
         control: &Control,
         record: &IndexEntry,
-        letter: &DeadLetter<'_>,
+        letter: &PendingDeadLetter<'_>,
     ) -> Result<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
         let (id, ordinal) = (record.id, self.ordinal(record.nth));

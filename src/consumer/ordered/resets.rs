@@ -22,10 +22,10 @@ use crate::{
 
 /// The reset state of each partition of a consumer.
 #[derive(Debug, Default)]
-pub(crate) struct Resets(Mutex<BTreeMap<u32, Slot>>);
+pub(crate) struct Resets(Mutex<BTreeMap<u32, PartitionResets>>);
 
 #[derive(Debug, Default)]
-struct Slot {
+struct PartitionResets {
     /// Signals the lane. If `None`, the partition is not polled for markers.
     lane: Option<Arc<Interrupt>>,
     stage: Stage,
@@ -47,7 +47,7 @@ impl Resets {
     /// Registers a lane until the returned handle is dropped.
     pub(crate) fn join(self: &Arc<Self>, partition: u32, interrupt: &Arc<Interrupt>) -> LaneResets {
         // Old state can be dropped, because a new lane reloads the marker with its position.
-        *self.slot(partition) = Slot {
+        *self.slot(partition) = PartitionResets {
             lane: Some(Arc::clone(interrupt)),
             stage: Stage::None,
             lane_commit: StreamId::MIN,
@@ -94,7 +94,7 @@ impl Resets {
         self.slot(partition).lane_commit
     }
 
-    fn slot(&self, partition: u32) -> MappedMutexGuard<'_, Slot> {
+    fn slot(&self, partition: u32) -> MappedMutexGuard<'_, PartitionResets> {
         MutexGuard::map(self.0.lock(), |slots| slots.entry(partition).or_default())
     }
 }

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     config::{Persist, PositionAhead},
     consumer::lane::{
-        Control, Delivery, Event, FailedMessage, FetchResult, Fetched, Fetcher, LaneConfig,
+        Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, LaneConfig, LaneEvent,
         LaneSpec, Step, StoredDeadLetter, Tracker, poll_signals, retry,
     },
     error::{Outcome, Result},
@@ -338,35 +338,35 @@ impl Tracker for PositionTracker {
     }
 
     #[inline]
-    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: Event) {
+    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: LaneEvent) {
         match event {
-            Event::Started => fetcher.move_to(self.committer.position().id),
-            Event::BatchStarted => {
+            LaneEvent::Started => fetcher.move_to(self.committer.position().id),
+            LaneEvent::BatchStarted => {
                 if let Some(first) = fetcher.records().first().filter(|r| r.nth == 1) {
                     self.gaps.record_first_id(first.id);
                 }
                 self.committer.start_batch(control, fetcher.index().read());
                 self.poison.on_fetched();
             }
-            Event::BatchDone => {
+            LaneEvent::BatchDone => {
                 self.committer.end_batch(fetcher.index().read());
                 self.poison.on_batch_done();
             }
             // After a stop, the flusher commits the final position.
-            Event::LongDelay | Event::Stopped => self.undo_delivery_count(fetcher, control),
-            Event::Paused => {}
-            Event::Reset => {
+            LaneEvent::LongDelay | LaneEvent::Stopped => self.undo_delivery_count(fetcher, control),
+            LaneEvent::Paused => {}
+            LaneEvent::Reset => {
                 if self.committer.apply_reset(fetcher, control) {
                     self.poison.reset();
                     self.gaps.invalidate();
                 }
             }
-            Event::LeaseExpired => {
+            LaneEvent::LeaseExpired => {
                 fetcher.seek(self.committer.position().id);
                 self.committer.discard_uncommitted();
                 self.loaded.set(false);
             }
-            Event::Lost => self.committer.discard_uncommitted(),
+            LaneEvent::Lost => self.committer.discard_uncommitted(),
         }
     }
 

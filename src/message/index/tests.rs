@@ -49,7 +49,7 @@ pub(super) fn scan(bytes: &[u8]) -> Result<Index, &'static str> {
 
 /// Formats each message for comparison.
 pub(super) fn describe(bytes: &[u8], index: &Index) -> Vec<String> {
-    let text = |span: Span| span.of(bytes).escape_ascii().to_string();
+    let text = |span: ByteRange| span.of(bytes).escape_ascii().to_string();
     index
         .records()
         .iter()
@@ -300,7 +300,7 @@ fn valid_payload_reference_is_detected_and_invalid_one_flagged() {
     let mut index = scan(&nested(&[of("", good)])).unwrap();
     index.set_payload(0, None);
     assert_eq!(index.records()[0].location, BodyLocation::Missing);
-    let body = Span { at: 9, len: 70_000 };
+    let body = ByteRange { at: 9, len: 70_000 };
     index.set_payload(0, Some(body));
     assert_eq!(
         (index.records()[0].location, index.records()[0].body),

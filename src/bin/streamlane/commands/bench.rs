@@ -57,13 +57,13 @@ struct BenchReport {
     messages: u32,
     size: u32,
     partitions: u32,
-    single: Rates,
-    batches: Rates,
-    handled: Rates,
+    single: BenchRates,
+    batches: BenchRates,
+    handled: BenchRates,
 }
 
 #[derive(Serialize)]
-struct Rates {
+struct BenchRates {
     messages: u64,
     per_s: u64,
     p50_us: Option<u64>,
@@ -128,7 +128,7 @@ impl Bench {
         n: u64,
         batch_size: usize,
         bar: &ProgressBar,
-    ) -> Result<Rates> {
+    ) -> Result<BenchRates> {
         let mut dedicated = publisher.dedicated();
         let body = vec![b'.'; self.size as usize];
         let keys: Vec<_> = (0..64).map(|k| format!("key-{k}")).collect();
@@ -156,7 +156,7 @@ impl Bench {
         elapsed.sort_unstable();
         let at =
             |percent: usize| elapsed[(elapsed.len() * percent / 100).min(elapsed.len() - 1)] / 1000;
-        Ok(Rates {
+        Ok(BenchRates {
             messages: n,
             per_s: rate(n, seconds),
             p50_us: Some(at(50)),
@@ -165,7 +165,7 @@ impl Bench {
     }
 }
 
-fn drain(streams: &Streams, topic: &str, total: u64) -> Result<Rates> {
+fn drain(streams: &Streams, topic: &str, total: u64) -> Result<BenchRates> {
     let bar = progress::bar("handled", total);
     let started = now_ns();
     let consumer = streams.consumer(topic).name(CONSUMER).batch_size(1000);
@@ -184,7 +184,7 @@ fn drain(streams: &Streams, topic: &str, total: u64) -> Result<Rates> {
         )));
     }
     drop(consumer);
-    Ok(Rates {
+    Ok(BenchRates {
         messages: total,
         per_s: rate(total, seconds),
         p50_us: None,

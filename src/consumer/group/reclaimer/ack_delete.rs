@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use super::client::{Client, ignore_missing};
+use super::client::{ReclaimerClient, ignore_missing};
 use crate::{
     commands::{self, TrimOptions, TrimStrategy, has_holes, is_group_missing, trim},
     config::AckDelete,
@@ -63,7 +63,7 @@ impl AckDeleter {
     }
 
     /// Continues the scan for other consumers. Once it is complete, deletes the entries that all have processed.
-    pub(super) fn continue_discovery(&mut self, client: &mut Client) -> Result<()> {
+    pub(super) fn continue_discovery(&mut self, client: &mut ReclaimerClient) -> Result<()> {
         let Some(mut discovery) = self.discovery.take_if(|d| clock::now() >= d.search.next) else {
             return Ok(());
         };
@@ -111,13 +111,12 @@ impl AckDeleter {
             // Entries acknowledged up to now were not deleted.
             self.undeleted.extend(lanes.iter().map(|(lane, ..)| lane));
         }
-        if let Some(other) = other
-            && self.discovery_throttle.permit().is_some()
-        {
-            log::warn!(
+        if let Some(other) = other {
+            log::warn_throttled!(
+                self.discovery_throttle,
                 "AckDelete Immediate acts as AllGroups because the topic has another consumer \
                  (event=ack_delete_deferred topic={} consumer={} other={}); set AckDelete to AllGroups, or \
-                 remove an unused consumer with `streamlane consumers delete`",
+                 remove an unused consumer with `streamlane consumers delete`{suppressed}",
                 group.topic,
                 group.member.group,
                 other.escape_debug()
@@ -129,7 +128,7 @@ impl AckDeleter {
     /// Deletes the entries that all readers have processed.
     fn delete_processed(
         &mut self,
-        client: &mut Client,
+        client: &mut ReclaimerClient,
         lane: u32,
         stream: &[u8],
         discovery: &Discovery,
@@ -185,7 +184,12 @@ impl AckDeleter {
     }
 
     /// Deletes the entries before `id` and returns their number.
-    fn delete_before(&mut self, client: &mut Client, stream: &[u8], id: StreamId) -> Result<u64> {
+    fn delete_before(
+        &mut self,
+        client: &mut ReclaimerClient,
+        stream: &[u8],
+        id: StreamId,
+    ) -> Result<u64> {
         let timeout = client.group().timeout;
         if !self.acked_unsupported && !has_holes(client.connection()?, stream, id, timeout)? {
             // With ACKED (Redis 8.2 and later), the server also protects unacknowledged entries.

@@ -26,7 +26,7 @@ pub(crate) struct ReclaimConfig {
 }
 
 /// Sends the reclaimer's requests. Displays as the consumer's `key=value` log context.
-pub(super) struct Client {
+pub(super) struct ReclaimerClient {
     log_context: String,
     group: Arc<GroupContext>,
     config: ReclaimConfig,
@@ -36,7 +36,7 @@ pub(super) struct Client {
     connection: LazyConnection,
 }
 
-impl Client {
+impl ReclaimerClient {
     pub(super) fn new(
         log_context: String,
         group: Arc<GroupContext>,
@@ -113,7 +113,7 @@ impl Client {
     }
 }
 
-impl fmt::Display for Client {
+impl fmt::Display for ReclaimerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.log_context)
     }

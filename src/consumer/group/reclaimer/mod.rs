@@ -10,7 +10,7 @@ use std::{
 
 use self::{
     ack_delete::AckDeleter,
-    client::{Client, ignore_missing},
+    client::{ReclaimerClient, ignore_missing},
     orphans::OrphanClaimer,
 };
 use super::{
@@ -44,7 +44,7 @@ const MAX_REFRESH_MS: u64 = 8000;
 
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
-    client: Client,
+    client: ReclaimerClient,
     fence: Arc<Fence>,
     orphans: OrphanClaimer,
     deleter: AckDeleter,
@@ -64,7 +64,7 @@ impl Reclaimer {
         interrupt: Arc<Interrupt>,
     ) -> Self {
         Self {
-            client: Client::new(name, group, config, server, interrupt),
+            client: ReclaimerClient::new(name, group, config, server, interrupt),
             fence,
             orphans: OrphanClaimer::default(),
             deleter: AckDeleter::default(),
@@ -141,7 +141,7 @@ impl Reclaimer {
 }
 
 /// Resets the idle time of entries that have been in flight for a while.
-fn keep_alive(client: &mut Client, stream: &[u8], in_flight: &InFlight) -> Result<()> {
+fn keep_alive(client: &mut ReclaimerClient, stream: &[u8], in_flight: &InFlight) -> Result<()> {
     let age = (client.config().idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS);
     let ids = in_flight.older_than(age);
     if ids.is_empty() {

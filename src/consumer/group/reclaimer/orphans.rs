@@ -9,7 +9,7 @@ use std::{
 
 use redis::Value;
 
-use super::client::Client;
+use super::client::ReclaimerClient;
 use crate::{
     commands::{self, StreamInfo},
     consumer::group::{
@@ -64,7 +64,7 @@ impl OrphanClaimer {
     /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them.
     pub(super) fn check_members(
         &mut self,
-        client: &mut Client,
+        client: &mut ReclaimerClient,
         lanes: &[JoinedLane],
         now: Instant,
     ) -> Result<()> {
@@ -94,7 +94,7 @@ impl OrphanClaimer {
     }
 
     /// Refreshes the live members. Returns `true` if they changed.
-    fn refresh_members(&mut self, client: &mut Client) -> Result<bool> {
+    fn refresh_members(&mut self, client: &mut ReclaimerClient) -> Result<bool> {
         let group = Arc::clone(client.group());
         let keys = [
             group.keys.ownership.as_bytes(),
@@ -116,7 +116,7 @@ impl OrphanClaimer {
     /// Claims the entries of dead members, and removes dead members that have none.
     fn claim_from_dead_members(
         &mut self,
-        client: &mut Client,
+        client: &mut ReclaimerClient,
         lane: u32,
         stream: &[u8],
         in_flight: &InFlight,
@@ -227,7 +227,7 @@ impl OrphanClaimer {
 
     /// Scans each shared stream's whole pending list once per claim interval. A lane has a cursor while its scan is
     /// incomplete, so a long scan continues on the next turn.
-    pub(super) fn scan_pending(&mut self, client: &mut Client) -> Result<()> {
+    pub(super) fn scan_pending(&mut self, client: &mut ReclaimerClient) -> Result<()> {
         let now = clock::now();
         for (lane, stream, in_flight) in client.group().lanes.all() {
             if !client.is_shared(lane) || !in_flight.can_take_more() {
@@ -246,7 +246,7 @@ impl OrphanClaimer {
     /// Claims entries that have exceeded the idle timeout.
     fn claim_idle(
         &mut self,
-        client: &mut Client,
+        client: &mut ReclaimerClient,
         lane: u32,
         stream: &[u8],
         in_flight: &InFlight,
@@ -279,7 +279,7 @@ impl OrphanClaimer {
 
     /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
     fn claim_page(
-        client: &mut Client,
+        client: &mut ReclaimerClient,
         lane: u32,
         stream: &[u8],
         in_flight: &InFlight,
@@ -346,7 +346,11 @@ impl OrphanClaimer {
     ///
     /// `XAUTOCLAIM` must start there. It drops trimmed entries from the pending list, which would
     /// make their acknowledgement fail.
-    fn first_to_claim(&mut self, client: &mut Client, stream: &[u8]) -> Result<Option<StreamId>> {
+    fn first_to_claim(
+        &mut self,
+        client: &mut ReclaimerClient,
+        stream: &[u8],
+    ) -> Result<Option<StreamId>> {
         let timeout = client.group().timeout;
         let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
         let upto = info.first.map_or(StreamId::MAX, StreamId::before);
@@ -367,7 +371,11 @@ impl OrphanClaimer {
     }
 
     /// Returns `false` only if `CLIENT LIST` shows that the member has no connection.
-    fn is_connected(client: &mut Client, name: &str, list: &mut Option<String>) -> Result<bool> {
+    fn is_connected(
+        client: &mut ReclaimerClient,
+        name: &str,
+        list: &mut Option<String>,
+    ) -> Result<bool> {
         let Some((_, incarnation)) = name.rsplit_once('#') else {
             return Ok(true);
         };

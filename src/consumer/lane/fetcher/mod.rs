@@ -12,7 +12,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     message::{Arena, ArenaPool, Filter, Index, IndexEntry, ParseProgress},
     net::{Connection, Interrupt, ShortReplyReader, Target},
-    resp::{self, Cursor, Head, ParseError, Span},
+    resp::{self, ByteRange, Cursor, Head, ParseError},
     runtime::{clock, log},
     wire::{MAX_ID_BYTES, PayloadRef, StreamId},
 };
@@ -36,7 +36,7 @@ pub(crate) struct ReadConfig {
 }
 
 /// Replies to the commands pipelined before a read.
-type PipelinedReplies = SmallVec<[Span; 2]>;
+type PipelinedReplies = SmallVec<[ByteRange; 2]>;
 
 /// A member of a consumer group.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -146,7 +146,7 @@ struct PayloadRequest {
     /// The index of the message that references the payload.
     nth: usize,
     reference: PayloadRef,
-    found: Option<Span>,
+    found: Option<ByteRange>,
 }
 
 /// A buffer for encoding commands and a reader for their replies.
@@ -841,7 +841,7 @@ impl Fetcher {
     }
 
     /// Returns the payload's location in the arena, or `None` if it is missing.
-    fn parse_payload(&self, i: usize, head: Head) -> Result<Option<Span>> {
+    fn parse_payload(&self, i: usize, head: Head) -> Result<Option<ByteRange>> {
         let PayloadRequest { nth, reference, .. } = self.payloads.requested[i];
         let received = self.arena.received();
         match head {

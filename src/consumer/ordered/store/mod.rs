@@ -11,7 +11,7 @@ use super::poison_detector::DeliveryCount;
 use crate::{
     assignment::{Assignor, ConflictingWriters, Lease},
     commands::{self, StreamInfo},
-    consumer::lane::{Buffers, DeadLetter, StoredDeadLetter},
+    consumer::lane::{Buffers, PendingDeadLetter, StoredDeadLetter},
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{Connection, ShortReplyReader},
     position::Position,
@@ -534,7 +534,7 @@ impl PositionStore {
         &self,
         connection: &mut Connection,
         replies: &mut ShortReplyReader,
-        letter: &DeadLetter<'_>,
+        letter: &PendingDeadLetter<'_>,
         position: Option<Position>,
         timeout: Duration,
     ) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
@@ -561,7 +561,7 @@ impl PositionStore {
         &self,
         eval: EvalMode,
         out: &mut Vec<u8>,
-        letter: &DeadLetter<'_>,
+        letter: &PendingDeadLetter<'_>,
         position: Option<Position>,
     ) {
         let args = letter.script_args();

@@ -300,7 +300,7 @@ fn dead_letter(
     position: bool,
 ) -> (PositionCommit, Option<StreamId>) {
     let id = StreamId::new(ms, 0);
-    let request = DeadLetter {
+    let request = PendingDeadLetter {
         metadata: DeadLetterMetadata {
             topic: "t",
             partition: 0,
@@ -463,7 +463,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
         .command(&["SET", "re:d:{t}:c", "mine"])
         .unwrap();
     let id = StreamId::new(6, 0);
-    let request = DeadLetter {
+    let request = PendingDeadLetter {
         metadata: DeadLetterMetadata {
             topic: "t",
             partition: 0,

@@ -2,7 +2,7 @@
 
 use streamlane::{ErrorKind, admin::Session, outbox::Command};
 
-use super::scope::{CheckScope, try_call};
+use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
 /// A workload that needs a particular set of permissions.
@@ -93,7 +93,7 @@ pub(super) fn probe_key(prefix: &str, kind: &str) -> String {
 /// the commands on nonexistent keys.
 pub(super) fn check(
     session: &mut Session,
-    scope: &CheckScope<'_>,
+    scope: &DoctorScope<'_>,
     user: Option<&str>,
 ) -> Result<Vec<Permission>> {
     let mut dry = user.is_some();
@@ -144,7 +144,7 @@ fn parse_dry_run(reply: &[u8]) -> Access {
     Access::Denied(String::from_utf8_lossy(reply).into_owned())
 }
 
-fn probe(session: &mut Session, words: &[String], scope: &CheckScope<'_>) -> Result<Access> {
+fn probe(session: &mut Session, words: &[String], scope: &DoctorScope<'_>) -> Result<Access> {
     let command = Command::new(&words[0]);
     let command = words[1..].iter().fold(command, Command::arg);
     match session.call(&command, scope.timeout) {

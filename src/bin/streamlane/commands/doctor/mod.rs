@@ -14,7 +14,7 @@ use self::{
     checks::run_checks,
     finding::{CheckStatus, Finding},
     probe::ServerFacts,
-    scope::CheckScope,
+    scope::DoctorScope,
 };
 use super::topics;
 use crate::{
@@ -66,7 +66,7 @@ impl Doctor {
             // If listing is denied, the ACL check reports the missing permissions.
             topics = topics::list_names(&admin).unwrap_or_default();
         }
-        let mut scope = CheckScope {
+        let mut scope = DoctorScope {
             prefix: topic_keys::prefix(&streams),
             topics: &topics,
             user: self.user.as_deref(),

@@ -14,7 +14,7 @@ use streamlane::{
 use super::{
     acl,
     acl::Permission,
-    scope::{CheckScope, try_call},
+    scope::{DoctorScope, try_call},
 };
 use crate::{clock::now, exit::Result};
 
@@ -66,7 +66,7 @@ pub(crate) struct TopicFacts {
 }
 
 impl ServerFacts {
-    pub(super) fn gather(session: &mut Session, scope: &CheckScope<'_>) -> Result<Self> {
+    pub(super) fn gather(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Self> {
         let timeout = scope.timeout;
 
         let info = try_call(session, &Command::new("INFO").arg("everything"), timeout)?;
@@ -162,7 +162,7 @@ fn ping(session: &mut Session, timeout: Duration) -> Result<Option<Latency>> {
     Ok(latency(elapsed))
 }
 
-fn wait(session: &mut Session, scope: &CheckScope<'_>) -> Result<Option<Latency>> {
+fn wait(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Option<Latency>> {
     let key = acl::probe_key(scope.prefix, "s");
     let read = Command::new("XREAD")
         .arg("BLOCK")
@@ -193,7 +193,7 @@ fn latency(mut elapsed: Vec<Duration>) -> Option<Latency> {
     })
 }
 
-fn topics(session: &mut Session, scope: &CheckScope<'_>) -> Result<Vec<TopicFacts>> {
+fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFacts>> {
     let mut topics = Vec::new();
     for name in scope.topics {
         let (prefix, timeout) = (scope.prefix, scope.timeout);

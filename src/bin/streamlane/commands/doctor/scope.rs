@@ -10,7 +10,7 @@ use streamlane::{
 
 use crate::exit::Result;
 
-pub(crate) struct CheckScope<'a> {
+pub(crate) struct DoctorScope<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topics: &'a [String],
     /// The user whose ACL permissions are checked. Defaults to the connected user.
