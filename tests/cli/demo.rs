@@ -147,8 +147,7 @@ fn demo_reports_server_crash_and_verifies_partial_results() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // Wait until the lanes are past their startup commands, so that XREAD is the command that
-    // fails.
+    // Wait until messages are being handled.
     let handling = || {
         let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
         let reads = stats.split_once("cmdstat_xread:calls=");
@@ -165,12 +164,6 @@ fn demo_reports_server_crash_and_verifies_partial_results() {
     assert!(stdout.contains("FAILED"), "{stdout}");
     for words in ["error: publish on re:s:", "could not be deleted"] {
         assert!(stderr.contains(words), "{words:?} is missing: {stderr}");
-    }
-    // Only writes can have an unknown outcome, so read errors must not mention one.
-    let about_reads = |line: &&str| line.contains(": read on re:s:");
-    assert!(stderr.lines().any(|l| about_reads(&l)), "{stderr}");
-    for line in stderr.lines().filter(about_reads) {
-        assert!(!line.contains("applied"), "{line}");
     }
 }
 

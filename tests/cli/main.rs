@@ -16,6 +16,8 @@ mod publishing;
 mod runbooks;
 mod safeguards;
 mod status;
-mod support;
 mod tail;
 mod topics;
+
+#[path = "../support/cli.rs"]
+mod support;

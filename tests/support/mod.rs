@@ -2,6 +2,7 @@
 //!
 //! General helpers are re-exported here; the public modules serve one feature each. `workload/`
 //! depends on constants of the test binary, so the `crash` and `rebalance` binaries declare it.
+//! Likewise, only the `cli` binary declares `cli.rs`, which needs the built tool.
 
 // Each binary uses a subset.
 #![allow(dead_code, unreachable_pub)]

@@ -428,11 +428,20 @@ fn killed_connection_is_replaced_with_accurate_outcomes() {
                 }
                 (ids, errors)
             });
-            for _ in 0..100 {
+            let wait_for_calls = || {
                 let before = calls.load(Relaxed);
                 wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
+            };
+            for _ in 0..100 {
+                wait_for_calls();
                 kill();
             }
+            // All of those kills may fall between calls, so also kill a call that the server holds.
+            wait_for_calls();
+            run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
+            wait_until("a blocked XADD", || has_blocked_client(&server, "xadd"));
+            kill();
+            run_command(&server, &["CLIENT", "UNPAUSE"]);
             drop(end);
             publishing.join().unwrap()
         });
@@ -451,6 +460,30 @@ fn killed_connection_is_replaced_with_accurate_outcomes() {
             assert!(e.is_retryable());
         }
     });
+}
+
+fn has_blocked_client(server: &PrivateServer, command: &str) -> bool {
+    let command = format!(" cmd={command} ");
+    command_text(server, &["CLIENT", "LIST"])
+        .lines()
+        .any(|client| client.contains(" flags=b ") && client.contains(&command))
+}
+
+/// Only writes can have an unknown outcome.
+#[test]
+fn read_error_does_not_mention_an_outcome() {
+    let server = server();
+    let streams = open(&server.url(), "read-outcome", 1);
+    let builder = streams
+        .consumer("read-outcome")
+        .name("c")
+        .block(10 * SECOND);
+    let _consumer = recording(builder, &Seen::default()).start().unwrap();
+    wait_until("a blocked XREAD", || has_blocked_client(&server, "xread"));
+    server.kill();
+    let errors = || logged(&["topic=read-outcome ", ": read on re:s:"]);
+    wait_until("the read error", || !errors().is_empty());
+    assert!(!errors().concat().contains("applied"), "{:?}", errors());
 }
 
 #[test]
