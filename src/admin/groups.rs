@@ -5,7 +5,9 @@
 use std::{cmp::Reverse, collections::BTreeMap, fmt, time::Duration};
 
 use super::{Admin, client::TopicClient, members::MAX_LISTED_MEMBERS, operation::Operation};
-use crate::{commands, consumer::RETRIES, error::Result, wire::StreamId};
+use crate::{commands, error::Result, health::PartitionStatus, wire::StreamId};
+
+const RETRIES: u32 = PartitionStatus::RETRIES;
 
 /// Entries per `XPENDING`.
 const XPENDING_COUNT: usize = 500;

@@ -5,17 +5,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
-use super::{lane::RETRIES, lane_set::LaneHandle, state::ConsumerState};
+use super::{lane::LaneId, lane_set::LaneHandle, state::ConsumerState};
 use crate::{
     assignment::{LeaseState, Member, Ownership},
     commands::{self, last_id},
     context::{ConsumerStatus, Context},
     error::{Error, ErrorKind, Result},
-    metrics::LaneState,
+    metrics::{LaneCounter, LaneState},
     net::{Connection, Interrupt, LazyConnection, STOP},
     runtime::{Deadline, log},
     topic::{count_streams, read_metadata, read_positions},
@@ -78,11 +78,11 @@ struct Drain<'a> {
     deadline: Deadline,
     connection: LazyConnection,
     /// The partitions that have reached their tail.
-    drained: BTreeSet<u32>,
+    drained: BTreeSet<LaneId>,
     /// The partition count, if it was higher than the consumer's when the drain started.
     grown_to: Option<u32>,
     /// The last observation of each other member, by lane.
-    activity: BTreeMap<(Member, u32), Activity>,
+    activity: BTreeMap<(Member, LaneId), Activity>,
 }
 
 /// IDs that change when a member processes messages.
@@ -117,7 +117,7 @@ fn other_members(ownership: &Ownership) -> impl Iterator<Item = &Member> {
 }
 
 fn empty_reads(lane: &LaneHandle) -> u64 {
-    lane.spec.stats.empty_reads.load(Ordering::Relaxed)
+    lane.spec.stats.get(LaneCounter::EmptyReads)
 }
 
 impl Drain<'_> {
@@ -144,7 +144,7 @@ impl Drain<'_> {
         let state = self.state;
         let mut remaining = Vec::new();
         for lane in state.lanes.all() {
-            if !self.drained.contains(&lane.spec.partition) {
+            if !self.drained.contains(&lane.spec.id) {
                 remaining.push(Backlog {
                     tail: self.query(|c, timeout| {
                         last_id(&lane.spec.key)
@@ -160,7 +160,7 @@ impl Drain<'_> {
         loop {
             for backlog in std::mem::take(&mut remaining) {
                 if self.is_processed(&backlog)? {
-                    self.drained.insert(backlog.lane.spec.partition);
+                    self.drained.insert(backlog.lane.spec.id);
                 } else {
                     remaining.push(backlog);
                 }
@@ -193,7 +193,7 @@ impl Drain<'_> {
         let is_read = empty_reads(&backlog.lane) >= backlog.required_empty_reads;
         let end = if is_read { StreamId::MIN } else { backlog.tail };
         let Some(group) = &self.state.group else {
-            return Ok(self.state.position(spec.partition).id >= end);
+            return Ok(self.state.position(spec.id).id >= end);
         };
         let ownership = self.state.ownership();
         let mut is_drained = self
@@ -205,7 +205,7 @@ impl Drain<'_> {
                 let oldest =
                     commands::xpending(&spec.key, &group.member.group, all, 1, Some(&name));
                 if let Some(entry) = self.query(|c, timeout| oldest.run(c, timeout))?.first() {
-                    is_drained &= self.is_active(member, spec.partition, [Some(entry.id), None])?;
+                    is_drained &= self.is_active(member, spec.id, [Some(entry.id), None])?;
                 }
             }
             // This instance may have claimed the entries in the meantime.
@@ -219,13 +219,13 @@ impl Drain<'_> {
     }
 
     /// Returns whether `member` has renewed its lease or made progress since the first call for this lane.
-    fn is_active(&mut self, member: &Member, lane: u32, progress: Progress) -> Result<bool> {
+    fn is_active(&mut self, member: &Member, lane: LaneId, progress: Progress) -> Result<bool> {
         let (keys, state) = (&self.context.keys, self.state);
         let Some(lease) = state.assignor.lease() else {
             return Ok(true);
         };
         // Other implementations may hold leases without a heartbeat.
-        let field = if member.epoch.is_empty() && lane != RETRIES {
+        let field = if member.epoch.is_empty() && lane != LaneId::Retry {
             lane.to_string()
         } else {
             format!("{PRESENCE}{}", member.instance)
@@ -284,7 +284,11 @@ impl Drain<'_> {
         let ownership = state.ownership();
         if is_leased
             && ownership.lease_state != LeaseState::Held
-            && self.drained.range(..state.table.len()).count() < state.table.len() as usize
+            && self
+                .drained
+                .range(..LaneId::Partition(state.table.len()))
+                .count()
+                < state.table.len() as usize
         {
             let lease_state = ownership.lease_state;
             return Ok(Some(format!(
@@ -304,7 +308,7 @@ impl Drain<'_> {
                     && state.is_eligible(p)
                     && !remaining.contains(&p)
                     && let Some(progress) = self.backlog_progress(p)?
-                    && !self.is_active(owner, p, progress)?
+                    && !self.is_active(owner, LaneId::Partition(p), progress)?
                 {
                     remaining.push(p);
                 }
@@ -314,7 +318,7 @@ impl Drain<'_> {
             remaining.sort_unstable();
             remaining.dedup();
         }
-        remaining.retain(|p| !self.drained.contains(p));
+        remaining.retain(|p| !self.drained.contains(&LaneId::Partition(*p)));
         if !remaining.is_empty() {
             return Ok(Some(format!(
                 "still waiting for leases (partitions={remaining:?}): {ownership}"
@@ -325,7 +329,7 @@ impl Drain<'_> {
         };
         let retries = self.query(|c, timeout| group.count_retries(c, timeout))?;
         for member in other_members(&ownership) {
-            if retries == 0 || self.is_active(member, RETRIES, Progress::default())? {
+            if retries == 0 || self.is_active(member, LaneId::Retry, Progress::default())? {
                 return Ok(None);
             }
         }

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    drain::await_drained, lane::PAUSE, lane_set::LaneHandle, state::ConsumerState,
+    drain::await_drained, lane::LaneId, lane::PAUSE, lane_set::LaneHandle, state::ConsumerState,
     supervisor::Supervisor,
 };
 use crate::{
@@ -135,13 +135,13 @@ impl Consumer {
 
     /// Pauses one partition. Returns `false` if this instance has no lane for it.
     pub fn pause_partition(&self, partition: u32) -> bool {
-        let lane = self.state().lanes.get(partition);
+        let lane = self.state().lanes.get(LaneId::from_number(partition));
         lane.map(|l| l.spec.interrupt.set(PAUSE)).is_some()
     }
 
     /// Resumes one partition. Returns `false` if this instance has no lane for it.
     pub fn resume_partition(&self, partition: u32) -> bool {
-        let lane = self.state().lanes.get(partition);
+        let lane = self.state().lanes.get(LaneId::from_number(partition));
         lane.map(|l| l.spec.interrupt.clear(PAUSE)).is_some()
     }
 
@@ -155,8 +155,8 @@ impl Consumer {
     ///
     /// The committed position normally follows within `PersistIntervalMs`.
     pub fn position(&self, partition: u32) -> Option<Position> {
-        let lane = self.state().lanes.get(partition)?;
-        Some(self.state().position(lane.spec.partition))
+        let lane = self.state().lanes.get(LaneId::from_number(partition))?;
+        Some(self.state().position(lane.spec.id))
     }
 
     /// Returns the partitions this instance currently owns, in ascending order. They change as

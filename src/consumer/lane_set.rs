@@ -5,7 +5,7 @@ use std::{
     convert::Infallible,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -13,13 +13,13 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::lane::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES};
+use super::lane::{LOST, LaneConfig, LaneId, LaneSpec, LaneSpecFactory, PAUSE};
 use super::ordered::OrderedConfig;
 use crate::{
     context::ConsumerSet,
     error::{Error, ErrorKind, Result},
     health::LagTracker,
-    metrics::{HistogramSnapshot, LaneState, LaneStats},
+    metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
     net::STOP,
     runtime::{clock, unwind},
 };
@@ -43,10 +43,10 @@ pub(super) struct LaneResources {
 
 impl LaneResources {
     /// Returns the spec for a partition's lane or the retry lane.
-    fn spec(&self, lane: u32) -> LaneSpec {
+    fn spec(&self, lane: LaneId) -> LaneSpec {
         match &self.retries {
-            Some(key) if lane == RETRIES => self.specs.for_stream(lane, key, "retries"),
-            _ => self.specs.for_partition(lane),
+            Some(key) if lane == LaneId::Retry => self.specs.for_stream(lane, key, "retries"),
+            _ => self.specs.for_partition(lane.number()),
         }
     }
 }
@@ -76,7 +76,7 @@ struct LaneSetState {
     resources: Option<Arc<LaneResources>>,
     /// Whether the whole consumer is paused. New lanes inherit this.
     paused: bool,
-    lanes: BTreeMap<u32, Arc<LaneHandle>>,
+    lanes: BTreeMap<LaneId, Arc<LaneHandle>>,
     /// The counters of removed lanes.
     removed_totals: LaneTotals,
 }
@@ -94,12 +94,11 @@ pub(super) struct LaneTotals {
 
 impl LaneTotals {
     fn add(self, m: &LaneStats) -> Self {
-        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Self {
-            handled: self.handled + load(&m.handled),
-            skipped: self.skipped + load(&m.skipped),
-            dead_lettered: self.dead_lettered + load(&m.dead_lettered),
-            filtered: self.filtered + load(&m.filtered),
+            handled: self.handled + m.get(LaneCounter::Handled),
+            skipped: self.skipped + m.get(LaneCounter::Skipped),
+            dead_lettered: self.dead_lettered + m.get(LaneCounter::DeadLettered),
+            filtered: self.filtered + m.get(LaneCounter::Filtered),
             durations: self.durations.plus(m.durations.snapshot()),
             sizes: self.sizes.plus(m.sizes.snapshot()),
         }
@@ -124,7 +123,7 @@ impl LaneSet {
     /// Fails if the consumer is stopping.
     pub(super) fn add(
         &self,
-        partition: u32,
+        id: LaneId,
         exit: ExitSignal,
     ) -> Result<(Arc<LaneHandle>, Arc<LaneResources>)> {
         let mut state = self.0.lock();
@@ -136,7 +135,7 @@ impl LaneSet {
             ));
         };
         let lane = Arc::new(LaneHandle {
-            spec: resources.spec(partition),
+            spec: resources.spec(id),
             lag: Arc::new(LagTracker::new(
                 resources.retries.is_some(),
                 resources.sample_interval,
@@ -150,7 +149,7 @@ impl LaneSet {
         if state.paused {
             lane.spec.interrupt.set(PAUSE);
         }
-        if let Some(replaced) = state.lanes.insert(partition, Arc::clone(&lane)) {
+        if let Some(replaced) = state.lanes.insert(id, Arc::clone(&lane)) {
             state.removed_totals = state.removed_totals.add(&replaced.spec.stats);
         }
         Ok((lane, resources))
@@ -170,7 +169,7 @@ impl LaneSet {
     /// if it had already [exited](Self::mark_exited) and was removed by this call.
     pub(super) fn dismiss(&self, partition: u32, bits: u32) -> bool {
         let mut state = self.0.lock();
-        let Some(lane) = state.lanes.get(&partition).cloned() else {
+        let Some(lane) = state.lanes.get(&LaneId::Partition(partition)).cloned() else {
             return false;
         };
         lane.dismissed.store(true, Ordering::Relaxed);
@@ -184,14 +183,14 @@ impl LaneSet {
 
     /// Stops a lane whose partition is yielded to another instance, and records the reason.
     pub(super) fn yield_partition(&self, partition: u32, cause: String) {
-        if let Some(lane) = self.get(partition) {
+        if let Some(lane) = self.get(LaneId::Partition(partition)) {
             let _ = lane.yield_reason.set(cause); // Keep the first reason.
             lane.spec.interrupt.abort(STOP | LOST);
         }
     }
 
-    pub(super) fn is_running(&self, partition: u32) -> bool {
-        self.get(partition).is_some_and(|lane| !lane.has_exited())
+    pub(super) fn is_running(&self, id: LaneId) -> bool {
+        self.get(id).is_some_and(|lane| !lane.has_exited())
     }
 
     /// Returns the partitions whose lanes match the predicate.
@@ -201,7 +200,9 @@ impl LaneSet {
     ) -> BTreeSet<u32> {
         let state = self.0.lock();
         let matching = state.lanes.values().filter(|lane| predicate(lane));
-        matching.map(|lane| lane.spec.partition).collect()
+        matching
+            .filter_map(|lane| lane.spec.id.partition())
+            .collect()
     }
 
     /// Called once by an exiting lane. If it was dismissed, removes it and returns `true`.
@@ -249,8 +250,8 @@ impl LaneSet {
         state.each(|spec| spec.interrupt.clear(PAUSE));
     }
 
-    pub(super) fn get(&self, partition: u32) -> Option<Arc<LaneHandle>> {
-        self.0.lock().lanes.get(&partition).cloned()
+    pub(super) fn get(&self, id: LaneId) -> Option<Arc<LaneHandle>> {
+        self.0.lock().lanes.get(&id).cloned()
     }
 
     /// Returns all lanes in partition order.
@@ -271,13 +272,13 @@ impl LaneSet {
 
 impl LaneSetState {
     fn has(&self, lane: &Arc<LaneHandle>) -> bool {
-        let lanes = self.lanes.get(&lane.spec.partition);
+        let lanes = self.lanes.get(&lane.spec.id);
         lanes.is_some_and(|l| Arc::ptr_eq(l, lane))
     }
 
     fn remove(&mut self, lane: &Arc<LaneHandle>) {
         if self.has(lane) {
-            self.lanes.remove(&lane.spec.partition);
+            self.lanes.remove(&lane.spec.id);
             self.removed_totals = self.removed_totals.add(&lane.spec.stats);
         }
     }

@@ -34,7 +34,7 @@ pub(crate) use self::{
         GroupCheckpoint, GroupStart, RetryMetadata, checkpoint_fields, create_group,
         is_streamlane_member,
     },
-    lane::RETRIES,
+    lane::LaneId,
 };
 pub use crate::{
     assignment::{LeaseState, Member, Ownership},

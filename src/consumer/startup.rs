@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-
 use super::{
-    group::{GroupContext, GroupKeys, GroupLanes, GroupStart, create_groups, member_name},
+    group::{
+        GroupContext, GroupKeys, GroupLanes, GroupStart, GroupState, create_groups, member_name,
+    },
     handle::Consumer,
     lane::{
         BackoffFn, Classify, GapHook, GroupIdentity, HandlerFactory, LaneConfig, LaneSpecFactory,
@@ -287,12 +287,10 @@ impl Startup<'_> {
             lease: (c.delivery == Delivery::LeasedQueue).then(|| Arc::clone(lease)),
             start: group_start,
             ack_delete: c.ack_delete,
-            deletes_on_ack: false.into(),
             ack_interval: c.persist_interval,
             keys: GroupKeys::new(&context.keys, &c.topic, consumer),
             lanes: GroupLanes::default(),
-            checkpoints: Mutex::default(),
-            missed: Mutex::default(),
+            state: GroupState::default(),
             topic: c.topic.as_str().into(),
             key_names: context.keys.clone(),
             timeout: self.timeout,

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     group::GroupContext,
-    lane::{PAUSE, RETRIES},
+    lane::{LaneId, PAUSE},
     lane_set::{LaneHandle, LaneSet},
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     config::{ConsumerSettings, Delivery},
     context::ConsumerStatus,
     health::{PartitionStatus, SampleTarget},
-    metrics::{ConsumerCounters, ConsumerSnapshot, LaneSnapshot, LaneState},
+    metrics::{ConsumerCounters, ConsumerSnapshot, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
     position::{Position, PositionTable},
     runtime::log,
@@ -57,10 +57,10 @@ impl ConsumerState {
     }
 
     /// Returns the in-memory position, or the default in the queue modes.
-    pub(super) fn position(&self, partition: u32) -> Position {
-        match &self.group {
-            None => self.table.load(partition),
-            Some(_) => Position::default(),
+    pub(super) fn position(&self, lane: LaneId) -> Position {
+        match (&self.group, lane) {
+            (None, LaneId::Partition(partition)) => self.table.load(partition),
+            _ => Position::default(),
         }
     }
 
@@ -70,7 +70,7 @@ impl ConsumerState {
         // A lane in a blocking read only sees the pause when the read returns.
         let paused = spec.interrupt.bits() & PAUSE != 0 && stats.state() == LaneState::Running;
         let mut status = PartitionStatus {
-            partition: spec.partition,
+            partition: spec.id.number(),
             state: if paused {
                 LaneState::Paused
             } else {
@@ -80,32 +80,33 @@ impl ConsumerState {
             in_state: Duration::from_millis(stats.in_state_ms()),
             stopped_by_conflict: stats.state() == LaneState::Stopped
                 && lane.yield_reason().is_some(),
-            position: self.position(spec.partition),
-            handled: stats.handled.load(Relaxed),
-            skipped: stats.skipped.load(Relaxed),
-            dead_lettered: stats.dead_lettered.load(Relaxed),
-            dead_letters_trimmed: stats.dead_letters_evicted.load(Relaxed),
-            retried: stats.retried.load(Relaxed),
-            late: stats.late_acks.load(Relaxed),
-            pending: self.group.as_ref().and_then(|g| g.pending(spec.partition)),
-            failures: stats.failures.load(Relaxed),
-            filtered: stats.filtered.load(Relaxed),
-            connects: stats.connects.load(Relaxed),
-            gaps: stats.gaps.load(Relaxed),
-            lost: stats.lost.load(Relaxed),
-            unknown_gaps: stats.unsized_gaps.load(Relaxed),
+            position: self.position(spec.id),
+            handled: stats.get(LaneCounter::Handled),
+            skipped: stats.get(LaneCounter::Skipped),
+            dead_lettered: stats.get(LaneCounter::DeadLettered),
+            dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
+            retried: stats.get(LaneCounter::Retried),
+            late: stats.get(LaneCounter::LateAcks),
+            pending: self.group.as_ref().and_then(|g| g.pending(spec.id)),
+            failures: stats.get(LaneCounter::Failures),
+            filtered: stats.get(LaneCounter::Filtered),
+            connects: stats.get(LaneCounter::Connects),
+            gaps: stats.get(LaneCounter::Gaps),
+            lost: stats.get(LaneCounter::Lost),
+            unknown_gaps: stats.get(LaneCounter::UnsizedGaps),
             since_gap: stats.since_gap_ms().map(Duration::from_millis),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
             ..PartitionStatus::for_consumer(&self.topic, &self.name, epoch, &self.settings)
         };
-        if spec.partition == RETRIES {
+        if spec.id == LaneId::Retry {
             status.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
         }
-        if self.group.is_none() && self.table.uncommitted(spec.partition).is_some() {
-            status
-                .commit_error
-                .clone_from(&self.counters.commit_error.lock());
+        if self.group.is_none()
+            && let LaneId::Partition(partition) = spec.id
+            && self.table.uncommitted(partition).is_some()
+        {
+            status.commit_error = self.counters.commit_error();
         }
         lane.lag.fill_status(stats, &mut status);
         if status.state == LaneState::Running {
@@ -149,8 +150,8 @@ impl ConsumerStatus for ConsumerState {
                 .iter()
                 .map(|lane| LaneSnapshot {
                     status: self.status(lane),
-                    acked: lane.spec.stats.acked.load(Relaxed),
-                    payload_missing: lane.spec.stats.payload_missing.load(Relaxed),
+                    acked: lane.spec.stats.get(LaneCounter::Acked),
+                    payload_missing: lane.spec.stats.get(LaneCounter::PayloadMissing),
                 })
                 .collect(),
             owned: ownership.owned.len(),
@@ -163,7 +164,7 @@ impl ConsumerStatus for ConsumerState {
             durations: totals.durations,
             sizes: totals.sizes,
             errors: self.counters.errors.snapshot(),
-            flush_failures: self.counters.flush_failures.load(Relaxed),
+            flush_failures: self.counters.flush_failures(),
             permit_waits: self.counters.permit_wait.snapshot(),
             dead_letters: lanes.iter().find_map(|lane| lane.lag.dead_letters()),
             topic: self.topic.clone(),
@@ -185,18 +186,18 @@ impl ConsumerStatus for ConsumerState {
                     self.settings.stalled.as_secs()
                 );
             }
-            let (partition, position) = (spec.partition, self.position(spec.partition));
-            let dead_lettered = spec.stats.dead_lettered.load(Relaxed);
+            let (id, position) = (spec.id, self.position(spec.id));
+            let dead_lettered = spec.stats.get(LaneCounter::DeadLettered);
             lane.lag.record_progress(position, dead_lettered);
             let group = self.group.clone();
             targets.push(SampleTarget {
                 dead_letters: dead_letter_key.take(),
                 topic: Arc::clone(&self.topic),
                 consumer: Arc::clone(&self.name),
-                partition,
+                partition: id.number(),
                 key: spec.key.clone(),
                 node: Arc::clone(&self.target),
-                on_pending: group.map(|g| Box::new(move |n| g.set_pending(partition, n)) as _),
+                on_pending: group.map(|g| Box::new(move |n| g.set_pending(id, n)) as _),
                 position,
                 stats: Arc::clone(&spec.stats),
                 lag_tracker: Arc::clone(&lane.lag),

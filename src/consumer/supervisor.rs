@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::{
     group::{AckTracker, GroupContext, ReclaimConfig, Reclaimer, create_groups_for_added},
-    lane::{LOST, Lane, LaneExit, LaneSpec, PAUSE, RETRIES},
+    lane::{LOST, Lane, LaneExit, LaneId, LaneSpec, PAUSE},
     lane_set::{ExitGuard, ExitSignal, LaneHandle, LaneResources, exit_signal},
     name_guard::NameGuard,
     ordered::{
@@ -131,8 +131,8 @@ impl Supervisor {
         if state.is_work_queue() {
             (0..state.table.len()).try_for_each(|p| self.start_lane(p))?;
         }
-        if state.group.is_some() {
-            self.start_lane(RETRIES)?;
+        if let Some(group) = &state.group {
+            self.start_group_lane(LaneId::Retry, group)?;
         }
         Ok(())
     }
@@ -201,7 +201,7 @@ impl Supervisor {
     /// is stopping. Also fails if the thread cannot be spawned.
     fn start_lane(self: &Arc<Self>, partition: u32) -> Result<()> {
         if let Some(group) = &self.state.group {
-            return self.start_group_lane(partition, group);
+            return self.start_group_lane(LaneId::Partition(partition), group);
         }
         let Some(mut writer) = self.state.table.writer(partition) else {
             let description = format!("partition {partition} already has a lane ({self})");
@@ -215,7 +215,7 @@ impl Supervisor {
             Position { id, ordinal, .. } => Some(CommittedPosition { id, ordinal }),
         };
         let (exit_guard, exit) = exit_signal();
-        let (lane, resources) = self.state.lanes.add(partition, exit)?;
+        let (lane, resources) = self.state.lanes.add(LaneId::Partition(partition), exit)?;
         // If positions are persisted, the lane replaces this with the stored position.
         let start = start.unwrap_or_default();
         writer.store_committed(start.id, start.ordinal);
@@ -228,16 +228,16 @@ impl Supervisor {
     }
 
     /// [`start_lane`](Self::start_lane) for the queue modes, including the retry lane.
-    fn start_group_lane(self: &Arc<Self>, number: u32, group: &Arc<GroupContext>) -> Result<()> {
-        if self.state.lanes.is_running(number) {
-            let description = format!("partition {number} already has a lane ({self})");
+    fn start_group_lane(self: &Arc<Self>, id: LaneId, group: &Arc<GroupContext>) -> Result<()> {
+        if self.state.lanes.is_running(id) {
+            let description = format!("partition {id} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", description));
         }
         let (exit_guard, exit) = exit_signal();
-        let (lane, resources) = self.state.lanes.add(number, exit)?;
-        let name = match number {
-            RETRIES => format!("retries-{}", self.state.topic),
-            partition => format!("lane{partition}-{}", self.state.topic),
+        let (lane, resources) = self.state.lanes.add(id, exit)?;
+        let name = match id {
+            LaneId::Retry => format!("retries-{}", self.state.topic),
+            LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.topic),
         };
         let group = Arc::clone(group);
         self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
@@ -342,7 +342,11 @@ impl Supervisor {
     /// After a lane exits, releases its partition or starts the next lane for it.
     fn release_or_restart(self: &Arc<Self>, lane: &Arc<LaneHandle>) {
         let dismissed = self.state.lanes.mark_exited(lane);
-        let (mailbox, p) = (self.state.assignor.mailbox(), lane.spec.partition);
+        let mailbox = self.state.assignor.mailbox();
+        let LaneId::Partition(p) = lane.spec.id else {
+            mailbox.notify();
+            return;
+        };
         // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
         let mut deferred = self.deferred.lock();
         let next = deferred
@@ -358,7 +362,7 @@ impl Supervisor {
             let stored = self.flush_partition(p, until);
             // Do not release during shutdown, which releases everything after the final flush. Do
             // not release if the lease was reacquired and a new lane exists.
-            if (stored || clock::now() >= until) && self.state.lanes.get(p).is_none() {
+            if (stored || clock::now() >= until) && self.state.lanes.get(lane.spec.id).is_none() {
                 // The next owner redelivers anything that was not committed in time.
                 self.discard_uncommitted(p);
                 mailbox.mark_releasable(p);
@@ -376,7 +380,7 @@ impl Supervisor {
         if self.start_lane(partition).is_ok() {
             return Ok(());
         }
-        if self.state.lanes.is_running(partition) {
+        if self.state.lanes.is_running(LaneId::Partition(partition)) {
             deferred.insert(partition);
             return Ok(());
         }
@@ -579,7 +583,9 @@ impl RunningConsumer for Supervisor {
         };
         if self.state.is_work_queue() {
             // Start the lanes before growing the table, so that a failed start is retried.
-            let missing = added.clone().filter(|p| !self.state.lanes.is_running(*p));
+            let missing = added
+                .clone()
+                .filter(|p| !self.state.lanes.is_running(LaneId::Partition(*p)));
             missing.into_iter().try_for_each(|p| self.start_lane(p))?;
         }
         log::info!(
@@ -655,16 +661,15 @@ impl RebalanceListener for Arc<Supervisor> {
     fn faults(&self) -> BTreeMap<u32, ReadFault> {
         let failing = self.state.lanes.partitions_where(|lane| {
             let spec = &lane.spec;
-            let is_leased = !self.state.is_work_queue() && spec.partition != RETRIES;
             // A paused or ended lane does not retry, so its state may be outdated.
-            is_leased
+            !self.state.is_work_queue()
                 && spec.stats.cannot_read()
                 && spec.interrupt.bits() & PAUSE == 0
                 && !lane.has_exited()
         });
         let fault = |p| {
-            let lane = self.state.lanes.get(p)?;
-            if lane.spec.stats.is_connecting.load(Ordering::Relaxed) {
+            let lane = self.state.lanes.get(LaneId::Partition(p))?;
+            if lane.spec.stats.is_connecting() {
                 Some((p, ReadFault::Connect))
             } else {
                 Some((p, ReadFault::Other))
@@ -674,11 +679,9 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn running(&self) -> BTreeSet<u32> {
-        let is_leased =
-            |lane: &Arc<LaneHandle>| !self.state.is_work_queue() && lane.spec.partition != RETRIES;
         self.state
             .lanes
-            .partitions_where(|lane| is_leased(lane) && !lane.has_exited())
+            .partitions_where(|lane| !self.state.is_work_queue() && !lane.has_exited())
     }
 
     fn lost_but_running(&self) -> BTreeSet<u32> {

@@ -25,7 +25,7 @@ use self::instruments::INSTRUMENTS;
 pub(crate) use self::{
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
-        HistogramSnapshot, LaneState, LaneStats, SIZE_BOUNDS, count,
+        HistogramSnapshot, LaneCounter, LaneState, LaneStats, SIZE_BOUNDS,
     },
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},

@@ -3,7 +3,7 @@
 use crate::{
     admin::client::TopicClient,
     commands::{self, is_group_missing},
-    consumer::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group},
+    consumer::{GroupCheckpoint, GroupStart, LaneId, checkpoint_fields, create_group},
     error::Result,
     runtime::Deadline,
     scripts::DROP_PENDING,
@@ -62,7 +62,7 @@ pub(super) fn reset_group(
         moved => moved?,
     }
     // Store the checkpoint now, in case the group is lost before a member stores one.
-    let [checkpoint, count] = checkpoint_fields(reset.partition);
+    let [checkpoint, count] = checkpoint_fields(LaneId::Partition(reset.partition));
     let checkpoint = (checkpoint, GroupCheckpoint::at(id).encode());
     let ordinal = ordinal.map_or("?".into(), |n| n.to_string());
     let count = (count, format!("{id} {ordinal}"));

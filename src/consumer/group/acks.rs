@@ -1,15 +1,12 @@
 //! Buffers the IDs of processed entries until the next `XACK`.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use super::context::{GroupContext, LaneSource};
+use super::context::GroupContext;
 use crate::{
-    consumer::lane::{Buffers, Control, Fetcher},
+    consumer::lane::{Buffers, Control, Fetcher, LaneId},
     error::{Error, ErrorKind, Outcome, Result},
-    metrics::{PartitionTrims, TrimReason, count},
+    metrics::{LaneCounter, PartitionTrims, TrimReason},
     net::{Connection, ShortReplyReader},
     resp,
     runtime::{LogThrottle, clock, log},
@@ -23,7 +20,7 @@ const MAX_ACKS_PER_REQUEST: usize = 5000;
 /// IDs of processed entries. Each stays buffered until the server confirms its acknowledgement.
 pub(super) struct AckBuffer {
     group: Arc<GroupContext>,
-    source: LaneSource,
+    lane: LaneId,
     ids: Vec<StreamId>,
     /// The number of IDs in the outstanding request.
     in_flight: usize,
@@ -49,11 +46,11 @@ pub(super) struct AckResult {
 }
 
 impl AckBuffer {
-    pub(super) fn new(group: Arc<GroupContext>, source: LaneSource) -> Self {
+    pub(super) fn new(group: Arc<GroupContext>, lane: LaneId) -> Self {
         Self {
-            deleted: group.trim_counters(source),
+            deleted: group.trim_counters(lane),
             group,
-            source,
+            lane,
             ids: Vec::new(),
             in_flight: 0,
             maybe_applied: false,
@@ -107,7 +104,7 @@ impl AckBuffer {
         self.due_ms = clock::coarse_ms() + self.group.ack_ms();
         self.ids.sort_unstable(); // The script requires ascending IDs.
         self.in_flight = self.ids.len().min(MAX_ACKS_PER_REQUEST);
-        let source_key = (self.source, stream);
+        let source_key = (self.lane, stream);
         self.group
             .begin_script((&ACK, eval), out, source_key, &[], self.in_flight);
         for id in &self.ids[..self.in_flight] {
@@ -212,7 +209,7 @@ impl AckBuffer {
     pub(super) fn count_deleted(&self, acked: u64) {
         if let Some(deleted) = &self.deleted
             && acked > 0
-            && self.group.deletes_on_ack.load(Relaxed)
+            && self.group.deletes_on_ack()
         {
             deleted.add(TrimReason::Ack, acked);
         }
@@ -220,7 +217,7 @@ impl AckBuffer {
 
     /// Counts acknowledgements and warns about entries that another member had claimed.
     pub(super) fn record(&mut self, control: &Control, result: AckResult) {
-        count(&control.stats().acked, result.acked);
+        control.stats().add(LaneCounter::Acked, result.acked);
         self.count_deleted(result.acked);
         if result.late > 0 {
             self.report_late(control, result.late, result.first_late);
@@ -230,7 +227,7 @@ impl AckBuffer {
     #[cold]
     pub(super) fn report_late(&mut self, control: &Control, late: u64, first: Option<StreamId>) {
         let first = first.map_or("unknown".into(), |id| id.to_string());
-        count(&control.stats().late_acks, late);
+        control.stats().add(LaneCounter::LateAcks, late);
         log::warn_throttled!(
             self.late_throttle,
             "another member claimed messages that were processed here, so they are \

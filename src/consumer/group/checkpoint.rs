@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{consumer::lane::RETRIES, wire::StreamId};
+use crate::{consumer::lane::LaneId, wire::StreamId};
 
 /// Where a new group starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,20 +86,20 @@ impl fmt::Display for GroupCheckpoint {
 
 /// Returns the metadata fields for a lane's [checkpoint](GroupCheckpoint) and for the
 /// [ordinal](crate::wire::position_value::Ordinal) of its last delivered entry.
-pub(crate) fn checkpoint_fields(lane: u32) -> [String; 2] {
+pub(crate) fn checkpoint_fields(lane: LaneId) -> [String; 2] {
     ["group", "ordinal"].map(|name| field(lane, name))
 }
 
 /// Returns the metadata field that counts the lost messages a member has detected on a lane's
 /// stream.
-pub(super) fn missed_field(lane: u32, member: &str) -> String {
+pub(super) fn missed_field(lane: LaneId, member: &str) -> String {
     field(lane, &format!("missed:{member}"))
 }
 
-fn field(lane: u32, name: &str) -> String {
+fn field(lane: LaneId, name: &str) -> String {
     match lane {
-        RETRIES => format!("retries:{name}"),
-        partition => format!("{partition}:{name}"),
+        LaneId::Retry => format!("retries:{name}"),
+        LaneId::Partition(partition) => format!("{partition}:{name}"),
     }
 }
 

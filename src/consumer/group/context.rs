@@ -21,7 +21,7 @@ use crate::{
     assignment::Lease,
     commands,
     config::AckDelete,
-    consumer::lane::{GroupIdentity, RETRIES},
+    consumer::lane::{GroupIdentity, LaneId},
     error::{Error, Result},
     metrics::{PartitionTrims, TrimCounters},
     net::Connection,
@@ -29,23 +29,6 @@ use crate::{
     scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
     wire::{Keys, StreamId},
 };
-
-/// The stream that a lane reads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LaneSource {
-    Partition(u32),
-    /// The retry stream, with messages of all partitions.
-    Retries,
-}
-
-impl LaneSource {
-    pub(crate) fn from_lane(lane: u32) -> Self {
-        match lane {
-            RETRIES => Self::Retries,
-            partition => Self::Partition(partition),
-        }
-    }
-}
 
 /// Configuration and state shared by the lanes of a queue consumer.
 #[derive(Debug)]
@@ -57,21 +40,28 @@ pub(crate) struct GroupContext {
     /// Where new groups start.
     pub(crate) start: GroupStart,
     pub(crate) ack_delete: AckDelete,
-    /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
-    pub(crate) deletes_on_ack: AtomicBool,
+
     /// How often to flush acknowledgements in the middle of a batch.
     pub(crate) ack_interval: Duration,
     pub(crate) keys: GroupKeys,
     pub(crate) lanes: GroupLanes,
-    /// The latest checkpoint of each lane.
-    pub(crate) checkpoints: Mutex<BTreeMap<u32, GroupCheckpoint>>,
-    /// The number of lost messages already reported for each lane.
-    pub(crate) missed: Mutex<BTreeMap<u32, u64>>,
+    pub(crate) state: GroupState,
     pub(crate) topic: Arc<str>,
     pub(crate) key_names: Keys,
     /// The timeout of one request.
     pub(crate) timeout: Duration,
     pub(crate) trims: Arc<TrimCounters>,
+}
+
+/// The mutable part of a [`GroupContext`].
+#[derive(Debug, Default)]
+pub(crate) struct GroupState {
+    /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
+    deletes_on_ack: AtomicBool,
+    /// The latest checkpoint of each lane.
+    checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
+    /// The number of lost messages already reported for each lane.
+    reported_losses: Mutex<BTreeMap<LaneId, u64>>,
 }
 
 /// A queue consumer's Redis keys, other than the topic's streams.
@@ -102,14 +92,19 @@ impl GroupKeys {
 
 /// The running lanes, as seen by the reclaimer.
 #[derive(Debug, Default)]
-pub(crate) struct GroupLanes(Mutex<BTreeMap<u32, JoinedLane>>);
+pub(crate) struct GroupLanes(Mutex<BTreeMap<LaneId, JoinedLane>>);
 
-/// A lane's number, stream key and in-flight entries.
-pub(super) type JoinedLane = (u32, Arc<[u8]>, Arc<InFlight>);
+/// A lane's ID, stream key and in-flight entries.
+pub(super) type JoinedLane = (LaneId, Arc<[u8]>, Arc<InFlight>);
 
 impl GroupLanes {
     /// Registers a started or restarted lane.
-    pub(super) fn join(&self, lane: u32, stream: &[u8], identity: &LaneIdentity) -> Arc<InFlight> {
+    pub(super) fn join(
+        &self,
+        lane: LaneId,
+        stream: &[u8],
+        identity: &LaneIdentity,
+    ) -> Arc<InFlight> {
         let mut all = self.0.lock();
         let in_flight = Arc::new(InFlight::new(identity.clone()));
         all.insert(lane, (lane, stream.into(), Arc::clone(&in_flight)));
@@ -128,17 +123,57 @@ impl GroupLanes {
 }
 
 impl GroupContext {
+    /// Returns whether acknowledging an entry of a partition also deletes it.
+    pub(super) fn deletes_on_ack(&self) -> bool {
+        self.state.deletes_on_ack.load(Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub(super) fn set_deletes_on_ack(&self, deletes: bool) -> bool {
+        self.state.deletes_on_ack.swap(deletes, Relaxed)
+    }
+
+    pub(super) fn checkpoint(&self, lane: LaneId) -> Option<GroupCheckpoint> {
+        self.state.checkpoints.lock().get(&lane).copied()
+    }
+
+    /// Returns the last delivered ID of each partition at its latest checkpoint.
+    pub(super) fn delivered(&self) -> BTreeMap<u32, StreamId> {
+        let checkpoints = self.state.checkpoints.lock();
+        checkpoints
+            .iter()
+            .filter_map(|(lane, c)| Some((lane.partition()?, c.delivered)))
+            .collect()
+    }
+
+    /// Records a checkpoint and the total number of lost messages. Returns the number of new losses.
+    pub(super) fn record_checkpoint(
+        &self,
+        lane: LaneId,
+        checkpoint: GroupCheckpoint,
+        total_lost: u64,
+    ) -> u64 {
+        self.state.checkpoints.lock().insert(lane, checkpoint);
+        let mut reported = self.state.reported_losses.lock();
+        let reported = reported.entry(lane).or_default();
+        let lost = total_lost.saturating_sub(*reported);
+        *reported += lost;
+        lost
+    }
+
+    pub(super) fn reset_reported_losses(&self, lane: LaneId) {
+        self.state.reported_losses.lock().remove(&lane);
+    }
+
     /// Returns the last known number of pending entries in a lane's stream.
-    pub(crate) fn pending(&self, lane: u32) -> Option<u64> {
-        self.checkpoints
-            .lock()
-            .get(&lane)
+    pub(crate) fn pending(&self, lane: LaneId) -> Option<u64> {
+        self.checkpoint(lane)
             .map(|checkpoint| checkpoint.pending_count)
     }
 
     /// Updates the pending count with a sampled value.
-    pub(crate) fn set_pending(&self, lane: u32, count: u64) {
-        if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
+    pub(crate) fn set_pending(&self, lane: LaneId, count: u64) {
+        if let Some(checkpoint) = self.state.checkpoints.lock().get_mut(&lane) {
             checkpoint.pending_count = count;
         }
     }
@@ -191,7 +226,7 @@ impl GroupContext {
     /// Triggers a lease renewal if the error shows that the lease was lost.
     pub(super) fn check_lease_error(&self, e: &Error) {
         if let Some(lease) = &self.lease
-            && matches!(e.server_code(), Some("UNCLAIMED" | "CLAIMED"))
+            && matches!(e.server_code(), Some("NOLEASE" | "NOTOWNER"))
         {
             lease.mailbox().request_renewal();
         }
@@ -206,7 +241,7 @@ impl GroupContext {
         &self,
         (script, eval): (&Script, EvalMode),
         out: &mut Vec<u8>,
-        (source, stream): (LaneSource, &[u8]),
+        (lane, stream): (LaneId, &[u8]),
         more_keys: &[&str],
         more_args: usize,
     ) {
@@ -219,47 +254,45 @@ impl GroupContext {
         }
         resp::arg(out, self.member.group.as_bytes());
         resp::arg(out, self.member.name.as_bytes());
-        let (token, mode, p) = self.lease_args(source);
+        let (token, mode, p) = self.lease_args(lane);
         resp::arg(out, token.as_bytes());
         resp::arg(out, mode.as_bytes());
         resp::arg_number(out, u64::from(p));
-        resp::arg(out, self.deletes(source).as_bytes());
+        resp::arg(out, self.deletes(lane).as_bytes());
     }
 
     /// Builds a lane script call. Allocates, so avoid it on the hot path.
     pub(super) fn command(
         &self,
         (script, eval): (&Script, EvalMode),
-        (source, stream): (LaneSource, &[u8]),
+        (lane, stream): (LaneId, &[u8]),
         more_args: &[&str],
     ) -> Cmd {
         let keys = (stream, &self.keys.ownership, &self.keys.expiries);
         let member = (&*self.member.group, &*self.member.name);
-        let args = (member, self.lease_args(source), self.deletes(source));
+        let args = (member, self.lease_args(lane), self.deletes(lane));
         script.command(eval, keys, (args, more_args))
     }
 
     /// Returns the lease token, expiry mode and partition, as script arguments.
-    fn lease_args(&self, source: LaneSource) -> (&str, &'static str, u32) {
-        match (&self.lease, source) {
-            (Some(lease), LaneSource::Partition(p)) => {
-                (lease.token().as_str(), lease.expiry_mode(), p)
-            }
+    fn lease_args(&self, lane: LaneId) -> (&str, &'static str, u32) {
+        match (&self.lease, lane) {
+            (Some(lease), LaneId::Partition(p)) => (lease.token().as_str(), lease.expiry_mode(), p),
             // Shared streams are not fenced.
             _ => ("", "s", 0),
         }
     }
 
     /// Returns the script flag that selects whether acknowledged entries are deleted.
-    fn deletes(&self, source: LaneSource) -> &'static str {
-        let deletes = source == LaneSource::Retries || self.deletes_on_ack.load(Relaxed);
+    fn deletes(&self, lane: LaneId) -> &'static str {
+        let deletes = lane == LaneId::Retry || self.deletes_on_ack();
         if deletes { "x" } else { "k" }
     }
 
     /// Returns the trim counters if acknowledging deletes entries. The retry stream is not counted.
-    pub(super) fn trim_counters(&self, source: LaneSource) -> Option<Arc<PartitionTrims>> {
-        match source {
-            LaneSource::Partition(p) if self.ack_delete == AckDelete::Immediate => {
+    pub(super) fn trim_counters(&self, lane: LaneId) -> Option<Arc<PartitionTrims>> {
+        match lane {
+            LaneId::Partition(p) if self.ack_delete == AckDelete::Immediate => {
                 Some(self.trims.for_partition(&self.topic, p))
             }
             _ => None,

@@ -11,7 +11,7 @@ use super::{context::GroupContext, retry_metadata::RetryMetadata, xclaim::format
 use crate::{
     commands,
     consumer::lane::{
-        Control, Delivery, FailedMessage, FailureHistory, Fetcher, LaneConfig, RETRIES,
+        Control, Delivery, FailedMessage, FailureHistory, Fetcher, LaneConfig, LaneId,
     },
     error::{Result, ServerErrorKind},
     message::IndexEntry,
@@ -55,11 +55,11 @@ pub(super) struct DeliveryInfo {
 }
 
 impl DeliveryInfo {
-    fn first(partition: u32, record: &IndexEntry) -> Self {
+    fn first(lane: LaneId, record: &IndexEntry) -> Self {
         Self {
             entry: record.id,
             origin: RetryMetadata {
-                partition,
+                partition: lane.partition().unwrap_or(0),
                 first: record.id,
                 since_ms: 0,
                 attempts: 0,
@@ -114,12 +114,12 @@ impl Deliveries {
     }
 
     /// Collects the history of newly fetched entries, and gives retried messages their original IDs.
-    pub(super) fn start_batch(&mut self, fetcher: &mut Fetcher, lane: u32) {
+    pub(super) fn start_batch(&mut self, fetcher: &mut Fetcher, lane: LaneId) {
         let is_reread = fetcher.is_reading_pending();
         self.redelivery = is_reread.then_some(Redelivery::Uncounted);
         self.acked_end = 0;
         self.info.clear();
-        if !is_reread && lane != RETRIES {
+        if !is_reread && lane != LaneId::Retry {
             return;
         }
         let (bytes, records) = fetcher.records_mut();
@@ -128,8 +128,7 @@ impl Deliveries {
             let mut info = DeliveryInfo::first(lane, record);
             let found = counts.binary_search_by_key(&record.id, |(id, _)| *id);
             info.prior_deliveries = found.map_or(0, |at| counts[at].1);
-            if lane == RETRIES {
-                info.origin.partition = 0;
+            if lane == LaneId::Retry {
                 info.origin = RetryMetadata::strip(bytes, record).unwrap_or(info.origin);
                 record.id = info.origin.first;
             }
@@ -146,7 +145,7 @@ impl Deliveries {
         self.redelivery.is_some()
     }
 
-    pub(super) fn info(&self, lane: u32, message: &FailedMessage<'_>) -> DeliveryInfo {
+    pub(super) fn info(&self, lane: LaneId, message: &FailedMessage<'_>) -> DeliveryInfo {
         let info = self.info.get(message.index).copied();
         info.unwrap_or_else(|| DeliveryInfo::first(lane, &message.record))
     }

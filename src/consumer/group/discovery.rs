@@ -19,11 +19,10 @@ pub(super) struct Discovery {
 
 impl Discovery {
     pub(super) fn new(group: &GroupContext) -> Self {
-        let checkpoints = group.checkpoints.lock();
         Self {
             search: ConsumerScan::new(&group.key_names, Some(&group.topic)),
             consumers: BTreeSet::new(),
-            delivered: checkpoints.iter().map(|(p, c)| (*p, c.delivered)).collect(),
+            delivered: group.delivered(),
         }
     }
 

@@ -6,7 +6,7 @@
 
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
-    consumer::lane::{Buffers, Gap, GapCause},
+    consumer::lane::{Buffers, Gap, GapCause, LaneId},
     error::{Error, ErrorKind, Result},
     net::Connection,
     resp,
@@ -93,7 +93,7 @@ pub(super) fn check_group(
     group: &GroupContext,
     connection: &mut Connection,
     (commands, replies): Buffers<'_>,
-    (lane, stream, in_flight): (u32, &[u8], &InFlight),
+    (lane, stream, in_flight): (LaneId, &[u8], &InFlight),
     scope: CheckScope,
 ) -> Result<()> {
     let result = with_eval_fallback(|eval| {
@@ -135,7 +135,7 @@ pub(super) fn encode_check(
 /// Records the checkpoint from a reply and reports new losses.
 pub(super) fn apply_check(
     group: &GroupContext,
-    (lane, in_flight): (u32, &InFlight),
+    (lane, in_flight): (LaneId, &InFlight),
     reply: &[u8],
 ) -> Result<()> {
     if reply.is_empty() {
@@ -150,19 +150,12 @@ pub(super) fn apply_check(
         missed,
         first,
     } = CheckpointReply::parse(reply).ok_or_else(invalid_reply)?;
-    group.checkpoints.lock().insert(lane, checkpoint);
-    let lost = {
-        let mut reported = group.missed.lock();
-        let reported = reported.entry(lane).or_default();
-        let lost = missed.saturating_sub(*reported);
-        *reported += lost;
-        lost
-    };
+    let lost = group.record_checkpoint(lane, checkpoint, missed);
     if lost > 0 {
         in_flight.record_gap(Gap {
             topic: group.topic.clone(),
             consumer: (&*group.member.group).into(),
-            partition: lane,
+            partition: lane.number(),
             position: checkpoint.delivered,
             first,
             lost: Some(lost),

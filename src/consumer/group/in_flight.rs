@@ -45,12 +45,12 @@ pub(super) struct LaneIdentity {
 
 impl LaneIdentity {
     pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
-        let [checkpoint, ordinal] = checkpoint_fields(spec.partition);
+        let [checkpoint, ordinal] = checkpoint_fields(spec.id);
         Self {
             name: spec.to_string().into(),
             interrupt: Arc::clone(&spec.interrupt),
             stats: Arc::clone(&spec.stats),
-            fields: [checkpoint, ordinal, missed_field(spec.partition, member)].into(),
+            fields: [checkpoint, ordinal, missed_field(spec.id, member)].into(),
         }
     }
 }

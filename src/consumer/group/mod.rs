@@ -34,7 +34,7 @@ mod xclaim;
 
 pub(crate) use self::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
-    context::{GroupContext, GroupKeys, GroupLanes},
+    context::{GroupContext, GroupKeys, GroupLanes, GroupState},
     member::{is_streamlane_member, member_name},
     reclaimer::{ReclaimConfig, Reclaimer},
     recovery::{create_group, create_groups, create_groups_for_added},

@@ -1,6 +1,6 @@
 //! Creates consumer groups and recreates them after they were lost.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::time::Duration;
 
 use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
@@ -11,7 +11,7 @@ use crate::{
     commands::{self, StreamInfo},
     config::AckDelete,
     consumer::{
-        lane::{Control, RETRIES},
+        lane::{Control, LaneId},
         ordered::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
     },
     error::{Error, ErrorKind, Outcome, Result},
@@ -55,17 +55,21 @@ pub(crate) fn create_groups(
             Err(e) if e.is_connection_reusable() => false,
             complete => complete? && discovery.consumers.is_empty(),
         };
-        group.deletes_on_ack.store(is_alone, Relaxed);
+        group.set_deletes_on_ack(is_alone);
     }
     let known = known_partitions(group, connection)?;
     // An earlier run of this consumer in this process already reported its losses.
-    let lanes = (0..streams.len() as u32).chain([RETRIES]);
+    let lanes = (0..streams.len() as u32)
+        .map(LaneId::Partition)
+        .chain([LaneId::Retry]);
     let fields: Vec<_> = lanes
         .map(|lane| missed_field(lane, &group.member.name))
         .collect();
     commands::hdel(&group.keys.meta, fields).run(connection, group.timeout)?;
-    let all = (0..).zip(streams.iter().map(|s| &**s));
-    for (lane, stream) in all.chain([(RETRIES, group.keys.retries.as_bytes())]) {
+    let all = (0..)
+        .map(LaneId::Partition)
+        .zip(streams.iter().map(|s| &**s));
+    for (lane, stream) in all.chain([(LaneId::Retry, group.keys.retries.as_bytes())]) {
         let info = StreamInfo::without_bodies(connection, stream, group.timeout)?;
         if let Some(RecreatedGroup {
             after,
@@ -133,7 +137,7 @@ pub(crate) fn create_groups_for_added(
         create_lane_group(
             group,
             connection,
-            (partition, &stream),
+            (LaneId::Partition(partition), &stream),
             GroupStart::Beginning,
         )?;
     }
@@ -144,7 +148,7 @@ pub(crate) fn create_groups_for_added(
 fn create_lane_group(
     group: &GroupContext,
     connection: &mut Connection,
-    (lane, stream): (u32, &[u8]),
+    (lane, stream): (LaneId, &[u8]),
     start: GroupStart,
 ) -> Result<bool> {
     let created = create_group(
@@ -178,26 +182,26 @@ struct RecreatedGroup {
 fn recreate_group(
     connection: &mut Connection,
     group: &GroupContext,
-    (lane, stream, info): (u32, &[u8], &StreamInfo),
+    (lane, stream, info): (LaneId, &[u8], &StreamInfo),
     known: Option<u32>,
 ) -> Result<Option<RecreatedGroup>> {
     let stored = commands::hget(&group.keys.meta, &checkpoint_fields(lane)[0]);
     let stored: Option<Vec<u8>> = stored.run(connection, group.timeout)?;
     if stored.is_none() {
         // The whole hash may be gone, including this member's loss counter.
-        group.missed.lock().remove(&lane);
+        group.reset_reported_losses(lane);
     }
     let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
-    let seen = group.checkpoints.lock().get(&lane).copied();
+    let seen = group.checkpoint(lane);
     let checkpoint = [stored, seen]
         .into_iter()
         .flatten()
         .min_by_key(|m| m.acked_up_to());
     let fresh = match lane {
-        RETRIES => GroupStart::After(StreamId::MIN),
+        LaneId::Retry => GroupStart::After(StreamId::MIN),
         // The partition was added while the consumer was not running.
-        _ if known.is_some_and(|known| lane >= known) => GroupStart::Beginning,
-        _ => group.start,
+        LaneId::Partition(p) if known.is_some_and(|known| p >= known) => GroupStart::Beginning,
+        LaneId::Partition(_) => group.start,
     };
     let (mut start, mut reason) = match checkpoint {
         Some(checkpoint) => (
@@ -214,11 +218,15 @@ fn recreate_group(
         reason = "at the beginning, because the stream was recreated";
     }
     let created = create_lane_group(group, connection, (lane, stream), start)?;
-    let is_first_start = created && checkpoint.is_none() && lane != RETRIES;
-    if is_first_start && start == GroupStart::After(StreamId::MIN) && info.removed > 0 {
+    let is_first_start = created && checkpoint.is_none();
+    if is_first_start
+        && start == GroupStart::After(StreamId::MIN)
+        && info.removed > 0
+        && let LaneId::Partition(p) = lane
+    {
         group
             .trims
-            .report_trimmed_before_start((&group.topic, lane, &group.member.group), info.removed);
+            .report_trimmed_before_start((&group.topic, p, &group.member.group), info.removed);
     }
     Ok(created.then(|| RecreatedGroup {
         after: start.text(),
@@ -235,7 +243,7 @@ pub(super) fn recover_group(
     e: &Error,
     on_attempt: impl FnOnce(&StreamInfo),
 ) -> Result<()> {
-    let (lane, key) = (control.partition(), control.key());
+    let (lane, key) = (control.spec().id, control.key());
     let info = StreamInfo::without_bodies(connection, key, group.timeout)?;
     let known = known_partitions(group, connection)?;
     let recreated = recreate_group(connection, group, (lane, key, &info), known);

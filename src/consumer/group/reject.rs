@@ -3,14 +3,10 @@
 
 use std::time::Duration;
 
-use super::{
-    context::{GroupContext, LaneSource},
-    deliveries::DeliveryInfo,
-    retry_metadata::RetryMetadata,
-};
+use super::{context::GroupContext, deliveries::DeliveryInfo, retry_metadata::RetryMetadata};
 use crate::{
     commands::is_group_missing,
-    consumer::lane::{Control, FailedMessage, Fetcher, StoredDeadLetter},
+    consumer::lane::{Control, FailedMessage, Fetcher, LaneId, StoredDeadLetter},
     error::{Error, ErrorKind, Result},
     resp,
     runtime::clock,
@@ -37,12 +33,12 @@ pub(super) fn send_reject(
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
 ) -> Result<RejectResult> {
-    let (stream, source) = (control.key(), LaneSource::from_lane(control.partition()));
+    let (stream, lane) = (control.key(), control.spec().id);
     let (script, keys, args) = match message.retry_after {
         Some(delay) => (
             &RETRY_AND_ACK,
             vec![&*group.keys.delay_queue, &*group.keys.items],
-            retry_args(source, message, info, delay),
+            retry_args(lane, message, info, delay),
         ),
         None => (
             &DEAD_LETTER_AND_ACK,
@@ -53,13 +49,7 @@ pub(super) fn send_reject(
     let (connection, (_, replies)) = fetcher.connection_with_buffers(OPERATION)?;
     let result = with_eval_fallback(|eval| {
         let (mut out, mut result) = (Vec::new(), None);
-        group.begin_script(
-            (script, eval),
-            &mut out,
-            (source, stream),
-            &keys,
-            args.len(),
-        );
+        group.begin_script((script, eval), &mut out, (lane, stream), &keys, args.len());
         for arg in &args {
             resp::arg(&mut out, arg);
         }
@@ -77,7 +67,7 @@ pub(super) fn send_reject(
         group.check_lease_error(&e);
         let key = match e.server_code() {
             _ if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
-            Some("UNCLAIMED" | "CLAIMED") => stream,
+            Some("NOLEASE" | "NOTOWNER") => stream,
             _ => keys[0].as_bytes(),
         };
         Err(control.error_at(key, script.with_acl_hint(e, &keys)))
@@ -101,7 +91,7 @@ fn dead_letter_args(
 }
 
 fn retry_args(
-    source: LaneSource,
+    lane: LaneId,
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
     delay: Duration,
@@ -113,9 +103,9 @@ fn retry_args(
         ..info.origin
     };
     // The prefix prevents collisions between IDs of the retry stream and of the partition.
-    let prefix = match source {
-        LaneSource::Retries => "r",
-        LaneSource::Partition(_) => "",
+    let prefix = match lane {
+        LaneId::Retry => "r",
+        LaneId::Partition(_) => "",
     };
     let entry = info.entry.to_string();
     let item = format!("{prefix}{}-{}-{entry}", origin.partition, origin.attempts);

@@ -4,7 +4,7 @@ use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
 use super::{
     acks::{AckBuffer, AckResult},
-    context::{GroupContext, LaneSource},
+    context::GroupContext,
     deliveries::{Deliveries, Redelivery},
     gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
     in_flight::{InFlight, LaneIdentity},
@@ -18,11 +18,11 @@ use crate::{
     commands::is_group_missing,
     consumer::lane::{
         Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, INTERRUPTS, LaneConfig,
-        LaneEvent, LaneSpec, PAUSE, RESET, RETRIES, Step, StoredDeadLetter, Tracker, retry,
+        LaneEvent, LaneId, LaneSpec, PAUSE, RESET, Step, StoredDeadLetter, Tracker, retry,
     },
     error::{Error, Outcome, Result, ServerErrorKind},
     message::{IndexEntry, SkipReason},
-    metrics::{LaneState, count},
+    metrics::{LaneCounter, LaneState},
     runtime::{LogThrottle, log},
     scripts::{ACK, EvalMode},
     wire::StreamId,
@@ -34,7 +34,7 @@ const ACK_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Tracks the in-flight entries and acknowledgements of one lane.
 pub(crate) struct AckTracker {
     group: Arc<GroupContext>,
-    lane: u32,
+    lane: LaneId,
     in_flight: Arc<InFlight>,
     acks: AckBuffer,
     deliveries: Deliveries,
@@ -53,7 +53,7 @@ impl AckTracker {
         group: &Arc<GroupContext>,
         spec: &LaneSpec,
     ) -> impl FnMut() -> Option<Self> {
-        let (lane, identity) = (spec.partition, LaneIdentity::new(spec, &group.member.name));
+        let (lane, identity) = (spec.id, LaneIdentity::new(spec, &group.member.name));
         // Survives restarts, so that processed messages are not handled twice.
         let processed = Rc::default();
         move || {
@@ -61,7 +61,7 @@ impl AckTracker {
                 group: Arc::clone(group),
                 lane,
                 in_flight: group.lanes.join(lane, &spec.key, &identity),
-                acks: AckBuffer::new(Arc::clone(group), LaneSource::from_lane(lane)),
+                acks: AckBuffer::new(Arc::clone(group), lane),
                 deliveries: Deliveries::new(Arc::clone(group)),
                 gap_checks: GapCheckSchedule::default(),
                 processed: Rc::clone(&processed),
@@ -115,7 +115,7 @@ impl AckTracker {
     /// Makes the requests that need their own round trip before a read. Usually there are none.
     fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         self.has_claimed &= !self.in_flight.take_strays();
-        if self.lane == RETRIES {
+        if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
             let next_due = move_due_retries(&self.group.keys, fetcher, control, throttle)?;
             fetcher.set_max_block(next_due.unwrap_or(Duration::MAX));
@@ -172,7 +172,7 @@ impl AckTracker {
 
     /// After acquiring a partition's lease, claims all other members' pending entries in it.
     fn claim_partition_pending(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        let source = (LaneSource::Partition(self.lane), control.key());
+        let source = (self.lane, control.key());
         let connection = fetcher.connection("claim pending messages")?;
         let mut all = ClaimedEntries::default();
         let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
@@ -369,10 +369,9 @@ impl Tracker for AckTracker {
         match result {
             RejectResult::Done(stored) => {
                 self.acks.count_deleted(1);
-                count(
-                    &control.stats().retried,
-                    message.retry_after.is_some().into(),
-                );
+                control
+                    .stats()
+                    .add(LaneCounter::Retried, message.retry_after.is_some().into());
                 return Ok(stored);
             }
             RejectResult::NotOwner if maybe_applied => log::info!(
@@ -397,7 +396,7 @@ impl Tracker for AckTracker {
             LaneEvent::Reset => control.spec().interrupt.clear(RESET),
             LaneEvent::LeaseExpired => {
                 // Shared streams are not fenced, so processed entries can still be acknowledged.
-                let is_shared = self.group.lease.is_none() || self.lane == RETRIES;
+                let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
                 if is_shared && !self.acks.is_empty() && self.connect(fetcher, control).is_ok() {
                     self.acks.try_flush(fetcher, control);
                 }

@@ -1,7 +1,8 @@
 //! Claims the pending entries of other members.
 
-use super::context::{GroupContext, LaneSource};
+use super::context::GroupContext;
 use crate::{
+    consumer::lane::LaneId,
     error::{Error, ErrorKind, Result},
     net::Connection,
     scripts::{CLAIM, with_eval_fallback},
@@ -45,7 +46,7 @@ pub(super) fn format_ids(ids: &[StreamId]) -> String {
 pub(super) fn claim_pending(
     connection: &mut Connection,
     group: &GroupContext,
-    source_key: (LaneSource, &[u8]),
+    source_key: (LaneId, &[u8]),
     (other, rounds): (&str, usize),
     claimed: &mut ClaimedEntries,
 ) -> Result<()> {
@@ -64,13 +65,13 @@ pub(super) fn claim_pending(
 fn claim_chunk(
     connection: &mut Connection,
     group: &GroupContext,
-    (source, stream): (LaneSource, &[u8]),
+    (lane, stream): (LaneId, &[u8]),
     other: &str,
 ) -> Result<ClaimedEntries> {
     let reply: redis::Value = with_eval_fallback(|eval| {
         let cmd = group.command(
             (&CLAIM, eval),
-            (source, stream),
+            (lane, stream),
             &[other, &MAX_CLAIMS_PER_REQUEST.to_string()],
         );
         connection.query(&cmd, group.timeout)

@@ -3,14 +3,14 @@
 use std::{
     cell::{Cell, RefCell},
     fmt,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use super::{config::LaneConfig, fetcher::Fetcher, gap::Gap, spec::LaneSpec};
 use crate::{
     error::{Error, ErrorKind, Result},
-    metrics::{ErrorAction, LaneState, LaneStats, count},
+    metrics::{ErrorAction, LaneCounter, LaneState, LaneStats},
     net::STOP,
     runtime::{IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
 };
@@ -103,7 +103,7 @@ impl Control {
     }
 
     pub(crate) fn partition(&self) -> u32 {
-        self.spec.partition
+        self.spec.id.number()
     }
 
     /// Returns the key of the lane's stream.
@@ -172,10 +172,10 @@ impl Control {
         if fetcher.is_connected() {
             return Ok(false);
         }
-        self.stats().is_connecting.store(true, Relaxed);
+        self.stats().set_connecting(true);
         fetcher.connect()?;
-        self.stats().is_connecting.store(false, Relaxed);
-        count(&self.stats().connects, 1);
+        self.stats().set_connecting(false);
+        self.stats().add(LaneCounter::Connects, 1);
         self.stats().mark_behind();
         self.connected_ms.set(clock::coarse_ms());
         Ok(true)
@@ -191,7 +191,7 @@ impl Control {
     /// Records an empty read, and sleeps unless the server has blocked.
     pub(super) fn on_empty_read(&mut self, requested_ms: u64, caught_up: bool) {
         self.mark_recovered();
-        count(&self.stats().empty_reads, 1);
+        self.stats().add(LaneCounter::EmptyReads, 1);
         if caught_up {
             self.stats().mark_caught_up();
         }

@@ -19,7 +19,7 @@ use super::{
     handler_timer::HandlerTimer,
     handlers::{Handler, Handlers},
     semaphore::Permit,
-    spec::{LaneSpec, RETRIES},
+    spec::LaneSpec,
     tracker::{Delivery, LaneEvent, Tracker, poll_signals, retry},
 };
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
     error::{Error, ErrorKind},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
     message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
-    metrics::{DURATION_BOUNDS, ErrorAction, LaneState, count},
+    metrics::{DURATION_BOUNDS, ErrorAction, LaneCounter, LaneState},
     net::STOP,
     runtime::{BlockBackoff, clock, log, unwind},
     wire::{DeadLetterReason, StreamId},
@@ -100,7 +100,7 @@ pub(super) struct Dispatcher {
 
 impl Dispatcher {
     pub(super) fn new(config: &LaneConfig, spec: &LaneSpec) -> Self {
-        let partition = Some(spec.partition).filter(|p| *p != RETRIES);
+        let partition = spec.id.partition();
         Self {
             handlers: Handlers::new(Arc::clone(&config.factory), partition),
             context: MessageContext {
@@ -174,7 +174,7 @@ impl Dispatcher {
                 start = self.on_failure(tracker, fetcher, control, failure, call, delivery)?;
                 continue;
             }
-            count(&stats.handled, call.delivered as u64);
+            stats.add(LaneCounter::Handled, call.delivered as u64);
             if self.attempts.calls > 1 {
                 self.on_retry_succeeded(control);
             }
@@ -265,7 +265,7 @@ impl Dispatcher {
         let (bytes, records, context) = (fetcher.bytes(), fetcher.ready_from(start), &self.context);
         let (result, delivered, done) = match self.handlers.active() {
             _ if records[0].location == BodyLocation::Missing => {
-                count(&control.stats().payload_missing, 1);
+                control.stats().add(LaneCounter::PayloadMissing, 1);
                 let message = Message::new(bytes, &records[0], context);
                 (Ok(Err(missing_payload(&message))), 1, None)
             }
@@ -322,7 +322,7 @@ impl Dispatcher {
     ) -> Step<usize> {
         let (config, stats) = (control.config(), control.stats());
         let done = call.done.unwrap_or(0);
-        count(&stats.handled, done as u64);
+        stats.add(LaneCounter::Handled, done as u64);
         if control.has_signal(STOP) {
             // An error during shutdown is not a failure. Unprocessed messages will be redelivered.
             tracker.mark_processed(fetcher, call.start + done);
@@ -353,7 +353,7 @@ impl Dispatcher {
         });
         count_failure(control, next.error_action(), &failure);
         stats.set_failed_calls(calls);
-        count(&stats.skipped, (finished - done) as u64);
+        stats.add(LaneCounter::Skipped, (finished - done) as u64);
         let attempt = self.context.attempt.load(Relaxed);
         self.log
             .report_failure(control, &failure, failed, next, attempt);
@@ -524,7 +524,7 @@ fn classify(control: &Control, failure: &Failure) -> Option<Action> {
 
 #[cold]
 fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure) {
-    count(&control.stats().failures, 1);
+    control.stats().add(LaneCounter::Failures, 1);
     let errors = &control.config().counters.errors;
     errors.count(error_action, failure.type_name());
 }
@@ -534,11 +534,15 @@ fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure
 #[cold]
 fn discard_result(fetcher: &Fetcher, control: &Control, result: HandlerResult, call: CallRange) {
     let Err(failure) = result else {
-        count(&control.stats().handled, call.delivered as u64);
+        control
+            .stats()
+            .add(LaneCounter::Handled, call.delivered as u64);
         return;
     };
     count_failure(control, ErrorAction::Ignored, &failure);
-    count(&control.stats().handled, call.done.unwrap_or(0) as u64);
+    control
+        .stats()
+        .add(LaneCounter::Handled, call.done.unwrap_or(0) as u64);
     let ids = Ids(call.records(fetcher));
     let cause = unwind::safe_to_string(&failure);
     log::warn!(

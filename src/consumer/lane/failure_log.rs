@@ -9,7 +9,7 @@ use super::{
 use crate::{
     handler::{Failure, NextAction},
     message::IndexEntry,
-    metrics::count,
+    metrics::LaneCounter,
     runtime::{LogThrottle, Suppressed, log, unwind},
 };
 
@@ -88,8 +88,10 @@ impl FailureLog {
     ) {
         let (letter, trimmed) = (stored.id, stored.trimmed);
         let (record, failures, reason) = (message.record, message.failures, message.reason());
-        count(&control.stats().dead_lettered, 1);
-        count(&control.stats().dead_letters_evicted, trimmed);
+        control.stats().add(LaneCounter::DeadLettered, 1);
+        control
+            .stats()
+            .add(LaneCounter::DeadLettersEvicted, trimmed);
         if trimmed > 0
             && let Some(suppressed) = self.eviction.permit_weighted(trimmed)
         {

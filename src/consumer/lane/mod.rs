@@ -39,6 +39,6 @@ pub(crate) use self::{
     run_loop::Lane,
     semaphore::Semaphore,
     span::traced,
-    spec::{LaneSpec, LaneSpecFactory, RETRIES},
+    spec::{LaneId, LaneSpec, LaneSpecFactory},
     tracker::{Delivery, Fetched, LaneEvent, Tracker, poll_signals, retry},
 };

@@ -7,11 +7,11 @@ use super::{
     control::{Control, Interruption, LOST, LaneExit, RETRY_DELAY, Step},
     dispatcher::{Dispatcher, fetch_payloads},
     fetcher::Fetcher,
-    spec::{LaneSpec, RETRIES},
+    spec::{LaneId, LaneSpec},
     tracker::{Fetched, LaneEvent, Tracker, poll_signals},
 };
 use crate::{
-    metrics::{LaneState, count},
+    metrics::{LaneCounter, LaneState},
     net::STOP,
     runtime::{LogThrottle, clock, log, unwind},
 };
@@ -63,9 +63,9 @@ impl<T: Tracker> Lane<T> {
 
     fn new(config: &Arc<LaneConfig>, spec: &LaneSpec, tracker: T) -> Self {
         if let Some(on_start) = &config.on_start
-            && spec.partition != RETRIES
+            && let LaneId::Partition(partition) = spec.id
         {
-            on_start(spec.partition);
+            on_start(partition);
         }
         let fetcher = Fetcher::new(
             Arc::clone(&config.read),
@@ -125,7 +125,9 @@ impl<T: Tracker> Lane<T> {
                     send_prefetch(tracker, fetcher, control)?;
                 }
                 poll_signals(tracker, fetcher, control)?;
-                count(&control.stats().filtered, fetcher.index().filtered().into());
+                control
+                    .stats()
+                    .add(LaneCounter::Filtered, fetcher.index().filtered().into());
                 tracker.on_event(fetcher, control, LaneEvent::BatchStarted);
                 self.dispatcher.deliver(tracker, fetcher, control)?;
                 tracker.on_event(fetcher, control, LaneEvent::BatchDone);

@@ -3,20 +3,57 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
+    health::PartitionStatus,
     metrics::LaneStats,
     net::Interrupt,
     wire::{Keys, client_name},
 };
 
-/// The pseudo partition number of the retry lane.
-pub(crate) const RETRIES: u32 = u32::MAX;
+/// Identifies a lane by the stream that it reads. The retry lane sorts last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum LaneId {
+    Partition(u32),
+    /// The retry stream of a queue consumer, with messages of all partitions.
+    Retry,
+}
+
+impl LaneId {
+    /// Converts a partition number of the public API.
+    pub(crate) fn from_number(number: u32) -> Self {
+        match number {
+            PartitionStatus::RETRIES => Self::Retry,
+            partition => Self::Partition(partition),
+        }
+    }
+
+    /// Returns the partition number that the public API reports.
+    pub(crate) fn number(self) -> u32 {
+        self.partition().unwrap_or(PartitionStatus::RETRIES)
+    }
+
+    pub(crate) fn partition(self) -> Option<u32> {
+        match self {
+            Self::Partition(partition) => Some(partition),
+            Self::Retry => None,
+        }
+    }
+}
+
+impl fmt::Display for LaneId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Partition(partition) => partition.fmt(f),
+            Self::Retry => f.write_str("retry"),
+        }
+    }
+}
 
 /// The identity and shared handles of one lane.
 #[derive(Clone)]
 pub(crate) struct LaneSpec {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
-    pub(crate) partition: u32,
+    pub(crate) id: LaneId,
     pub(crate) key: Box<[u8]>,
     /// The key prefix of external payloads.
     pub(crate) payload_prefix: Box<[u8]>,
@@ -27,11 +64,8 @@ pub(crate) struct LaneSpec {
 
 impl fmt::Display for LaneSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, consumer) = (&self.topic, &self.consumer);
-        match self.partition {
-            RETRIES => write!(f, "topic={topic} partition=retry consumer={consumer}"),
-            partition => write!(f, "topic={topic} partition={partition} consumer={consumer}"),
-        }
+        let (topic, id, consumer) = (&self.topic, self.id, &self.consumer);
+        write!(f, "topic={topic} partition={id} consumer={consumer}")
     }
 }
 
@@ -46,13 +80,13 @@ pub(crate) struct LaneSpecFactory {
 
 impl LaneSpecFactory {
     /// Builds the spec of a lane that reads `key`. `name` becomes part of its client name.
-    pub(crate) fn for_stream(&self, lane: u32, key: &str, name: &str) -> LaneSpec {
+    pub(crate) fn for_stream(&self, id: LaneId, key: &str, name: &str) -> LaneSpec {
         let (topic, consumer) = (&self.topic, &self.consumer);
         let tag = if self.co_located { topic } else { key };
         LaneSpec {
             topic: Arc::clone(topic),
             consumer: Arc::clone(consumer),
-            partition: lane,
+            id,
             key: key.as_bytes().into(),
             payload_prefix: self.keys.payload(tag).into_bytes().into(),
             client_name: client_name(&["streams-rd", topic, consumer, name, &self.pod]),
@@ -63,6 +97,6 @@ impl LaneSpecFactory {
 
     pub(crate) fn for_partition(&self, partition: u32) -> LaneSpec {
         let key = self.keys.stream(&self.topic, partition, self.co_located);
-        self.for_stream(partition, &key, &format!("p{partition}"))
+        self.for_stream(LaneId::Partition(partition), &key, &format!("p{partition}"))
     }
 }

@@ -4,7 +4,7 @@
 use std::{
     fmt,
     ops::Range,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -318,8 +318,7 @@ impl Flusher {
 
     /// Logs a failed commit. The positions stay in the table for the next flush.
     fn log_failure(&mut self, e: &Error) {
-        *self.counters.commit_error.lock() = Some(e.to_string());
-        self.counters.flush_failures.fetch_add(1, Ordering::Relaxed);
+        self.counters.record_commit_error(e.to_string());
         if let Some(more) = self.log_throttle.permit() {
             self.failing_since.get_or_insert_with(clock::now);
             log::warn!(
@@ -332,7 +331,7 @@ impl Flusher {
     }
 
     fn log_recovery(&mut self) {
-        *self.counters.commit_error.lock() = None;
+        self.counters.clear_commit_error();
         if let Some(since) = self.failing_since.take() {
             // Do not reset the throttle, or a flapping server would flood the log.
             let seconds = since.elapsed().as_secs_f64();

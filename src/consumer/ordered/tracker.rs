@@ -58,7 +58,7 @@ impl PositionTracker {
     ) -> impl FnMut() -> Option<Self> {
         // Survives restarts, because the in-memory position is newer than the stored one.
         let loaded = Rc::<Cell<bool>>::default();
-        let resets = Arc::new(config.resets.join(spec.partition, &spec.interrupt));
+        let resets = Arc::new(config.resets.join(spec.id.number(), &spec.interrupt));
         let reacquire = writer.reacquirer();
         let mut first = Some(writer);
         move || {

@@ -63,11 +63,64 @@ impl LaneState {
 pub(crate) struct ConsumerCounters {
     pub(crate) errors: ErrorCounters,
     /// Failed position commits.
-    pub(crate) flush_failures: AtomicU64,
+    flush_failures: AtomicU64,
     /// The error of the last background commit of positions, if it failed.
-    pub(crate) commit_error: Mutex<Option<String>>,
+    commit_error: Mutex<Option<String>>,
     /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
+}
+
+impl ConsumerCounters {
+    pub(crate) fn record_commit_error(&self, error: String) {
+        *self.commit_error.lock() = Some(error);
+        self.flush_failures.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn clear_commit_error(&self) {
+        *self.commit_error.lock() = None;
+    }
+
+    pub(crate) fn commit_error(&self) -> Option<String> {
+        self.commit_error.lock().clone()
+    }
+
+    pub(crate) fn flush_failures(&self) -> u64 {
+        self.flush_failures.load(Relaxed)
+    }
+}
+
+/// A counter in [`LaneStats`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LaneCounter {
+    Handled,
+    Skipped,
+    /// Dead-lettered messages.
+    DeadLettered,
+    /// Dead letters trimmed to make room for newer ones.
+    DeadLettersEvicted,
+    /// Messages scheduled for an out-of-order retry.
+    Retried,
+    /// Acknowledged messages (queue modes).
+    Acked,
+    /// Delivery attempts that failed because the external payload was missing.
+    PayloadMissing,
+    /// Acknowledgements rejected because another member had taken over.
+    LateAcks,
+    Failures,
+    Filtered,
+    /// Reads that returned no entries, which proves that the lane had caught up.
+    EmptyReads,
+    Connects,
+    /// Detected gaps, of known or unknown size.
+    Gaps,
+    /// Messages known to be lost in gaps.
+    Lost,
+    /// Gaps of unknown size. Must remain the last variant.
+    UnsizedGaps,
+}
+
+impl LaneCounter {
+    const COUNT: usize = Self::UnsizedGaps as usize + 1;
 }
 
 /// One lane's state and counters.
@@ -78,36 +131,12 @@ pub(crate) struct LaneStats {
     since_ms: AtomicU64,
     /// Why the lane is blocked, unable to read or stopped.
     reason: Mutex<String>,
-    pub(crate) handled: AtomicU64,
-    pub(crate) skipped: AtomicU64,
-    /// Dead-lettered messages.
-    pub(crate) dead_lettered: AtomicU64,
-    /// Dead letters trimmed to make room for newer ones.
-    pub(crate) dead_letters_evicted: AtomicU64,
-    /// Messages scheduled for an out-of-order retry.
-    pub(crate) retried: AtomicU64,
-    /// Acknowledged messages (queue modes).
-    pub(crate) acked: AtomicU64,
-    /// Delivery attempts that failed because the external payload was missing.
-    pub(crate) payload_missing: AtomicU64,
-    /// Acknowledgements rejected because another member had taken over.
-    pub(crate) late_acks: AtomicU64,
-    pub(crate) failures: AtomicU64,
-    pub(crate) filtered: AtomicU64,
-    /// Reads that returned no entries, which proves that the lane had caught up.
-    pub(crate) empty_reads: AtomicU64,
-    pub(crate) connects: AtomicU64,
+    counters: [AtomicU64; LaneCounter::COUNT],
     /// Set from the first connection attempt until an attempt succeeds.
-    pub(crate) is_connecting: AtomicBool,
+    is_connecting: AtomicBool,
     /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
     /// unknown.
     read_ordinal: AtomicU64,
-    /// Detected gaps, of known or unknown size.
-    pub(crate) gaps: AtomicU64,
-    /// Messages known to be lost in gaps.
-    pub(crate) lost: AtomicU64,
-    /// Gaps of unknown size.
-    pub(crate) unsized_gaps: AtomicU64,
     /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
     /// Time of the last gap on the coarse clock; 0 if none.
@@ -125,6 +154,24 @@ pub(crate) struct LaneStats {
 }
 
 impl LaneStats {
+    /// Adds to a counter. Only the lane's thread may call this.
+    #[inline]
+    pub(crate) fn add(&self, counter: LaneCounter, n: u64) {
+        count(&self.counters[counter as usize], n);
+    }
+
+    pub(crate) fn get(&self, counter: LaneCounter) -> u64 {
+        self.counters[counter as usize].load(Relaxed)
+    }
+
+    pub(crate) fn set_connecting(&self, is_connecting: bool) {
+        self.is_connecting.store(is_connecting, Relaxed);
+    }
+
+    pub(crate) fn is_connecting(&self) -> bool {
+        self.is_connecting.load(Relaxed)
+    }
+
     /// Sets the state. Re-entering the current state does not restart its timer.
     pub(crate) fn set_state(&self, state: LaneState, reason: &str) {
         if self.state() != state {
@@ -140,8 +187,7 @@ impl LaneStats {
 
     /// Whether the lane has no connection or its last read failed.
     pub(crate) fn cannot_read(&self) -> bool {
-        self.is_connecting.load(Relaxed)
-            || matches!(self.state(), LaneState::Disconnected | LaneState::Refused)
+        self.is_connecting() || matches!(self.state(), LaneState::Disconnected | LaneState::Refused)
     }
 
     pub(crate) fn state(&self) -> LaneState {
@@ -233,14 +279,14 @@ impl LaneStats {
     /// Records a gap. `alarming` is false if possibly nothing was lost.
     pub(crate) fn record_gap(&self, lost: Option<u64>, alarming: bool) {
         // Other threads also record gaps, so the addition must be atomic.
-        let count = |counter: &AtomicU64, n| counter.fetch_add(n, Relaxed);
+        let count = |counter: LaneCounter, n| self.counters[counter as usize].fetch_add(n, Relaxed);
         if alarming {
-            count(&self.gaps, 1);
+            count(LaneCounter::Gaps, 1);
             self.last_gap_ms.store(clock::coarse_ms().max(1), Relaxed);
         }
         match lost {
-            Some(n) => count(&self.lost, n),
-            None => count(&self.unsized_gaps, 1),
+            Some(n) => count(LaneCounter::Lost, n),
+            None => count(LaneCounter::UnsizedGaps, 1),
         };
     }
 
@@ -259,7 +305,7 @@ impl LaneStats {
 
 /// Adds to a single-writer counter without a locked instruction.
 #[inline]
-pub(crate) fn count(counter: &AtomicU64, n: u64) {
+fn count(counter: &AtomicU64, n: u64) {
     counter.store(counter.load(Relaxed) + n, Relaxed);
 }
 
@@ -306,8 +352,8 @@ mod tests {
     #[test]
     fn counters_add_up() {
         let m = LaneStats::default();
-        count(&m.handled, 2);
-        count(&m.handled, 3);
-        assert_eq!(m.handled.load(Relaxed), 5);
+        m.add(LaneCounter::Handled, 2);
+        m.add(LaneCounter::Handled, 3);
+        assert_eq!(m.get(LaneCounter::Handled), 5);
     }
 }

@@ -8,5 +8,5 @@
 --   6 `x` to delete acknowledged entries, else `k`.
 local stream, group, member, delete_on_ack = KEYS[1], ARGV[1], ARGV[2], ARGV[6] == 'x'
 local lease_error = check_lease(KEYS[2], KEYS[3], ARGV[3], ARGV[4], ARGV[5])
-if lease_error == 'm' then return redis.error_reply('UNCLAIMED the partition is unassigned') end
-if lease_error then return redis.error_reply('CLAIMED the partition is owned by another instance') end
+if lease_error == 'm' then return redis.error_reply('NOLEASE the partition is unassigned') end
+if lease_error then return redis.error_reply('NOTOWNER the partition is owned by another instance') end

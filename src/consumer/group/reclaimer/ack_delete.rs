@@ -1,10 +1,6 @@
 //! `AckDelete`: deletes the entries that all consumers of the topic have processed.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use super::client::{ReclaimerClient, ignore_missing};
 use crate::{
@@ -15,7 +11,7 @@ use crate::{
             context::{GroupContext, JoinedLane},
             discovery::Discovery,
         },
-        lane::RETRIES,
+        lane::LaneId,
     },
     error::Result,
     metrics::TrimReason,
@@ -46,17 +42,19 @@ pub(super) struct AckDeleter {
 
 impl AckDeleter {
     /// Records that a lane may have acknowledged entries.
-    pub(super) fn on_progress(&mut self, group: &GroupContext, lane: u32) {
-        let deletes = group.ack_delete != AckDelete::None && lane != RETRIES;
-        if deletes && !group.deletes_on_ack.load(Relaxed) {
-            self.undeleted.insert(lane);
+    pub(super) fn on_progress(&mut self, group: &GroupContext, lane: LaneId) {
+        if group.ack_delete != AckDelete::None && !group.deletes_on_ack() {
+            self.undeleted.extend(lane.partition());
         }
     }
 
     /// Starts a scan for other consumers, if one is due and `lanes` may have entries to delete.
     pub(super) fn start_discovery(&mut self, group: &GroupContext, lanes: &[JoinedLane]) {
         let may_delete = group.ack_delete == AckDelete::Immediate
-            || lanes.iter().any(|(lane, ..)| self.undeleted.contains(lane));
+            || lanes
+                .iter()
+                .filter_map(|(lane, ..)| lane.partition())
+                .any(|p| self.undeleted.contains(&p));
         if may_delete && self.discovery.is_none() && Some(clock::now()) >= self.next_discovery {
             self.discovery = Some(Discovery::new(group));
         }
@@ -70,7 +68,7 @@ impl AckDeleter {
         let group = Arc::clone(client.group());
         let complete = match discovery.step(client.connection()?, &group) {
             Err(e) if e.is_connection_reusable() => {
-                group.deletes_on_ack.store(false, Relaxed);
+                group.set_deletes_on_ack(false);
                 log::warn_throttled!(
                     self.discovery_throttle,
                     "AckDelete deletes nothing because the scan for other consumers failed: {e} \
@@ -87,9 +85,11 @@ impl AckDeleter {
             return Ok(());
         }
         self.next_discovery = Some(clock::now() + discovery.search.cooldown());
-        let mut lanes = group.lanes.all();
-        lanes.retain(|(lane, ..)| *lane != RETRIES);
-        for (lane, stream, _) in &lanes {
+        let lanes = group.lanes.all().into_iter();
+        let lanes: Vec<_> = lanes
+            .filter_map(|(lane, stream, _)| Some((lane.partition()?, stream)))
+            .collect();
+        for (lane, stream) in &lanes {
             if self.undeleted.contains(lane) {
                 self.delete_processed(client, *lane, stream, &discovery)?;
             }
@@ -99,15 +99,15 @@ impl AckDeleter {
         }
         // Another group may exist only on partition 0, which this instance may not own.
         let first = lanes.first().filter(|(lane, ..)| *lane > 0);
-        let first = first
-            .map(|(lane, stream, _)| group.key_names.first_stream(&group.topic, *lane, stream));
-        let streams = lanes.iter().map(|(_, stream, _)| &**stream);
+        let first =
+            first.map(|(lane, stream)| group.key_names.first_stream(&group.topic, *lane, stream));
+        let streams = lanes.iter().map(|(_, stream)| &**stream);
         let streams = streams.chain(first.as_ref().map(String::as_bytes));
         let other = discovery.other_consumer(client.connection()?, &group, streams);
         let Some(other) = ignore_missing(other)? else {
             return Ok(());
         };
-        if !group.deletes_on_ack.swap(other.is_none(), Relaxed) {
+        if !group.set_deletes_on_ack(other.is_none()) {
             // Entries acknowledged up to now were not deleted.
             self.undeleted.extend(lanes.iter().map(|(lane, ..)| lane));
         }
@@ -167,9 +167,7 @@ impl AckDeleter {
         };
         self.blocked_rounds = 0;
         let delivered = group
-            .checkpoints
-            .lock()
-            .get(&lane)
+            .checkpoint(LaneId::Partition(lane))
             .map(|checkpoint| checkpoint.delivered);
         if delivered.is_none_or(|delivered| low >= delivered) {
             self.undeleted.remove(&lane);

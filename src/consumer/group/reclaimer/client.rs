@@ -6,7 +6,7 @@ use redis::Value;
 
 use crate::{
     commands::{self, is_group_missing},
-    consumer::{group::context::GroupContext, lane::RETRIES},
+    consumer::{group::context::GroupContext, lane::LaneId},
     error::Result,
     net::{Connection, Interrupt, LazyConnection, Target},
     scripts::Script,
@@ -84,8 +84,8 @@ impl ReclaimerClient {
 
     /// Returns `true` if any member may claim entries of this stream. Otherwise only the partition
     /// owner's lane does.
-    pub(super) fn is_shared(&self, lane: u32) -> bool {
-        self.config.is_work_queue || lane == RETRIES
+    pub(super) fn is_shared(&self, lane: LaneId) -> bool {
+        self.config.is_work_queue || lane == LaneId::Retry
     }
 
     /// Runs a script. Returns `None` if the stream or group is missing or the key has the wrong

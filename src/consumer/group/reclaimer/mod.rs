@@ -4,7 +4,7 @@
 //! `orphans` claims entries, `ack_delete` deletes processed ones, and `client` is their connection.
 
 use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -86,7 +86,7 @@ impl Reclaimer {
             {
                 self.client.disconnect();
                 // Other consumers can appear unnoticed until the next scan succeeds.
-                self.client.group().deletes_on_ack.store(false, Relaxed);
+                self.client.group().set_deletes_on_ack(false);
                 if interrupt.bits() & STOP == 0 {
                     log::warn_throttled!(
                         self.log_throttle,

@@ -14,11 +14,12 @@ use crate::{
     commands::{self, StreamInfo},
     consumer::group::{
         checkpoint::missed_field,
-        context::{JoinedLane, LaneSource},
+        context::JoinedLane,
         in_flight::InFlight,
         member::{is_streamlane_member, member_name},
         xclaim::{ClaimedEntries, claim_pending, format_ids},
     },
+    consumer::lane::LaneId,
     error::Result,
     net::KnownServerBug,
     runtime::{LogThrottle, clock, log},
@@ -49,11 +50,11 @@ pub(super) struct OrphanClaimer {
     /// Whether this round found a dead member.
     saw_dead: bool,
     /// Lanes scanned for dead members' entries since the last membership change.
-    scanned: BTreeSet<u32>,
+    scanned: BTreeSet<LaneId>,
     /// The `XAUTOCLAIM` cursor of each lane.
-    cursors: BTreeMap<u32, StreamId>,
+    cursors: BTreeMap<LaneId, StreamId>,
     /// When the next scan for idle entries starts, by lane.
-    next_scans: BTreeMap<u32, Instant>,
+    next_scans: BTreeMap<LaneId, Instant>,
     /// When all lanes are next scanned for dead members' entries.
     next_search: Option<Instant>,
     claimed_throttle: LogThrottle,
@@ -117,7 +118,7 @@ impl OrphanClaimer {
     fn claim_from_dead_members(
         &mut self,
         client: &mut ReclaimerClient,
-        lane: u32,
+        lane: LaneId,
         stream: &[u8],
         in_flight: &InFlight,
         connected: &mut Option<String>,
@@ -159,7 +160,7 @@ impl OrphanClaimer {
                     log::debug!(
                         "removed dead group member ({} partition={} member={name:?})",
                         client,
-                        label(lane)
+                        lane
                     );
                 }
                 continue;
@@ -176,7 +177,7 @@ impl OrphanClaimer {
                 continue;
             }
             let mut all = ClaimedEntries::default();
-            let source_key = (LaneSource::from_lane(lane), stream);
+            let source_key = (lane, stream);
             let connection = client.connection()?;
             let taken = claim_pending(
                 connection,
@@ -194,7 +195,7 @@ impl OrphanClaimer {
                     "claimed pending messages of a dead member (event=pending_claimed {} \
                      partition={} count={} member={name:?}){}{suppressed}",
                     client,
-                    label(lane),
+                    lane,
                     all.entries,
                     if all.more { "; more remain" } else { "" }
                 );
@@ -206,7 +207,7 @@ impl OrphanClaimer {
                      (event=pending_deleted {} partition={} count={} member={name:?} \
                      ids=[{}]){suppressed}",
                     client,
-                    label(lane),
+                    lane,
                     all.deleted.len(),
                     format_ids(&all.deleted)
                 );
@@ -247,7 +248,7 @@ impl OrphanClaimer {
     fn claim_idle(
         &mut self,
         client: &mut ReclaimerClient,
-        lane: u32,
+        lane: LaneId,
         stream: &[u8],
         in_flight: &InFlight,
         from: StreamId,
@@ -280,7 +281,7 @@ impl OrphanClaimer {
     /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
     fn claim_page(
         client: &mut ReclaimerClient,
-        lane: u32,
+        lane: LaneId,
         stream: &[u8],
         in_flight: &InFlight,
         cursor: StreamId,
@@ -308,7 +309,7 @@ impl OrphanClaimer {
                 "claimed idle messages (event=idle_claimed {} partition={} count={} \
                  min_idle={:?})",
                 client,
-                label(lane),
+                lane,
                 claimed.len(),
                 client.config().idle
             );
@@ -325,7 +326,7 @@ impl OrphanClaimer {
                 "pending messages were deleted from the stream and are lost \
                  (event=pending_deleted {} partition={} count={} ids=[{}])",
                 client,
-                label(lane),
+                lane,
                 gone.len(),
                 format_ids(&ids),
             );
@@ -398,14 +399,6 @@ impl OrphanClaimer {
         }
         let ending = format!("-{incarnation} ");
         Ok(list.as_ref().is_none_or(|list| list.contains(&ending)))
-    }
-}
-
-/// Formats a lane number for the `partition=` log key.
-fn label(lane: u32) -> String {
-    match LaneSource::from_lane(lane) {
-        LaneSource::Partition(p) => p.to_string(),
-        LaneSource::Retries => "retry".into(),
     }
 }
 

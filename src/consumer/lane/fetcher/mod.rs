@@ -1,5 +1,10 @@
 //! A lane's connection: sends `XREAD` or `XREADGROUP` and receives the reply into the arena.
 
+mod config;
+mod payloads;
+mod receive;
+mod request;
+
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -7,64 +12,24 @@ use std::{
 
 use smallvec::SmallVec;
 
+pub(crate) use self::config::{GroupIdentity, ReadConfig};
+use self::{
+    payloads::Payloads,
+    receive::{not_connected, receive_more},
+    request::RequestPrefix,
+};
 use super::fetch_size::FetchSize;
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    message::{Arena, ArenaPool, Filter, Index, IndexEntry, ParseProgress},
+    error::{Error, ErrorKind, Outcome, Result},
+    message::{Arena, ArenaPool, Index, IndexEntry, ParseProgress},
     net::{Connection, Interrupt, ShortReplyReader, Target},
-    resp::{self, ByteRange, Cursor, Head, ParseError},
+    resp::{self, ByteRange},
     runtime::{clock, log},
-    wire::{MAX_ID_BYTES, PayloadRef, StreamId},
+    wire::{MAX_ID_BYTES, StreamId},
 };
-
-/// Immutable read settings of a lane.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadConfig {
-    pub(crate) batch_size: u32,
-    pub(crate) batch_bytes: usize,
-    /// The `BLOCK` timeout; `None` to poll.
-    pub(crate) block: Option<Duration>,
-    /// How long to wait for a reply beyond the `BLOCK` timeout.
-    pub(crate) slack: Duration,
-    /// How long to poll the socket before sleeping in a read.
-    pub(crate) spin: Duration,
-    pub(crate) connect_timeout: Duration,
-    pub(crate) max_entry_bytes: usize,
-    pub(crate) filter: Filter,
-    /// The group member for `XREADGROUP`; `None` to use `XREAD`.
-    pub(crate) group: Option<GroupIdentity>,
-}
 
 /// Replies to the commands pipelined before a read.
 type PipelinedReplies = SmallVec<[ByteRange; 2]>;
-
-/// A member of a consumer group.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct GroupIdentity {
-    pub(crate) group: Box<str>,
-    pub(crate) name: Box<str>,
-}
-
-impl ReadConfig {
-    /// Returns the normal arena size: the target reply size plus headroom for the last entry.
-    pub(crate) fn arena_bytes(&self) -> usize {
-        self.batch_bytes + self.batch_bytes / 4
-    }
-
-    pub(crate) fn reply_timeout(&self) -> Duration {
-        self.block.unwrap_or_default() + self.slack
-    }
-
-    /// Returns `true` if a reply that started arriving at `began` is overdue.
-    fn is_late(&self, began: Option<Instant>) -> bool {
-        began.is_some_and(|since| since.elapsed() > self.slack * PARTIAL_REPLY_SLACKS)
-    }
-
-    /// Replies larger than this are truncated after their last complete entry.
-    fn max_reply_bytes(&self) -> usize {
-        (4 * self.batch_bytes).max(1024 * 1024)
-    }
-}
 
 /// The result of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,9 +44,6 @@ pub(crate) enum FetchResult {
 
 /// Allowance for the parts of an entry that the size limit excludes: ID, field names and lengths.
 const FRAMING: usize = 64 * 1024;
-/// A partial reply must complete within this multiple of `slack`. Otherwise the rest is requested
-/// again.
-const PARTIAL_REPLY_SLACKS: u32 = 10;
 /// The maximum `BLOCK` timeout of a brief request.
 const BRIEF_MS: u64 = 1000;
 /// An enlarged arena shrinks after this many consecutive small replies.
@@ -99,10 +61,7 @@ pub(crate) struct Fetcher {
     index: Index,
     payloads: Payloads,
     key: Box<[u8]>,
-    /// The cached request prefix. `head_args` holds the `COUNT` and `BLOCK` values it was encoded
-    /// with.
-    head: Vec<u8>,
-    head_args: (u32, Option<u64>),
+    prefix: RequestPrefix,
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
     reading_pending: bool,
     /// A temporary upper bound on `COUNT`.
@@ -121,32 +80,6 @@ pub(crate) struct Fetcher {
     confirmed: bool,
     /// Whether the last read lost the connection.
     lost_connection: bool,
-}
-
-/// The maximum number of payloads per pipeline.
-const MAX_PER_FETCH: usize = 512;
-
-/// Extra bytes reserved per payload, for RESP framing or an error reply.
-const REPLY_OVERHEAD: usize = 512;
-
-/// Payload fetch state for the last read.
-#[derive(Debug, Default)]
-struct Payloads {
-    /// The prefix of payload keys, to which the payload ID is appended.
-    prefix: Box<[u8]>,
-    /// Messages before this index can be delivered. May exceed the number of messages.
-    ready: usize,
-    /// The arena offset where the read reply ends and payloads start.
-    reply_end: usize,
-    requested: Vec<PayloadRequest>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct PayloadRequest {
-    /// The index of the message that references the payload.
-    nth: usize,
-    reference: PayloadRef,
-    found: Option<ByteRange>,
 }
 
 /// A buffer for encoding commands and a reader for their replies.
@@ -172,7 +105,7 @@ impl Fetcher {
                 }
             },
             arena: pool.take(),
-            payloads: Payloads::default(),
+            payloads: Payloads::new(Arc::clone(&config), Box::default()),
             fetch_size,
             config,
             target,
@@ -181,8 +114,7 @@ impl Fetcher {
             connection: None,
             pool,
             key,
-            head: Vec::new(),
-            head_args: (0, None),
+            prefix: RequestPrefix::default(),
             reading_pending: false,
             max_count: u32::MAX,
             max_block: Duration::MAX,
@@ -339,12 +271,10 @@ impl Fetcher {
             let block = clock::ceil_ms(block.min(self.max_block)).max(1);
             if brief { block.min(BRIEF_MS) } else { block }
         });
-        if self.head_args != (count, block) {
-            self.encode_head(count, block);
-        }
+        let prefix = self.prefix.get(&self.config, &self.key, count, block);
         self.out.clear();
         before(&mut self.out);
-        self.out.extend_from_slice(&self.head);
+        self.out.extend_from_slice(prefix);
         if self.config.group.is_some() && !self.reading_pending {
             resp::arg(&mut self.out, b">");
         } else {
@@ -357,35 +287,6 @@ impl Fetcher {
         sent.map_err(|e| self.with_context(e))?;
         self.requested = Some(count);
         Ok(())
-    }
-
-    fn encode_head(&mut self, count: u32, block: Option<u64>) {
-        self.head_args = (count, block);
-        self.head.clear();
-        let mut args = 6;
-        if block.is_some() {
-            args += 2;
-        }
-        if self.config.group.is_some() {
-            args += 3;
-        }
-        resp::command(&mut self.head, args);
-        match &self.config.group {
-            None => resp::arg(&mut self.head, b"XREAD"),
-            Some(member) => {
-                for word in ["XREADGROUP", "GROUP", &member.group, &member.name] {
-                    resp::arg(&mut self.head, word.as_bytes());
-                }
-            }
-        }
-        if let Some(block) = block {
-            resp::arg(&mut self.head, b"BLOCK");
-            resp::arg_number(&mut self.head, block);
-        }
-        resp::arg(&mut self.head, b"COUNT");
-        resp::arg_number(&mut self.head, u64::from(count));
-        resp::arg(&mut self.head, b"STREAMS");
-        resp::arg(&mut self.head, &self.key);
     }
 
     /// Receives the replies to `before` pipelined commands, then blocks for the read's reply. The
@@ -453,7 +354,7 @@ impl Fetcher {
         let (read, bytes) = (self.index.read(), self.arena.received().len());
         self.fetch_size.update(read, bytes);
         self.track_reply_size(bytes);
-        self.reset_payloads();
+        self.payloads.reset(&self.index, &self.arena);
         let Some(last) = self.index.last() else {
             self.reading_pending = false;
             return Ok(FetchResult::Empty);
@@ -485,7 +386,9 @@ impl Fetcher {
     /// Receives more bytes of the reply that starts at offset `at`.
     fn fill(&mut self, at: usize, began: &mut Option<Instant>) -> Result<()> {
         let partial = self.arena.received().len() > at;
-        match self.receive_more(partial, began, self.config.reply_timeout()) {
+        let (connection, config) = (self.connection.as_mut(), &*self.config);
+        let timeout = config.reply_timeout();
+        match receive_more(connection, &mut self.arena, config, partial, began, timeout) {
             Ok(()) => Ok(()),
             Err(e) => {
                 // Servers close connections that exceed the output buffer limit, usually before
@@ -557,7 +460,7 @@ impl Fetcher {
         );
         self.fetch_size.update(read, bytes);
         self.cursor = self.index.last().unwrap_or(self.cursor);
-        self.reset_payloads();
+        self.payloads.reset(&self.index, &self.arena);
         self.disconnect();
         FetchResult::Entries { full: false }
     }
@@ -641,14 +544,10 @@ impl Fetcher {
         let e = e.with_operation("read").with_outcome(Outcome::NotApplied);
         self.target.add_context(e.with_key(&self.key))
     }
-}
 
-// External payloads are fetched in one pipeline, up to one batch's worth of bytes at a time. They are stored in the
-// arena after the read reply.
-impl Fetcher {
     /// Sets the prefix of payload keys.
     pub(super) fn with_payload_prefix(mut self, prefix: Box<[u8]>) -> Self {
-        self.payloads.prefix = prefix;
+        self.payloads = Payloads::new(Arc::clone(&self.config), prefix);
         self
     }
 
@@ -657,30 +556,19 @@ impl Fetcher {
     #[inline]
     pub(super) fn ready_from(&self, start: usize) -> &[IndexEntry] {
         let records = self.index.records();
-        &records[start..self.payloads.ready.min(records.len())]
+        &records[start..self.payloads.ready().min(records.len())]
     }
 
     /// Returns `true` if payloads must be fetched before delivering the message at `start`.
     #[inline]
     pub(super) fn needs_payload(&self, start: usize) -> bool {
-        start >= self.payloads.ready
+        start >= self.payloads.ready()
     }
 
     /// Returns `true` if all messages of the last read can be delivered.
     #[inline]
     pub(super) fn is_ready(&self) -> bool {
-        self.payloads.ready >= self.index.records().len()
-    }
-
-    /// Resets the payload state after a read.
-    #[inline]
-    fn reset_payloads(&mut self) {
-        self.payloads.ready = if self.index.has_external_payloads() {
-            0
-        } else {
-            usize::MAX
-        };
-        self.payloads.reply_end = self.arena.received().len();
+        self.payloads.ready() >= self.index.records().len()
     }
 
     /// Fetches the next payloads from message `start`, replacing those fetched earlier. No read may
@@ -691,216 +579,19 @@ impl Fetcher {
     /// The caller must disconnect after any error other than a server error reply.
     pub(super) fn fetch_payloads(&mut self, start: usize) -> Result<()> {
         debug_assert!(self.requested.is_none());
-        self.payloads.ready = start;
-        self.arena.truncate(self.payloads.reply_end);
-        let end = self.encode_payload_requests(start);
-        if !self.payloads.requested.is_empty() {
-            self.receive_payloads()?;
-        }
-        let mut ready = end;
-        for requested in &self.payloads.requested {
-            self.index.set_payload(requested.nth, requested.found);
-            if requested.found.is_none() {
-                // Deliver this message alone. Later payloads are fetched again.
-                ready = requested.nth.max(start + 1);
-                break;
-            }
-        }
-        self.payloads.ready = ready;
+        let (connection, arena) = (self.connection.as_mut(), &mut self.arena);
+        let fetched = self
+            .payloads
+            .fetch(start, connection, arena, &mut self.index, &mut self.out);
+        fetched.map_err(|e| {
+            self.with_context(e)
+                .with_operation("fetch external payload")
+        })?;
         if self.arena.capacity() > self.config.arena_bytes() {
             self.small_in_a_row = 0;
         }
         Ok(())
     }
-
-    /// Encodes the fetch commands. Returns the index of the first message they do not cover.
-    fn encode_payload_requests(&mut self, start: usize) -> usize {
-        self.out.clear();
-        self.payloads.requested.clear();
-        let (n, mut bytes) = (self.index.records().len(), 0);
-        for nth in start..n {
-            let Some(reference) = self.index.reference(nth, self.arena.received()) else {
-                continue;
-            };
-            let len = reference.len();
-            let (first, large) = (
-                self.payloads.requested.is_empty(),
-                self.is_too_large(reference),
-            );
-            let full = self.payloads.requested.len() == MAX_PER_FETCH;
-            // An oversized payload must not block the messages before it.
-            if full || !first && bytes + len > self.config.batch_bytes || large && nth > start {
-                return nth;
-            }
-            resp::command(&mut self.out, if large { 2 } else { 4 });
-            resp::arg(&mut self.out, if large { b"STRLEN" } else { b"GETRANGE" });
-            resp::arg_joined(&mut self.out, &self.payloads.prefix, reference.id());
-            if !large {
-                // Request one extra byte to detect a value that is too long.
-                resp::arg(&mut self.out, b"0");
-                resp::arg_number(&mut self.out, len as u64);
-            }
-            bytes += len;
-            self.payloads.requested.push(PayloadRequest {
-                nth,
-                reference,
-                found: None,
-            });
-            if large {
-                return nth + 1;
-            }
-        }
-        n
-    }
-
-    fn is_too_large(&self, reference: PayloadRef) -> bool {
-        reference.len() > self.config.max_entry_bytes
-    }
-
-    fn receive_payloads(&mut self) -> Result<()> {
-        let reply_end = self.payloads.reply_end;
-        let room = |w: &PayloadRequest| {
-            let is_sent = !self.is_too_large(w.reference);
-            REPLY_OVERHEAD + if is_sent { w.reference.len() } else { 0 }
-        };
-        let limit = reply_end + self.payloads.requested.iter().map(room).sum::<usize>();
-        if !self.arena.grow_to(limit) {
-            let reason = "the payloads exceed 4 GiB";
-            return Err(self.with_payload_context(Error::new(
-                ErrorKind::TooLarge,
-                "fetch",
-                reason,
-            )));
-        }
-        let Some(connection) = &mut self.connection else {
-            return Err(not_connected("fetch"));
-        };
-        let sent = connection.send(&self.out, self.config.slack);
-        sent.map_err(|e| self.with_payload_context(e))?;
-        let (mut at, mut began, mut rejected) = (reply_end, None, None);
-        for i in 0..self.payloads.requested.len() {
-            let head = loop {
-                let mut c = Cursor::new(self.arena.received(), at);
-                match c.head() {
-                    Ok(head) => {
-                        at = c.at();
-                        break head;
-                    }
-                    Err(ParseError::Incomplete(need)) if need <= limit => {
-                        let partial = self.arena.received().len() > reply_end;
-                        let more = self.receive_more(partial, &mut began, self.config.slack);
-                        more.map_err(|e| self.with_payload_context(e))?;
-                    }
-                    Err(ParseError::Incomplete(_)) => {
-                        return Err(self.invalid_payload_reply("excess data"));
-                    }
-                    Err(ParseError::Invalid(reason)) => {
-                        return Err(self.invalid_payload_reply(reason));
-                    }
-                }
-            };
-            match self.parse_payload(i, head) {
-                Ok(found) => self.payloads.requested[i].found = found,
-                Err(e) => {
-                    rejected.get_or_insert(e);
-                }
-            }
-        }
-        if at != self.arena.received().len() {
-            return Err(self.invalid_payload_reply("excess data"));
-        }
-        rejected.map_or(Ok(()), Err)
-    }
-
-    /// Reads from the socket once. `partial` means that part of the reply has already arrived.
-    fn receive_more(
-        &mut self,
-        partial: bool,
-        began: &mut Option<Instant>,
-        timeout: Duration,
-    ) -> Result<()> {
-        let Some(connection) = &mut self.connection else {
-            return Err(not_connected("read"));
-        };
-        if partial {
-            began.get_or_insert_with(clock::now);
-            if self.config.is_late(*began) {
-                let reason = "the reply arrived too slowly";
-                return Err(Error::new(ErrorKind::Timeout, "read", reason));
-            }
-        }
-        // Only spin for the first bytes of a reply.
-        let spin = if partial {
-            Duration::ZERO
-        } else {
-            self.config.spin
-        };
-        let n = connection.recv(self.arena.unfilled(), spin, timeout)?;
-        self.arena.advance(n);
-        Ok(())
-    }
-
-    /// Returns the payload's location in the arena, or `None` if it is missing.
-    fn parse_payload(&self, i: usize, head: Head) -> Result<Option<ByteRange>> {
-        let PayloadRequest { nth, reference, .. } = self.payloads.requested[i];
-        let received = self.arena.received();
-        match head {
-            Head::Text(body) if body.len as usize == reference.len() => Ok(Some(body)),
-            Head::Scalar(n) if n.of(received) == reference.len().to_string().as_bytes() => {
-                let id: StreamId = self.index.records()[nth].id;
-                let description = format!(
-                    "the body of message {id} is {} bytes, over the limit of {} (raise MaxMessageBytes, or \
-                     delete the entry)",
-                    reference.len(),
-                    self.config.max_entry_bytes
-                );
-                Err(self.with_payload_context(Error::new(
-                    ErrorKind::TooLarge,
-                    "fetch",
-                    description,
-                )))
-            }
-            // The payload is missing or has the wrong length.
-            Head::Text(_) | Head::Nil | Head::Scalar(_) => Ok(None),
-            Head::Error(text) => {
-                let e = Error::server("fetch", text.of(received));
-                if e.server_code() == Some("WRONGTYPE") {
-                    return Ok(None);
-                }
-                self.connection.iter().for_each(|c| c.on_error_reply(&e));
-                let e = if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
-                    let prefix = String::from_utf8_lossy(&self.payloads.prefix);
-                    let description = format!(
-                        "{}; external payloads need ACL SETUSER <user> +getrange +strlen \
-                         ~{prefix}*",
-                        e.message()
-                    );
-                    e.with_message(description)
-                } else {
-                    e
-                };
-                Err(self.with_payload_context(e))
-            }
-            _ => Err(self.invalid_payload_reply("an aggregate")),
-        }
-    }
-
-    #[cold]
-    fn invalid_payload_reply(&self, reason: &'static str) -> Error {
-        let description = format!("the reply has {reason} where a payload was expected");
-        self.with_payload_context(Error::new(ErrorKind::Protocol, "fetch", description))
-    }
-
-    #[cold]
-    fn with_payload_context(&self, e: Error) -> Error {
-        self.with_context(e)
-            .with_operation("fetch external payload")
-    }
-}
-
-#[cold]
-fn not_connected(operation: &'static str) -> Error {
-    Error::new(ErrorKind::Io, operation, "not connected")
 }
 
 impl Drop for Fetcher {

@@ -2,7 +2,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::{
-    message::BodyLocation,
+    message::{BodyLocation, Filter},
     testing::{Reply, Stub, StubResponse},
 };
 

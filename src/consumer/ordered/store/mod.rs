@@ -1,5 +1,8 @@
 //! Reads and writes a consumer's positions in Redis.
 
+mod reply;
+mod values;
+
 use std::{
     fmt::{self, Write as _},
     ops::Range,
@@ -7,12 +10,17 @@ use std::{
     time::Duration,
 };
 
+use self::reply::{invalid_script_reply, parse_dead_letter_reply, parse_single_result};
+pub(crate) use self::{
+    reply::PositionCommit,
+    values::{CommittedPosition, LoadedPosition, LoadedPositions, StoredMarker},
+};
 use super::poison_detector::DeliveryCount;
 use crate::{
     assignment::{Assignor, ConflictingWriters, Lease},
     commands::{self, StreamInfo},
     consumer::lane::{Buffers, PendingDeadLetter, StoredDeadLetter},
-    error::{Error, ErrorKind, Result, ServerErrorKind},
+    error::{Error, Result, ServerErrorKind},
     net::{Connection, ShortReplyReader},
     position::Position,
     resp,
@@ -56,95 +64,6 @@ pub(crate) struct PositionStore {
     conflicts: Option<Arc<ConflictingWriters>>,
     flushes: u32,
     text: String,
-}
-
-/// A stored position. The default is the start of the stream with an unknown ordinal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct CommittedPosition {
-    pub(crate) id: StreamId,
-    pub(crate) ordinal: Option<u64>,
-}
-
-/// The result of loading one partition's position.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LoadedPosition {
-    At(CommittedPosition),
-    /// A position was stored before, but is now missing or corrupt.
-    Lost,
-    /// No position was ever stored.
-    Never,
-}
-
-pub(crate) struct LoadedPositions {
-    /// One element per requested partition.
-    pub(crate) positions: Vec<LoadedPosition>,
-    /// The number of partitions the consumer has seen; `None` before its first start.
-    pub(crate) known_partitions: Option<u32>,
-}
-
-/// The result of committing one position.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PositionCommit {
-    Stored,
-    /// No instance holds the lease. It must be reacquired.
-    NoLease,
-    /// Another instance holds the lease.
-    NotOwner,
-    /// A reset is pending.
-    ResetPending,
-    /// The stored position is already further ahead.
-    Stale,
-}
-
-impl PositionCommit {
-    pub(crate) fn from_code(code: u8) -> Option<Self> {
-        Some(match code {
-            b'd' => Self::Stored,
-            b'm' => Self::NoLease,
-            b'o' => Self::NotOwner,
-            b'r' => Self::ResetPending,
-            b'b' => Self::Stale,
-            _ => return None,
-        })
-    }
-
-    /// Returns a description for logs and errors.
-    pub(crate) fn description(self) -> &'static str {
-        match self {
-            Self::Stored => "committed",
-            Self::NoLease => "the lease is missing on the server and will be reacquired",
-            Self::NotOwner => "another instance owns the partition",
-            Self::ResetPending => "a reset is pending",
-            Self::Stale => "the stored position is further ahead",
-        }
-    }
-}
-
-/// A reset marker with its raw value, which is compared on deletion so that a newer marker
-/// survives.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct StoredMarker {
-    pub(crate) reset: ResetMarker,
-    pub(crate) value: Box<[u8]>,
-}
-
-impl StoredMarker {
-    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
-        Some(Self {
-            reset: ResetMarker::parse(value)?,
-            value: value.into(),
-        })
-    }
-
-    /// Returns the target position.
-    pub(crate) fn start(&self) -> CommittedPosition {
-        CommittedPosition {
-            id: self.reset.target,
-            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
-            // entries as a gap.
-            ordinal: None,
-        }
-    }
 }
 
 impl PositionStore {
@@ -638,32 +557,6 @@ fn ordinal(out: &mut Vec<u8>, position: Position) {
         }
         None => resp::arg(out, b""),
     }
-}
-
-/// Parses the result of a single commit.
-fn parse_single_result(reply: &[u8]) -> Result<PositionCommit> {
-    match reply {
-        [code] => PositionCommit::from_code(*code).ok_or_else(invalid_script_reply),
-        _ => Err(invalid_script_reply()),
-    }
-}
-
-fn invalid_script_reply() -> Error {
-    let description = "unexpected script reply";
-    Error::new(ErrorKind::Protocol, "store positions", description)
-}
-
-fn parse_dead_letter_reply(reply: &[u8]) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
-    let (code, written) = reply.split_first().ok_or_else(invalid_script_reply)?;
-    let commit = PositionCommit::from_code(*code).ok_or_else(invalid_script_reply)?;
-    let written = match commit {
-        PositionCommit::Stored => Some(StoredDeadLetter::parse(written).ok_or_else(|| {
-            let description = "the reply has no dead letter ID";
-            Error::new(ErrorKind::Protocol, "store a dead letter", description)
-        })?),
-        _ => None,
-    };
-    Ok((commit, written))
 }
 
 fn delivery_count_field(partition: u32) -> String {

@@ -1,0 +1,54 @@
+//! The positions and reset markers that the store loads.
+
+use crate::wire::{ResetMarker, StreamId};
+
+/// A stored position. The default is the start of the stream with an unknown ordinal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct CommittedPosition {
+    pub(crate) id: StreamId,
+    pub(crate) ordinal: Option<u64>,
+}
+
+/// The result of loading one partition's position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LoadedPosition {
+    At(CommittedPosition),
+    /// A position was stored before, but is now missing or corrupt.
+    Lost,
+    /// No position was ever stored.
+    Never,
+}
+
+pub(crate) struct LoadedPositions {
+    /// One element per requested partition.
+    pub(crate) positions: Vec<LoadedPosition>,
+    /// The number of partitions the consumer has seen; `None` before its first start.
+    pub(crate) known_partitions: Option<u32>,
+}
+
+/// A reset marker with its raw value, which is compared on deletion so that a newer marker
+/// survives.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct StoredMarker {
+    pub(crate) reset: ResetMarker,
+    pub(crate) value: Box<[u8]>,
+}
+
+impl StoredMarker {
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
+        Some(Self {
+            reset: ResetMarker::parse(value)?,
+            value: value.into(),
+        })
+    }
+
+    /// Returns the target position.
+    pub(crate) fn start(&self) -> CommittedPosition {
+        CommittedPosition {
+            id: self.reset.target,
+            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
+            // entries as a gap.
+            ordinal: None,
+        }
+    }
+}
