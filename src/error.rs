@@ -262,6 +262,12 @@ impl Error {
         Self::new(ErrorKind::Config, "settings", message)
     }
 
+    /// Background threads do not warn about these errors, because the connection layer logs outages.
+    pub(crate) fn is_outage_or_shutdown(&self) -> bool {
+        use ErrorKind::{Connect, Io, Stopped, Timeout};
+        matches!(self.kind(), Connect | Io | Timeout | Stopped)
+    }
+
     /// Wraps an error reply, passed without the leading `-` and trailing CRLF.
     #[cold]
     pub(crate) fn server(operation: impl Into<Cow<'static, str>>, reply: &[u8]) -> Self {

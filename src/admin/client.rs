@@ -15,6 +15,7 @@ use crate::{
     config::TopicSettings,
     error::{Error, ErrorKind, Result},
     net::{Connection, Interrupt},
+    retention::{PartitionReader, readers},
     runtime::{
         Deadline,
         clock::{self, parse_timestamp},
@@ -221,6 +222,17 @@ impl<'a> TopicClient<'a> {
 
     pub(super) fn registered(&mut self) -> Result<BTreeMap<String, CommitMode>> {
         registered(self.connection, self.keys, self.topic, self.timeout())
+    }
+
+    /// Returns the progress of a partition's registered consumers and of those in `scanned`.
+    pub(super) fn readers(
+        &mut self,
+        partition: u32,
+        stream: &str,
+        scanned: &BTreeSet<String>,
+    ) -> Result<Vec<PartitionReader>> {
+        let (location, timeout) = ((self.topic, partition, stream.as_bytes()), self.timeout());
+        readers(self.connection, self.keys, location, scanned, timeout)
     }
 
     /// Returns a consumer's position in each partition.

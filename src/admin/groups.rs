@@ -245,19 +245,16 @@ impl PendingMessages {
                 let request = commands::xpending(stream, consumer, range, XPENDING_COUNT, member);
                 let found = client.run(&request.allow_missing())?;
                 let is_last = found.len() < XPENDING_COUNT;
-                let Some(last) = found.last().map(|m| m.id) else {
-                    break;
-                };
-                at = last.next();
-                let mut is_full = false;
+                at = found.last().map_or(at, |m| m.id.next());
+
                 for m in found.into_iter().filter(|m| m.idle >= self.min_idle) {
                     if messages.len() == limit {
-                        (at, is_full) = (m.id, true);
-                        break;
+                        let next = Some((*p, m.id));
+                        return Ok(PendingPage { messages, next });
                     }
                     messages.push(PendingMessage::new(*p, m));
                 }
-                if is_last && !is_full {
+                if is_last {
                     break;
                 }
             }

@@ -32,12 +32,7 @@ use std::{fmt, sync::Arc};
 
 use self::context::AdminContext;
 pub use self::session::Session;
-use crate::{
-    config::Settings,
-    metrics::{DeadLetterStats, TrimCounters},
-    net::Target,
-    wire::Keys,
-};
+use crate::{context::Context, wire::client_name};
 
 /// Inspects and manages topics and consumers, whether or not they are running.
 ///
@@ -58,22 +53,15 @@ pub struct Admin {
 }
 
 impl Admin {
-    pub(crate) fn new(
-        target: Arc<Target>,
-        keys: Keys,
-        settings: Settings,
-        client_name: String,
-        trims: Arc<TrimCounters>,
-        dead_letters: Arc<DeadLetterStats>,
-    ) -> Self {
+    pub(crate) fn new(client: &Context) -> Self {
         Self {
             context: Arc::new(AdminContext {
-                target,
-                keys,
-                settings,
-                client_name,
-                trims,
-                dead_letters,
+                target: Arc::clone(&client.target),
+                keys: client.keys.clone(),
+                settings: client.settings.clone(),
+                client_name: client_name(&["streams-admin", &client.pod]),
+                trims: Arc::clone(&client.counters.trims),
+                dead_letters: Arc::clone(&client.counters.dead_letters),
                 fetch_payloads: true,
                 require_complete_scan: false,
                 on_progress: None,

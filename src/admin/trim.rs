@@ -11,9 +11,7 @@ use crate::{
     commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     error::{Error, ErrorKind, Result},
     metrics::TrimReason,
-    retention::{
-        PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, slowest, sweep,
-    },
+    retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
     runtime::{Deadline, log},
     topic::LimitsCache,
     wire::StreamId,
@@ -63,27 +61,22 @@ impl Admin {
             // Read the time first, because the scan may miss a consumer that starts while it runs.
             let cutoff = policy.cutoff(client.run(&commands::time())?);
             let names = client.scan_consumers("")?;
-            let unregistered = UnregisteredConsumers {
-                names: &names,
-                complete: true,
-            };
+
             let mut done = Vec::new();
             for (partition, stream) in (0..).zip(streams) {
-                let source = PartitionRef {
+                let mut job = TrimJob {
                     keys: &context.keys,
                     topic,
                     partition,
-                    stream: stream.as_bytes(),
-                };
-                let job = TrimJob {
+                    unregistered: &names,
+                    is_scan_complete: true,
                     connection: client.connection,
                     stream: stream.as_bytes(),
                     counts: &context.trims.for_partition(topic, partition),
                     timeout: deadline.remaining(),
                     should_continue: &mut |_| !deadline.remaining().is_zero(),
-                    trimmed: 0,
                 };
-                let swept = sweep(job, &source, (&policy, cutoff), unregistered);
+                let swept = sweep(&mut job, &policy, cutoff);
                 done.push(swept.map_err(|e| e.with_key(stream.as_bytes()))?);
             }
             Ok(done)
@@ -322,7 +315,6 @@ impl TrimTopic {
         client: &mut TopicClient<'_>,
         scan_hint: &str,
     ) -> Result<Vec<TrimBounds>> {
-        let (context, topic, deadline) = (client.context, client.topic, client.deadline());
         let layout = client.layout()?;
         let partitions = client.select(layout.partitions, self.partition)?;
         let names = if self.operation.force {
@@ -338,10 +330,7 @@ impl TrimTopic {
             let end = info.newest.map_or(StreamId::MIN, StreamId::next);
             let (wanted, limit) = match self.to {
                 TrimTo::Length(n) => (end, info.length().saturating_sub(n)),
-                TrimTo::Age(age) => {
-                    let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                    (StreamId::new(now.saturating_sub(age), 0), info.length())
-                }
+                TrimTo::Age(age) => (expiry_cutoff(now, age), info.length()),
             };
             let mut plan = TrimBounds {
                 partition,
@@ -353,22 +342,7 @@ impl TrimTopic {
                 limit,
             };
             if !self.operation.force {
-                let source = PartitionRef {
-                    keys: &context.keys,
-                    topic,
-                    partition,
-                    stream: plan.stream.as_bytes(),
-                };
-                let unregistered = UnregisteredConsumers {
-                    names: &names,
-                    complete: true,
-                };
-                let readers = all_readers(
-                    client.connection,
-                    &source,
-                    unregistered,
-                    deadline.remaining(),
-                )?;
+                let readers = client.readers(partition, &plan.stream, &names)?;
                 if let Some((low_watermark, names)) = slowest(&readers) {
                     plan.low_watermark = Some(low_watermark);
 

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     commands,
     error::{Error, ErrorKind, Result},
-    retention::{readers, slowest},
+    retention::slowest,
 };
 
 /// Returns the partitions, starting at `first`, that have unprocessed entries. Without consumers,
@@ -18,7 +18,7 @@ pub(super) fn partitions(
     layout: &StoredLayout,
     first: u32,
 ) -> Result<Vec<u32>> {
-    let (keys, streams) = (client.keys, &layout.streams[first as usize..]);
+    let streams = &layout.streams[first as usize..];
     let names = client.scan_consumers("")?;
     let infos = client.stream_infos(streams)?;
     let mut unprocessed = Vec::new();
@@ -26,9 +26,7 @@ pub(super) fn partitions(
         let Some(newest) = info.and_then(|info| info.newest) else {
             continue;
         };
-        let location = (client.topic, partition, stream.as_bytes());
-        let timeout = client.timeout();
-        let all = readers(client.connection, keys, location, &names, timeout)?;
+        let all = client.readers(partition, stream, &names)?;
         if slowest(&all).is_none_or(|(low, _)| low < newest) {
             unprocessed.push(partition);
         }
@@ -70,13 +68,23 @@ pub(super) fn failed_messages(
     Ok(found)
 }
 
-/// Fails if there are unprocessed messages, unless the operation is forced.
-pub(super) fn require_none(operation: &Operation, unprocessed: &[String]) -> Result<()> {
-    if operation.force || unprocessed.is_empty() {
-        return Ok(());
-    }
+/// Fails if a deletion affects active members or unprocessed messages, unless it is forced.
+/// `in_use` describes the active members.
+pub(super) fn check_deletable(
+    operation: &Operation,
+    in_use: Option<String>,
+    unprocessed: &[String],
+) -> Result<()> {
     let (list, topic) = (unprocessed.join(", "), &operation.topic);
-    let message =
-        format!("this would discard {list} (topic={topic}); process them first, or force it");
+    let message = match in_use {
+        _ if operation.force => return Ok(()),
+        Some(users) => {
+            format!("{users}; stop them and retry after their leases expire, or use `force`")
+        }
+        None if list.is_empty() => return Ok(()),
+        None => {
+            format!("this would discard {list} (topic={topic}); process them first, or force it")
+        }
+    };
     Err(Error::new(ErrorKind::Argument, "delete", message))
 }

@@ -13,7 +13,7 @@ use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult};
 use crate::{
     commands::{self, lock, run_each},
     config::TopicSettings,
-    error::{Error, ErrorKind, Result, ServerErrorKind},
+    error::{Error, Result, ServerErrorKind},
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, ConnectionPool, Interrupt, ShortReplyReader, Target, Worker},
     resp,
@@ -240,7 +240,8 @@ impl Scheduler {
         // Delay the first poll so that short-lived processes do not take locks.
         let mut poll_at = clock::now() + jittered(POLL_INTERVAL);
         loop {
-            let next = self.next().map_or(poll_at, |next| next.min(poll_at));
+            let due = self.queues().filter_map(|queue| queue.next);
+            let next = due.fold(poll_at, Instant::min);
             let Some(added) = interrupt.next_round(clock::until(next), ADDED) else {
                 if !pool.is_empty() {
                     // After a failure, the locks expire.
@@ -264,11 +265,6 @@ impl Scheduler {
 
     fn queues(&mut self) -> impl Iterator<Item = &mut DelayQueueState> {
         self.watched.iter_mut().flat_map(|w| &mut w.queues)
-    }
-
-    /// The earliest due time among the locked queues.
-    fn next(&mut self) -> Option<Instant> {
-        self.queues().filter_map(|queue| queue.next).min()
     }
 
     /// Calls `f` for each server with its topics. A failure resets the lock state of that server's
@@ -553,11 +549,7 @@ impl Scheduler {
     /// Logs a poll failure, at debug level if no delayed messages are known to be affected.
     fn log_poll_failure(&mut self, e: &Error, should_warn: bool) {
         // Outages are logged elsewhere.
-        let logged_elsewhere = matches!(
-            e.kind(),
-            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Stopped
-        );
-        if logged_elsewhere || !should_warn {
+        if e.is_outage_or_shutdown() || !should_warn {
             log::debug!("failed to poll delayed messages: {e}");
         } else {
             let mut grant = String::new();

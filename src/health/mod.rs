@@ -20,11 +20,10 @@ mod rules;
 mod sampler;
 
 #[cfg(feature = "http")]
-pub(crate) use self::http::HttpResponse;
-#[cfg(feature = "http")]
 pub use self::http::HttpServer;
 #[cfg(feature = "http")]
-pub(crate) use self::http::Routes;
+pub(crate) use self::http::{HttpResponse, Routes};
+
 pub(crate) use self::{
     lag_tracker::LagTracker,
     liveness::{ThreadStatus, liveness_failure},

@@ -210,14 +210,11 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
 /// Summarizes the reasons with one clause per rule.
 fn describe(reasons: &[Reason]) -> String {
     let by_rule = reasons.chunk_by(|a, b| a.rule == b.rule);
-    let sentences: Vec<String> = by_rule
-        .map(|group| match group {
-            [first] => first.message.clone(),
-            [first, others @ ..] => format!("{} (and {} more)", first.message, others.len()),
-            [] => String::new(),
-        })
-        .collect();
-    sentences.join("; ")
+    let sentences = by_rule.map(|group| match group.len() - 1 {
+        0 => group[0].message.clone(),
+        others => format!("{} (and {others} more)", group[0].message),
+    });
+    sentences.collect::<Vec<_>>().join("; ")
 }
 
 /// Describes why a rule matches a partition.

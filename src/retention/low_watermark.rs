@@ -99,10 +99,7 @@ pub(crate) fn readers(
         {
             at = at.min(first.before());
         }
-        add(
-            &String::from_utf8_lossy(&group.name),
-            ReaderProgress::At(at),
-        );
+        add(&group.display_name(), ReaderProgress::At(at));
     }
     if partition > 0 {
         // An unregistered group may not exist yet on a partition that was added later.
@@ -156,20 +153,14 @@ pub(crate) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
 /// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
 /// Returns `None` if no reader stores its progress.
 pub(crate) fn slowest(readers: &[PartitionReader]) -> Option<(StreamId, Vec<&str>)> {
-    let mut slowest: Option<(StreamId, Vec<&str>)> = None;
-    for reader in readers {
-        let at = match reader.progress {
-            ReaderProgress::At(id) => id,
-            ReaderProgress::NoPosition | ReaderProgress::NoGroup => StreamId::MIN,
-            ReaderProgress::Untracked => continue,
-        };
-        match &mut slowest {
-            Some((low, names)) if *low == at => names.push(&reader.name),
-            Some((low, _)) if *low < at => {}
-            _ => slowest = Some((at, vec![&reader.name])),
-        }
-    }
-    slowest
+    let position = |reader: &PartitionReader| match reader.progress {
+        ReaderProgress::At(id) => Some(id),
+        ReaderProgress::NoPosition | ReaderProgress::NoGroup => Some(StreamId::MIN),
+        ReaderProgress::Untracked => None,
+    };
+    let low = readers.iter().filter_map(position).min()?;
+    let at_low = readers.iter().filter(|r| position(r) == Some(low));
+    Some((low, at_low.map(|r| &*r.name).collect()))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ mod trimmer;
 
 pub use self::sweep::RetentionReport;
 pub(crate) use self::{
-    low_watermark::{LowWatermark, low_watermark, readers, slowest},
-    sweep::{PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, sweep},
+    low_watermark::{LowWatermark, PartitionReader, low_watermark, readers, slowest},
+    sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
     trimmer::{Retention, RetentionConfig},
 };

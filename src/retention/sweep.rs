@@ -42,24 +42,14 @@ impl RetentionPolicy {
 
     /// Returns the ID before which entries are expired at the given server time.
     pub(crate) fn cutoff(&self, server_ms: u64) -> StreamId {
-        let age = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
-        StreamId::new(server_ms.saturating_sub(age), 0)
+        expiry_cutoff(server_ms, self.age)
     }
 }
 
-pub(crate) struct PartitionRef<'a> {
-    pub(crate) keys: &'a Keys,
-    pub(crate) topic: &'a str,
-    pub(crate) partition: u32,
-    pub(crate) stream: &'a [u8],
-}
-
-/// Consumers that have position keys but may not be registered.
-#[derive(Clone, Copy)]
-pub(crate) struct UnregisteredConsumers<'a> {
-    pub(crate) names: &'a BTreeSet<String>,
-    /// Whether the scan has completed.
-    pub(crate) complete: bool,
+/// Returns the ID before which entries are older than `age`.
+pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
+    let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+    StreamId::new(server_ms.saturating_sub(age), 0)
 }
 
 /// The result of applying retention to one partition.
@@ -84,77 +74,47 @@ pub struct RetentionReport {
     pub released: bool,
 }
 
-/// Returns all readers that limit how far a partition can be trimmed.
-pub(crate) fn all_readers(
-    connection: &mut Connection,
-    target: &PartitionRef<'_>,
-    unregistered: UnregisteredConsumers<'_>,
-    timeout: Duration,
-) -> Result<Vec<PartitionReader>> {
-    let location = (target.topic, target.partition, target.stream);
-    let mut all = readers(
-        connection,
-        target.keys,
-        location,
-        unregistered.names,
-        timeout,
-    )?;
-    if !unregistered.complete {
-        all.push(PartitionReader {
-            name: UNKNOWN.into(),
-            progress: ReaderProgress::NoPosition,
-        });
-    }
-    Ok(all)
-}
-
 /// A stream that is being trimmed.
 pub(crate) struct TrimJob<'a> {
     pub(crate) connection: &'a mut Connection,
+    pub(crate) keys: &'a Keys,
+    pub(crate) topic: &'a str,
+    pub(crate) partition: u32,
     pub(crate) stream: &'a [u8],
+    /// Consumers that have position keys but may not be registered.
+    pub(crate) unregistered: &'a BTreeSet<String>,
+    /// Whether the scan for those consumers has completed.
+    pub(crate) is_scan_complete: bool,
     pub(crate) counts: &'a PartitionTrims,
     /// The timeout of one request.
     pub(crate) timeout: Duration,
     /// Called between steps; returns whether to continue.
     pub(crate) should_continue: &'a mut dyn FnMut(u64) -> bool,
-    /// The number of entries deleted so far.
-    pub(crate) trimmed: u64,
-}
-
-impl TrimJob<'_> {
-    pub(crate) fn trim_to(
-        &mut self,
-        strategy: TrimStrategy,
-        exact: bool,
-        reason: TrimReason,
-    ) -> Result<u64> {
-        let timeout = self.timeout;
-        let options = TrimOptions { exact, timeout };
-        let n = trim(
-            self.connection,
-            self.stream,
-            strategy,
-            options,
-            self.should_continue,
-        )?;
-        self.counts.add(reason, n);
-        self.trimmed += n;
-        Ok(n)
-    }
-
-    fn length(&mut self) -> Result<u64> {
-        commands::xlen(self.stream).run(self.connection, self.timeout)
-    }
 }
 
 /// Trims one partition. After an error, some entries may have been deleted.
 pub(crate) fn sweep(
-    mut job: TrimJob<'_>,
-    target: &PartitionRef<'_>,
-    (policy, cutoff): (&RetentionPolicy, StreamId),
-    unregistered: UnregisteredConsumers<'_>,
+    job: &mut TrimJob<'_>,
+    policy: &RetentionPolicy,
+    cutoff: StreamId,
 ) -> Result<RetentionReport> {
-    let readers = all_readers(job.connection, target, unregistered, job.timeout)?;
+    let (c, stream, timeout) = (&mut *job.connection, job.stream, job.timeout);
+    let location = (job.topic, job.partition, stream);
+    let mut readers = readers(c, job.keys, location, job.unregistered, timeout)?;
+    if !job.is_scan_complete {
+        readers.push(PartitionReader {
+            name: UNKNOWN.into(),
+            progress: ReaderProgress::NoPosition,
+        });
+    }
+    let (length, mut trimmed) = (commands::xlen(stream), 0);
+    let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
+        let options = TrimOptions { exact, timeout };
+        let n = trim(c, stream, strategy, options, job.should_continue)?;
+        job.counts.add(reason, n);
+        trimmed += n;
+        Ok(n)
+    };
     let lowest = slowest(&readers);
     let low = lowest.as_ref().map(|(low, _)| *low);
     let mut stats = PartitionStats {
@@ -166,30 +126,30 @@ pub(crate) fn sweep(
     let (exact, mut unread) = (policy.exact, 0);
     let mut decision = TrimDecision::TrimExpired;
     if let Some(low) = low.filter(|low| *low < cutoff) {
-        let first_unread = commands::first_id(job.stream, low.next(), cutoff.before());
-        stats.unread = first_unread.run(job.connection, job.timeout)?.is_some();
+        let first_unread = commands::first_id(stream, low.next(), cutoff.before());
+        stats.unread = first_unread.run(c, timeout)?.is_some();
         if stats.unread {
             // Always trim the entries that all readers have processed, except the last one.
-            job.trim_to(TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
-            stats.length = job.length()?;
+            trim_to(c, TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
+            stats.length = length.run(c, timeout)?;
             decision = decide(&stats, &policy.limits);
         }
         if matches!(decision, TrimDecision::ForceTrim(_)) {
             // Trim exactly, so that every later deletion counts as unread.
-            job.trim_to(TrimStrategy::MinId(low.next()), true, TrimReason::MinId)?;
-            stats.length = job.length()?;
+            trim_to(c, TrimStrategy::MinId(low.next()), true, TrimReason::MinId)?;
+            stats.length = length.run(c, timeout)?;
             decision = decide(&stats, &policy.limits);
         }
     }
     match decision {
         TrimDecision::KeepUnread => {}
         TrimDecision::TrimExpired => {
-            job.trim_to(TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
+            trim_to(c, TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
         }
         TrimDecision::ForceTrim(max_len) => {
-            unread += job.trim_to(TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
+            unread += trim_to(c, TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
             if let Some(max_len) = max_len {
-                unread += job.trim_to(TrimStrategy::MaxLen(max_len), exact, TrimReason::MaxLen)?;
+                unread += trim_to(c, TrimStrategy::MaxLen(max_len), exact, TrimReason::MaxLen)?;
             }
             job.counts.add_unread(unread);
         }
@@ -197,10 +157,10 @@ pub(crate) fn sweep(
     let holders = lowest.filter(|_| decision != TrimDecision::TrimExpired);
     let holders = holders.map_or(Vec::new(), |(_, names)| names);
     Ok(RetentionReport {
-        partition: target.partition,
+        partition: job.partition,
         cutoff,
-        length: job.length()?,
-        trimmed: job.trimmed,
+        length: length.run(c, timeout)?,
+        trimmed,
         unread,
         low_watermark: low,
         held_by: holders.into_iter().map(String::from).collect(),

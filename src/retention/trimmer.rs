@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -15,12 +14,12 @@ use parking_lot::Mutex;
 
 use super::{
     report_log::ReportLog,
-    sweep::{PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, sweep},
+    sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
 };
 use crate::{
     commands::{self, StreamInfo, TrimOptions, TrimStrategy, lock, trim},
     config::{TopicSettings, Trim},
-    error::{Error, ErrorKind, Result, ServerErrorKind},
+    error::{Error, Result, ServerErrorKind},
     metrics::TrimCounters,
     net::{ConnectionPool, Interrupt, STOP, Target, Worker},
     runtime::{Deadline, LogThrottle, clock, jittered, log},
@@ -165,12 +164,6 @@ impl Retention {
         if self.thread.start("retention", consequence, trim) {
             self.shared.interrupt.set(ADDED);
         }
-    }
-}
-
-impl fmt::Debug for Retention {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Retention").finish_non_exhaustive()
     }
 }
 
@@ -456,19 +449,15 @@ impl Trimmer {
                 return renewed;
             }
             let stream = config.stream(&topic, partition);
-            let location = PartitionRef {
+
+            let counts = config.counts.for_partition(&topic.name, partition);
+            let mut is_interrupted = false;
+            let mut job = TrimJob {
                 keys: &config.keys,
                 topic: &topic.name,
                 partition,
-                stream: stream.as_bytes(),
-            };
-            let unregistered = UnregisteredConsumers {
-                names: &self.topics[i].unregistered,
-                complete: is_scan_complete,
-            };
-            let counts = config.counts.for_partition(&topic.name, partition);
-            let mut is_interrupted = false;
-            let job = TrimJob {
+                unregistered: &self.topics[i].unregistered,
+                is_scan_complete,
                 connection: self.pool.get(&topic.server)?,
                 stream: stream.as_bytes(),
                 counts: &counts,
@@ -477,10 +466,9 @@ impl Trimmer {
                     is_interrupted = clock::now() >= self.next_renewal;
                     !is_interrupted && shared.interrupt.bits() & STOP == 0
                 },
-                trimmed: 0,
             };
             let cutoff = policy.cutoff(snapshot.server_ms).min(last_id.next());
-            match sweep(job, &location, (&policy, cutoff), unregistered) {
+            match sweep(&mut job, &policy, cutoff) {
                 Ok(report) => {
                     if self.topics[i].report_log.log(&topic.name, &report) {
                         report.held_by.iter().for_each(|c| counts.record_release(c));
@@ -520,8 +508,7 @@ impl Trimmer {
             let key = config.keys.dead_letters(&topic, &consumer);
             let c = self.pool.get(&config.server(&topic))?;
             let result = commands::time().run(c, timeout).and_then(|ms| {
-                let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                let strategy = TrimStrategy::MinId(StreamId::new(ms.saturating_sub(age), 0));
+                let strategy = TrimStrategy::MinId(expiry_cutoff(ms, age));
                 let options = TrimOptions {
                     exact: true,
                     timeout,
@@ -558,11 +545,7 @@ impl Trimmer {
 
     fn log_failure(&mut self, e: &Error) {
         // Other threads already report an unreachable server.
-        let logged_elsewhere = matches!(
-            e.kind(),
-            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Stopped
-        );
-        if logged_elsewhere {
+        if e.is_outage_or_shutdown() {
             log::debug!("cannot trim topics by age: {e}");
         } else {
             let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), "<topic>");

@@ -228,15 +228,7 @@ impl Streams {
     /// Returns the admin API, which inspects and modifies topics and consumers, including those of
     /// other processes.
     pub fn admin(&self) -> Admin {
-        let context = &*self.context;
-        Admin::new(
-            Arc::clone(&context.target),
-            context.keys.clone(),
-            context.settings.clone(),
-            client_name(&["streams-admin", &context.pod]),
-            Arc::clone(&context.counters.trims),
-            Arc::clone(&context.counters.dead_letters),
-        )
+        Admin::new(&self.context)
     }
 
     /// Returns a builder for a consumer of `topic`, based on its entry in `Consumers` or on

@@ -42,10 +42,10 @@ pub struct Checker {
     topics: Interner<str>,
     instances: Interner<str>,
     keys: Interner<[u8]>,
-    owners: Vec<Owner>,
-    owner_numbers: HashMap<(u32, u64), u32>,
-    history_numbers: HashMap<(u32, u32), usize>,
-    histories: Vec<PartitionEvents>,
+    /// Instance numbers and epochs.
+    owners: Interner<[u64]>,
+    /// The events by topic number and partition.
+    histories: HashMap<(u32, u32), PartitionEvents>,
     /// The number of publishes with an unknown outcome, by topic and key.
     unknown: HashMap<(u32, u32), u64>,
     /// The kill times of each instance.
@@ -108,26 +108,9 @@ impl Checker {
             return;
         }
         let at = (topic, event.partition);
-        let history = *self.history_numbers.entry(at).or_insert_with(|| {
-            self.histories.push(PartitionEvents {
-                topic,
-                partition: event.partition,
-                ..PartitionEvents::default()
-            });
-            self.histories.len() - 1
-        });
-        let history = &mut self.histories[history];
-        let owners = &mut self.owners;
-        let mut owner = || {
-            let owner = (instance, event.epoch);
-            *self.owner_numbers.entry(owner).or_insert_with(|| {
-                owners.push(Owner {
-                    instance: self.instances.name(instance),
-                    epoch: event.epoch,
-                });
-                (owners.len() - 1) as u32
-            })
-        };
+        let history = self.histories.entry(at).or_default();
+        (history.topic, history.partition) = at;
+        let mut owner = || self.owners.intern(&[instance.into(), event.epoch]);
         let (message, ns) = (MessageKey { id: event.id, key }, event.time_ns);
         let (count, messages) = match event.kind {
             Kind::Published => (&mut counts.published, Some(&mut history.published)),
@@ -183,7 +166,7 @@ impl Checker {
 
     /// Runs all checks. Findings are sorted by topic, partition and ID.
     pub fn finish(mut self) -> Report {
-        let mut histories = std::mem::take(&mut self.histories);
+        let mut histories: Vec<_> = self.histories.drain().map(|(_, h)| h).collect();
         histories.sort_by_key(|h| (self.topics.name(h.topic), h.partition));
         for mut history in histories {
             history.published.sort_unstable();
@@ -251,8 +234,7 @@ impl Checker {
         first: &Handling,
         again: &Handling,
     ) -> Duplicate {
-        let (first_by, again_by) = (first.owner as usize, again.owner as usize);
-        let first_by = self.owners[first_by].clone();
+        let first_by = self.owner(first.owner);
         let kills = self.instances.get(&first_by.instance);
         let kills = kills.and_then(|i| self.killed.get(&i));
         let end = kills
@@ -263,7 +245,7 @@ impl Checker {
         Duplicate {
             message: self.message_ref(history, first.message),
             first_by,
-            again_by: self.owners[again_by].clone(),
+            again_by: self.owner(again.owner),
             first_ns: first.ns,
             again_ns: again.ns,
             exposure: Duration::from_nanos(end - first.ns),
@@ -278,20 +260,17 @@ impl Checker {
         } else {
             &history.started
         };
-        let mut periods: Vec<_> = periods
-            .iter()
-            .map(|(owner, r)| (*owner as usize, *r))
-            .collect();
-        periods.sort_by_key(|(owner, (first, _))| (self.owners[*owner].epoch, *first, *owner));
+        let mut periods: Vec<_> = periods.clone().into_iter().collect();
+        periods.sort_by_key(|(owner, (first, _))| (self.owner(*owner).epoch, *first, *owner));
         let mut found = Vec::new();
-        let mut newer: Option<(usize, u64)> = None;
+        let mut newer: Option<(u32, u64)> = None;
         for (owner, (first, last)) in periods.into_iter().rev() {
             if let Some((other, began)) = newer.filter(|(_, began)| last > *began) {
                 found.push(Overlap {
                     topic: self.topics.name(history.topic),
                     partition: history.partition,
-                    older: self.owners[owner].clone(),
-                    newer: self.owners[other].clone(),
+                    older: self.owner(owner),
+                    newer: self.owner(other),
                     duration: Duration::from_nanos(last - began),
                 });
             }
@@ -300,6 +279,12 @@ impl Checker {
             }
         }
         self.report.overlaps.extend(found.into_iter().rev());
+    }
+
+    fn owner(&self, number: u32) -> Owner {
+        let owner = self.owners.name(number);
+        let (instance, epoch) = (self.instances.name(owner[0] as u32), owner[1]);
+        Owner { instance, epoch }
     }
 
     fn message_ref(&self, history: &PartitionEvents, message: MessageKey) -> MessageRef {

@@ -10,6 +10,7 @@ use std::{
 use rustix::time::{ClockId, clock_gettime};
 
 use super::io_error;
+use crate::wire::{StreamId, decimal};
 
 /// Returns the monotonic clock in nanoseconds.
 ///
@@ -140,17 +141,13 @@ impl<'a> Event<'a> {
         let word = next()?;
         let event = Self {
             kind: Kind::ALL.iter().find(|k| k.1.as_bytes() == word)?.0,
-            time_ns: number(next()?)?,
+            time_ns: decimal::parse(next()?)?,
             topic: utf8(unescape(next()?)?)?,
-            partition: number(next()?)?.try_into().ok()?,
-            id: {
-                let id = next()?;
-                let dash = id.iter().position(|b| *b == b'-')?;
-                (number(&id[..dash])?, number(&id[dash + 1..])?)
-            },
+            partition: decimal::parse(next()?)?.try_into().ok()?,
+            id: StreamId::parse(next()?).map(|id| (id.ms(), id.seq()))?,
             key: unescape(next()?)?,
             instance: utf8(unescape(next()?)?)?,
-            epoch: number(next()?)?,
+            epoch: decimal::parse(next()?)?,
         };
         fields.next().is_none().then_some(event)
     }
@@ -233,17 +230,6 @@ impl Recorder {
         }
         (&self.0).write_all(&lines)
     }
-}
-
-/// Parses digits only. `str::parse` would accept a sign and require UTF-8 validation.
-fn number(digits: &[u8]) -> Option<u64> {
-    if digits.is_empty() {
-        return None;
-    }
-    digits.iter().try_fold(0u64, |n, d| {
-        let d = d.checked_sub(b'0').filter(|d| *d < 10)?;
-        n.checked_mul(10)?.checked_add(d.into())
-    })
 }
 
 fn utf8(bytes: Cow<'_, [u8]>) -> Option<Cow<'_, str>> {

@@ -11,11 +11,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{SockAddr, Socket};
 
 use super::{
     PrivateServer,
     listener::{Listener, Port},
+    resp::connect,
 };
 use crate::runtime::{clock, fork::Condvar};
 
@@ -94,15 +95,6 @@ struct Link {
     faults: [Fault; 2],
     ended: [bool; 2],
     threads: Vec<JoinHandle<()>>,
-}
-
-/// The action for a chunk of data.
-enum RelayAction {
-    Forward(usize),
-    ForwardAndCut(usize),
-    Drop,
-    /// The connection was closed.
-    Closed,
 }
 
 impl Relay {
@@ -261,11 +253,7 @@ impl RelayState {
             state.accepted += 1;
             state.target.clone()
         };
-        let server = Socket::new(target.domain(), Type::STREAM, None)?;
-        server.connect(&target)?;
-        if target.domain() != Domain::UNIX {
-            server.set_tcp_nodelay(true)?;
-        }
+        let server = connect(&target)?;
         for end in [&client, &server] {
             // Lets a thread that is blocked on a full socket notice a closed link.
             end.set_write_timeout(Some(Duration::from_millis(50)))?;
@@ -301,13 +289,13 @@ impl RelayState {
         while let Ok(n @ 1..) = from.read(&mut buffer) {
             let (mut rest, mut since) = (&buffer[..n], clock::now());
             while !rest.is_empty() {
-                let (n, cut) = match self.next_action(id, direction, rest.len(), since) {
-                    RelayAction::Forward(n) => (n, false),
-                    RelayAction::ForwardAndCut(n) => (n, true),
-                    RelayAction::Drop => break,
-                    RelayAction::Closed => return,
+                let Some((n, fault)) = self.next_chunk(id, direction, rest.len(), since) else {
+                    return;
                 };
-                if self.write(id, to, &rest[..n]).is_err() || cut {
+                if fault == Fault::Swallow {
+                    break;
+                }
+                if self.write(id, to, &rest[..n]).is_err() || fault == Fault::CutAfter(0) {
                     return self.cut(id);
                 }
                 (rest, since) = (&rest[n..], clock::now());
@@ -316,25 +304,23 @@ impl RelayState {
         self.end(id, direction);
     }
 
-    /// Waits as the current fault requires, then returns the action for `len` bytes received at
-    /// `since`.
-    fn next_action(&self, id: u64, direction: usize, len: usize, since: Instant) -> RelayAction {
+    /// Waits until bytes may pass. Returns their number and the current fault, or `None` if the link is closed.
+    fn next_chunk(
+        &self,
+        id: u64,
+        direction: usize,
+        len: usize,
+        since: Instant,
+    ) -> Option<(usize, Fault)> {
         let mut state = self.state.lock();
         loop {
-            let Some(link) = state.links.get_mut(&id) else {
-                return RelayAction::Closed;
-            };
-            let (wait, n) = match &mut link.faults[direction] {
-                Fault::Pass => return RelayAction::Forward(len),
-                Fault::Swallow => return RelayAction::Drop,
+            let fault = &mut state.links.get_mut(&id)?.faults[direction];
+            let (wait, n) = match fault {
+                Fault::Pass | Fault::Swallow => (Duration::ZERO, len),
                 Fault::CutAfter(left) => {
                     let n = len.min(usize::try_from(*left).unwrap_or(len));
                     *left -= n as u64;
-                    return if *left == 0 {
-                        RelayAction::ForwardAndCut(n)
-                    } else {
-                        RelayAction::Forward(n)
-                    };
+                    (Duration::ZERO, n)
                 }
                 Fault::BlackHole => {
                     self.changed.wait(&mut state);
@@ -344,7 +330,7 @@ impl RelayState {
                 Fault::Trickle(d) => (*d, 1),
             };
             if since.elapsed() >= wait {
-                return RelayAction::Forward(n);
+                return Some((n, *fault));
             }
             self.changed.wait_until(&mut state, since + wait);
         }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{SockAddr, Socket, Type};
 
 use super::io_error;
 
@@ -59,32 +59,16 @@ impl Reply {
 
     /// Encodes the reply as RESP2.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.encode(&mut out);
-        out
-    }
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        let line = |out: &mut Vec<u8>, mark: u8, text: &str| {
-            out.push(mark);
-            out.extend_from_slice(text.as_bytes());
-            out.extend_from_slice(b"\r\n");
-        };
         match self {
-            Self::Nil => out.extend_from_slice(b"$-1\r\n"),
-            Self::Int(n) => line(out, b':', &n.to_string()),
-            Self::Status(s) => line(out, b'+', s),
-            Self::Error(s) => line(out, b'-', s),
-            Self::Bulk(b) => {
-                line(out, b'$', &b.len().to_string());
-                out.extend_from_slice(b);
-                out.extend_from_slice(b"\r\n");
-            }
+            Self::Nil => b"$-1\r\n".to_vec(),
+            Self::Int(n) => format!(":{n}\r\n").into(),
+            Self::Status(s) => format!("+{s}\r\n").into(),
+            Self::Error(s) => format!("-{s}\r\n").into(),
+            Self::Bulk(b) => [format!("${}\r\n", b.len()).as_bytes(), b, b"\r\n"].concat(),
             Self::Array(items) => {
-                line(out, b'*', &items.len().to_string());
-                for item in items {
-                    item.encode(out);
-                }
+                let mut parts = vec![format!("*{}\r\n", items.len()).into_bytes()];
+                parts.extend(items.iter().map(Self::to_bytes));
+                parts.concat()
             }
         }
     }
@@ -106,26 +90,18 @@ impl Reply {
             "-" => Self::Error(text.to_owned()),
             ":" => Self::Int(number()?),
             "_" => Self::Nil,
-            "$" | "=" => match usize::try_from(number()?) {
-                Err(_) => Self::Nil,
-                Ok(n) => {
-                    let mut bytes = vec![0; n + 2];
-                    from.read_exact(&mut bytes)?;
-                    bytes.truncate(n);
-                    Self::Bulk(bytes)
-                }
-            },
-            "*" | "~" | ">" | "%" => match usize::try_from(number()?) {
-                Err(_) => Self::Nil,
-                Ok(n) => {
-                    let n = if mark == "%" { n * 2 } else { n };
-                    Self::Array(
-                        (0..n)
-                            .map(|_| Self::read(from))
-                            .collect::<io::Result<_>>()?,
-                    )
-                }
-            },
+            "$" | "=" | "*" | "~" | ">" | "%" if number()? < 0 => Self::Nil,
+            "$" | "=" => {
+                let mut bytes = vec![0; number()?.unsigned_abs() as usize];
+                from.read_exact(&mut bytes)?;
+                from.read_exact(&mut [0; 2])?;
+                Self::Bulk(bytes)
+            }
+            "*" | "~" | ">" | "%" => {
+                let n = number()? * if mark == "%" { 2 } else { 1 };
+                let items = (0..n).map(|_| Self::read(from));
+                Self::Array(items.collect::<io::Result<_>>()?)
+            }
             _ => return Err(io_error(format!("not a reply: {line:?}"))),
         })
     }
@@ -135,6 +111,15 @@ impl Reply {
 #[derive(Debug)]
 pub struct Client(BufReader<Socket>);
 
+pub(super) fn connect(to: &SockAddr) -> io::Result<Socket> {
+    let socket = Socket::new(to.domain(), Type::STREAM, None)?;
+    socket.connect(to)?;
+    if !to.is_unix() {
+        socket.set_tcp_nodelay(true)?;
+    }
+    Ok(socket)
+}
+
 impl Client {
     /// Connects over TCP.
     ///
@@ -142,7 +127,7 @@ impl Client {
     ///
     /// Fails if the connection cannot be established.
     pub fn connect(to: SocketAddr) -> io::Result<Self> {
-        Self::dial(Domain::for_address(to), &to.into())
+        Self::dial(&to.into())
     }
 
     /// Connects to a Unix socket.
@@ -151,16 +136,11 @@ impl Client {
     ///
     /// Fails if the connection cannot be established.
     pub fn connect_unix(path: impl AsRef<Path>) -> io::Result<Self> {
-        Self::dial(Domain::UNIX, &SockAddr::unix(path)?)
+        Self::dial(&SockAddr::unix(path)?)
     }
 
-    fn dial(domain: Domain, to: &SockAddr) -> io::Result<Self> {
-        let socket = Socket::new(domain, Type::STREAM, None)?;
-        socket.connect(to)?;
-        if domain != Domain::UNIX {
-            socket.set_tcp_nodelay(true)?;
-        }
-        let mut client = Self(BufReader::new(socket));
+    fn dial(to: &SockAddr) -> io::Result<Self> {
+        let mut client = Self(BufReader::new(connect(to)?));
         client.set_timeout(Duration::from_secs(10))?;
         Ok(client)
     }

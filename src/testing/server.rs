@@ -265,9 +265,7 @@ impl PrivateServer {
     ///
     /// Fails if the server is down, `SAVE` fails or the dump is invalid.
     pub fn check_dump(&self) -> io::Result<()> {
-        if let Reply::Error(e) = self.command(&["SAVE"])? {
-            return Err(io_error(e));
-        }
+        self.command(&["SAVE"])?;
         let name = self.command(&["CONFIG", "GET", "dbfilename"])?;
         let name = name.items().get(1).map(Reply::text).unwrap_or_default();
         let checked = Command::new(&self.binary)

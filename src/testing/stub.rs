@@ -245,13 +245,8 @@ impl StubState {
 
 fn command_args(command: Reply) -> Vec<Vec<u8>> {
     match command {
-        Reply::Array(args) => args
-            .into_iter()
-            .map(|w| match w {
-                Reply::Bulk(bytes) => bytes,
-                other => other.text().into_bytes(),
-            })
-            .collect(),
+        Reply::Array(args) => args.into_iter().flat_map(command_args).collect(),
+        Reply::Bulk(bytes) => vec![bytes],
         other => vec![other.text().into_bytes()],
     }
 }

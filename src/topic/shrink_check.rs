@@ -36,22 +36,17 @@ pub(crate) fn describe_unread(
         };
         Ok((last, read))
     });
-    match result {
-        Err(e) => format!("could not check the extra partitions for unread entries: {e}"),
-        Ok((last, None)) => match &unread_partitions(first, &last, &[])[..] {
-            [] => "the extra partitions have no entries".to_owned(),
-            unread_partitions => format!(
-                "there may be unread entries in {}",
-                PartitionList(unread_partitions)
-            ),
-        },
-        Ok((last, Some(read))) => match &unread_partitions(first, &last, &read)[..] {
-            [] => "the extra partitions have no unread entries".to_owned(),
-            unread_partitions => format!(
-                "at least one consumer has unread entries in {}",
-                PartitionList(unread_partitions)
-            ),
-        },
+    let (last, read) = match result {
+        Ok(found) => found,
+        Err(e) => return format!("could not check the extra partitions for unread entries: {e}"),
+    };
+    let unread = unread_partitions(first, &last, read.as_deref().unwrap_or_default());
+    let list = PartitionList(&unread);
+    match (read, unread.is_empty()) {
+        (None, true) => "the extra partitions have no entries".to_owned(),
+        (None, false) => format!("there may be unread entries in {list}"),
+        (Some(_), true) => "the extra partitions have no unread entries".to_owned(),
+        (Some(_), false) => format!("at least one consumer has unread entries in {list}"),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
         unprocessed,
     },
     commands,
-    error::{Error, ErrorKind, Result},
+    error::Result,
     runtime::log,
     wire::StreamId,
 };
@@ -148,7 +148,7 @@ impl DeleteConsumer {
     ///
     /// # Errors
     ///
-    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`] if the consumer is running
+    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the consumer is running
     /// or has [unprocessed](DeleteConsumerReport::unprocessed) messages, unless forced. Some state
     /// may already be deleted after other errors. Safe to retry.
     pub fn apply(&self) -> Result<DeleteConsumerReport> {
@@ -156,15 +156,10 @@ impl DeleteConsumer {
         operation.run("delete consumer", |client| {
             let streams = client.streams()?;
             let found = self.inspect(client, &streams)?;
-            if !self.operation.force && !found.alive.is_empty() {
-                let message = format!(
-                    "consumer has active members: {} ({operation}); stop them and retry after \
-                     their leases expire, or use `force`",
-                    found.alive.join(", ")
-                );
-                return Err(Error::new(ErrorKind::Argument, "delete consumer", message));
-            }
-            unprocessed::require_none(operation, &found.unprocessed)?;
+            let alive = found.alive.join(", ");
+            let in_use = (!found.alive.is_empty())
+                .then(|| format!("consumer has active members: {alive} ({operation})"));
+            unprocessed::check_deletable(operation, in_use, &found.unprocessed)?;
             for partition in &found.groups {
                 destroy_group(client, &streams[*partition as usize], consumer)?;
             }

@@ -154,20 +154,11 @@ impl DeadLetters {
             let e = REPLAY_DEAD_LETTER.with_acl_hint(e, &[&letters, &keys.payload(client.topic)]);
             e.with_key(&stream)
         })?;
-        let protocol_error = || {
-            let message = "unexpected script reply";
-            Error::new(ErrorKind::Protocol, "replay a dead letter", message)
-        };
-        let (first, rest) = reply.split_first().ok_or_else(protocol_error)?;
-        match first {
-            b'd' => Ok(ReplayResult::Replayed(
-                StreamId::parse(rest).ok_or_else(protocol_error)?,
-            )),
-            b'a' => Ok(ReplayResult::AlreadyReplayed(
-                ReplayRecord::parse(rest).ok_or_else(protocol_error)?,
-            )),
-            b'g' => Ok(ReplayResult::NotFound),
-            b'n' => {
+        let result = match reply.split_first() {
+            Some((b'd', id)) => StreamId::parse(id).map(ReplayResult::Replayed),
+            Some((b'a', record)) => ReplayRecord::parse(record).map(ReplayResult::AlreadyReplayed),
+            Some((b'g', _)) => Some(ReplayResult::NotFound),
+            Some((b'n', _)) => {
                 let message = match to {
                     ReplayTo::AllConsumers => "the partition has no stream under this key",
                     ReplayTo::ThisConsumer => {
@@ -175,10 +166,12 @@ impl DeadLetters {
                          `ReplayTo::AllConsumers` to replay to all consumers"
                     }
                 };
-                Err(Error::config(message).with_key(&*stream))
+                return Err(Error::config(message).with_key(&*stream));
             }
-            _ => Err(protocol_error()),
-        }
+            _ => None,
+        };
+        let message = "unexpected script reply";
+        result.ok_or_else(|| Error::new(ErrorKind::Protocol, "replay a dead letter", message))
     }
 }
 

@@ -98,25 +98,10 @@ impl PayloadFetch {
         (from, (self.len - from).min(CHUNK_BYTES))
     }
 
-    fn next_command(&self) -> Request<Vec<u8>> {
-        let (from, n) = self.next_chunk();
-        self.range(from, n)
-    }
-
     /// Builds a `GETRANGE`. The last chunk requests one extra byte to detect an oversized value.
     fn range(&self, from: usize, n: usize) -> Request<Vec<u8>> {
         let is_last = from + n == self.len;
         commands::getrange(&self.key, from, from + n - usize::from(!is_last))
-    }
-
-    fn append_reply(&mut self, reply: Result<Vec<u8>>) -> Result<()> {
-        let (_, n) = self.next_chunk();
-        let next_chunk = self.bytes_of(reply, n)?;
-        match (next_chunk, &mut self.fetched) {
-            (Some(next_chunk), Some(fetched)) => fetched.extend_from_slice(&next_chunk),
-            _ => self.fetched = None,
-        }
-        Ok(())
     }
 
     /// Returns the bytes of the reply if it has the expected length.
@@ -152,15 +137,20 @@ pub(super) fn fetch(
     while !left.is_empty() {
         let (mut cmds, mut bytes) = (Vec::new(), 0);
         for payload in &left {
-            bytes += payload.next_chunk().1;
+            let (from, n) = payload.next_chunk();
+            bytes += n;
             if bytes > CHUNK_BYTES && !cmds.is_empty() {
                 break;
             }
-            cmds.push(payload.next_command());
+            cmds.push(payload.range(from, n));
         }
         let replies = commands::run_each(c, cmds, timeout)?;
         for (payload, reply) in left.iter_mut().zip(replies) {
-            payload.append_reply(reply)?;
+            let chunk = payload.bytes_of(reply, payload.next_chunk().1)?;
+            match (chunk, &mut payload.fetched) {
+                (Some(chunk), Some(fetched)) => fetched.extend(chunk),
+                _ => payload.fetched = None,
+            }
         }
         left.retain(|payload| payload.is_unfetched());
     }

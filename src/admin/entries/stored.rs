@@ -114,12 +114,8 @@ impl StoredEntry {
         {
             return Err(DecodeError::Reference);
         }
-        let mut headers = 0;
-        for header in Headers::new(message.headers) {
-            header?;
-            headers += 1;
-        }
-        Ok((message, headers))
+        self.headers().check()?;
+        Ok((message, self.headers().iter().count()))
     }
 }
 
@@ -201,12 +197,8 @@ impl fmt::Display for HexPreview<'_> {
         write!(f, "\n{:<9} {}", "", hex::encode(shown))?;
         write!(f, "{more}\n{:<9} ", "")?;
         for byte in shown {
-            let c = if byte.is_ascii_graphic() || *byte == b' ' {
-                char::from(*byte)
-            } else {
-                '.'
-            };
-            write!(f, "{c}")?;
+            let is_printable = byte.is_ascii_graphic() || *byte == b' ';
+            write!(f, "{}", if is_printable { char::from(*byte) } else { '.' })?;
         }
         f.write_str(more)
     }

@@ -15,7 +15,7 @@ use crate::{
         unprocessed,
     },
     commands::{self, StreamInfo},
-    error::{Error, ErrorKind, Result},
+    error::Result,
     net::Connection,
     runtime::log,
     topic::PartitionList,
@@ -160,7 +160,7 @@ impl DeleteTopic {
     ///
     /// # Errors
     ///
-    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`] if the topic is in use or
+    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the topic is in use or
     /// has unprocessed messages, unless [forced](Self::force). Some keys may already be deleted
     /// after an error. Safe to retry.
     pub fn apply(&self) -> Result<u64> {
@@ -170,15 +170,9 @@ impl DeleteTopic {
     fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
         let (topic, layout) = (client.topic, client.layout()?);
         let found = self.inspect(client, &layout)?;
-        if !self.operation.force && !found.alive.is_empty() {
-            let alive = found.alive.join(", ");
-            let message = format!(
-                "topic {topic:?} is in use by {alive}; stop them and retry after their \
-                 leases expire, or use `force`"
-            );
-            return Err(Error::new(ErrorKind::Argument, OPERATION, message));
-        }
-        unprocessed::require_none(&self.operation, &found.unprocessed)?;
+        let alive = found.alive.join(", ");
+        let in_use = (!alive.is_empty()).then(|| format!("topic {topic:?} is in use by {alive}"));
+        unprocessed::check_deletable(&self.operation, in_use, &found.unprocessed)?;
         let n = self.delete_keys(client, &layout)?;
         log::warn!(
             "topic deleted on request (event=topic_deleted topic={topic} keys={n} entries={})",

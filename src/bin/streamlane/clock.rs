@@ -13,3 +13,8 @@ pub(crate) fn sleep(time: Duration) {
     let (_open, never) = bounded::<()>(0);
     let _ = never.recv_timeout(time);
 }
+
+/// Returns the rate of `n` events in `elapsed_ns` nanoseconds.
+pub(crate) fn per_second(n: u64, elapsed_ns: u64) -> u64 {
+    n * 1_000_000_000 / elapsed_ns.max(1)
+}

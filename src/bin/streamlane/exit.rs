@@ -1,6 +1,6 @@
 //! Command results and exit statuses.
 
-use std::{error, fmt, io, process::ExitCode};
+use std::{fmt, io, process::ExitCode};
 
 use streamlane::ErrorKind;
 
@@ -68,7 +68,7 @@ pub(crate) enum CliError {
     /// The user did not confirm a destructive action.
     Unconfirmed(String),
     NotFound(String),
-    Failed(Box<dyn error::Error>),
+    Failed(String),
     /// Stdout was closed, as with `| head`. Exits successfully.
     BrokenPipe,
 }
@@ -79,7 +79,7 @@ impl CliError {
     }
 
     pub(crate) fn failed(message: impl Into<String>) -> Self {
-        Self::Failed(message.into().into())
+        Self::Failed(message.into())
     }
 
     /// The command would discard unprocessed messages.
@@ -127,7 +127,7 @@ impl From<streamlane::Error> for CliError {
     fn from(e: streamlane::Error) -> Self {
         match e.kind() {
             ErrorKind::NotFound => Self::NotFound(with_flag_names(e)),
-            _ => Self::Failed(Box::new(e)),
+            _ => Self::Failed(e.to_string()),
         }
     }
 }
@@ -136,7 +136,7 @@ impl From<io::Error> for CliError {
     fn from(e: io::Error) -> Self {
         match e.kind() {
             io::ErrorKind::BrokenPipe => Self::BrokenPipe,
-            _ => Self::Failed(Box::new(e)),
+            _ => Self::Failed(e.to_string()),
         }
     }
 }

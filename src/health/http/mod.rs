@@ -46,7 +46,7 @@ pub(crate) trait Routes: Send + Sync {
 pub struct HttpServer {
     addr: SocketAddr,
     /// Closing this socket stops the thread.
-    stop: Option<UnixStream>,
+    stop: UnixStream,
     thread: Option<JoinHandle<()>>,
     process: Process,
 }
@@ -68,7 +68,7 @@ impl HttpServer {
         let thread = spawn("http", move || serving.run()).map_err(failed)?;
         Ok(Self {
             addr,
-            stop: Some(stop),
+            stop,
             thread: Some(thread),
             process: Process::default(),
         })
@@ -85,10 +85,8 @@ impl Drop for HttpServer {
         if self.process.is_forked() {
             return fork::leak(self.thread.take());
         }
-        if let Some(stop) = self.stop.take() {
-            // Closing is not enough while a forked child has a copy of the descriptor.
-            let _ = stop.shutdown(Shutdown::Both);
-        }
+        // Closing is not enough while a forked child has a copy of the descriptor.
+        let _ = self.stop.shutdown(Shutdown::Both);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join(); // the thread catches panics in routes
         }

@@ -48,6 +48,21 @@ pub(crate) struct GlobalArgs {
     pub(crate) verbose: bool,
 }
 
+/// Applies command-line options to a builder.
+pub(crate) trait BuilderExt: Sized {
+    /// Calls `set` if the option was given.
+    fn option<T>(self, value: Option<T>, set: impl FnMut(Self, T) -> Self) -> Self {
+        value.into_iter().fold(self, set)
+    }
+
+    /// Calls `set` if the flag was given.
+    fn flag(self, is_set: bool, set: impl FnOnce(Self) -> Self) -> Self {
+        if is_set { set(self) } else { self }
+    }
+}
+
+impl<B> BuilderExt for B {}
+
 impl GlobalArgs {
     /// Loads the settings. Flags override the environment, which overrides the file.
     pub(crate) fn settings(&self) -> Result<Settings> {

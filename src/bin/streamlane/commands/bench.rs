@@ -13,6 +13,7 @@ use streamlane::{
 
 use crate::{
     args::GlobalArgs,
+    clock::per_second,
     exit::{CliError, Exit, Result},
     output::{Output, format::with_commas, progress, table::Table},
     topic_keys,
@@ -152,13 +153,12 @@ impl Bench {
             next += count as u64;
             bar.inc(count as u64);
         }
-        let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
+        let elapsed_ns = now_ns() - started;
         elapsed.sort_unstable();
-        let at =
-            |percent: usize| elapsed[(elapsed.len() * percent / 100).min(elapsed.len() - 1)] / 1000;
+        let at = |percent: usize| elapsed[elapsed.len() * percent / 100] / 1000;
         Ok(BenchRates {
             messages: n,
-            per_s: rate(n, seconds),
+            per_s: per_second(n, elapsed_ns),
             p50_us: Some(at(50)),
             p99_us: Some(at(99)),
         })
@@ -176,7 +176,7 @@ fn drain(streams: &Streams, topic: &str, total: u64) -> Result<BenchRates> {
         bar.set_position(handled());
         handled() >= total
     });
-    let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
+    let elapsed_ns = now_ns() - started;
     if !finished {
         return Err(CliError::failed(format!(
             "only {} of {total} messages were handled within 5 minutes",
@@ -186,17 +186,8 @@ fn drain(streams: &Streams, topic: &str, total: u64) -> Result<BenchRates> {
     drop(consumer);
     Ok(BenchRates {
         messages: total,
-        per_s: rate(total, seconds),
+        per_s: per_second(total, elapsed_ns),
         p50_us: None,
         p99_us: None,
     })
-}
-
-#[expect(
-    clippy::cast_sign_loss,
-    clippy::cast_precision_loss,
-    reason = "the value is only displayed"
-)]
-fn rate(n: u64, seconds: f64) -> u64 {
-    (n as f64 / seconds.max(1e-9)) as u64
 }

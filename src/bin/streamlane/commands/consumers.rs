@@ -3,11 +3,11 @@
 use serde_json::json;
 use streamlane::admin::{
     Admin,
-    consumers::{ConsumerInfo, ConsumerKind, DeleteConsumerReport},
+    consumers::{ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport},
 };
 
 use crate::{
-    args::GlobalArgs,
+    args::{BuilderExt, GlobalArgs},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -141,15 +141,11 @@ fn to_json(c: &ConsumerInfo) -> serde_json::Value {
 
 impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let mut delete = admin
+        let delete = admin
             .delete_consumer(&self.topic, &self.consumer)
-            .timeout(global.timeout);
-        if self.dead_letters {
-            delete = delete.with_dead_letters();
-        }
-        if self.force {
-            delete = delete.force();
-        }
+            .timeout(global.timeout)
+            .flag(self.dead_letters, DeleteConsumer::with_dead_letters)
+            .flag(self.force, DeleteConsumer::force);
         let preview = delete.preview()?;
         let (topic, consumer) = (&self.topic, &self.consumer);
         if preview.is_empty() {

@@ -15,7 +15,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{GlobalArgs, time::parse_time},
+    args::{BuilderExt, GlobalArgs, time::parse_time},
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
@@ -55,13 +55,10 @@ struct ConsumerArgs {
 impl ConsumerArgs {
     /// Rejects unknown names, so that a typo does not look like an empty dead-letter stream.
     fn check(&self, admin: &Admin) -> Result<()> {
-        let Self { topic, consumer } = self;
-        let described = admin.describe(topic)?;
-        let described = described.ok_or_else(|| CliError::no_topic(topic))?;
-        if described.consumers.iter().any(|c| c.name == *consumer) {
+        if super::topics::consumer_names(admin, &self.topic)?.contains(&self.consumer) {
             return Ok(());
         }
-        Err(CliError::no_consumer(topic, consumer))
+        Err(CliError::no_consumer(&self.topic, &self.consumer))
     }
 
     fn query(&self, admin: &Admin, global: &GlobalArgs) -> DeadLetterQuery {
@@ -98,26 +95,14 @@ struct FilterArgs {
 }
 
 impl FilterArgs {
-    fn apply(&self, mut query: DeadLetterQuery) -> DeadLetterQuery {
-        if let Some(message_type) = &self.message_type {
-            query = query.message_type(message_type.as_bytes());
-        }
-        if let Some(reason) = self.reason {
-            query = query.reason(reason);
-        }
-        if let Some(partition) = self.partition {
-            query = query.partition(partition);
-        }
-        if let Some(since) = self.since {
-            query = query.since(since);
-        }
-        if let Some(until) = self.until {
-            query = query.until(until);
-        }
-        if self.unreplayed {
-            query = query.unreplayed();
-        }
+    fn apply(&self, query: DeadLetterQuery) -> DeadLetterQuery {
         query
+            .option(self.message_type.as_deref(), DeadLetterQuery::message_type)
+            .option(self.reason, DeadLetterQuery::reason)
+            .option(self.partition, DeadLetterQuery::partition)
+            .option(self.since, DeadLetterQuery::since)
+            .option(self.until, DeadLetterQuery::until)
+            .flag(self.unreplayed, DeadLetterQuery::unreplayed)
     }
 }
 
@@ -284,8 +269,7 @@ impl List {
             if count == 0 {
                 self.source.check(admin)?;
             }
-            out.object(&serde_json::json!({ "count": count }))?;
-            out.line(count)?;
+            out.show(&serde_json::json!({ "count": count }), count)?;
             return Ok(Exit::Success);
         }
         let (mut from, mut left) = (None, self.limit);
@@ -293,10 +277,14 @@ impl List {
         loop {
             let page = query.page(from, left.min(PAGE_LEN))?;
             left -= page.entries.len().min(left);
-            for letter in &page.entries {
-                out.object(&to_json(letter))?;
+            for mut letter in page.entries {
+                out.object(&to_json(&letter))?;
+                // Keep only the fields of the table, because bodies can be large.
+                letter
+                    .fields
+                    .retain(|(name, _)| name == b"t" || name == b"k");
+                found.push(letter);
             }
-            found.extend(page.entries.iter().map(row));
             from = page.next;
             if left == 0 || from.is_none() {
                 break;
@@ -459,33 +447,19 @@ fn report_not_found(id: StreamId) {
     print_err(format_args!("dead letter {id} not found"));
 }
 
-fn table(rows: &[[String; 9]]) -> Table<'_, [String; 9]> {
-    Table::new(rows)
-        .right("partition", |row| &row[0])
-        .left("id", |row| &row[1])
-        .left("last failure", |row| &row[2])
-        .left("reason", |row| &row[3])
-        .right("deliveries", |row| &row[4])
-        .left("type", |row| &row[5])
-        .left("key", |row| &row[6])
-        .left("error", |row| &row[7])
-        .left("replayed", |row| &row[8])
-}
-
-/// Extracts the cells, so that a long list does not keep every body in memory.
-fn row(letter: &DeadLetter) -> [String; 9] {
-    let text = |bytes: Option<&[u8]>| bytes.map_or(String::new(), |b| truncate(&escape(b), 24));
-    [
-        letter.partition.to_string(),
-        letter.id.to_string(),
-        format_time(letter.last_failure),
-        letter.reason.map_or("?", DeadLetterReason::as_str).into(),
-        letter.deliveries.to_string(),
-        text(letter.message_type()),
-        text(letter.key()),
-        truncate(&escape(&letter.error), 60),
-        letter.replayed.map_or(String::new(), |r| r.id.to_string()),
-    ]
+fn table(letters: &[DeadLetter]) -> Table<'_, DeadLetter> {
+    let text = |bytes: Option<&[u8]>| truncate(&escape(bytes.unwrap_or_default()), 24);
+    let replayed = |l: &DeadLetter| l.replayed.map_or(String::new(), |r| r.id.to_string());
+    Table::new(letters)
+        .right("partition", |l| l.partition)
+        .left("id", |l| l.id)
+        .left("last failure", |l| format_time(l.last_failure))
+        .left("reason", |l| l.reason.map_or("?", DeadLetterReason::as_str))
+        .right("deliveries", |l| l.deliveries)
+        .left("type", |l| text(l.message_type()))
+        .left("key", |l| text(l.key()))
+        .left("error", |l| truncate(&escape(&l.error), 60))
+        .left("replayed", replayed)
 }
 
 fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {

@@ -72,14 +72,8 @@ impl Cli {
     }
 
     pub(crate) fn run(&self) -> Result {
-        let mut out = Output::new(self.global.json);
-        let exit = self.dispatch(&self.global, &mut out)?;
-        out.flush()?;
-        Ok(exit)
-    }
-
-    fn dispatch(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        match &self.command {
+        let (global, out) = (&self.global, &mut Output::new(self.global.json));
+        let exit = match &self.command {
             Command::Demo(demo) => demo.run(out),
             Command::Doctor(doctor) => doctor.run(global, out),
             Command::Bench(bench) => bench.run(global, out),
@@ -96,6 +90,8 @@ impl Cli {
             Command::Reset(reset) => reset.run(global, out),
             Command::DeadLetters(letters) => letters.run(global, out),
             Command::Completions(completions) => completions.run(Self::command(), out),
-        }
+        }?;
+        out.flush()?;
+        Ok(exit)
     }
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde_json::json;
 use streamlane::{
-    admin::groups::{PendingMessage, PendingOrder},
+    admin::groups::{PendingMessage, PendingMessages, PendingOrder},
     health::PartitionStatus,
 };
 
 use crate::{
-    args::{GlobalArgs, time::parse_duration},
+    args::{BuilderExt, GlobalArgs, time::parse_duration},
     exit::{Exit, Result},
     output::{Output, format::format_duration, json, stderr::print_err, table::Table},
 };
@@ -77,18 +77,12 @@ impl Pending {
             ));
             return Ok(Exit::CheckFailed);
         };
-        let mut pending = admin
+        let pending = admin
             .pending(&self.topic, &self.consumer)
-            .timeout(global.timeout);
-        if let Some(partition) = self.partition {
-            pending = pending.partition(partition);
-        }
-        if let Some(member) = &self.member {
-            pending = pending.member(member);
-        }
-        if let Some(idle) = self.min_idle {
-            pending = pending.min_idle(idle);
-        }
+            .timeout(global.timeout)
+            .option(self.partition, PendingMessages::partition)
+            .option(self.member.as_deref(), PendingMessages::member)
+            .option(self.min_idle, PendingMessages::min_idle);
         let order = match self.by {
             SortBy::Id => PendingOrder::Id,
             SortBy::Idle => PendingOrder::Idle,

@@ -9,7 +9,7 @@ use serde_json::json;
 use streamlane::{Publisher, producer::Record};
 
 use crate::{
-    args::{GlobalArgs, parse_header, time::parse_duration},
+    args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -135,20 +135,14 @@ impl Publish {
     }
 
     fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
-        let mut message = Record::new(&*self.message_type, body);
-        if !key.is_empty() {
-            message = message.key(key);
-        }
+        let mut message = Record::new(&*self.message_type, body)
+            .flag(!key.is_empty(), |m| m.key(key))
+            .option(self.correlation_id.as_ref(), Record::correlation_id)
+            .option(self.partition, Record::partition);
         for (name, value) in &self.headers {
             message = message.header(name, value);
         }
-        if let Some(id) = &self.correlation_id {
-            message = message.correlation_id(id);
-        }
-        match self.partition {
-            Some(partition) => message.partition(partition),
-            None => message,
-        }
+        message
     }
 
     fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
@@ -197,18 +191,10 @@ impl Publish {
 
 /// Reads the next batch of lines without their line endings. Empty at end of input.
 fn read_lines(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
-    let mut lines = Vec::new();
-    while lines.len() < BATCH_LINES {
-        let mut line = Vec::new();
-        if input.read_until(b'\n', &mut line)? == 0 {
-            break;
-        }
-        for end in [b'\n', b'\r'] {
-            if line.last() == Some(&end) {
-                line.pop();
-            }
-        }
-        lines.push(line);
+    let lines = input.split(b'\n').take(BATCH_LINES);
+    let mut lines = lines.collect::<io::Result<Vec<_>>>()?;
+    for line in &mut lines {
+        line.pop_if(|last| *last == b'\r');
     }
     Ok(lines)
 }

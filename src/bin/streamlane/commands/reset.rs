@@ -4,13 +4,15 @@ use serde_json::{Value, json};
 use streamlane::{
     admin::{
         Admin,
-        reset::{PartitionPreview, PendingPolicy, ResetDirection, ResetPreview},
+        reset::{
+            PartitionPreview, PendingPolicy, Reset as ResetBuilder, ResetDirection, ResetPreview,
+        },
     },
     config::StartFrom,
 };
 
 use crate::{
-    args::{GlobalArgs, time::PositionArg},
+    args::{BuilderExt, GlobalArgs, time::PositionArg},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -154,29 +156,22 @@ impl Reset {
         )))
     }
 
-    fn build(&self, admin: &Admin, global: &GlobalArgs) -> streamlane::admin::reset::Reset {
-        let mut reset = admin
+    fn build(&self, admin: &Admin, global: &GlobalArgs) -> ResetBuilder {
+        let pending = self.pending.map(|policy| match policy {
+            PendingArg::Keep => PendingPolicy::Keep,
+            PendingArg::Drop => PendingPolicy::Drop,
+        });
+        admin
             .reset(&self.topic, &self.consumer, self.to.into())
             .timeout(global.timeout)
             .when_missing(match self.when_missing {
                 WhenMissing::Beginning => StartFrom::Beginning,
                 WhenMissing::Now => StartFrom::Now,
-            });
-        if let Some(partition) = self.partition {
-            reset = reset.partition(partition);
-        }
-        if self.force {
-            reset = reset.force();
-        }
-        if self.create {
-            reset = reset.create();
-        }
-        match self.pending {
-            Some(PendingArg::Keep) => reset = reset.pending(PendingPolicy::Keep),
-            Some(PendingArg::Drop) => reset = reset.pending(PendingPolicy::Drop),
-            None => {}
-        }
-        reset
+            })
+            .option(self.partition, ResetBuilder::partition)
+            .flag(self.force, ResetBuilder::force)
+            .flag(self.create, ResetBuilder::create)
+            .option(pending, ResetBuilder::pending)
     }
 }
 

@@ -3,10 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use streamlane::admin::{
-    Admin,
-    consumers::{ConsumerProgress, PartitionProgress, ProgressState},
-};
+use streamlane::admin::consumers::{ConsumerProgress, PartitionProgress, ProgressState};
 
 use super::topics;
 use crate::{
@@ -97,7 +94,7 @@ impl Status {
         for topic in topics {
             let consumers = match &self.consumer {
                 Some(consumer) => vec![consumer.clone()],
-                None => consumers(&admin, &topic)?,
+                None => topics::consumer_names(&admin, &topic)?,
             };
             if consumers.is_empty() {
                 out.line(format_args!("{}: no consumers", escape(&topic)))?;
@@ -114,12 +111,6 @@ impl Status {
         }
         Ok(Exit::success_if(healthy))
     }
-}
-
-fn consumers(admin: &Admin, topic: &str) -> Result<Vec<String>> {
-    let described = admin.describe(topic)?;
-    let found = described.ok_or_else(|| CliError::no_topic(topic))?;
-    Ok(found.consumers.into_iter().map(|c| c.name).collect())
 }
 
 pub(super) fn is_healthy(progress: &ConsumerProgress) -> bool {

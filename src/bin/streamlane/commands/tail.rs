@@ -94,7 +94,15 @@ impl Tail {
             left = usize::MAX;
         }
         if self.from.is_some() && !self.follow {
-            self.read_to_end(&admin, &mut reader, &mut left, out)?;
+            let ends = admin.tail(&self.topic, ResetTo::End)?;
+            while left > 0 {
+                let mut entries = reader.next(Duration::ZERO)?;
+                entries.retain(|e| Some(e.id) <= ends.position(e.partition));
+                if entries.is_empty() {
+                    break;
+                }
+                self.show(&admin, entries, &mut left, out)?;
+            }
         }
         while self.follow && left > 0 {
             let entries = self.with_retry(|| reader.next(WAIT))?;
@@ -131,26 +139,6 @@ impl Tail {
         recent.truncate(wanted);
         recent.reverse();
         self.show(admin, recent, &mut usize::MAX.clone(), out)
-    }
-
-    /// Prints entries up to the current end of the topic.
-    fn read_to_end(
-        &self,
-        admin: &Admin,
-        reader: &mut TailReader,
-        left: &mut usize,
-        out: &mut Output,
-    ) -> Result<()> {
-        let ends = admin.tail(&self.topic, ResetTo::End)?;
-        while *left > 0 {
-            let mut entries = reader.next(Duration::ZERO)?;
-            entries.retain(|e| Some(e.id) <= ends.position(e.partition));
-            if entries.is_empty() {
-                break;
-            }
-            self.show(admin, entries, left, out)?;
-        }
-        Ok(())
     }
 
     /// Prints up to `left` matching entries, fetching their payloads page by page.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde_json::json;
-use streamlane::admin::trim::{PartitionTrim, TrimTo};
+use streamlane::admin::trim::{PartitionTrim, TrimTo, TrimTopic};
 
 use crate::{
-    args::{GlobalArgs, time::parse_duration},
+    args::{BuilderExt, GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -62,16 +62,12 @@ impl Trim {
             (None, n) => TrimTo::Length(n.unwrap_or(u64::MAX)),
         };
         let job = Job::new()?;
-        let mut trim = job
+        let trim = job
             .attach(&global.admin()?)
             .trim(&self.topic, to)
-            .timeout(global.timeout);
-        if let Some(partition) = self.partition {
-            trim = trim.partition(partition);
-        }
-        if self.force {
-            trim = trim.force();
-        }
+            .timeout(global.timeout)
+            .option(self.partition, TrimTopic::partition)
+            .flag(self.force, TrimTopic::force);
         let preview = progress::with_spinner("counting", || trim.preview())?;
         for p in &preview {
             out.line(escape(p.to_string()))?;

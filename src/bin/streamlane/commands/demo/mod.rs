@@ -22,7 +22,7 @@ use streamlane::{
 
 use self::{
     handler::{Log, RecordingHandler},
-    publish::Publishers,
+    publish::{PublishWorker, run_phase},
     report::{DemoReport, PhaseReport, PositionCheck},
     verify::{InjectedFault, verify},
     workload::{PARTITIONS, Phase, Workload},
@@ -119,18 +119,20 @@ impl Demo {
         };
         let server = server::describe(streams, self.url.is_none())?;
         let published = progress::bar("published", self.messages.into());
-        let mut report = DemoReport::new(server, topic.to_owned(), workload);
-        let (consumer, logs) = consume(streams, topic, workload)?;
-        let mut publishers = Publishers::new(&streams.publisher(topic)?, workload);
 
-        let single = publishers.run(workload, Phase::Single, &published)?;
-        let batches = publishers.run(workload, Phase::Batches, &published)?;
+        let (consumer, logs) = consume(streams, topic, workload)?;
+        let publisher = streams.publisher(topic)?;
+        let worker = |number| PublishWorker::new(number, &publisher, workload);
+        let mut workers: Vec<_> = (0..workload::PUBLISHERS).map(worker).collect();
+
+        let single = run_phase(&mut workers, Phase::Single, &published)?;
+        let batches = run_phase(&mut workers, Phase::Batches, &published)?;
         // Continue after an error: verification reports any missing messages.
         if let Err(e) = consumer.drain(DRAIN_TIMEOUT) {
             print_err(format_args!("error: {e}"));
         }
         drop(consumer);
-        for error in publishers.sent.iter().filter_map(|s| s.error.as_ref()) {
+        for error in workers.iter().filter_map(|s| s.error.as_ref()) {
             print_err(format_args!("error: {error}"));
         }
 
@@ -138,24 +140,32 @@ impl Demo {
         if let Some(fault) = self.break_it {
             fault.apply(&mut logs);
         }
-        for (phase, timing) in [(Phase::Single, single), (Phase::Batches, batches)] {
-            report
-                .phases
-                .extend(PhaseReport::of(workload, phase, timing, &logs));
-        }
+        let phases = [(Phase::Single, single), (Phase::Batches, batches)]
+            .map(|(phase, timing)| PhaseReport::of(workload, phase, timing, &logs));
         let stored = server::positions(streams, &format!("re:p:{{{topic}}}:{CONSUMER}"));
         let stored = stored.unwrap_or_else(|e| {
             print_err(format_args!("error: failed to read stored positions: {e}"));
             vec![None; PARTITIONS as usize]
         });
-        report.positions = (logs.iter().zip(stored).enumerate())
+        let positions: Vec<_> = (logs.iter().zip(stored).enumerate())
             .map(|(p, (log, stored))| PositionCheck::of(p, log, stored))
             .collect();
-        let sent: Vec<_> = publishers.sent.iter().map(|s| &s.ids[..]).collect();
-        report.verdict = verify(&sent, &logs);
-        report.ok = report.verdict.is_clean() && report.positions.iter().all(|p| p.matches);
-        report.seconds = Duration::from_nanos(now_ns() - started_ns).as_secs_f64();
-        Ok(report)
+        let sent: Vec<_> = workers.iter().map(|s| &s.ids[..]).collect();
+        let verdict = verify(&sent, &logs);
+        Ok(DemoReport {
+            ok: verdict.is_clean() && positions.iter().all(|p| p.matches),
+            server,
+            topic: topic.to_owned(),
+            messages,
+            body_bytes: workload::BODY_BYTES,
+            keys: workload::KEYS,
+            publishers: workload::PUBLISHERS,
+            lanes: PARTITIONS,
+            phases: phases.into_iter().flatten().collect(),
+            positions,
+            verdict,
+            seconds: Duration::from_nanos(now_ns() - started_ns).as_secs_f64(),
+        })
     }
 }
 

@@ -18,16 +18,6 @@ use super::workload::{
 
 const MESSAGE_TYPE: &str = "Demo";
 
-/// The results of one publisher across all phases.
-#[derive(Debug)]
-pub(crate) struct Sent {
-    /// The ID of each message, by index. [`StreamId::MIN`] marks a failed publish, which may still
-    /// have been stored.
-    pub(crate) ids: Vec<StreamId>,
-    /// The first error, after which the publisher stops.
-    pub(crate) error: Option<Error>,
-}
-
 #[derive(Debug)]
 pub(crate) struct Timing {
     pub(crate) started_ns: u64,
@@ -37,93 +27,68 @@ pub(crate) struct Timing {
     pub(crate) calls: Vec<u64>,
 }
 
-#[derive(Debug)]
-pub(crate) struct Publishers {
-    keys: Vec<String>,
-    dedicated: Vec<DedicatedPublisher>,
-    pub(crate) sent: Vec<Sent>,
+/// Runs a phase with one thread per worker.
+pub(super) fn run_phase(
+    workers: &mut [PublishWorker],
+    phase: Phase,
+    bar: &ProgressBar,
+) -> io::Result<Timing> {
+    bar.set_message(phase.name());
+    let (before, started_ns) = (bar.position(), now_ns());
+    let calls = thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for worker in workers {
+            let thread = thread::Builder::new().name(format!("publisher{}", worker.number));
+            threads.push(thread.spawn_scoped(scope, || worker.publish(phase, bar))?);
+        }
+        let calls: Result<Vec<_>, _> = threads.into_iter().map(ScopedJoinHandle::join).collect();
+        calls.map_err(|_| io::Error::other("a publishing thread panicked"))
+    })?;
+    Ok(Timing {
+        started_ns,
+        ended_ns: now_ns(),
+        published: bar.position() - before,
+        calls: calls.concat(),
+    })
 }
 
-impl Publishers {
-    pub(super) fn new(publisher: &Publisher, workload: Workload) -> Self {
-        let capacity = workload.messages.div_ceil(PUBLISHERS);
-        let sent = |_| Sent {
-            ids: Vec::with_capacity(capacity),
-            error: None,
-        };
+/// Publishes one thread's share of the workload.
+pub(super) struct PublishWorker {
+    number: usize,
+    workload: Workload,
+    publisher: DedicatedPublisher,
+    keys: Vec<String>,
+    /// The ID of each message, or `0-0` if publishing it failed.
+    pub(super) ids: Vec<StreamId>,
+    /// The first error, after which the worker stops.
+    pub(super) error: Option<Error>,
+}
+
+impl PublishWorker {
+    pub(super) fn new(number: usize, publisher: &Publisher, workload: Workload) -> Self {
         Self {
+            number,
+            workload,
+            publisher: publisher.dedicated(),
             keys: (0..KEYS).map(key_text).collect(),
-            dedicated: (0..PUBLISHERS).map(|_| publisher.dedicated()).collect(),
-            sent: (0..PUBLISHERS).map(sent).collect(),
+            ids: Vec::with_capacity(workload.messages.div_ceil(PUBLISHERS)),
+            error: None,
         }
     }
 
-    /// Runs one phase with a thread per publisher, counting messages in `published`.
-    pub(super) fn run(
-        &mut self,
-        workload: Workload,
-        phase: Phase,
-        published: &ProgressBar,
-    ) -> io::Result<Timing> {
-        let keys = &self.keys[..];
-        published.set_message(phase.name());
-        let before = published.position();
-        let started_ns = now_ns();
-        let calls = thread::scope(|scope| {
-            let threads: Vec<_> = (self.dedicated.iter_mut().zip(&mut self.sent).enumerate())
-                .map(|(number, (publisher, sent))| {
-                    let mut worker = PublishWorker {
-                        number,
-                        publisher,
-                        sent,
-                        keys,
-                        calls: Vec::new(),
-                        published,
-                    };
-                    thread::Builder::new()
-                        .name(format!("publisher{number}"))
-                        .spawn_scoped(scope, move || {
-                            worker.publish(workload, phase);
-                            worker.calls
-                        })
-                })
-                .collect::<io::Result<_>>()?;
-            let calls = threads.into_iter().map(ScopedJoinHandle::join);
-            calls
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|_| io::Error::other("a publishing thread panicked"))
-        })?;
-        Ok(Timing {
-            started_ns,
-            ended_ns: now_ns(),
-            published: published.position() - before,
-            calls: calls.concat(),
-        })
-    }
-}
-
-struct PublishWorker<'a> {
-    number: usize,
-    publisher: &'a mut DedicatedPublisher,
-    sent: &'a mut Sent,
-    keys: &'a [String],
-    calls: Vec<u64>,
-    published: &'a ProgressBar,
-}
-
-impl PublishWorker<'_> {
-    fn publish(&mut self, workload: Workload, phase: Phase) {
-        let part = workload.part(self.number, phase);
+    /// Returns the duration of each successful call in nanoseconds.
+    fn publish(&mut self, phase: Phase, bar: &ProgressBar) -> Vec<u64> {
+        let part = self.workload.part(self.number, phase);
         let size = match phase {
             Phase::Single => 1,
             Phase::Batches => BATCH,
         };
-        self.calls.reserve_exact(part.len().div_ceil(size));
+        let mut calls = Vec::with_capacity(part.len().div_ceil(size));
         let mut bodies = vec![[b'.'; BODY_BYTES]; size];
         let mut results = Vec::with_capacity(size);
         for from in part.clone().step_by(size) {
-            if self.sent.error.is_some() {
-                return;
+            if self.error.is_some() {
+                break;
             }
             let names = (from..part.end.min(from + size)).map(|i| MessageTag::of(self.number, i));
             let stamp = now_ns();
@@ -142,23 +107,15 @@ impl PublishWorker<'_> {
                 self.publisher.publish_batch_into(&records, &mut results);
             }
             let elapsed = now_ns() - stamp;
-            self.record(results.drain(..));
-            if self.sent.error.is_none() {
-                self.calls.push(elapsed);
+            bar.inc(results.iter().flatten().count() as u64);
+            for result in results.drain(..) {
+                self.ids.push(*result.as_ref().unwrap_or(&StreamId::MIN));
+                self.error = self.error.take().or(result.err());
+            }
+            if self.error.is_none() {
+                calls.push(elapsed);
             }
         }
-    }
-
-    fn record(&mut self, results: impl Iterator<Item = Result<StreamId>>) {
-        let mut published = 0;
-        for result in results {
-            published += u64::from(result.is_ok());
-            let id = result.unwrap_or_else(|e| {
-                self.sent.error.get_or_insert(e);
-                StreamId::MIN
-            });
-            self.sent.ids.push(id);
-        }
-        self.published.inc(published);
+        calls
     }
 }

@@ -7,7 +7,7 @@ use super::{
     handler::{HandlerCall, Log},
     publish::Timing,
     verify::Verification,
-    workload::{BODY_BYTES, KEYS, MessageTag, PARTITIONS, PUBLISHERS, Phase, Workload},
+    workload::{MessageTag, Phase, Workload},
 };
 
 #[derive(Debug, Serialize)]
@@ -77,26 +77,6 @@ impl PositionCheck {
     }
 }
 
-impl DemoReport {
-    /// Creates a report with empty results.
-    pub(super) fn new(server: String, topic: String, workload: Workload) -> Self {
-        Self {
-            ok: false,
-            server,
-            topic,
-            messages: workload.messages,
-            body_bytes: BODY_BYTES,
-            keys: KEYS,
-            publishers: PUBLISHERS,
-            lanes: PARTITIONS,
-            phases: Vec::new(),
-            positions: Vec::new(),
-            verdict: Verification::default(),
-            seconds: 0.0,
-        }
-    }
-}
-
 impl PhaseReport {
     /// Returns `None` if the phase had no messages.
     pub(super) fn of(
@@ -115,7 +95,7 @@ impl PhaseReport {
         let last_ns = last_ns.unwrap_or(timing.ended_ns);
         let wait = |h: &&HandlerCall| h.at_ns.saturating_sub(h.sent_ns);
         let rate =
-            |n: u64, until_ns: u64| n * 1_000_000_000 / (until_ns - timing.started_ns).max(1);
+            |n: u64, until_ns: u64| crate::clock::per_second(n, until_ns - timing.started_ns);
         Some(Self {
             phase,
             messages: timing.published,

@@ -7,7 +7,6 @@ use std::{
 
 use super::{
     report::{DemoReport, Quantiles},
-    verify::Verification,
     workload::{BATCH, Phase},
 };
 use crate::output::format::with_commas;
@@ -74,26 +73,18 @@ fn write_stored(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
 }
 
 fn write_verification(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
-    let Verification {
-        lost,
-        duplicated,
-        reordered,
-        unexpected,
-        unpublished,
-        ..
-    } = report.verdict;
-    let [published, handled] =
-        [report.verdict.published, report.verdict.handled].map(|n| with_commas(n as u64));
+    let v = &report.verdict;
+    let [published, handled] = [v.published, v.handled].map(|n| with_commas(n as u64));
     writeln!(
         f,
         "\npublished {published}, handled {handled}, compared id by id:"
     )?;
-    write!(
+    writeln!(
         f,
-        "lost {lost}, duplicated {duplicated}, reordered {reordered}, "
+        "lost {}, duplicated {}, reordered {}, unexpected {}, unpublished {}",
+        v.lost, v.duplicated, v.reordered, v.unexpected, v.unpublished
     )?;
-    writeln!(f, "unexpected {unexpected}, unpublished {unpublished}")?;
-    for example in &report.verdict.examples {
+    for example in &v.examples {
         writeln!(f, "  {example}")?;
     }
     let verdict = if report.ok {

@@ -35,14 +35,7 @@ pub(crate) struct Verification {
 impl Verification {
     /// Whether every message was published, and handled exactly once, in order per key.
     pub(super) fn is_clean(&self) -> bool {
-        let faults = [
-            self.lost,
-            self.duplicated,
-            self.reordered,
-            self.unexpected,
-            self.unpublished,
-        ];
-        faults == [0; 5]
+        self.lost + self.duplicated + self.reordered + self.unexpected + self.unpublished == 0
     }
 }
 
@@ -56,18 +49,13 @@ pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
         handled: logs.iter().map(Vec::len).sum(),
         ..Verification::default()
     };
-    let Verification {
-        duplicated,
-        reordered,
-        unexpected,
-        lost,
-        examples,
-        ..
-    } = &mut verdict;
+
     let mut report = |count: &mut usize, kind: &str, id: StreamId, MessageTag { key, seq }| {
         *count += 1;
         if *count <= MAX_EXAMPLES {
-            examples.push(format!("{kind}: key {key}, message {seq}, id {id}"));
+            verdict
+                .examples
+                .push(format!("{kind}: key {key}, message {seq}, id {id}"));
         }
     };
     for (partition, log) in logs.iter().enumerate() {
@@ -75,13 +63,13 @@ pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
             let (publisher, index) = h.tag.origin();
             let id = sent.get(publisher).and_then(|ids| ids.get(index));
             if id.is_none_or(|id| *id != h.id && *id != StreamId::MIN) {
-                report(unexpected, "unexpected", h.id, h.tag);
+                report(&mut verdict.unexpected, "unexpected", h.id, h.tag);
             } else if std::mem::replace(&mut seen[publisher][index], true) {
-                report(duplicated, "duplicated", h.id, h.tag);
+                report(&mut verdict.duplicated, "duplicated", h.id, h.tag);
             } else {
                 let latest = &mut latest[h.tag.key as usize];
                 if latest.is_some_and(|(p, seq)| p != partition || seq > h.tag.seq) {
-                    report(reordered, "reordered", h.id, h.tag);
+                    report(&mut verdict.reordered, "reordered", h.id, h.tag);
                 } else {
                     *latest = Some((partition, h.tag.seq));
                 }
@@ -91,7 +79,12 @@ pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
     for (publisher, (ids, seen)) in sent.iter().zip(&seen).enumerate() {
         for (index, (id, seen)) in ids.iter().zip(seen).enumerate() {
             if !seen && *id != StreamId::MIN {
-                report(lost, "lost", *id, MessageTag::of(publisher, index));
+                report(
+                    &mut verdict.lost,
+                    "lost",
+                    *id,
+                    MessageTag::of(publisher, index),
+                );
             }
         }
     }

@@ -23,16 +23,10 @@ const SKEW_ERROR_MS: u64 = 30_000;
 
 type Version = (u32, u32, u32);
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Family {
-    Redis,
-    Valkey,
-}
-
 pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![version(facts), role(facts)];
     all.extend(persistence(facts));
-    all.extend(memory(facts));
+    all.extend([memory(facts), eviction(facts)]);
     all.extend(connections(facts));
     all.extend(permissions(facts.user.as_deref(), &facts.permissions));
     all.push(clock(facts.clock));
@@ -54,11 +48,9 @@ fn parse(text: &str) -> Option<Version> {
 }
 
 fn version(facts: &ServerFacts) -> Finding {
-    let valkey = facts
-        .info("valkey_version")
-        .map(|text| (Family::Valkey, "Valkey", text));
-    let redis = || Some((Family::Redis, "Redis", facts.info("redis_version")?));
-    let Some((family, name, text)) = valkey.or_else(redis) else {
+    let valkey = facts.info("valkey_version").map(|text| ("Valkey", text));
+    let redis = || Some(("Redis", facts.info("redis_version")?));
+    let Some((name, text)) = valkey.or_else(redis) else {
         let reason = "INFO is not permitted";
         return CheckStatus::Unknown
             .finding("version", reason)
@@ -67,13 +59,13 @@ fn version(facts: &ServerFacts) -> Finding {
     let Some(version) = parse(text) else {
         return CheckStatus::Unknown.finding("version", format!("{name} {text}"));
     };
-    if family == Family::Redis && version < (7, 0, 0) {
+    if valkey.is_none() && version < (7, 0, 0) {
         let message = format!("{name} {text} is too old");
         return CheckStatus::Error
             .finding("version", message)
             .with_fix("upgrade to Redis 7.0 or later, or to Valkey");
     }
-    if family == Family::Redis
+    if valkey.is_none()
         && let Some(bug) = KnownServerBug::for_version(text)
     {
         let message = format!("{name} {text}: {}; {}", bug.description, bug.workaround);
@@ -153,43 +145,36 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
     found
 }
 
-fn memory(facts: &ServerFacts) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let limit = facts.config("maxmemory").and_then(|m| m.parse().ok());
-    let limit: Option<u64> = limit.or_else(|| facts.number("maxmemory"));
-    let used = facts.number("used_memory");
-    let mb = |bytes: u64| bytes / (1 << 20);
-    found.push(match (used, limit) {
-        (Some(used), Some(limit)) if limit > 0 && used >= limit / 10 * 9 => {
-            let message = format!(
-                "{} MB of {} MB are in use: publishing fails when memory is full",
-                mb(used),
-                mb(limit)
-            );
-            CheckStatus::Error
-                .finding("memory", message)
-                .with_fix("raise maxmemory, or lower MaxLen of topics")
-        }
-        (Some(used), Some(limit)) if limit > 0 => CheckStatus::Ok.finding(
-            "memory",
-            format!("{} MB of {} MB are in use", mb(used), mb(limit)),
-        ),
-        (Some(used), Some(_)) => {
-            let message = format!(
-                "{} MB are in use and maxmemory is not set: the OOM killer may stop the \
-                 server",
-                mb(used)
-            );
-            CheckStatus::Warn
-                .finding("memory", message)
-                .with_fix("set maxmemory below the machine's available memory")
-        }
-        _ => CheckStatus::Unknown.finding("memory", "the server does not report its memory usage"),
-    });
+fn memory(facts: &ServerFacts) -> Finding {
+    let limit = facts.number("maxmemory");
+    let (Some(used), Some(limit)) = (facts.number("used_memory"), limit) else {
+        return CheckStatus::Unknown
+            .finding("memory", "the server does not report its memory usage");
+    };
+    let (used_mb, limit_mb) = (used >> 20, limit >> 20);
+    if limit == 0 {
+        let message = format!(
+            "{used_mb} MB are in use and maxmemory is not set: the OOM killer may stop the server"
+        );
+        return CheckStatus::Warn
+            .finding("memory", message)
+            .with_fix("set maxmemory below the machine's available memory");
+    }
+    let usage = format!("{used_mb} MB of {limit_mb} MB are in use");
+    if used < limit / 10 * 9 {
+        return CheckStatus::Ok.finding("memory", usage);
+    }
+    let message = format!("{usage}: publishing fails when memory is full");
+    CheckStatus::Error
+        .finding("memory", message)
+        .with_fix("raise maxmemory, or lower MaxLen of topics")
+}
+
+fn eviction(facts: &ServerFacts) -> Finding {
     let policy = facts
         .config("maxmemory-policy")
         .or_else(|| facts.info("maxmemory_policy"));
-    found.push(match policy {
+    match policy {
         None => CheckStatus::Unknown
             .finding("eviction", "the server does not report its eviction policy"),
         Some("noeviction") => {
@@ -207,7 +192,7 @@ fn memory(facts: &ServerFacts) -> Vec<Finding> {
                 "{policy}: under memory pressure the server evicts {victims} ({evicted} keys so \
                  far)"
             );
-            let limited = limit.is_none_or(|limit| limit > 0);
+            let limited = facts.number("maxmemory") != Some(0);
             let status = if limited || evicted > 0 {
                 CheckStatus::Error
             } else {
@@ -217,14 +202,12 @@ fn memory(facts: &ServerFacts) -> Vec<Finding> {
                 .finding("eviction", message)
                 .with_fix("maxmemory-policy noeviction")
         }
-    });
-    found
+    }
 }
 
 fn connections(facts: &ServerFacts) -> Vec<Finding> {
     let mut found = Vec::new();
-    let max = facts.config("maxclients").and_then(|n| n.parse().ok());
-    let max: Option<u64> = max.or_else(|| facts.number("maxclients"));
+    let max = facts.number("maxclients");
     if let (Some(now), Some(max)) = (facts.number("connected_clients"), max) {
         let message = format!("{now} of {max} connections are in use");
         found.push(if now * 10 >= max * 8 {

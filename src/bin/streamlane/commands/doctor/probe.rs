@@ -77,20 +77,25 @@ impl ServerFacts {
         let user = user.as_ref().and_then(Reply::text);
         let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
         let user = scope.user.map(str::to_owned).or(user);
+        let (key, block_ms) = (acl::probe_key(scope.prefix, "s"), WAIT.as_millis() as u64);
+        let read = Command::new("XREAD").arg("BLOCK").arg(block_ms);
+        let read = read.arg("STREAMS").key(key).arg("0-0");
+        let ping = Command::new("PING");
         Ok(Self {
             info: info_fields(&String::from_utf8_lossy(info)),
             config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
             permissions: acl::check(session, scope, user.as_deref())?,
             user,
             clock: clock(session, timeout)?,
-            ping: ping(session, timeout)?,
-            wait: wait(session, scope)?,
+            ping: measure(session, &ping, PINGS, Duration::ZERO, timeout)?,
+            wait: measure(session, &read, WAITS, WAIT, timeout)?,
             topics: topics(session, scope)?,
         })
     }
 
+    /// Returns a numeric setting, or else the `INFO` field with that name.
     pub(super) fn number(&self, field: &str) -> Option<u64> {
-        self.info.get(field)?.parse().ok()
+        self.config(field).or(self.info(field))?.parse().ok()
     }
 
     pub(super) fn info(&self, field: &str) -> Option<&str> {
@@ -122,10 +127,8 @@ fn clock(session: &mut Session, timeout: Duration) -> Result<Option<ClockSkew>> 
             return Ok(None);
         };
         let after = now();
-        let [seconds, micros] = reply.items() else {
-            return Ok(None);
-        };
-        let [Some(seconds), Some(micros)] = [seconds.int(), micros.int()] else {
+        let int = |i: usize| reply.items().get(i)?.int();
+        let (Some(seconds), Some(micros)) = (int(0), int(1)) else {
             return Ok(None);
         };
         let server = seconds * 1000 + micros / 1000;
@@ -150,42 +153,28 @@ fn compare(before: SystemTime, after: SystemTime, server_ms: i64) -> ClockSkew {
     }
 }
 
-fn ping(session: &mut Session, timeout: Duration) -> Result<Option<Latency>> {
-    let mut elapsed = Vec::with_capacity(PINGS);
-    for _ in 0..PINGS {
+/// Runs a command `n` times and measures by how much it exceeds its blocking time.
+fn measure(
+    session: &mut Session,
+    command: &Command,
+    n: usize,
+    block: Duration,
+    timeout: Duration,
+) -> Result<Option<Latency>> {
+    let mut late = Vec::with_capacity(n);
+    for _ in 0..n {
         let started = now_ns();
-        if try_call(session, &Command::new("PING"), timeout)?.is_none() {
+        if try_call(session, command, timeout + block)?.is_none() {
             return Ok(None);
         }
-        elapsed.push(Duration::from_nanos(now_ns() - started));
-    }
-    Ok(latency(elapsed))
-}
-
-fn wait(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Option<Latency>> {
-    let key = acl::probe_key(scope.prefix, "s");
-    let read = Command::new("XREAD")
-        .arg("BLOCK")
-        .arg(WAIT.as_millis() as u64);
-    let read = read.arg("STREAMS").key(key).arg("0-0");
-    let mut late = Vec::with_capacity(WAITS);
-    for _ in 0..WAITS {
-        let started = now_ns();
-        if try_call(session, &read, scope.timeout + WAIT)?.is_none() {
-            return Ok(None);
-        }
-        late.push(Duration::from_nanos(now_ns() - started).saturating_sub(WAIT));
+        late.push(Duration::from_nanos(now_ns() - started).saturating_sub(block));
     }
     Ok(latency(late))
 }
 
 fn latency(mut elapsed: Vec<Duration>) -> Option<Latency> {
     elapsed.sort();
-    let at = |percent: usize| {
-        elapsed
-            .get((elapsed.len() * percent / 100).min(elapsed.len().checked_sub(1)?))
-            .copied()
-    };
+    let at = |percent: usize| elapsed.get(elapsed.len() * percent / 100).copied();
     Some(Latency {
         p50: at(50)?,
         p99: at(99)?,

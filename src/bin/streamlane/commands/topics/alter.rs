@@ -12,7 +12,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{GlobalArgs, time::parse_duration},
+    args::{BuilderExt, GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -124,24 +124,19 @@ impl Alter {
     }
 
     fn build(&self, admin: &Admin) -> AlterTopic {
-        let mut alter = admin.alter(&self.topic);
-        if let Some(n) = self.max_len {
-            alter = alter.max_len(n);
-        }
-        if let Some(mode) = self.trim {
-            alter = alter.trim(match mode {
-                TrimMode::Approx => Trim::Approx,
-                TrimMode::Exact => Trim::Exact,
-                TrimMode::None => Trim::None,
-            });
-        }
-        if let Some(AgeLimit(age)) = self.retention {
-            alter = alter.retention(age);
-        }
-        if let Some(fraction) = self.clamp_release_threshold {
-            alter = alter.clamp_release_threshold(fraction);
-        }
-        if self.force { alter.force() } else { alter }
+        let trim = self.trim.map(|mode| match mode {
+            TrimMode::Approx => Trim::Approx,
+            TrimMode::Exact => Trim::Exact,
+            TrimMode::None => Trim::None,
+        });
+        let threshold = self.clamp_release_threshold;
+        admin
+            .alter(&self.topic)
+            .option(self.max_len, AlterTopic::max_len)
+            .option(trim, AlterTopic::trim)
+            .option(self.retention.map(|age| age.0), AlterTopic::retention)
+            .option(threshold, AlterTopic::clamp_release_threshold)
+            .flag(self.force, AlterTopic::force)
     }
 }
 

@@ -4,13 +4,16 @@ mod alter;
 
 use serde_json::json;
 use streamlane::{
-    admin::{Admin, topics::TopicDescription},
+    admin::{
+        Admin,
+        topics::{DeleteTopic, TopicDescription},
+    },
     config::TopicSettings,
 };
 
 use self::alter::Alter;
 use crate::{
-    args::GlobalArgs,
+    args::{BuilderExt, GlobalArgs},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -182,6 +185,12 @@ fn print_names(topics: &[String], out: &mut Output) -> Result {
     Ok(Exit::Success)
 }
 
+pub(super) fn consumer_names(admin: &Admin, topic: &str) -> Result<Vec<String>> {
+    let described = admin.describe(topic)?;
+    let found = described.ok_or_else(|| CliError::no_topic(topic))?;
+    Ok(found.consumers.into_iter().map(|c| c.name).collect())
+}
+
 impl Describe {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let Some(topic) = admin.describe(&self.topic)? else {
@@ -196,13 +205,9 @@ impl Describe {
 
 impl Create {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let mut settings = TopicSettings::default();
-        if let Some(n) = self.partitions {
-            settings = settings.partitions(n);
-        }
-        if let Some(n) = self.max_len {
-            settings = settings.max_len(n);
-        }
+        let settings = TopicSettings::default()
+            .option(self.partitions, TopicSettings::partitions)
+            .option(self.max_len, TopicSettings::max_len);
         let created = admin.create(&self.topic, settings)?;
         out.object(&json!({ "topic": self.topic, "created": created }))?;
         out.line(if created {
@@ -228,13 +233,10 @@ impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
         let delete = job.attach(admin).delete(&self.topic);
-        let mut delete = delete.timeout(global.timeout);
-        if self.dead_letters {
-            delete = delete.dead_letters();
-        }
-        if self.force {
-            delete = delete.force();
-        }
+        let delete = delete
+            .timeout(global.timeout)
+            .flag(self.dead_letters, DeleteTopic::dead_letters)
+            .flag(self.force, DeleteTopic::force);
         let preview = progress::with_spinner("scanning keys", || delete.preview())?;
         if preview.partitions == 0 && preview.keys() == 0 {
             print_err(format_args!("topic {:?} does not exist", self.topic));
