@@ -93,7 +93,7 @@ fn checks_memory_usage_and_eviction_policy() {
         (&high, &limit, Error),
         (&high, "0", Warn),
     ] {
-        let found = memory(&facts(&[("used_memory", used)], &[("maxmemory", limit)]));
+        let found = run_checks(&facts(&[("used_memory", used)], &[("maxmemory", limit)]));
         assert_eq!(status(&found, "memory"), expected, "{used} of {limit}");
     }
     for (policy, limit, evicted, expected) in [
@@ -104,14 +104,14 @@ fn checks_memory_usage_and_eviction_policy() {
         ("allkeys-lru", "0", "3", Error),
     ] {
         let config = [("maxmemory-policy", policy), ("maxmemory", limit)];
-        let found = memory(&facts(&[("evicted_keys", evicted)], &config));
+        let found = run_checks(&facts(&[("evicted_keys", evicted)], &config));
         assert_eq!(
             status(&found, "eviction"),
             expected,
             "{policy} {limit} {evicted}"
         );
     }
-    let silent = memory(&ServerFacts::default());
+    let silent = run_checks(&ServerFacts::default());
     assert_eq!(
         (status(&silent, "memory"), status(&silent, "eviction")),
         (Unknown, Unknown)
