@@ -7,7 +7,7 @@ use crate::{
     commands,
     consumer::is_streamlane_member,
     error::Result,
-    wire::{LeaseHolder, PRESENCE},
+    wire::{LeaseHolder, PRESENCE, PROCESS},
 };
 
 /// Members of larger groups are not listed, because `XINFO CONSUMERS` would block the server.
@@ -23,7 +23,7 @@ pub(super) struct Leases {
     pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// The instances that have a heartbeat.
     pub(super) members: Vec<LeaseHolder>,
-    /// Whether any field of the ownership hash is unexpired.
+    /// Whether any lease or heartbeat is unexpired.
     pub(super) exist: bool,
 }
 
@@ -44,7 +44,7 @@ impl Leases {
             {
                 continue;
             }
-            leases.exist = true;
+            leases.exist |= !field.starts_with(PROCESS.as_bytes());
             let (field, holder) = (String::from_utf8_lossy(&field), LeaseHolder::read(&value));
             if field.starts_with(PRESENCE) {
                 leases.members.push(holder);

@@ -128,7 +128,7 @@ impl Ownership {
     }
 
     /// The partitions leased to a process that is no longer a member, ascending. They are not read until the leases
-    /// expire. This happens after a crash and a restart under the same pod name.
+    /// expire. This happens if an instance stops while a handler is still running.
     pub fn orphaned(&self) -> Vec<u32> {
         let is_gone =
             |owner: &Member| self.mode == Instances::Lease && owner.is_gone(&self.members);

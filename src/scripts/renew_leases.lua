@@ -22,7 +22,8 @@
 --   10 partitions to acquire and keep regardless of the plan
 --   11 excluded partitions
 --   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
---   13 deadline, see prelude/deadline.lua
+--   13 process field (see assignment/leased/local_members.rs), or empty
+--   14 deadline, see prelude/deadline.lua
 -- Reply: {'superseded', token} if a newer process holds the presence field. Otherwise:
 --    1 held partitions
 --    2 partitions to release
@@ -38,6 +39,7 @@ local function parse_set(text)
   for p in string.gmatch(text, '%d+') do set[tonumber(p)] = true end
   return set
 end
+local function is_native(value) return string.find(value, '#%x%x%x%x%x%x%x%x$') end
 local valid, adopted, excluded = parse_set(ARGV[9]), parse_set(ARGV[10]), ARGV[11]
 if not has_field_ttl then
   for _, name in ipairs(redis.call('ZRANGEBYSCORE', expiries_key, '-inf', now)) do
@@ -69,6 +71,22 @@ end
 if has_field_ttl then redis.call('DEL', expiries_key) end
 if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
 extend(presence)
+if ARGV[13] ~= '' then
+  redis.call('HSETNX', owners_key, ARGV[13], token)
+  extend(ARGV[13])
+end
+-- Free the leases of an earlier process with this instance ID, which fences its commits. A foreign
+-- member keeps its leases, because its commits are not fenced.
+if phase == 'first' then
+  local instance = string.sub(presence, 3) .. '|'
+  for p = 0, partitions - 1 do
+    local owner = redis.call('HGET', owners_key, p)
+    if owner and owner ~= token and string.sub(owner, 1, #instance) == instance and is_native(owner) then
+      redis.call('HDEL', owners_key, p)
+      redis.call('ZREM', expiries_key, p)
+    end
+  end
+end
 -- Restore leases that were deleted while valid. Such a renewal neither acquires nor releases,
 -- because other members' leases may have been deleted too.
 local restored = {}
@@ -108,7 +126,7 @@ for i = 1, #all, 2 do
   if string.sub(name, 1, 2) == 'i:' and not by_token[value] then
     local member = {id = string.sub(name, 3), value = value, load = 0, movable = {}, max = partitions, excluded = {}}
     members[#members + 1], by_token[value] = member, member
-    member.is_native = string.find(value, '#%x%x%x%x%x%x%x%x$')
+    member.is_native = is_native(value)
     has_foreign = has_foreign or not member.is_native
   end
 end

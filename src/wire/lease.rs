@@ -68,8 +68,11 @@ pub(crate) fn presence_of(instance: InstanceId) -> String {
     format!("{PRESENCE}{instance}")
 }
 
-/// Prefix of heartbeat fields. The other fields are partition numbers.
+/// Prefix of heartbeat fields.
 pub(crate) const PRESENCE: &str = "i:";
+
+/// Prefix of the fields that identify a member's operating system process.
+pub(crate) const PROCESS: &str = "process:";
 
 #[cfg(test)]
 mod tests {

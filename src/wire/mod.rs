@@ -38,7 +38,7 @@ pub(crate) use self::{
         DEFAULT_PREFIX, Keys, check_consumer, check_scope, check_topic, escape_glob, hash_tag,
         position_owner, slot_of,
     },
-    lease::{LeaseHolder, PRESENCE},
+    lease::{LeaseHolder, PRESENCE, PROCESS},
     partitioner::{RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
     payload::{MAX_REFERENCE_BYTES, PayloadRef},
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},

@@ -105,11 +105,13 @@ pub fn fill(server: &PrivateServer, topic: &str, bodies: &[&str]) {
     }
 }
 
+/// Returns the names of the leases and heartbeats.
 pub fn lease_fields(server: &PrivateServer, topic: &str) -> Vec<String> {
     let all = server
         .command(&["HKEYS", &format!("re:o:{{{topic}}}:c")])
         .unwrap();
-    all.items().iter().map(testing::Reply::text).collect()
+    let names = all.items().iter().map(testing::Reply::text);
+    names.filter(|name| !name.starts_with("process:")).collect()
 }
 
 /// A member with a slow handler that records the start time of each call.

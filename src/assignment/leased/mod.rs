@@ -4,10 +4,12 @@
 //! - `renewer`: renews and releases leases. `renewal_reply` parses the reply.
 //! - `rebalance`: turns a renewal into lane starts and stops.
 //! - `faults`: gives up partitions that this instance cannot read.
+//! - `local_members`: detects members on this host whose process has exited.
 //! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
 
 mod faults;
 mod lease;
+mod local_members;
 mod rebalance;
 mod renewal_reply;
 mod renewer;

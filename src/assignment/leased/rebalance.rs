@@ -17,6 +17,8 @@ pub(super) struct RenewalView {
     /// The members with a heartbeat.
     pub(super) members: BTreeSet<LeaseHolder>,
     pub(super) owners: BTreeMap<u32, LeaseHolder>,
+    /// The names and values of the process fields.
+    pub(super) processes: Vec<(String, LeaseHolder)>,
     /// Our leases that had been deleted and were restored.
     pub(super) restored: BTreeSet<u32>,
     /// Whether our heartbeat had been deleted.

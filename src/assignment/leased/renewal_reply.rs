@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 
 use super::rebalance::RenewalView;
-use crate::{assignment::ownership::OwnerEntries, wire::LeaseHolder};
+use crate::{
+    assignment::ownership::OwnerEntries,
+    wire::{LeaseHolder, PROCESS},
+};
 
 /// The result of a renewal.
 #[derive(Debug)]
@@ -22,8 +25,18 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
     }
     let (held, surplus, restored, times, fields): (String, String, String, String, Value) =
         redis::from_redis_value(reply).ok()?;
-    let OwnerEntries { owners, members } =
-        OwnerEntries::parse(redis::from_redis_value(fields).ok()?);
+    let fields: Vec<(Vec<u8>, Vec<u8>)> = redis::from_redis_value(fields).ok()?;
+    let processes = fields
+        .iter()
+        .filter(|(name, _)| name.starts_with(PROCESS.as_bytes()))
+        .map(|(name, token)| {
+            (
+                String::from_utf8_lossy(name).into(),
+                LeaseHolder::read(token),
+            )
+        })
+        .collect();
+    let OwnerEntries { owners, members } = OwnerEntries::parse(fields);
     let mut times = times.split(' ');
     let next_expiry_ms: f64 = times.next()?.parse().ok()?;
     Some(Renewal::Renewed(RenewalView {
@@ -31,6 +44,7 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
         surplus: parse_partitions(&surplus)?,
         members,
         owners,
+        processes,
         restored: parse_partitions(restored.trim_start_matches('p'))?,
         presence_gone: restored.starts_with('p'),
         // Also None if the expiry is too large to represent.

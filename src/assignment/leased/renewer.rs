@@ -13,6 +13,7 @@ use redis::{ToRedisArgs, Value};
 use super::{
     faults::FaultTracker,
     lease::Lease,
+    local_members::LocalMembers,
     rebalance::{LeaseTiming, Rebalancer, RenewalView},
     renewal_reply::{Renewal, parse_renewal},
     takeover_delay::TakeoverDelay,
@@ -58,6 +59,7 @@ struct Renewer<'a> {
     lanes: &'a dyn RebalanceListener,
     rebalancer: Rebalancer,
     takeover_delay: TakeoverDelay,
+    local_members: LocalMembers,
     connection: LazyConnection,
     server: ServerClock,
     /// No renewal has succeeded yet.
@@ -92,6 +94,7 @@ pub(crate) fn run(
         lanes,
         rebalancer: Rebalancer::default(),
         takeover_delay: TakeoverDelay::default(),
+        local_members: LocalMembers::new(lease.token()),
         connection: LazyConnection::default(),
         server: ServerClock::default(),
         first: true,
@@ -113,7 +116,12 @@ impl Strategy for Renewer<'_> {
     fn renew(&mut self) -> Result<Duration> {
         self.connect()?;
         self.release()?;
-        let (sent, renewal) = self.send_renewal()?;
+        self.release_exited()?;
+        let (mut sent, mut renewal) = self.send_renewal()?;
+        // The first reply lists the previous process. Take over before the consumer reports its start.
+        if self.first && self.release_exited()? {
+            (sent, renewal) = self.send_renewal()?;
+        }
         // If the fence expired during the request, the lanes have already abandoned their
         // partitions.
         self.check_expiry();
@@ -236,7 +244,8 @@ impl Renewer<'_> {
             }
         }
         // Start no lanes during shutdown. The final release covers these partitions.
-        for p in actions.assigned {
+        // If the previous reply was not applied, a partition can be both assigned and revoked.
+        for &p in actions.assigned.difference(&actions.revoked) {
             if !self.mailbox.is_closing() && !lanes.on_assigned(p) {
                 self.on_start_failed(p);
             }
@@ -370,8 +379,8 @@ impl Renewer<'_> {
         self.config.renew
     }
 
-    /// Polls the size of the ownership hash. A change, including a newly failing poll, returns
-    /// `true`.
+    /// Polls the size of the ownership hash and the local members. A change, including a newly
+    /// failing poll, returns `true`.
     fn has_changed(&mut self) -> bool {
         self.next_poll = clock::now() + self.timing().poll_interval();
         if self.connection.current().is_none() {
@@ -379,6 +388,7 @@ impl Renewer<'_> {
         }
         let length = self.query(&commands::hlen(&self.config.owners_key));
         std::mem::replace(&mut self.length, length) != length
+            || self.local_members.find_exited().is_some()
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.
@@ -456,6 +466,27 @@ impl Renewer<'_> {
         Ok(())
     }
 
+    /// Releases the leases of local members whose process has exited. Returns `true` if there were any.
+    fn release_exited(&mut self) -> Result<bool> {
+        let mut found = false;
+        while let Some(member) = self.local_members.find_exited() {
+            let (token, partitions) = (member.token, Vec::from_iter(0..self.lanes.partitions()));
+            let args = (token.as_str(), partitions, token.presence(), member.field);
+            if self.call(&RELEASE_LEASES, args, "release leases")? != Value::Int(0) {
+                log::info!(
+                    "released the leases of a process that has exited (event=dead_process_released {} \
+                     owner={} pid={})",
+                    self.config,
+                    Member::from(&token),
+                    member.pid
+                );
+            }
+            self.local_members.mark_released(token);
+            found = true;
+        }
+        Ok(found)
+    }
+
     /// Releases the leases of lanes that exit late, for up to one TTL.
     fn release_late(&mut self, mut stuck: BTreeSet<u32>) {
         let until = clock::now() + self.config.ttl;
@@ -475,7 +506,8 @@ impl Renewer<'_> {
     /// Deletes the leases that this instance still owns.
     fn delete_leases(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
         let token = self.lease.token();
-        let presence = presence.then(|| token.presence());
+        let presence =
+            presence.then(|| (token.presence(), self.local_members.own_field().to_owned()));
         let args = (token.as_str(), partitions, presence);
         self.call(&RELEASE_LEASES, args, "release leases").map(drop)
     }
@@ -539,14 +571,19 @@ impl Renewer<'_> {
             space_separated(&excluded),
             space_separated(&deferred),
         );
+        let args = (args, self.local_members.own_field().to_owned());
         let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
         let renewal = parse_renewal(reply).ok_or_else(|| {
             let description = "unexpected script reply";
             config.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
         })?;
-        if let Renewal::Renewed(RenewalView { now_ms: ms, .. }) = renewal {
-            self.server = ServerClock { ms, requested_ms };
+        if let Renewal::Renewed(view) = &renewal {
+            self.server = ServerClock {
+                ms: view.now_ms,
+                requested_ms,
+            };
+            self.local_members.update(&view.processes);
         }
         Ok((sent, renewal))
     }

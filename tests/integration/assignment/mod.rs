@@ -1,5 +1,6 @@
 //! Tests of the `assignment` module.
 
+mod fast_restart;
 mod lease_faults;
 mod lease_lifecycle;
 mod lease_release;

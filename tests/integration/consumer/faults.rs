@@ -298,7 +298,8 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported() {
         let lease = case.redis(&format!("HGET {hash} 0")).text();
         drop(crashed);
         let (instance, _) = lease.rsplit_once('#').unwrap();
-        case.redis(&format!("HSET {hash} 0 {instance}#0a1b2c3d"));
+        // A RedisEvents process cannot be fenced, so its successor must wait.
+        case.redis(&format!("HSET {hash} 0 {instance}"));
         case.fill(0, 3);
 
         let consumer = case.start();

@@ -75,6 +75,7 @@ fn script_after_deadline_has_no_effect() {
         "",
         "",
         "",
+        "",
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in [

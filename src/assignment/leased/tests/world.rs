@@ -291,6 +291,7 @@ impl World {
             numbers(&adopted),
             numbers(&self.members[i].profile.excluded),
             String::new(),
+            String::new(),
         ];
         let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
@@ -312,6 +313,9 @@ impl World {
         let Renewal::Renewed(view) = renewal else {
             panic!("{renewal:?} without a newer process");
         };
+        if state == "first" {
+            self.fence_earlier_processes(&LeaseHolder::read(me.as_bytes()));
+        }
         let before = view.held.intersection(&self.owned_by(me)).count();
         let expected = self.expect(i, state == "again", may_acquire, &valid, &adopted);
         assert_eq!(view.restored, expected.restored);
@@ -341,6 +345,17 @@ impl World {
         );
         assert_eq!(m.rebalancer.held(), &view.held);
         self.assert_one_holder();
+    }
+
+    /// Deletes the leases of other processes with the same instance ID.
+    fn fence_earlier_processes(&mut self, me: &LeaseHolder) {
+        for p in 0..N {
+            let owner = LeaseHolder::read(self.owner(p).unwrap_or_default().as_bytes());
+            if owner != *me && owner.instance() == me.instance() && !owner.is_foreign() {
+                self.fields.remove(&p.to_string());
+                self.tampered.insert(p);
+            }
+        }
     }
 
     /// Applies a successful renewal to the model and returns the expected reply.

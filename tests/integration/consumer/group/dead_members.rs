@@ -1,4 +1,4 @@
-//! Reclaiming the pending entries of killed members.
+//! Reclaiming the pending entries of killed or frozen members.
 
 use std::{
     sync::{
@@ -17,7 +17,7 @@ use super::child::ChildConfig;
 use crate::support::{queue::*, *};
 
 #[test]
-fn entry_of_killed_member_is_claimed_after_idle_time() {
+fn entry_of_frozen_member_is_claimed_after_idle_time() {
     let server = server();
     let topic = "killed-idle";
     let (idle, interval) = (ms(1000), ms(100));
@@ -37,7 +37,7 @@ fn entry_of_killed_member_is_claimed_after_idle_time() {
     let _sibling = recording(builder, &seen).start().unwrap();
     thread::sleep(ms(1500));
     assert_eq!(seen.len(), 0);
-    victim.kill();
+    victim.freeze();
     let begun = Instant::now();
     seen.wait_for(1);
     let took = begun.elapsed();
@@ -103,7 +103,7 @@ fn reclaim_completes_although_reclaimers_are_killed() {
 
 /// Uses default settings except for the heartbeat TTL.
 #[test]
-fn entries_of_killed_member_go_to_running_or_new_member() {
+fn entries_of_frozen_member_go_to_running_or_new_member() {
     // A lane's first read fetches 16 entries.
     const PARTITIONS: u32 = 7;
     const ALL: u32 = 16 * PARTITIONS;
@@ -139,7 +139,7 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
             thread::sleep(ms(300));
             assert_eq!(seen.len(), 0);
         }
-        victim.kill();
+        victim.freeze();
         let begun = Instant::now();
         let _later = (!sibling).then(start);
         seen.wait_for(ALL as usize);
