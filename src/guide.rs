@@ -2,7 +2,7 @@
 //!
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling).
 //! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
-//!   [RedisEvents interoperability](interoperability).
+//!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [operations], [performance],
 //!   [guarantees and limits](guarantees).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
@@ -50,6 +50,7 @@ pages! {
     publishing: "publishing.md",
     work_queues: "work-queues.md",
     outbox: "outbox.md",
+    existing_streams: "existing-streams.md",
     configuration: "configuration.md",
     retention: "retention.md",
     deployment: "deployment.md",

@@ -26,7 +26,7 @@ use crate::{
         read_positions, registered,
     },
     wire::{
-        Keys, StreamId,
+        ExistingStreams, FieldMap, Keys, StreamId, slot_of,
         topic::{TopicRecord, field},
     },
 };
@@ -48,6 +48,8 @@ pub(super) struct StoredLayout {
     pub(super) created: Option<SystemTime>,
     pub(super) partitioner: Option<String>,
     pub(super) max_len: Option<u64>,
+    /// Set if the partitions are existing streams.
+    pub(super) field_map: Option<FieldMap>,
 }
 
 /// A connection to a topic's server, with the time limit of the current call.
@@ -136,11 +138,36 @@ impl<'a> TopicClient<'a> {
         let (keys, topic, deadline) = (self.keys, self.topic, self.deadline());
         let fields = TopicRecord::FIELDS
             .iter()
-            .chain(&[field::CREATED, field::MAX_LEN]);
+            .chain(&[field::CREATED, field::MAX_LEN])
+            .chain(&ExistingStreams::FIELDS);
         let values = self.run(&commands::hmget(keys.topic_meta(topic), fields))?;
         let get = |i: usize| values[i].as_deref();
         let text = |i| str::from_utf8(get(i)?).ok();
         let record = TopicRecord::parse([get(0), get(1), get(2)]);
+        let created = text(3).and_then(|t| parse_timestamp(t).ok());
+        let max_len = text(4).and_then(|n| n.parse().ok());
+        let existing = match record.partitions {
+            Some(_) => ExistingStreams::parse([get(5), get(6)]),
+            None => self.context.settings.topic(topic).existing_streams(),
+        };
+        if let Some(ExistingStreams {
+            keys: streams,
+            fields,
+        }) = existing
+        {
+            return Ok(StoredLayout {
+                partitions: streams.len() as u32,
+                co_located: streams
+                    .iter()
+                    .all(|key| slot_of(key.as_bytes()) == keys.slot(topic)),
+                streams,
+                has_metadata: record.partitions.is_some(),
+                created,
+                partitioner: None,
+                max_len,
+                field_map: Some(fields),
+            });
+        }
         let co_located = self.is_co_located()?;
         let stream = |p| keys.stream(topic, p, co_located);
         let partitions = if let Some(n) = record.partitions {
@@ -155,9 +182,10 @@ impl<'a> TopicClient<'a> {
             streams: (0..partitions).map(stream).collect(),
             has_metadata: record.partitions.is_some(),
             co_located,
-            created: text(3).and_then(|t| parse_timestamp(t).ok()),
+            created,
             partitioner: record.partitioner.map(String::from),
-            max_len: text(4).and_then(|n| n.parse().ok()),
+            max_len,
+            field_map: None,
         })
     }
 
@@ -176,9 +204,14 @@ impl<'a> TopicClient<'a> {
 
     /// Returns the key of each partition. Fails if the topic does not exist.
     pub(super) fn streams(&mut self) -> Result<Vec<String>> {
+        Ok(self.require_layout()?.streams)
+    }
+
+    /// Like [`layout`](Self::layout), but fails if the topic does not exist.
+    pub(super) fn require_layout(&mut self) -> Result<StoredLayout> {
         let layout = self.layout()?;
         self.select(layout.partitions, None)?;
-        Ok(layout.streams)
+        Ok(layout)
     }
 
     /// Selects one or all of `count` partitions. Fails if the topic or partition does not exist.

@@ -28,7 +28,7 @@ pub mod topics;
 pub mod trim;
 mod unprocessed;
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use self::context::AdminContext;
 pub use self::session::Session;
@@ -57,7 +57,8 @@ impl Admin {
         Self {
             context: Arc::new(AdminContext {
                 target: Arc::clone(&client.target),
-                keys: client.keys.clone(),
+                // Admin calls use the recorded streams, which may differ from the configured ones.
+                keys: client.keys.clone().with_existing(BTreeMap::new()),
                 settings: client.settings.clone(),
                 client_name: client_name(&["streams-admin", &client.pod]),
                 trims: Arc::clone(&client.counters.trims),

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::codec::{Flag, Fraction, Integer, Opt, SettingCodec, StringCodec, choice, seconds};
+use super::codec::{
+    Flag, Fraction, Integer, Opt, SettingCodec, StringCodec, StringList, choice, seconds,
+};
+use crate::wire::{ExistingStreams, FieldMap};
 
 /// A day, in seconds.
 const DAY: u64 = 24 * 60 * 60;
@@ -59,12 +62,43 @@ section! {
         /// TTL of externally stored bodies. A message whose body has expired cannot be handled, so
         /// this must exceed the longest consumer lag or replay.
         payload_ttl: Duration = Duration::from_hours(7 * 24), "PayloadTtlSeconds", seconds(1, 3650 * DAY);
+        /// The keys of existing streams to consume, one per partition. `KeyPrefix` is not added. Keys
+        /// can be appended later, but not removed or reordered. Such a topic has no publishers, and
+        /// is trimmed only on request.
+        stream_keys: Vec<String> = Vec::new(), "StreamKeys", StringList,
+            set(keys: impl IntoIterator<Item = impl Into<String>>)
+                keys.into_iter().map(Into::into).collect();
+        /// With `StreamKeys`, the field that holds the body. An entry without it is malformed.
+        /// Unset: bodies are empty, and handlers read the raw fields.
+        body_field: Option<String> = None, "BodyField", Opt(StringCodec),
+            set(name: impl Into<String>) Some(name.into());
+        /// With `StreamKeys`, the field that holds the message key. Unset: keys are empty.
+        key_field: Option<String> = None, "KeyField", Opt(StringCodec),
+            set(name: impl Into<String>) Some(name.into());
+        /// With `StreamKeys`, the field that holds the message type. Unset: types are empty.
+        type_field: Option<String> = None, "TypeField", Opt(StringCodec),
+            set(name: impl Into<String>) Some(name.into());
     }
 }
 
 impl TopicSettings {
     pub(crate) const DEFAULT_MAX_LEN: u64 = 10_000;
     pub(crate) const DEFAULT_RELEASE_THRESHOLD: f64 = 0.8;
+
+    pub(crate) fn has_existing_streams(&self) -> bool {
+        !self.stream_keys.is_empty()
+    }
+
+    pub(crate) fn existing_streams(&self) -> Option<ExistingStreams> {
+        self.has_existing_streams().then(|| ExistingStreams {
+            keys: self.stream_keys.clone(),
+            fields: FieldMap::new(
+                self.body_field.as_deref(),
+                self.key_field.as_deref(),
+                self.type_field.as_deref(),
+            ),
+        })
+    }
 
     /// Returns the size of the largest body that is stored inline.
     pub(crate) fn max_inline(&self) -> usize {

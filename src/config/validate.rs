@@ -1,6 +1,6 @@
 //! Validates combinations of settings. Each key's codec checks its own range.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     consumer::{ConsumerSettings, Delivery, Instances, OnError, Persist, ReadMode, StartFrom},
@@ -10,7 +10,7 @@ use super::{
     section::Section,
     topic::{TopicSettings, Trim},
 };
-use crate::error::Result;
+use crate::{error::Result, wire::Keys};
 
 /// Settings that apply only where partitions are leased.
 const LEASE_KEYS: [&str; 4] = [
@@ -118,6 +118,11 @@ fn check_topic(
         let text = "while ClaimCheck is false; remove it or set ClaimCheck to true";
         v.no_effect(&keys, "ClaimCheck", text);
     }
+    if topic.has_existing_streams() {
+        return check_existing_streams(s, name, topic, &mut v);
+    }
+    let text = "without StreamKeys; remove it or list the streams to read";
+    v.no_effect(&["BodyField", "KeyField", "TypeField"], "StreamKeys", text);
     check_retention(topic, &mut v);
     if topic.trim != Trim::None {
         return;
@@ -137,6 +142,49 @@ fn check_topic(
     }
     let text = "while Trim is None; remove one of the two";
     v.no_effect(&["MaxLen"], "Trim", text);
+}
+
+fn check_existing_streams(
+    s: &Settings,
+    name: &str,
+    topic: &TopicSettings,
+    v: &mut Validator<'_, TopicSettings>,
+) {
+    let keys = [
+        "Partitions",
+        "CoLocatePartitions",
+        "Partitioner",
+        "StateMetadata",
+        "ClaimCheck",
+    ];
+    v.no_effect(&keys, "StreamKeys", "with StreamKeys; remove it");
+    let keys = [
+        "MaxLen",
+        "Trim",
+        "RetentionSeconds",
+        "ClampReleaseThreshold",
+    ];
+    let text = "with StreamKeys; remove it, and set limits with `streamlane topics alter`";
+    v.no_effect(&keys, "StreamKeys", text);
+    let (own, mut seen) = (
+        Keys::with_prefix(&s.key_prefix).unwrap_or_default(),
+        BTreeSet::new(),
+    );
+    for key in &topic.stream_keys {
+        let problem = if key.is_empty() || !seen.insert(key) {
+            "is empty or repeated; list each stream once"
+        } else if own.read(key.as_bytes()).is_some() {
+            "belongs to streamlane, which may trim or delete it; consume its topic instead"
+        } else {
+            continue;
+        };
+        v.conflict(&["StreamKeys"], &format!("{key:?} {problem}"));
+    }
+    let filters = |c: &ConsumerSettings| c.topic == name && !c.filter.is_empty();
+    if topic.type_field.is_none() && s.consumers.iter().any(filters) {
+        let text = "is not set, so a consumer's Filter would skip every message; set TypeField or remove Filter";
+        v.conflict(&["TypeField"], text);
+    }
 }
 
 fn check_retention(topic: &TopicSettings, v: &mut Validator<'_, TopicSettings>) {
@@ -174,7 +222,7 @@ fn retention_warning(name: &str, topic: &TopicSettings) -> Option<String> {
         (false, _) if topic.trim == Trim::None => {
             "BackgroundTrimIntervalSeconds has no effect while Trim is None"
         }
-        (false, None) => {
+        (false, None) if !topic.has_existing_streams() => {
             "BackgroundTrimIntervalSeconds has no effect without RetentionSeconds, set here or recorded with the topic"
         }
         (true, Some(_)) => {

@@ -124,6 +124,9 @@ impl Drain<'_> {
     /// Requests a topic refresh if partitions were added since the last one.
     fn find_new_partitions(&mut self) -> Result<()> {
         let (context, state, deadline) = (self.context, self.state, self.deadline);
+        if context.settings.topic(&state.topic).has_existing_streams() {
+            return Ok(());
+        }
         let known = state.table.len();
         let count = self.query(|c, _| {
             let recorded = read_metadata(&context.keys, &state.topic)

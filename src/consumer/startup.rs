@@ -35,6 +35,7 @@ use crate::{
     runtime::{Deadline, log},
     topic::{
         ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,
+        warn_of_stream_with_topic_name,
     },
     wire::{LeaseHolder, StreamId, check_consumer, check_topic, client_name},
 };
@@ -100,7 +101,8 @@ pub(super) fn start(
         spin: settings.spin,
         connect_timeout: startup.timeout,
         max_entry_bytes: context.settings.max_message_bytes as usize,
-        filter: Filter::new(settings.filter.iter().map(String::as_str)),
+        filter: Filter::new(settings.filter.iter().map(String::as_str))
+            .with_fields(startup.topic_settings.existing_streams().map(|e| e.fields)),
         group: group.as_ref().map(|group| group.member.clone()),
     };
     let config = LaneConfig {
@@ -195,9 +197,12 @@ impl Startup<'_> {
         let topic = TopicRef::new(keys, name, &self.topic_settings);
         let mut streams = ensure_topic(c, topic, ClientRole::Consumer(self.consumer), deadline())?;
         let recorded = streams.len() as u32;
-        let key = |p| keys.stream(name, p, self.topic_settings.co_locate_partitions);
-        let readable = count_streams(c, key, recorded, deadline())?;
-        streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
+        if !self.topic_settings.has_existing_streams() {
+            warn_of_stream_with_topic_name(c, topic, deadline())?;
+            let key = |p| keys.stream(name, p, self.topic_settings.co_locate_partitions);
+            let readable = count_streams(c, key, recorded, deadline())?;
+            streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
+        }
         let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
         let count = streams.len() as u32;
         partitions.limits.refresh(c, count, buffers, deadline())?;

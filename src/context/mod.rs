@@ -64,6 +64,12 @@ impl Context {
         settings.apply_connect_timeout(target.options().connect_timeout);
         let lookup = |name: &str| env_var(&settings, name);
         let (keys, pod) = (Keys::with_prefix(&settings.key_prefix)?, pod_name(lookup));
+        let topics = settings.topics.iter();
+        let keys = keys.with_existing(
+            topics
+                .map(|(name, t)| (name.clone(), t.stream_keys.clone()))
+                .collect(),
+        );
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
         let consumers = Arc::new(ConsumerSet::new());
         let counters = TopicCounters::default();
@@ -128,7 +134,9 @@ impl Context {
     /// Starts the background services for a topic. They run for as long as the result exists.
     pub(crate) fn watch_topic(&self, topic: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
         let partitions = self.topics.watch(topic, settings);
-        self.delays.watch(topic, settings, &partitions);
+        if !settings.has_existing_streams() {
+            self.delays.watch(topic, settings, &partitions);
+        }
         self.retention.watch(topic, settings, &partitions);
         partitions
     }

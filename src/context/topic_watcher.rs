@@ -354,7 +354,7 @@ fn find_unrecorded(
         topics.len(),
         shared.timeout,
         |i, count| {
-            if count != b"0" {
+            if count != b"0" && !topics[i].0.settings.has_existing_streams() {
                 found.push(&topics[i]);
             }
         },
@@ -384,6 +384,16 @@ fn find_unrecorded(
 }
 
 fn update_count(topic: &WatchedTopic, partitions: &PartitionCount, n: u32) {
+    if topic.settings.has_existing_streams() {
+        if n > partitions.count() && topic.unrecorded_throttle.lock().permit().is_some() {
+            log::warn!(
+                "the topic has streams that this process does not read (event=stream_keys_outdated topic={} \
+                 partitions={n}); add them to StreamKeys and restart",
+                topic.name
+            );
+        }
+        return;
+    }
     let before = partitions.update(n);
     if before < n {
         log::info!(

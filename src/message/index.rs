@@ -3,7 +3,7 @@
 
 use crate::{
     resp::{ByteRange, Cursor, Head, ParseError, ParseError::Invalid, ParseResult},
-    wire::{DecodeError, Field, Headers, PayloadRef, REFERENCE, StreamId},
+    wire::{DecodeError, Field, FieldMap, Headers, PayloadRef, REFERENCE, StreamId},
 };
 
 /// A message's ID and the offsets of its fields in the arena.
@@ -21,6 +21,8 @@ pub(crate) struct IndexEntry {
     pub(crate) nth: u32,
     pub(crate) malformed: Option<DecodeError>,
     pub(crate) location: BodyLocation,
+    /// Whether the entry is from an existing stream, where the standard field names do not apply.
+    pub(crate) is_mapped: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,9 +35,14 @@ pub(crate) enum BodyLocation {
     Missing,
 }
 
-/// The message types to deliver. An empty filter accepts all types.
+/// Selects the entries to deliver, and the fields that make up their messages.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Filter(Box<[Box<[u8]>]>);
+pub(crate) struct Filter {
+    /// The message types to deliver. If empty, all types are delivered.
+    types: Box<[Box<[u8]>]>,
+    /// `None` for the standard entry format.
+    fields: Option<FieldMap>,
+}
 
 impl Filter {
     pub(crate) fn new(types: impl IntoIterator<Item: AsRef<str>>) -> Self {
@@ -46,11 +53,18 @@ impl Filter {
             .collect();
         types.sort();
         types.dedup();
-        Self(types.into())
+        Self {
+            types: types.into(),
+            fields: None,
+        }
+    }
+
+    pub(crate) fn with_fields(self, fields: Option<FieldMap>) -> Self {
+        Self { fields, ..self }
     }
 
     fn matches(&self, first_type: Option<&[u8]>) -> bool {
-        self.0.is_empty() || first_type.is_some_and(|t| self.0.iter().any(|w| **w == *t))
+        self.types.is_empty() || first_type.is_some_and(|t| self.types.iter().any(|w| **w == *t))
     }
 }
 
@@ -388,6 +402,7 @@ impl Index {
             nth: self.read + 1,
             malformed: None,
             location: BodyLocation::InArena,
+            is_mapped: false,
         };
         let mut seen = SeenFields::default();
         for _ in 0..fields {
@@ -416,11 +431,12 @@ impl Index {
         }
         self.read += 1;
         self.last = Some(id);
+        if let Some(map) = &filter.fields {
+            self.push_mapped(bytes, id, (r.fields, r.pairs), map, filter);
+            return Ok(());
+        }
         if !filter.matches(seen.first_type.map(|t| t.of(bytes))) {
-            self.filtered += 1;
-            if let Some(skipped) = &mut self.skipped {
-                skipped.push((id, SkipReason::Filtered));
-            }
+            self.filter_out(id);
             return Ok(());
         }
         r.malformed = if odd {
@@ -442,6 +458,55 @@ impl Index {
             self.detect_reference(bytes);
         }
         Ok(())
+    }
+
+    #[inline]
+    fn filter_out(&mut self, id: StreamId) {
+        self.filtered += 1;
+        if let Some(skipped) = &mut self.skipped {
+            skipped.push((id, SkipReason::Filtered));
+        }
+    }
+
+    /// Indexes an entry of an existing stream. A second pass keeps this off the default path.
+    #[cold]
+    #[inline(never)]
+    fn push_mapped(
+        &mut self,
+        bytes: &[u8],
+        id: StreamId,
+        (fields, pairs): (u32, u32),
+        map: &FieldMap,
+        filter: &Filter,
+    ) {
+        let names = [Field::Body, Field::Key, Field::Type].map(|field| map.name(field));
+        let (mut c, mut values) = (Cursor::new(bytes, fields as usize), [None; 3]);
+        for _ in 0..pairs {
+            let (Ok(Some(name)), Ok(value)) = (c.text(), c.text()) else {
+                continue;
+            };
+            for (wanted, found) in names.iter().zip(&mut values) {
+                if *wanted == Some(name.of(bytes)) {
+                    *found = value;
+                }
+            }
+        }
+        let [body, key, message_type] = values;
+        if !filter.matches(message_type.map(|t| t.of(bytes))) {
+            return self.filter_out(id);
+        }
+        self.records.push(IndexEntry {
+            id,
+            body: body.unwrap_or_default(),
+            message_type: message_type.unwrap_or_default(),
+            key: key.unwrap_or_default(),
+            fields,
+            pairs,
+            nth: self.read,
+            malformed: (names[0].is_some() && body.is_none()).then_some(DecodeError::NoBodyField),
+            location: BodyLocation::InArena,
+            is_mapped: true,
+        });
     }
 
     /// Checks the last entry, whose body is empty, for a payload reference.

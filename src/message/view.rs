@@ -330,19 +330,22 @@ impl<'a> Message<'a> {
 
     /// Returns the correlation ID, which is empty if none was set.
     pub fn correlation_id(&self) -> Text<'a> {
-        Text(self.field(Field::CorrelationId).unwrap_or_default())
+        Text(
+            self.standard_field(Field::CorrelationId)
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns the publisher's W3C trace context, if any.
     pub fn traceparent(&self) -> Option<Text<'a>> {
-        self.field(Field::Traceparent).map(Text)
+        self.standard_field(Field::Traceparent).map(Text)
     }
 
     /// Returns the headers, which may be empty.
     ///
     /// Reading invalid headers fails. [`malformed`](Self::malformed) reports this in advance.
     pub fn headers(&self) -> Headers<'a> {
-        Headers::new(self.field(Field::Headers).unwrap_or_default())
+        Headers::new(self.standard_field(Field::Headers).unwrap_or_default())
     }
 
     /// Returns the retry limit set by the publisher. See
@@ -361,6 +364,12 @@ impl<'a> Message<'a> {
             arena: self.arena,
             left: self.entry.pairs,
         }
+    }
+
+    /// Returns the value of a [raw field](Self::fields), or the last value if the name is repeated.
+    pub fn field(&self, name: impl AsRef<[u8]>) -> Option<Text<'a>> {
+        let found = self.fields().filter(|(n, _)| *n == name.as_ref());
+        found.last().map(|(_, value)| Text(value))
     }
 
     /// Returns the reason the entry is not a valid message, if any.
@@ -442,8 +451,11 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Returns the last value of a field.
-    fn field(&self, wanted: Field) -> Option<&'a [u8]> {
+    /// Returns the last value of a field of the standard entry format.
+    fn standard_field(&self, wanted: Field) -> Option<&'a [u8]> {
+        if self.entry.is_mapped {
+            return None;
+        }
         self.fields()
             .filter(|(name, _)| Field::of(name) == wanted)
             .map(|(_, value)| value)

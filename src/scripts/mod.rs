@@ -53,6 +53,8 @@ scripts! {
     // Topics
     RAISE_PARTITIONS = "raise_partitions", [], "+hget +hset";
     RAISE_LIMITS = "raise_limits", "allow-oom", [], "+hget +hset";
+    RECORD_STREAMS = "record_streams", "allow-oom", [], "+hmget +hset +hsetnx";
+    IS_STREAM = "is_stream", "no-writes", [], "";
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [], "+hget +hset +hgetall +exists";
 
     // Delay queues

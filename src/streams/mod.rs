@@ -25,7 +25,7 @@ use crate::{
     idempotency::{Forwarder, Idempotency},
     outbox::{Outbox, StateStore},
     producer::{BufferedPublisher, PublishConfig, Publisher, SenderHandle},
-    wire::{check_scope, check_topic, client_name, slot_of},
+    wire::{check_scope, check_topic, client_name, slot_of, topic::read_only_error},
 };
 
 /// A client for one Redis deployment. Creates publishers and consumers.
@@ -170,6 +170,9 @@ impl Streams {
         check_topic(&topic)?;
         let (context, settings) = (&*self.context, self.settings());
         let topic_settings = settings.topic(&topic);
+        if topic_settings.has_existing_streams() {
+            return Err(read_only_error(&topic));
+        }
         let published = &context.counters.published;
         let counts = Arc::clone(published.lock().entry(topic.clone()).or_default());
         Ok(PublishConfig {

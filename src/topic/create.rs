@@ -1,6 +1,7 @@
 //! Creates topics and validates them against the settings.
 
 use super::{
+    existing::{check_streams, record_streams},
     limits::RetentionRecord,
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata},
     shrink_check,
@@ -36,6 +37,17 @@ pub(crate) fn ensure_topic(
     deadline: Deadline,
 ) -> Result<StreamKeys> {
     let TopicRef { name, settings, .. } = topic;
+    if let Some(existing) = settings.existing_streams() {
+        check_streams(connection, topic, deadline)?;
+        record_streams(connection, topic, &existing, deadline)?;
+        let streams: StreamKeys = existing
+            .keys
+            .iter()
+            .map(|key| key.as_bytes().into())
+            .collect();
+        create_streams(connection, &streams, deadline)?;
+        return Ok(streams);
+    }
     if !settings.co_locate_partitions && connection.is_in_cluster() {
         return Err(Error::config(format!(
             "Streams:Topics:{name}:CoLocatePartitions: all partitions of a topic must be on \
@@ -114,11 +126,17 @@ pub(crate) fn restore_metadata(
     if let Some(n) = found.filter(|n| *n >= seen) {
         return Ok(n);
     }
-    let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
-    let n = n.map_or(seen, |n| n.max(seen));
-    // `LimitsCache` restores the age limit that was in effect, which may not be the configured one.
-    create_metadata(connection, topic, n, false, deadline)?;
-    raise_partitions(connection, topic, n, deadline)?;
+    let n = if let Some(existing) = topic.settings.existing_streams() {
+        record_streams(connection, topic, &existing, deadline)?;
+        seen
+    } else {
+        let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
+        let n = n.map_or(seen, |n| n.max(seen));
+        // `LimitsCache` restores the age limit that was in effect, which may not be the configured one.
+        create_metadata(connection, topic, n, false, deadline)?;
+        raise_partitions(connection, topic, n, deadline)?;
+        n
+    };
     let problem = match found {
         Some(found) => format!("listed only {found} partitions"),
         None => "was missing".to_owned(),

@@ -3,6 +3,7 @@
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
 //! - `partitions` caches the partition count. `extra_partitions` finds streams beyond it, and
 //!   `shrink_check` reports the entries that a lower count would lose.
+//! - `existing` records topics that consist of another application's streams.
 //! - `active` tracks the topics that background workers serve.
 //! - `limits` stores and caches the retention limits.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
@@ -12,6 +13,7 @@ mod active;
 mod consumer_registry;
 mod consumer_scan;
 mod create;
+mod existing;
 mod extra_partitions;
 mod limits;
 mod metadata;
@@ -25,6 +27,7 @@ pub(crate) use self::{
     consumer_registry::{CommitMode, register, registered},
     consumer_scan::ConsumerScan,
     create::{ensure_topic, infer_partition_count, restore_metadata},
+    existing::{read_existing, warn_of_stream_with_topic_name},
     extra_partitions::{StreamProbe, count_streams},
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},

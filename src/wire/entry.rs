@@ -152,12 +152,15 @@ pub enum DecodeError {
     /// The body is empty and the external payload reference in field `x` is invalid. No payload was
     /// fetched.
     Reference,
+    /// An entry of an existing stream lacks the topic's `BodyField`.
+    NoBodyField,
 }
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoBody => "the entry has no body (field `b`)",
+            Self::NoBodyField => "the entry lacks the field that BodyField names",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",
             Self::Headers => "the entry's header block (field `h`) is invalid",

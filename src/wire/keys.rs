@@ -1,5 +1,7 @@
 //! Redis key names, and validation of topic and consumer names.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use super::key_table::{KeyName, parse_key};
 use crate::error::Error;
 
@@ -12,12 +14,15 @@ const META: &str = ":meta";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Keys {
     prefix: Box<str>,
+    /// The `StreamKeys` setting of each topic.
+    existing: Arc<BTreeMap<String, Vec<String>>>,
 }
 
 impl Default for Keys {
     fn default() -> Self {
         Self {
             prefix: DEFAULT_PREFIX.into(),
+            existing: Arc::default(),
         }
     }
 }
@@ -33,7 +38,14 @@ impl Keys {
         check_characters("key prefix", prefix)?;
         Ok(Self {
             prefix: prefix.into(),
+            existing: Arc::default(),
         })
+    }
+
+    /// Sets the existing streams that are the partitions of each topic.
+    pub(crate) fn with_existing(mut self, topics: BTreeMap<String, Vec<String>>) -> Self {
+        self.existing = Arc::new(topics);
+        self
     }
 
     pub(crate) fn prefix(&self) -> &str {
@@ -45,10 +57,13 @@ impl Keys {
         parse_key(&self.prefix, key).next()
     }
 
-    /// A partition's stream. It has a hash tag only if `co_located`.
+    /// A partition's stream. Unless it is an existing stream, it has a hash tag only if `co_located`.
     pub(crate) fn stream(&self, topic: &str, partition: u32, co_located: bool) -> String {
         let prefix = &self.prefix;
-        if co_located {
+        let existing = self.existing.get(topic);
+        if let Some(key) = existing.and_then(|keys| keys.get(partition as usize)) {
+            key.clone()
+        } else if co_located {
             format!("{prefix}s:{{{topic}}}:{partition}")
         } else {
             format!("{prefix}s:{topic}:{partition}")

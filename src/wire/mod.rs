@@ -7,6 +7,7 @@
 mod dead_letter;
 pub(crate) mod decimal;
 mod entry;
+mod existing;
 mod headers;
 mod id;
 mod identity;
@@ -30,6 +31,7 @@ pub use self::{
 pub(crate) use self::{
     dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
     entry::{Entry, Field, REFERENCE},
+    existing::{ExistingStreams, FieldMap},
     headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one},
     id::MAX_ID_BYTES,
     identity::{InstanceId, client_name, pod_name},

@@ -6,6 +6,9 @@ use crate::error::Error;
 /// The version of the entry format this crate writes, and the only one it reads.
 pub(crate) const VERSION: u32 = 1;
 
+/// The version of a topic that consists of existing streams, whose entries have any format.
+const EXISTING_VERSION: i64 = 0;
+
 const DEFAULT_PARTITIONS: u32 = 2;
 
 /// Fields of the metadata hash.
@@ -69,6 +72,14 @@ pub(crate) fn check_partitioner(
     )))
 }
 
+/// Returns the error for using a topic of existing streams as an ordinary topic.
+pub(crate) fn read_only_error(topic: &str) -> Error {
+    Error::config(format!(
+        "topic {topic:?} consists of streams that another application writes; list them in \
+         Streams:Topics:{topic}:StreamKeys to consume them or add partitions, and publish to another topic"
+    ))
+}
+
 /// The result of reconciling the configured and stored partition counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PartitionDecision {
@@ -96,6 +107,9 @@ pub(crate) fn resolve_partitions(
     configured: Option<u32>,
     record: &TopicRecord,
 ) -> Result<PartitionDecision, Error> {
+    if record.version == Some(EXISTING_VERSION) {
+        return Err(read_only_error(topic));
+    }
     if let Some(version) = record.version.filter(|v| *v != i64::from(VERSION)) {
         return Err(Error::config(format!(
             "topic {topic:?} uses version {version} of the entry format, but this release \

@@ -250,3 +250,39 @@ fn external_payloads_are_shown_or_reported_missing() {
     assert!(one(3, "--raw").stderr(1).contains("missing: 80000 bytes"));
     assert_eq!(one(3, "--json").object(1)["payload"], "missing");
 }
+
+#[test]
+fn existing_stream_is_shown_and_survives_topic_deletion() {
+    let server = server();
+    let cli = |args: &str| run(&server, &args.split(' ').collect::<Vec<_>>());
+    query(&server, "XADD cdc * key 1 value {}");
+    cli("topics create cdc --stream cdc --key-field key").stdout(0);
+    let line = cli("tail cdc").stdout(0);
+    assert!(line.ends_with(" - 1 key=1 value={}\n"), "{line}");
+
+    let topic = TopicSettings::default()
+        .stream_keys(["cdc"])
+        .body_field("value");
+    let settings = Settings::default().connection_string(server.url());
+    let streams = Streams::open(settings.with_topic("cdc", topic)).unwrap();
+    let consumer = streams
+        .consumer("cdc")
+        .name("c")
+        .shared(|_: &streamlane::Message<'_>| Ok(()));
+    consumer
+        .start()
+        .unwrap()
+        .drain(std::time::Duration::from_secs(30))
+        .unwrap();
+    query(&server, "XADD cdc * key 2 value []");
+    let lines = cli("tail cdc --from start --json").objects(0);
+    assert_eq!(bodies(&lines), ["{}", "[]"]);
+    assert_eq!(lines[1]["fields"][0]["value"], "2");
+    assert_eq!(cli("status --json").object(1)["lag"], 1);
+
+    cli("topics delete cdc --force --yes");
+    assert_eq!(
+        [number(&server, "DBSIZE"), number(&server, "XLEN cdc")],
+        [1, 2]
+    );
+}

@@ -6,6 +6,7 @@ mod replay;
 
 use std::{
     fmt,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -23,7 +24,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::Interrupt,
     runtime::clock::{self, IsoTimestamp},
-    wire::{ParsedDeadLetter, StreamId},
+    topic::read_existing,
+    wire::{ExistingStreams, FieldMap, ParsedDeadLetter, StreamId},
 };
 
 const INITIAL_COUNT: usize = 4;
@@ -145,6 +147,8 @@ pub struct DeadLetter {
     pub replayed: Option<ReplayRecord>,
     /// Whether the body was stored externally.
     had_external_payload: bool,
+    /// Set if the topic consists of existing streams.
+    existing: Option<Arc<ExistingStreams>>,
 }
 
 impl DeadLetter {
@@ -178,10 +182,13 @@ impl DeadLetter {
         self.field(b"k")
     }
 
-    /// Returns the last field with this name, which is the one that consumers use.
+    /// Returns the value that consumers use for a standard field.
     fn field(&self, name: &[u8]) -> Option<&[u8]> {
-        let found = self.fields.iter().rfind(|(n, _)| n == name);
-        found.map(|(_, value)| &value[..])
+        FieldMap::find(
+            self.existing.as_ref().map(|e| &e.fields),
+            &self.fields,
+            name,
+        )
     }
 
     fn from_entry(id: StreamId, letter: ParsedDeadLetter, replay_record: Option<&[u8]>) -> Self {
@@ -202,6 +209,7 @@ impl DeadLetter {
             fields: letter.fields,
             omitted: letter.omitted,
             had_external_payload: letter.had_external_payload,
+            existing: None,
             replayed: replay_record.and_then(ReplayRecord::parse),
         }
     }
@@ -412,7 +420,8 @@ impl DeadLetters {
     ///
     /// A message replayed to the topic is ordered after newer messages with the same key, and
     /// carries its original ID in the `streamlane-first-id` header. An external payload is stored
-    /// externally again, with a new `PayloadTtlSeconds` expiry.
+    /// externally again, with a new `PayloadTtlSeconds` expiry. An entry of an existing stream
+    /// (`StreamKeys`) is replayed unchanged.
     ///
     /// # Errors
     ///
@@ -522,13 +531,20 @@ impl DeadLetters {
             return Ok(Vec::new());
         }
         let ids = entries.iter().map(|(id, _)| id.to_string());
-        let records = client.run(&commands::hmget(records, ids))?;
+        let (records, existing) = client.pipeline((
+            commands::hmget(records, ids),
+            read_existing(client.keys, client.topic),
+        ))?;
+        let existing = existing.map(Arc::new);
         let parse = |((id, fields), record): (StreamEntry, Option<Vec<u8>>)| {
             let Some(letter) = ParsedDeadLetter::parse(fields) else {
                 let message = "the reply contains an entry that is not a dead letter";
                 return Err(Error::new(ErrorKind::Protocol, "XRANGE", message).with_key(&stream));
             };
-            Ok(DeadLetter::from_entry(id, letter, record.as_deref()))
+            Ok(DeadLetter {
+                existing: existing.clone(),
+                ..DeadLetter::from_entry(id, letter, record.as_deref())
+            })
         };
         entries.into_iter().zip(records).map(parse).collect()
     }

@@ -128,7 +128,12 @@ impl DeadLetters {
         let keys = client.keys;
         let (fields, stream) = match to {
             ReplayTo::AllConsumers => {
-                let stream = keys.stream(client.topic, letter.partition, true);
+                let existing = letter
+                    .existing
+                    .as_ref()
+                    .and_then(|e| e.keys.get(letter.partition as usize).cloned());
+                let stream =
+                    existing.unwrap_or_else(|| keys.stream(client.topic, letter.partition, true));
                 (fields(letter), stream)
             }
             ReplayTo::ThisConsumer => {
@@ -201,6 +206,9 @@ fn externalize_body<'a>(
     letter: &DeadLetter,
     fields: &mut Vec<Field<'a>>,
 ) -> Option<ReplayPayload<'a>> {
+    if letter.existing.is_some() {
+        return None;
+    }
     let topic = client.context.settings.topic(client.topic);
     let (_, body) = fields.iter_mut().rfind(|(name, _)| *name == b"b")?;
     if body.is_empty() || !letter.had_external_payload && body.len() <= topic.max_inline() {
@@ -244,16 +252,20 @@ fn fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
 /// Copies the message fields, appending the `added` headers and a header for a lost payload.
 /// Returns `None` if the message is malformed.
 fn message<'a>(letter: &'a DeadLetter, mut added: Vec<(&str, String)>) -> Option<Vec<Field<'a>>> {
-    letter.message_type()?;
-    let lost = letter.lost_body();
-    if lost.is_none() && (letter.body().is_none() || letter.reference().is_some()) {
-        return None;
-    }
     let mut fields: Vec<_> = letter
         .fields
         .iter()
         .map(|(name, value)| (&name[..], Cow::from(&value[..])))
         .collect();
+    if letter.existing.is_some() {
+        // Other applications read the stream, so the entry must be an exact copy.
+        return (letter.omitted == 0).then_some(fields);
+    }
+    letter.message_type()?;
+    let lost = letter.lost_body();
+    if lost.is_none() && (letter.body().is_none() || letter.reference().is_some()) {
+        return None;
+    }
     // If a field is duplicated, consumers use the last value.
     let at = fields.iter().rposition(|(name, _)| *name == b"h");
     let block = at.map_or(&b""[..], |at| &letter.fields[at].1);

@@ -17,7 +17,7 @@ use self::{
 };
 use super::{
     Admin,
-    client::TopicClient,
+    client::{StoredLayout, TopicClient},
     context::DEFAULT_TIMEOUT,
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
@@ -168,7 +168,7 @@ impl Entries {
     ) -> Result<EntryPage> {
         let layout = client.layout()?;
         client.select(layout.partitions, Some(self.partition))?;
-        let source = (self.partition, &*layout.streams[self.partition as usize]);
+        let source = (&layout, self.partition);
         let range = match from {
             None => (self.since, self.until),
             Some(from) if self.newest_first => (self.since, self.until.min(from)),
@@ -199,11 +199,15 @@ fn next_cursor(last: StreamId, newest_first: bool) -> Option<StreamId> {
 /// Reads a page, adapting `COUNT` to the size of the entries.
 fn read_range(
     client: &mut TopicClient<'_>,
-    (partition, key): (u32, &str),
+    (layout, partition): (&StoredLayout, u32),
     (mut since, mut until): (StreamId, StreamId),
     newest_first: bool,
     limit: usize,
 ) -> Result<EntryPage> {
+    let (key, field_map) = (
+        &*layout.streams[partition as usize],
+        layout.field_map.as_ref(),
+    );
     let (mut entries, mut bytes, mut count) = (Vec::new(), 0, INITIAL_COUNT);
     loop {
         count = count.min(limit - entries.len());
@@ -217,7 +221,14 @@ fn read_range(
         let next = next.filter(|next| (since..=until).contains(next));
         let reply_bytes: usize = reply.iter().map(|(_, fields)| fields_size(fields)).sum();
         bytes += reply_bytes;
-        let parse = |entry| parse_entry(client.keys, (client.topic, partition, key), entry);
+        let parse = |entry| {
+            parse_entry(
+                client.keys,
+                (client.topic, partition, key),
+                field_map,
+                entry,
+            )
+        };
         entries.extend(reply.into_iter().map(parse));
         match next.filter(|_| entries.len() < limit && bytes < MAX_PAGE_BYTES) {
             None => return Ok(EntryPage { entries, next }),
@@ -229,9 +240,12 @@ fn read_range(
 }
 
 fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredEntry>> {
-    let streams = client.streams()?;
+    let layout = client.require_layout()?;
     // Get each partition's last ID first, to skip partitions that have only older entries.
-    let infos = client.stream_infos(&streams)?.into_iter().zip(0_u32..);
+    let infos = client
+        .stream_infos(&layout.streams)?
+        .into_iter()
+        .zip(0_u32..);
     let mut ends: Vec<_> = infos
         .filter_map(|(info, p)| Some((info?.newest?, p)))
         .collect();
@@ -241,7 +255,7 @@ fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredE
         if end <= min_id {
             break;
         }
-        let source = (p, &*streams[p as usize]);
+        let source = (&layout, p);
         newest.extend(read_range(client, source, (min_id, StreamId::MAX), true, limit)?.entries);
         newest.sort_by_key(|e| Reverse((e.id, e.partition)));
         let n = page_len(&newest, client.context.fetch_payloads).min(limit);

@@ -8,7 +8,9 @@ use crate::{
     commands::StreamEntry,
     error::Result,
     runtime::clock::IsoTimestamp,
-    wire::{DecodeError, Entry, Headers, Keys, PayloadRef, REFERENCE, StreamId, hash_tag},
+    wire::{
+        DecodeError, Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, StreamId, hash_tag,
+    },
 };
 
 /// The number of body bytes that `Display` prints.
@@ -28,11 +30,13 @@ pub struct StoredEntry {
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// The external payload, if any.
     pub(super) payload: Option<PayloadFetch>,
+    field_map: Option<FieldMap>,
 }
 
 pub(super) fn parse_entry(
     keys: &Keys,
     (topic, partition, key): (&str, u32, &str),
+    field_map: Option<&FieldMap>,
     (id, fields): StreamEntry,
 ) -> StoredEntry {
     let mut entry = StoredEntry {
@@ -41,6 +45,7 @@ pub(super) fn parse_entry(
         id,
         fields,
         payload: None,
+        field_map: field_map.cloned(),
     };
     if let Some(reference) = entry.reference().and_then(PayloadRef::parse) {
         // A payload key uses the same hash slot as its stream.
@@ -54,12 +59,12 @@ pub(super) fn parse_entry(
 impl StoredEntry {
     /// Returns the message type, if present.
     pub fn message_type(&self) -> Option<&[u8]> {
-        self.field(b"t")
+        self.standard_field(b"t")
     }
 
     /// Returns the message key, or `None` if it is absent or empty.
     pub fn key(&self) -> Option<&[u8]> {
-        self.field(b"k").filter(|key| !key.is_empty())
+        self.standard_field(b"k").filter(|key| !key.is_empty())
     }
 
     /// Returns the body, or `None` if it is absent or is an [external payload](Self::payload) that
@@ -67,7 +72,9 @@ impl StoredEntry {
     pub fn body(&self) -> Option<&[u8]> {
         match &self.payload {
             Some(payload) => payload.body(),
-            None => self.field(b"b").filter(|_| !self.has_external_payload()),
+            None => self
+                .standard_field(b"b")
+                .filter(|_| !self.has_external_payload()),
         }
     }
 
@@ -83,13 +90,27 @@ impl StoredEntry {
 
     /// Returns the message headers.
     pub fn headers(&self) -> Headers<'_> {
-        Headers::new(self.field(b"h").unwrap_or_default())
+        Headers::new(self.standard_field(b"h").unwrap_or_default())
     }
 
     /// Returns the last field with this name, which is the one that consumers use.
     pub fn field(&self, name: &[u8]) -> Option<&[u8]> {
-        let found = self.fields.iter().rfind(|(n, _)| n == name);
-        found.map(|(_, value)| &value[..])
+        FieldMap::find(None, &self.fields, name)
+    }
+
+    /// Returns `true` if the entry is from an [existing stream](crate::guide::existing_streams).
+    pub fn is_from_existing_stream(&self) -> bool {
+        self.field_map.is_some()
+    }
+
+    fn standard_field(&self, name: &[u8]) -> Option<&[u8]> {
+        FieldMap::find(self.field_map.as_ref(), &self.fields, name)
+    }
+
+    fn write_fields(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fields.iter().try_for_each(|(name, value)| {
+            write!(f, "\n{:<9} {}", escape_control(name), HexPreview(value))
+        })
     }
 
     /// Returns the size of the fields and the fetched payload in bytes.
@@ -100,8 +121,8 @@ impl StoredEntry {
 
     /// Returns the payload reference in field `x`, which applies only if the body is empty.
     fn reference(&self) -> Option<&[u8]> {
-        self.field(b"b").filter(|body| body.is_empty())?;
-        self.field(REFERENCE)
+        self.standard_field(b"b").filter(|body| body.is_empty())?;
+        self.standard_field(REFERENCE)
     }
 
     /// Decodes the message and counts its headers.
@@ -124,15 +145,14 @@ impl fmt::Display for StoredEntry {
         let (id, partition) = (self.id, self.partition);
         let at = IsoTimestamp(id.timestamp());
         write!(f, "entry {id}  partition {partition}  {at}")?;
+        if self.is_from_existing_stream() {
+            return self.write_fields(f);
+        }
         let (message, headers) = match self.message() {
             Ok(message) => message,
             Err(reason) => {
                 write!(f, "  malformed: {reason}")?;
-                for (name, value) in &self.fields {
-                    let (name, value) = (escape_control(name), HexPreview(value));
-                    write!(f, "\n{name:<9} {value}")?;
-                }
-                return Ok(());
+                return self.write_fields(f);
             }
         };
         let mut line =
@@ -215,7 +235,7 @@ mod tests {
             fields.iter().map(owned).collect(),
         );
         let of = ("orders", 3, "re:s:{orders}:3");
-        parse_entry(&Keys::default(), of, raw)
+        parse_entry(&Keys::default(), of, None, raw)
     }
 
     #[test]

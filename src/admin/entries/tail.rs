@@ -6,7 +6,7 @@ use super::{StoredEntry, payloads::fetch_page, stored::parse_entry};
 use crate::{
     admin::{
         Admin,
-        client::TopicClient,
+        client::{StoredLayout, TopicClient},
         context::{AdminContext, DEFAULT_TIMEOUT},
         paging::next_count,
         reset::ResetTo,
@@ -15,7 +15,7 @@ use crate::{
     error::Result,
     net::Connection,
     runtime::Deadline,
-    wire::{StreamId, check_topic},
+    wire::{FieldMap, StreamId, check_topic},
 };
 
 const INITIAL_COUNT: usize = 4;
@@ -54,7 +54,9 @@ impl Admin {
             let deadline = Deadline::after(DEFAULT_TIMEOUT);
             let mut c = self.context.connect(&topic, deadline)?;
             let mut client = TopicClient::new(&self.context, &topic, &mut c, deadline, false);
-            let streams = client.streams()?;
+            let StoredLayout {
+                streams, field_map, ..
+            } = client.require_layout()?;
             let infos = client.stream_infos(&streams)?.into_iter();
             let positions = infos.map(|info| from.in_stream(info.unwrap_or_default().last));
             Ok(Tail {
@@ -62,6 +64,7 @@ impl Admin {
                 topic: topic.clone(),
                 from,
                 streams,
+                field_map,
                 positions: positions.collect(),
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(c),
@@ -81,6 +84,7 @@ pub struct Tail {
     from: ResetTo,
     /// The key of each partition.
     streams: Vec<String>,
+    field_map: Option<FieldMap>,
     /// The last ID read from each partition.
     positions: Vec<StreamId>,
     /// When to check for new partitions.
@@ -143,7 +147,8 @@ impl Tail {
         for (key, reply) in request.run(connection, wait + DEFAULT_TIMEOUT)? {
             if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
                 let source = (&*self.topic, partition as u32, &*key);
-                let parse = |entry| parse_entry(&self.context.keys, source, entry);
+                let parse =
+                    |entry| parse_entry(&self.context.keys, source, self.field_map.as_ref(), entry);
                 entries.extend(reply.into_iter().map(parse));
             }
         }

@@ -78,7 +78,8 @@ pub struct DeletePreview {
     pub pending: u64,
     /// The number of keys to delete, by key pattern.
     pub deleted: Vec<(String, u64)>,
-    /// The number of keys to keep, by key pattern: application keys and, by default, dead letters.
+    /// The number of keys to keep, by key pattern: existing streams (`StreamKeys`), application keys
+    /// and, by default, dead letters.
     pub kept: Vec<(String, u64)>,
     /// Active consumers, as `consumer: member`. They prevent deletion unless
     /// [`force`](DeleteTopic::force) is set.
@@ -219,10 +220,14 @@ impl DeleteTopic {
             let holders = leases.owners.values().chain(&leases.members);
             alive.extend(holders.map(|holder| format!("{consumer}: {}", holder.as_str())));
         }
-        let infos = client.stream_infos(&layout.streams)?;
+        let (own, existing) = match layout.field_map {
+            None => (&layout.streams[..], &[][..]),
+            Some(_) => (&[][..], &layout.streams[..]),
+        };
+        let infos = client.stream_infos(own)?;
         let entries = infos.iter().flatten().map(StreamInfo::length).sum();
-        let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
-        for (stream, groups) in layout.streams.iter().zip(groups) {
+        let groups = client.run_all(own, commands::xinfo_groups)?;
+        for (stream, groups) in own.iter().zip(groups) {
             for group in groups {
                 pending += group.pending;
                 let name = group.display_name();
@@ -251,7 +256,7 @@ impl DeleteTopic {
             let failed = unprocessed::failed_messages(admin, client, consumer, self.dead_letters)?;
             discarded.extend(failed);
         }
-        let patterns = |deleted| {
+        let patterns = |deleted| -> Vec<_> {
             let kinds = key_counts
                 .iter()
                 .filter(|(kind, _)| self.deletes(**kind) == deleted);
@@ -265,7 +270,11 @@ impl DeleteTopic {
             entries,
             pending,
             deleted: patterns(true),
-            kept: patterns(false),
+            kept: existing
+                .iter()
+                .map(|key| (key.clone(), 1))
+                .chain(patterns(false))
+                .collect(),
             alive: alive.into_iter().collect(),
             unprocessed: discarded,
         })

@@ -30,7 +30,7 @@ use crate::{
     net::Connection,
     runtime::{Deadline, log},
     topic::{ClientRole, PartitionList, TopicRef, ensure_topic},
-    wire::{KeyKind, Keys, StreamId, check_topic, escape_glob},
+    wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
 };
 
 const MAX_PAGE_LEN: usize = 1000;
@@ -177,7 +177,9 @@ impl Admin {
         all = all.with_topic(topic, settings);
         all.check()?;
         Operation::new(self, topic).run("create a topic", |client| {
-            let is_new = client.layout()?.partitions == 0;
+            let layout = client.layout()?;
+            let is_new =
+                layout.partitions == 0 || layout.field_map.is_some() && !layout.has_metadata;
             if is_new {
                 ensure(client, &all.topic(topic))?;
             }
@@ -204,6 +206,9 @@ impl Admin {
         let before = Operation::new(self, topic).run("grow a topic", |client| {
             let existing = client.layout()?;
             let previous = client.select(existing.partitions, None)?.end;
+            if existing.field_map.is_some() {
+                return Err(read_only_error(topic));
+            }
             if partitions < previous {
                 let unread = unprocessed::partitions(client, &existing, partitions)?;
                 let detail = match &unread[..] {

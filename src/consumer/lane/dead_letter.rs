@@ -79,7 +79,9 @@ impl<'a> FailedMessage<'a> {
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
         let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
         let payload = match (retry_after, record.location) {
-            (None, BodyLocation::InArena) => inline_payload(&message, &mut fields),
+            (None, BodyLocation::InArena) if !record.is_mapped => {
+                inline_payload(&message, &mut fields)
+            }
             _ => None,
         };
         let header = message.headers().get(FIRST_ID).ok().flatten();

@@ -1,4 +1,5 @@
 //! Tests of the `topic` module.
 
+mod existing_streams;
 mod growth;
 mod limits;

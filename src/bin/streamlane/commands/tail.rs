@@ -35,7 +35,8 @@ const MAX_RECENT: usize = 1000;
 /// External payloads (ClaimCheck) are fetched up to 1 MiB; use `entry` for larger
 /// ones. Expired payloads are shown as missing.
 ///
-/// JSON output: one line per message, as for `entry` but without "fields".
+/// JSON output: one line per message, as for `entry`. Only entries of existing
+/// streams have "fields".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Tail {

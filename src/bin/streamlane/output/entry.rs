@@ -40,10 +40,18 @@ pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     });
     json::insert(&mut object, "type", entry.message_type());
     json::insert(&mut object, "key", entry.key());
-    json::insert(&mut object, "correlation_id", entry.field(b"c"));
-    json::insert(&mut object, "traceparent", entry.field(b"p"));
+    let standard = |name| {
+        entry
+            .field(name)
+            .filter(|_| !entry.is_from_existing_stream())
+    };
+    json::insert(&mut object, "correlation_id", standard(b"c"));
+    json::insert(&mut object, "traceparent", standard(b"p"));
     json::insert(&mut object, "body", entry.body());
     object["headers"] = headers_json(entry.headers());
+    if entry.is_from_existing_stream() {
+        object["fields"] = entry.fields.iter().map(|(n, v)| pair(n, v)).collect();
+    }
     object
 }
 
@@ -64,6 +72,13 @@ pub(crate) fn line(entry: &StoredEntry) -> String {
     let body = match (entry.body(), entry.payload()) {
         (Some(body), _) => escape(body),
         (None, Some(payload)) => format!("({payload})"),
+        (None, None) if entry.is_from_existing_stream() => {
+            let fields = entry
+                .fields
+                .iter()
+                .map(|(n, v)| format!("{}={}", escape(n), escape(v)));
+            fields.collect::<Vec<_>>().join(" ")
+        }
         (None, None) => "(none)".into(),
     };
     format!(

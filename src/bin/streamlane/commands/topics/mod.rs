@@ -79,6 +79,7 @@ pub(crate) struct Describe {
 /// Create a topic
 ///
 ///   streamlane topics create orders --partitions 8 --max-len 1000000
+///   streamlane topics create cdc --stream cdc --body-field value
 ///
 /// If the topic already exists, leaves it unchanged and exits with status 1.
 ///
@@ -94,6 +95,18 @@ pub(crate) struct Create {
     /// Messages to keep per partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
+    /// Use an existing stream as a partition (repeatable)
+    #[arg(long = "stream", value_name = "KEY", conflicts_with_all = ["partitions", "max_len"])]
+    streams: Vec<String>,
+    /// Field that holds the message body
+    #[arg(long, value_name = "NAME", requires = "streams")]
+    body_field: Option<String>,
+    /// Field that holds the message key
+    #[arg(long, value_name = "NAME", requires = "streams")]
+    key_field: Option<String>,
+    /// Field that holds the message type
+    #[arg(long, value_name = "NAME", requires = "streams")]
+    type_field: Option<String>,
 }
 
 /// Add partitions to a topic
@@ -207,7 +220,11 @@ impl Create {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let settings = TopicSettings::default()
             .option(self.partitions, TopicSettings::partitions)
-            .option(self.max_len, TopicSettings::max_len);
+            .option(self.max_len, TopicSettings::max_len)
+            .stream_keys(&self.streams)
+            .option(self.body_field.as_ref(), TopicSettings::body_field)
+            .option(self.key_field.as_ref(), TopicSettings::key_field)
+            .option(self.type_field.as_ref(), TopicSettings::type_field);
         let created = admin.create(&self.topic, settings)?;
         out.object(&json!({ "topic": self.topic, "created": created }))?;
         out.line(if created {

@@ -1,0 +1,97 @@
+//! Topics whose partitions are streams that another application writes (`StreamKeys`).
+
+use super::metadata::TopicRef;
+use crate::{
+    commands::{self, Request},
+    error::{Error, Result},
+    net::Connection,
+    runtime::{
+        Deadline,
+        clock::{self, IsoTimestamp},
+        log,
+    },
+    scripts::{IS_STREAM, RECORD_STREAMS},
+    wire::{ExistingStreams, Keys},
+};
+
+/// Reads the recorded streams of a topic. The reply is `None` for an ordinary topic.
+pub(crate) fn read_existing(keys: &Keys, topic: &str) -> Request<Option<ExistingStreams>> {
+    commands::hmget(keys.topic_meta(topic), ExistingStreams::FIELDS)
+        .map(|values| ExistingStreams::parse([0, 1].map(|i| values[i].as_deref())))
+}
+
+/// Fails if a key holds another type, and logs a warning if it does not exist.
+pub(super) fn check_streams(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    deadline: Deadline,
+) -> Result<()> {
+    let (name, keys) = (topic.name, &topic.settings.stream_keys);
+    let exists = commands::run_all(connection, keys.iter().map(commands::exists), deadline)?;
+    let groups = commands::run_each(
+        connection,
+        keys.iter().map(commands::xinfo_groups),
+        deadline,
+    )?;
+    for ((key, exists), groups) in keys.iter().zip(exists).zip(groups) {
+        if groups.is_err_and(|e| e.server_code() == Some("WRONGTYPE")) {
+            return Err(Error::config(format!(
+                "Streams:Topics:{name}:StreamKeys: {key:?} is not a stream; correct the key"
+            )));
+        }
+        if !exists {
+            log::warn!(
+                "the stream does not exist and is created empty (event=stream_key_missing topic={name} \
+                 key={key:?}); check StreamKeys and the database number"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Writes the topic's metadata. Fails if stored positions could refer to other streams.
+pub(super) fn record_streams(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    existing: &ExistingStreams,
+    deadline: Deadline,
+) -> Result<()> {
+    let (name, meta) = (topic.name, topic.keys.topic_meta(topic.name));
+    let args = (
+        &existing.encode()[..],
+        IsoTimestamp(clock::wall()).to_string(),
+    );
+    let conflict: Option<String> = RECORD_STREAMS
+        .invoke(connection, &meta, args, deadline.remaining())
+        .map_err(|e| RECORD_STREAMS.with_acl_hint(e, &[&meta]))?;
+    let problem = match conflict.as_deref() {
+        None => return Ok(()),
+        Some("") => "the topic already exists with its own streams;".to_owned(),
+        Some(keys) => {
+            format!("the topic's positions refer to {keys}; begin the list with these keys,")
+        }
+    };
+    Err(Error::config(format!(
+        "Streams:Topics:{name}:StreamKeys: {problem} choose another topic name, or run \
+         `streamlane topics delete {name}`"
+    )))
+}
+
+/// Logs a warning if an ordinary topic has the name of a stream, which the user may expect to read.
+pub(crate) fn warn_of_stream_with_topic_name(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    deadline: Deadline,
+) -> Result<()> {
+    let (name, meta) = (topic.name, topic.keys.topic_meta(topic.name));
+    match IS_STREAM.invoke(connection, meta, name, deadline.remaining()) {
+        Ok(true) => log::warn!(
+            "a stream has the topic's name, but the consumer reads only the topic's own partitions \
+             (event=stream_not_consumed topic={name}); to read the stream, set StreamKeys to [{name:?}] \
+             for a new topic, or for this one after `streamlane topics delete {name}`"
+        ),
+        Err(e) if !e.is_connection_reusable() => return Err(e),
+        _ => {}
+    }
+    Ok(())
+}
