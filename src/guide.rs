@@ -3,7 +3,7 @@
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling).
 //! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
-//! - **Production:** [configuration], [retention], [deployment], [operations], [performance],
+//! - **Production:** [configuration], [retention], [deployment], [failover], [operations], [performance],
 //!   [guarantees and limits](guarantees).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
 //!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
@@ -21,6 +21,7 @@ macro_rules! pages {
 [configuration]: crate::guide::configuration
 [deployment]: crate::guide::deployment
 [error handling]: crate::guide::error_handling
+[failover]: crate::guide::failover
 [getting started]: crate::guide::getting_started
 [guarantees]: crate::guide::guarantees
 [health]: crate::guide::health
@@ -54,6 +55,7 @@ pages! {
     configuration: "configuration.md",
     retention: "retention.md",
     deployment: "deployment.md",
+    failover: "failover.md",
     operations: "operations.md",
     performance: "performance.md",
     interoperability: "interoperability.md",

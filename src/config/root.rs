@@ -40,8 +40,8 @@ section! {
     #[doc = include_str!("keys.md")]
     pub struct Settings in Root {
         /// The server address: a URL (`redis://host:6379/0`) or
-        /// `host:port,password=...,connectTimeout=1500`. Comma-separated hosts are nodes of one
-        /// cluster, or a primary and its replicas. Required. Alias: `Url`.
+        /// `host:port,password=...,connectTimeout=1500`. Comma-separated hosts are sentinels, nodes of
+        /// one cluster, or a primary and its replicas. Required. Alias: `Url`.
         connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ServerAddress),
             set(text: impl Into<ConnectionString>) Some(text.into());
         /// The ACL user name. Overrides the connection string.

@@ -12,8 +12,9 @@ use crate::{
 };
 
 const DEFAULT_PORT: u16 = 6379;
+const DEFAULT_SENTINEL_PORT: u16 = 26379;
 /// Options used by other clients, ignored so that connection strings can be shared.
-const IGNORED_OPTIONS: [&str; 19] = [
+const IGNORED_OPTIONS: [&str; 18] = [
     "allowadmin",
     "asynctimeout",
     "channelprefix",
@@ -27,7 +28,6 @@ const IGNORED_OPTIONS: [&str; 19] = [
     "protocol",
     "proxy",
     "resolvedns",
-    "servicename",
     "setlib",
     "synctimeout",
     "tiebreaker",
@@ -158,13 +158,29 @@ pub(crate) struct ConnectOptions {
     /// Whether startup waits for an unreachable server (`abortConnect=false`).
     pub(crate) wait_for_server: bool,
     pub(crate) connect_timeout: Option<Duration>,
+    pub(crate) sentinel: SentinelOptions,
+}
+
+/// The Sentinel part of a [`ConnectionString`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SentinelOptions {
+    /// The name of the monitored primary. If it is set, the addresses are sentinels.
+    pub(crate) service: Option<String>,
+    username: Option<String>,
+    password: Option<SecretBytes>,
+}
+
+impl SentinelOptions {
+    fn has_credentials(&self) -> bool {
+        self.username.is_some() || self.password.is_some()
+    }
 }
 
 impl ConnectOptions {
     /// Parses a `redis://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
     /// string such as `host:6379,password=…,defaultDatabase=2`.
     ///
-    /// Comma-separated hosts are nodes of one cluster, or a primary and its replicas.
+    /// Comma-separated hosts are sentinels, nodes of one cluster, or a primary and its replicas.
     ///
     /// # Errors
     ///
@@ -177,7 +193,54 @@ impl ConnectOptions {
             Some((scheme, rest)) if !scheme.contains([',', '=']) => options.parse_url(scheme, rest),
             _ => options.parse_options(text),
         }?;
+        if options.sentinel.has_credentials() && options.sentinel.service.is_none() {
+            let reason = "is missing, but sentinelUser or sentinelPassword is set";
+            return Err(invalid("Sentinel service name", reason));
+        }
         Ok(options)
+    }
+
+    /// Identifies the deployment by its first address and its Sentinel service name.
+    pub(crate) fn endpoint(&self) -> String {
+        match &self.sentinel.service {
+            Some(service) => format!("{}/{service}", self.addresses[0]),
+            None => self.addresses[0].to_string(),
+        }
+    }
+
+    /// Returns the options for connections to the sentinels.
+    pub(crate) fn for_sentinels(&self) -> Self {
+        let mut options = self.clone();
+        options.db = 0;
+        // A sentinel without authentication accepts any password, but no unknown user.
+        if self.sentinel.has_credentials() || self.username.as_ref().is_some_and(|u| u != "default")
+        {
+            options.username.clone_from(&self.sentinel.username);
+            options.password.clone_from(&self.sentinel.password);
+        }
+        options
+    }
+
+    fn parse_hosts(&self, hosts: &[&str]) -> Result<Vec<Address>> {
+        let default_port = match self.sentinel.service {
+            Some(_) => DEFAULT_SENTINEL_PORT,
+            None => DEFAULT_PORT,
+        };
+        hosts
+            .iter()
+            .map(|host| parse_host(host, default_port))
+            .collect()
+    }
+
+    /// Parses the service name in the path of a Sentinel URL and returns the rest of the path.
+    fn parse_service<'a>(&mut self, path: &'a str) -> Result<&'a str> {
+        let (service, rest) = split_optional(path.trim_start_matches('/'), '/');
+        if service.is_empty() {
+            let reason = "is missing: write redis+sentinel://host:26379/service";
+            return Err(invalid("Sentinel service name", reason));
+        }
+        self.sentinel.service = Some(decode_utf8("Sentinel service name", service)?);
+        Ok(rest.unwrap_or_default())
     }
 
     /// Returns the user name and password to authenticate with, if either is set.
@@ -190,14 +253,18 @@ impl ConnectOptions {
     }
 
     fn parse_url(&mut self, scheme: &str, rest: &str) -> Result<()> {
-        let unix = match scheme.to_ascii_lowercase().as_str() {
+        let scheme = scheme.to_ascii_lowercase();
+        let sentinel_scheme = scheme
+            .strip_suffix("+sentinel")
+            .filter(|s| !s.ends_with("unix"));
+        let unix = match sentinel_scheme.unwrap_or(&scheme) {
             "redis" | "valkey" => false,
             "unix" | "redis+unix" | "valkey+unix" => true,
             "rediss" | "valkeys" => return Err(no_tls("the URL's scheme")),
             _ => {
                 return Err(invalid(
                     "scheme",
-                    "must be redis, unix or redis+unix (TLS is not supported)",
+                    "must be redis, redis+sentinel, unix or redis+unix (TLS is not supported)",
                 ));
             }
         };
@@ -212,6 +279,10 @@ impl ConnectOptions {
             Some((login, host)) => (Some(login), host),
             None => (None, authority),
         };
+        let path = match sentinel_scheme {
+            Some(_) => self.parse_service(path)?,
+            None => path,
+        };
         self.addresses = if unix {
             if !host.is_empty() {
                 return Err(invalid(
@@ -221,7 +292,7 @@ impl ConnectOptions {
             }
             vec![parse_socket_path(&decode("path", path)?)?]
         } else {
-            host.split(',').map(parse_host).collect::<Result<_>>()?
+            self.parse_hosts(&host.split(',').collect::<Vec<_>>())?
         };
         if let Some(login) = login {
             self.parse_userinfo(login)?;
@@ -272,12 +343,20 @@ impl ConnectOptions {
             "pass" | "password" => {
                 self.password = Some(SecretBytes::new(decode("parameter pass", value)?));
             }
+            "sentinelUser" => {
+                self.sentinel.username = Some(decode_utf8("parameter sentinelUser", value)?);
+            }
+            "sentinelPassword" => {
+                let password = decode("parameter sentinelPassword", value)?;
+                self.sentinel.password = Some(SecretBytes::new(password));
+            }
             // The client chooses the protocol version itself.
             "protocol" => {}
             _ => {
                 return Err(invalid(
                     "query",
-                    "has an unknown parameter; expected db, user or pass",
+                    "has an unknown parameter; expected db, user, pass, sentinelUser or \
+                     sentinelPassword",
                 ));
             }
         }
@@ -300,17 +379,14 @@ impl ConnectOptions {
                 Some((name, value)) => options.push((name.trim(), value.trim())),
             }
         }
-        self.addresses = match *addresses {
-            [] => return Err(invalid("host", "is missing")),
-            [path] if path.starts_with('/') => vec![parse_socket_path(path.as_bytes())?],
-            _ => addresses
-                .into_iter()
-                .map(parse_host)
-                .collect::<Result<_>>()?,
-        };
         for (name, value) in options {
             self.apply_option(name, value)?;
         }
+        self.addresses = match *addresses {
+            [] => return Err(invalid("host", "is missing")),
+            [path] if path.starts_with('/') => vec![parse_socket_path(path.as_bytes())?],
+            _ => self.parse_hosts(&addresses)?,
+        };
         Ok(())
     }
 
@@ -318,6 +394,12 @@ impl ConnectOptions {
         match name.to_ascii_lowercase().as_str() {
             "password" if value.is_empty() => self.password = None,
             "password" => self.password = Some(SecretBytes::new(value.as_bytes())),
+            "servicename" => self.sentinel.service = (!value.is_empty()).then(|| value.into()),
+            "sentineluser" => self.sentinel.username = (!value.is_empty()).then(|| value.into()),
+            "sentinelpassword" => {
+                self.sentinel.password =
+                    (!value.is_empty()).then(|| SecretBytes::new(value.as_bytes()));
+            }
             "user" => self.username = (!value.is_empty()).then(|| value.into()),
             "defaultdatabase" => self.db = parse_database("option defaultDatabase", value)?,
             "ssl" if parse_bool("option ssl", value)? => return Err(no_tls("the option ssl")),
@@ -331,7 +413,8 @@ impl ConnectOptions {
             _ => log::warn!(
                 "ignoring an unknown connection string option \
                  (event=unknown_connection_option); the supported options are password, \
-                 user, defaultDatabase, connectTimeout, abortConnect and ssl"
+                 user, serviceName, sentinelUser, sentinelPassword, \
+                 defaultDatabase, connectTimeout, abortConnect and ssl"
             ),
         }
         Ok(())
@@ -361,7 +444,7 @@ fn split_optional(text: &str, at: char) -> (&str, Option<&str>) {
     }
 }
 
-fn parse_host(text: &str) -> Result<Address> {
+fn parse_host(text: &str, default_port: u16) -> Result<Address> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
         let Some((host, rest)) = rest.split_once(']') else {
             return Err(invalid("host", "has a [ without its ]"));
@@ -386,7 +469,7 @@ fn parse_host(text: &str) -> Result<Address> {
     if !host.chars().all(known) {
         return Err(badly_encoded("host", "contains an invalid character"));
     }
-    let port = port.map_or(Ok(DEFAULT_PORT), str::parse);
+    let port = port.map_or(Ok(default_port), str::parse);
     let Ok(port @ 1..) = port else {
         return Err(badly_encoded("port", "must be a number from 1 to 65535"));
     };
@@ -544,6 +627,29 @@ mod tests {
     }
 
     #[test]
+    fn parses_sentinels() {
+        for (text, login) in [
+            ("redis+sentinel://a,b:1/m/2", None),
+            ("redis+sentinel://bob:x@a,b:1/m?db=2", None),
+            ("redis+sentinel://:s3cret@a,b:1/m/2", Some("default")),
+            (
+                "valkey+sentinel://:x@a,b:1/m/2?sentinelPassword=s3cret&sentinelUser=w",
+                Some("w"),
+            ),
+            (
+                "a,b:1,serviceName=m,defaultDatabase=2,user=bob,sentinelPassword=s3cret",
+                Some("default"),
+            ),
+        ] {
+            let (t, masked) = (parsed(text), masked(text));
+            assert_eq!((&*t.endpoint(), t.db), ("a:26379/m", 2), "{text}");
+            let login = login.map(|user| (user, &b"s3cret"[..]));
+            assert_eq!(t.for_sentinels().credentials(), login, "{text}");
+            assert!(!format!("{t:?} {masked}").contains("s3cret"), "{text}");
+        }
+    }
+
+    #[test]
     fn explicit_settings_override_url() {
         let t = Settings::default()
             .connection_string("redis://a:b@h/1")
@@ -589,6 +695,8 @@ mod tests {
             ("redis://[::1]s3cret", "extra characters"),
             ("redis://s3cret h", "invalid character"),
             ("unix://s3cret/r", "host must be empty"),
+            ("redis+sentinel://:s3cret@h", "service name is missing"),
+            ("h,sentinelPassword=s3cret", "service name is missing"),
             ("unix://", "path is missing"),
             ("unix:///r%00", "path must be UTF-8"),
             ("a,password=b,s3cret", "continues after an option"),

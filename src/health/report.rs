@@ -51,6 +51,8 @@ rules! {
         /// Redis is unreachable, or a request timed out in the last 15 s and no connection has
         /// succeeded since.
         ConnectionDown: Unhealthy,
+        /// Several servers in the connection string are primaries.
+        MultiplePrimaries: Unhealthy,
         /// Redis rejects reads of a partition, or its lane panicked and is restarting.
         Refused: Unhealthy,
         /// A stored position is beyond the end of its stream, and an operator must reset it
@@ -102,6 +104,8 @@ rules! {
         /// The latest publish to a topic failed within the last 10 minutes, or publishes keep failing between
         /// successes. Invalid messages and a full buffer do not count.
         PublishFailing: Degraded,
+        /// No sentinel reports a primary, so a failover would not be noticed.
+        SentinelsDown: Degraded,
         /// A caught-up consumer has received no messages for longer than `DegradedSilenceSeconds`.
         Idle: Degraded,
         /// No other rule matches.
@@ -127,6 +131,10 @@ pub struct HealthContext {
     pub ownership: Vec<Ownership>,
     /// The connection error, if Redis is unreachable.
     pub connection_error: Option<String>,
+    /// A description of the conflict, if several listed servers are primaries.
+    pub primary_conflict: Option<String>,
+    /// The error, if Sentinel is used and no sentinel reports a primary.
+    pub sentinel_error: Option<String>,
     /// The topics to which publishing fails, each with its latest error.
     pub publish_failures: Vec<(String, String)>,
     /// The number of consumers.

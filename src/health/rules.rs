@@ -161,8 +161,14 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
             message,
         });
     };
-    if let Some(reason) = &context.connection_error {
-        add(Rule::ConnectionDown, String::new(), reason.clone());
+    for (rule, reason) in [
+        (Rule::ConnectionDown, &context.connection_error),
+        (Rule::MultiplePrimaries, &context.primary_conflict),
+        (Rule::SentinelsDown, &context.sentinel_error),
+    ] {
+        if let Some(reason) = reason {
+            add(rule, String::new(), reason.clone());
+        }
     }
     for p in &active {
         for rule in matching_rules(p) {

@@ -40,6 +40,8 @@ pub(super) enum RequiredRole {
     Primary,
     /// A primary or any cluster node, for topology discovery.
     AnyNode,
+    PrimaryOrReplica,
+    Sentinel,
 }
 
 pub(super) struct Handshake<'a> {
@@ -77,8 +79,10 @@ impl Handshake<'_> {
             Some(server) => server,
             None => self.without_hello(&common)?,
         };
+        self.check_mode(&server)?;
         self.read_select()?;
         if let Some(version) = server.version.as_deref()
+            && self.required_role != RequiredRole::Sentinel
             && server_bugs::is_unsupported(version)
         {
             let message = format!(
@@ -86,7 +90,8 @@ impl Handshake<'_> {
             );
             return Err(Error::new(ErrorKind::Config, "connect", message));
         }
-        let replica_allowed = self.required_role == RequiredRole::AnyNode && server.is_in_cluster();
+        let replica_allowed = self.required_role == RequiredRole::PrimaryOrReplica
+            || self.required_role == RequiredRole::AnyNode && server.is_in_cluster();
         if let Some("replica" | "slave") = server.role.as_deref().filter(|_| !replica_allowed) {
             return Err(
                 Error::server("connect", b"READONLY the server is a replica")
@@ -97,6 +102,21 @@ impl Handshake<'_> {
         self.check_setname()?;
         self.check_ping()?;
         Ok(server)
+    }
+
+    /// Rejects a sentinel in place of a data server, and the reverse.
+    fn check_mode(&self, server: &HelloReply) -> Result<()> {
+        let is_sentinel = server.mode.as_deref().map(|mode| mode == "sentinel");
+        let message = match (is_sentinel, self.required_role == RequiredRole::Sentinel) {
+            (Some(true), false) => {
+                "the server is a sentinel; use redis+sentinel://host:port/service or add serviceName="
+            }
+            (Some(false), true) => {
+                "the server is not a sentinel; list the sentinels, or connect without a service name"
+            }
+            _ => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::Config, "connect", message))
     }
 
     /// Falls back to `AUTH` for servers without `HELLO`.

@@ -11,8 +11,10 @@ use crate::runtime::{
     sync::{AtomicU32, Condvar, Mutex, Ordering},
 };
 
-/// Requests thread shutdown. All other bits are defined by users of this module.
+/// Requests thread shutdown.
 pub(crate) const STOP: u32 = 1;
+/// Restarts a connection attempt after a failover. All other bits are defined by users of this module.
+pub(super) const REROUTE: u32 = 1 << 31;
 
 /// Signal bits for one thread, and the socket it may be blocked on.
 #[derive(Debug, Default)]

@@ -31,7 +31,7 @@ pub(crate) use self::{
     eliding_reader::ElidingReader,
     interrupt::{Interrupt, STOP},
     pool::{ConnectionPool, LazyConnection},
-    routing::{RedirectState, Target, follow_redirects, is_redirect},
+    routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     short_reply_reader::ShortReplyReader,
     worker::{Worker, supervise},
 };

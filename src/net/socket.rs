@@ -24,6 +24,7 @@ pub(crate) struct Socket {
     /// Cached `SO_RCVTIMEO` in microseconds, or 0 if unset.
     read_timeout: AtomicU64,
     shut_down: AtomicBool,
+    retired: AtomicBool,
     process: Process,
 }
 
@@ -40,6 +41,7 @@ impl Socket {
             inner,
             read_timeout: AtomicU64::new(0),
             shut_down: AtomicBool::new(false),
+            retired: AtomicBool::new(false),
             process: Process::default(),
         }
     }
@@ -176,6 +178,16 @@ impl Socket {
     pub(crate) fn abort(&self) {
         let _ = self.inner.set_linger(Some(Duration::ZERO));
         self.shutdown();
+    }
+
+    /// Like [`Self::abort`], and records that the peer is no longer the primary.
+    pub(super) fn retire(&self) {
+        self.retired.store(true, Ordering::Release);
+        self.abort();
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Acquire)
     }
 
     /// Returns whether this process shut the socket down.

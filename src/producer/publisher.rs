@@ -279,7 +279,7 @@ impl PublisherShared {
         deadline: Deadline,
     ) -> Result<StreamId> {
         // Check before locking, so that a lock timeout cannot replace an unknown outcome.
-        if !self.config.target.is_in_cluster() || !is_redirect(&e) {
+        if !self.config.target.can_redirect() || !is_redirect(&e) {
             return Err(e);
         }
         match self.exclusive(deadline) {

@@ -11,6 +11,7 @@ use crate::{
     context::ConsumerStatus,
     health::{Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
     metrics::{Metrics, MetricsSnapshot, MetricsSource, PublishStats, TopicSnapshot, TrimStats},
+    net::TopologyProblem,
 };
 
 impl Streams {
@@ -63,7 +64,14 @@ impl Streams {
             targets.push(Arc::clone(&self.context.target));
         }
         let threads = consumers.iter().flat_map(|c| c.liveness());
+        let (primary_conflict, sentinel_error) = match self.context.target.topology_problem() {
+            Some(TopologyProblem::MultiplePrimaries(conflict)) => (Some(conflict), None),
+            Some(TopologyProblem::SentinelsDown(error)) => (None, Some(error)),
+            None => (None, None),
+        };
         let context = HealthContext {
+            primary_conflict,
+            sentinel_error,
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
             connection_error: targets.iter().find_map(|target| target.outage()),
             publish_failures,

@@ -15,6 +15,7 @@ mod help;
 mod publishing;
 mod runbooks;
 mod safeguards;
+mod sentinel;
 mod status;
 mod tail;
 mod topics;

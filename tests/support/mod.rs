@@ -28,6 +28,7 @@ pub mod process;
 pub mod prometheus;
 pub mod proxy;
 pub mod queue;
+pub mod replication;
 pub mod retention;
 pub mod rng;
 

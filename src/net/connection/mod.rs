@@ -2,11 +2,13 @@
 //! replies may be out of sync.
 //!
 //! `connector` opens connections, `duplex` shares one between a reader and a writer, `stall` waits
-//! for a paused server, and `error_context` adds the command and key to errors.
+//! for a paused server, `set` closes connections after a failover, and `error_context` adds the
+//! command and key to errors.
 
 mod connector;
 mod duplex;
 mod error_context;
+mod set;
 mod stall;
 
 use std::{
@@ -20,8 +22,8 @@ use std::{
 
 use redis::{Cmd, Value};
 
-pub(super) use self::connector::Connector;
 pub(crate) use self::duplex::Duplex;
+pub(super) use self::{connector::Connector, set::ConnectionSet};
 use self::{error_context::add_context, stall::StallHook};
 use super::{
     circuit_breaker::CircuitBreaker,
@@ -311,6 +313,10 @@ impl Connection {
             self.socket.shutdown();
         }
         let e = match source.kind() {
+            _ if self.socket.is_retired() => {
+                let message = "connection closed because the server is no longer the only primary";
+                Error::new(ErrorKind::Io, "call", message)
+            }
             _ if closed_locally => {
                 Error::new(ErrorKind::Io, "call", "connection closed by this process")
             }

@@ -2,19 +2,26 @@
 //!
 //! - `target`: the handle that the rest of the crate uses.
 //! - `redirect`: retries after `MOVED`, `ASK` and similar replies.
-//! - `router`: detects the kind of deployment and delegates to one of the next two modules.
-//! - `standalone`: finds the primary among the configured addresses.
+//! - `router`: detects the kind of deployment and delegates to the modules below.
+//! - `standalone`: connects to the first usable configured address.
+//! - `monitor`: polls the configured hosts with `sentinel` or `replication` to select the primary.
+//! - `primary`: keeps all connections on the selected primary.
 //! - `cluster`: finds the Redis Cluster node that owns a hash slot.
 //! - `slot_map`: parses `CLUSTER SLOTS` and `MOVED`.
 
 mod cluster;
+mod monitor;
+mod primary;
 mod redirect;
+mod replication;
 mod router;
+mod sentinel;
 mod slot_map;
 mod standalone;
 mod target;
 
 pub(crate) use self::{
+    monitor::TopologyProblem,
     redirect::{RedirectState, follow_redirects, is_redirect},
     target::Target,
 };

@@ -60,7 +60,7 @@ impl RedirectState {
         deadline: Deadline,
     ) -> Option<Error> {
         target.update_slot_map(&e);
-        if e.outcome() != Outcome::NotApplied || !target.is_in_cluster() {
+        if e.outcome() != Outcome::NotApplied || !target.can_redirect() {
             return Some(e);
         }
         if deadline.remaining().is_zero() {

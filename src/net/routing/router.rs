@@ -1,13 +1,19 @@
-//! Detects whether the servers are standalone or a cluster, and routes new connections.
+//! Detects the kind of deployment and routes new connections.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use super::{
     cluster::{Cluster, delay_error},
+    monitor::{Monitor, TopologyProblem},
+    replication::Replication,
+    sentinel::Sentinel,
     standalone::Standalone,
 };
 use crate::{
-    config::ConnectOptions,
+    config::{Address, ConnectOptions},
     error::Result,
     net::{
         circuit_breaker::CircuitBreaker,
@@ -22,6 +28,8 @@ use crate::{
 pub(super) struct Router {
     options: ConnectOptions,
     standalone: Standalone,
+    /// Started by the first connection to Sentinel, or to one of several servers outside a cluster.
+    monitor: OnceLock<Monitor>,
     cluster: Arc<Cluster>,
 }
 
@@ -30,6 +38,7 @@ impl Router {
         Self {
             options,
             standalone: Standalone::default(),
+            monitor: OnceLock::new(),
             cluster: Arc::default(),
         }
     }
@@ -40,6 +49,22 @@ impl Router {
 
     pub(super) fn cluster(&self) -> &Cluster {
         &self.cluster
+    }
+
+    /// Returns the primary that serves `slot`, if it was discovered.
+    pub(super) fn owner(&self, slot: u16) -> Option<Address> {
+        match self.monitor.get() {
+            Some(monitor) => monitor.primary().address(),
+            None => self.cluster.owner(slot),
+        }
+    }
+
+    pub(super) fn is_monitored(&self) -> bool {
+        self.monitor.get().is_some()
+    }
+
+    pub(super) fn problem(&self) -> Option<TopologyProblem> {
+        self.monitor.get()?.problem()
     }
 
     /// Connects to the primary that serves `slot`.
@@ -57,10 +82,23 @@ impl Router {
             listener: Arc::<Cluster>::clone(&self.cluster),
         };
         let deadline = Deadline::after(timeout);
+        if let Some(service) = &self.options.sentinel.service {
+            let start = || Monitor::start(&Sentinel::new(service), &self.options.for_sentinels());
+            self.monitor.get_or_init(start);
+        }
+        if let Some(monitor) = self.monitor.get() {
+            return monitor.primary().connect(&connector, deadline);
+        }
         if !self.cluster.is_detected() {
             let mut seed = self.standalone.connect(&connector, timeout)?;
             if !seed.is_in_cluster() {
-                return Ok(seed);
+                if self.options.addresses.len() == 1 {
+                    return Ok(seed);
+                }
+                // Another listed server may be a primary too.
+                let start = || Monitor::start(&Replication::default(), &self.options);
+                let monitor = self.monitor.get_or_init(start);
+                return monitor.primary().connect(&connector, deadline);
             }
             let loaded = self.cluster.load_slots(&mut seed, deadline.remaining());
             loaded.map_err(|e| delay_error(e, &connector, deadline))?;
@@ -74,7 +112,10 @@ impl Router {
     /// Describes the current outage of the server for `slot`, if any.
     pub(super) fn outage(&self, slot: u16) -> Option<String> {
         let outage = |address: &_| CircuitBreaker::of(address, &self.options).outage();
-        if let Some(node) = self.cluster.owner(slot) {
+        if let Some(reason) = self.monitor.get().and_then(|m| m.primary().error()) {
+            return Some(reason);
+        }
+        if let Some(node) = self.owner(slot) {
             return outage(&node);
         }
         // With several addresses, report an outage only if all are down.

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::router::Router;
+use super::{monitor::TopologyProblem, router::Router};
 use crate::{
     config::{Address, ConnectOptions},
     error::{Error, Result},
@@ -25,7 +25,7 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn new(options: ConnectOptions) -> Self {
         Self {
-            endpoint: options.addresses[0].to_string().into(),
+            endpoint: options.endpoint().into(),
             router: Arc::new(Router::new(options)),
             slot: 0,
             process: Process::default(),
@@ -58,7 +58,7 @@ impl Target {
         self.router.options()
     }
 
-    /// Returns the first configured address.
+    /// Returns the first configured address, with the Sentinel service name if there is one.
     pub(crate) fn endpoint(&self) -> &str {
         &self.endpoint
     }
@@ -73,8 +73,17 @@ impl Target {
         self.router.cluster().is_detected()
     }
 
+    /// Returns whether another server may accept a command that was rejected with a redirect.
+    pub(crate) fn can_redirect(&self) -> bool {
+        self.is_in_cluster() || self.router.is_monitored()
+    }
+
+    pub(crate) fn topology_problem(&self) -> Option<TopologyProblem> {
+        self.router.problem()
+    }
+
     fn owner(&self) -> Option<Address> {
-        self.router.cluster().owner(self.slot)
+        self.router.owner(self.slot)
     }
 
     /// Returns whether both targets map to the same server.

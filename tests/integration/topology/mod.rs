@@ -3,3 +3,4 @@
 mod cluster;
 mod cluster_faults;
 mod failover;
+mod primary_switch;

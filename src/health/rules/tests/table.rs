@@ -614,6 +614,24 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Rule::PublishFailing,
         ),
         (
+            vec![idle_partition(0, 60_001)],
+            HealthContext {
+                primary_conflict: Some("a, b".into()),
+                ..one()
+            },
+            Unhealthy,
+            Rule::MultiplePrimaries,
+        ),
+        (
+            vec![idle_partition(0, 60_001)],
+            HealthContext {
+                sentinel_error: Some("refused".into()),
+                ..one()
+            },
+            Degraded,
+            Rule::SentinelsDown,
+        ),
+        (
             vec![idle_partition(0, 60_001), idle_partition(1, 60_000)],
             one(),
             Healthy,

@@ -1,0 +1,132 @@
+//! The one primary that all connections of a client use, outside a cluster.
+//!
+//! A switch shuts down every socket to the previous primary, so the hot paths need no check. A
+//! blocked read returns immediately, and the next write fails before it sends a byte.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use crate::{
+    config::Address,
+    error::{Error, ErrorKind, Result, ServerErrorKind},
+    net::{
+        circuit_breaker,
+        connection::{Connection, ConnectionSet, Connector},
+        handshake::RequiredRole,
+        interrupt::{Interrupt, REROUTE},
+    },
+    runtime::{Deadline, clock},
+};
+
+/// Delay after a failed attempt, so that retrying callers do not spin.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Primary(Mutex<PrimaryState>);
+
+#[derive(Debug, Default)]
+struct PrimaryState {
+    /// The primary, or the reason why there is none. `None` until the hosts have been polled.
+    selected: Option<Result<Address>>,
+    connections: ConnectionSet,
+    /// The threads that are connecting.
+    connecting: Vec<Arc<Interrupt>>,
+    /// Counts the changes of `selected`.
+    generation: u64,
+    has_connected: bool,
+}
+
+impl Primary {
+    pub(super) fn address(&self) -> Option<Address> {
+        self.0.lock().selected.as_ref()?.as_ref().ok().cloned()
+    }
+
+    /// Returns the reason why no primary is selected.
+    pub(super) fn error(&self) -> Option<String> {
+        let state = self.0.lock();
+        state
+            .selected
+            .as_ref()?
+            .as_ref()
+            .err()
+            .map(Error::to_string)
+    }
+
+    /// Sets the primary. A change closes all connections and restarts all connection attempts.
+    pub(super) fn select(&self, selected: Result<Address>) {
+        let mut state = self.0.lock();
+        let previous = state.selected.as_ref().map(|s| s.as_ref().ok());
+        if previous != Some(selected.as_ref().ok()) {
+            state.generation += 1;
+            state.connections.retire_all();
+            for interrupt in &state.connecting {
+                interrupt.abort(REROUTE);
+            }
+        }
+        state.selected = Some(selected);
+    }
+
+    /// Connects to the primary. If it has become unreachable, waits for it or for its successor.
+    pub(super) fn connect(
+        &self,
+        connector: &Connector<'_>,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        let interrupt = connector.interrupt;
+        loop {
+            let (generation, selected) = self.begin_attempt(interrupt);
+            let is_discovering = selected.is_none();
+            let result = selected
+                .unwrap_or_else(|| Err(timeout_error(connector, deadline)))
+                .and_then(|to| connector.connect(&to, RequiredRole::Primary, deadline.remaining()));
+            if result.is_err() {
+                interrupt.pause(RETRY_DELAY.min(deadline.remaining()));
+            }
+
+            let mut state = self.0.lock();
+            let mut connecting = state.connecting.iter();
+            if let Some(at) = connecting.position(|i| Arc::ptr_eq(i, interrupt)) {
+                state.connecting.swap_remove(at);
+            }
+            interrupt.clear(REROUTE);
+            let (e, should_retry) = match result {
+                _ if state.generation != generation => (timeout_error(connector, deadline), true),
+                Ok(connection) => {
+                    state.connections.insert(&connection);
+                    state.has_connected = true;
+                    return Ok(connection);
+                }
+                Err(e) => {
+                    // At startup the cause is more likely a wrong setting than a failover.
+                    let is_outage = state.has_connected
+                        && e.kind() == ErrorKind::Connect
+                        && e.server_error_kind() != Some(ServerErrorKind::Auth);
+                    (e, is_discovering || is_outage)
+                }
+            };
+            drop(state);
+            if interrupt.is_aborted() {
+                return Err(circuit_breaker::stopped(e.endpoint().unwrap_or_default()));
+            }
+            // A command sent just before the deadline would time out with an unknown outcome.
+            if !should_retry || deadline.remaining() <= deadline.timeout() / 8 {
+                return Err(e);
+            }
+        }
+    }
+
+    /// Registers a connecting thread, and returns the generation and the selected primary.
+    fn begin_attempt(&self, interrupt: &Arc<Interrupt>) -> (u64, Option<Result<Address>>) {
+        let mut state = self.0.lock();
+        state.connecting.push(Arc::clone(interrupt));
+        let copy = |s: &Result<Address>| s.as_ref().cloned().map_err(Error::duplicate);
+        (state.generation, state.selected.as_ref().map(copy))
+    }
+}
+
+fn timeout_error(connector: &Connector<'_>, deadline: Deadline) -> Error {
+    let ms = clock::ceil_ms(deadline.timeout());
+    let message = format!("no primary was found within {ms} ms");
+    Error::new(ErrorKind::Connect, "connect", message).with_endpoint(connector.options.endpoint())
+}
