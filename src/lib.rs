@@ -7,7 +7,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use streamlane::{Message, Streams};
+//! use streamlane::Streams;
 //!
 //! # let server = streamlane::testing::PrivateServer::start()?;
 //! # let url = server.url();
@@ -19,7 +19,7 @@
 //! let consumer = streams
 //!     .consumer("orders")
 //!     .name("billing")
-//!     .shared(|message: &Message<'_>| {
+//!     .handler(|message| {
 //!         println!("{} ordered {}", message.key(), str::from_utf8(message.body())?);
 //!         Ok(())
 //!     })

@@ -1,5 +1,10 @@
 //! Traits for the code that processes messages.
 //!
+//! Most consumers need none of them: pass a closure to
+//! [`handler`](crate::consumer::ConsumerBuilder::handler) or
+//! [`json_handler`](crate::consumer::ConsumerBuilder::json_handler). The traits are for handlers that
+//! keep state per partition or decode without allocating.
+//!
 //! | Input | One message | A batch |
 //! |---|---|---|
 //! | Raw bytes | [`MessageHandler`] or a closure | [`BatchHandler`] or a closure |
@@ -32,4 +37,5 @@ pub(crate) use self::{
     codec::DecodedBy,
     failure::{Failure, HandlerResult},
     policy::{FailedCall, FailureDecision, NextAction, decide},
+    typed::SharedClosure,
 };

@@ -1,6 +1,6 @@
 //! Handlers that receive decoded values.
 
-use std::marker::PhantomData;
+use std::{marker::PhantomData, sync::Arc};
 
 use super::{
     codec::{Codec, DecodedBy},
@@ -58,7 +58,8 @@ use crate::message::Message;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` does not implement `TypedHandler`",
-    note = "wrap a closure: `typed::<Order<'static>>(|order, message| Ok(()))`"
+    note = "for a closure that takes an owned value, use `json_handler` or `codec_handler`",
+    note = "for a borrowed value, wrap the closure: `typed::<Order<'static>>(|order, message| Ok(()))`"
 )]
 pub trait TypedHandler: Send {
     /// The decoded type, which may borrow from the lane's buffers for `'a`.
@@ -122,6 +123,25 @@ where
     type Value<'a> = S::Of<'a>;
 
     fn handle(&mut self, value: S::Of<'_>, message: &Message<'_>) -> HandlerResult {
+        (self.0)(value, message)
+    }
+}
+
+/// A closure that takes owned values and is shared by all lanes.
+pub(crate) struct SharedClosure<T, F>(Arc<F>, PhantomData<fn(T)>);
+
+impl<T, F: Fn(T, &Message<'_>) -> HandlerResult> SharedClosure<T, F> {
+    pub(crate) fn new(handle: &Arc<F>) -> Self {
+        Self(Arc::clone(handle), PhantomData)
+    }
+}
+
+impl<T, F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync> TypedHandler
+    for SharedClosure<T, F>
+{
+    type Value<'a> = T;
+
+    fn handle(&mut self, value: T, message: &Message<'_>) -> HandlerResult {
         (self.0)(value, message)
     }
 }

@@ -32,7 +32,7 @@ use crate::{
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
-/// use streamlane::{HandlerResult, Message, OrAction, Streams};
+/// use streamlane::{OrAction, Streams};
 /// use streamlane::idempotency::{ForwardResult, SourcePosition};
 /// use streamlane::producer::Record;
 ///
@@ -41,7 +41,7 @@ use crate::{
 /// let consumer = streams
 ///     .consumer("orders")
 ///     .name("to-shipping")
-///     .shared(move |m: &Message<'_>| -> HandlerResult {
+///     .handler(move |m| {
 ///         let out = [Record::new("Ship", m.body()).key(m.key().as_bytes())];
 ///         match shipping.forward(&SourcePosition::from_message(m), &out).or_block()? {
 ///             ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),

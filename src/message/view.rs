@@ -11,7 +11,7 @@ use std::{
     time::SystemTime,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{index::IndexEntry, scratch::Scratch};
 use crate::{
@@ -417,6 +417,18 @@ impl<'a> Message<'a> {
     /// Returns `true` if the handler should stop early. See [`Batch::is_cancelled`].
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
+    }
+
+    /// Decodes the body as JSON into an owned value.
+    ///
+    /// Allocates temporary buffers. [`decode_json`](Self::decode_json) and
+    /// [`json_handler`](crate::consumer::ConsumerBuilder::json_handler) reuse theirs.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        self.decode_json(&mut Scratch::default())
     }
 
     /// Decodes the body as JSON, borrowing strings from `scratch`. The body is not modified.

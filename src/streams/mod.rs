@@ -36,14 +36,14 @@ use crate::{
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use streamlane::{Message, Streams};
+/// use streamlane::Streams;
 ///
 /// fn main() -> Result<(), streamlane::Error> {
 ///     let streams = Streams::connect("redis://127.0.0.1:6379")?;
 ///     let consumer = streams
 ///         .consumer("orders")
 ///         .name("billing")
-///         .messages(|_partition| |m: &Message<'_>| {
+///         .handler(|m| {
 ///             println!("{} {}", m.id(), m.message_type());
 ///             Ok(())
 ///         })

@@ -21,7 +21,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
     Gap,
@@ -34,8 +34,8 @@ use crate::{
     context::Context,
     error::{Error, Result},
     handler::{
-        Action, BatchHandler, DecodedBy, Failure, HandlerResult, MessageHandler, TypedBatchHandler,
-        TypedHandler,
+        Action, BatchHandler, Codec, DecodedBy, Failure, HandlerResult, MessageHandler,
+        SharedClosure, TypedBatchHandler, TypedHandler,
     },
     message::{Batch, Json, Message},
 };
@@ -47,14 +47,14 @@ use crate::{
 /// # Examples
 ///
 /// ```no_run
-/// # use streamlane::{ Message, Streams};
+/// # use streamlane::Streams;
 /// # fn main() -> Result<(), streamlane::Error> {
 /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let consumer = streams
 ///     .consumer("orders")
 ///     .name("billing")
 ///     .batch_size(500)
-///     .messages(|_partition| |m: &Message<'_>| {
+///     .handler(|m| {
 ///         println!("received {}", m.id());
 ///         Ok(())
 ///     })
@@ -125,6 +125,74 @@ impl ConsumerBuilder {
         }
     }
 
+    /// Sets a closure that receives one message at a time.
+    ///
+    /// All lanes call the same closure concurrently. For mutable state without a lock, use
+    /// [`messages`](Self::messages), which creates a handler for each partition.
+    ///
+    /// `?` accepts any error, including `anyhow::Error`. See [error
+    /// handling](crate::guide::error_handling).
+    pub fn handler<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        self.handler_fn(handle)
+    }
+
+    /// Like [`handler`](Self::handler), for a function with its own error type, such as
+    /// `fn(&Message) -> anyhow::Result<()>`.
+    ///
+    /// Errors go to the [`classify`](Self::classify) hook and then to the error policy. A closure
+    /// that ends in `Ok(())` needs `handler` instead, because Rust cannot infer its error type.
+    pub fn handler_fn<F, E>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(&Message<'_>) -> Result<(), E> + Send + Sync + 'static,
+        E: Into<Failure>,
+    {
+        let handle = Arc::new(handle);
+        self.messages(move |_| {
+            let handle = Arc::clone(&handle);
+            move |m: &Message<'_>| handle(m).map_err(E::into)
+        })
+    }
+
+    /// Like [`handler`](Self::handler), but first decodes the JSON body into an owned value:
+    /// `.json_handler(|order: Order, message| Ok(()))`.
+    ///
+    /// If decoding fails, the closure is not called and the error policy applies. For values that
+    /// borrow their strings, use [`json`](Self::json).
+    pub fn json_handler<T, F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        T: DeserializeOwned + 'static,
+        F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        self.codec_handler(Json::default(), handle)
+    }
+
+    /// Like [`json_handler`](Self::json_handler), but decodes with another [`Codec`]. Each lane
+    /// clones `codec`.
+    pub fn codec_handler<C, T, F>(self, codec: C, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        C: for<'a> Codec<'a, T> + Clone + Send + Sync + 'static,
+        T: 'static,
+        F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        let handle = Arc::new(handle);
+        self.codec(codec, move |_| SharedClosure::new(&handle))
+    }
+
+    /// Like [`handler`](Self::handler), but for batches.
+    pub fn batch_handler<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        let handle = Arc::new(handle);
+        self.batches(move |_| {
+            let handle = Arc::clone(&handle);
+            move |b: &Batch<'_>| handle(b)
+        })
+    }
+
     /// Sets a handler that receives messages in batches.
     ///
     /// Each lane has its own handler. `make` is called on the lane's thread with the partition
@@ -175,7 +243,7 @@ impl ConsumerBuilder {
         self.codec_batches(Json::default(), make)
     }
 
-    /// Like [`json`](Self::json), but decodes with a custom [`Codec`](crate::handler::Codec). Each lane
+    /// Like [`json`](Self::json), but decodes with a custom [`Codec`]. Each lane
     /// clones `codec`.
     #[expect(
         private_bounds,
@@ -193,7 +261,7 @@ impl ConsumerBuilder {
     }
 
     /// Like [`json_batches`](Self::json_batches), but decodes with a custom
-    /// [`Codec`](crate::handler::Codec). Each lane clones `codec`.
+    /// [`Codec`]. Each lane clones `codec`.
     #[expect(
         private_bounds,
         reason = "the bound only requires that the codec decodes the handler's values"
@@ -209,28 +277,20 @@ impl ConsumerBuilder {
         }))
     }
 
-    /// Sets a single message handler that all lanes call concurrently.
+    /// An alias of [`handler`](Self::handler).
     pub fn shared<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
     {
-        let handle = Arc::new(handle);
-        self.messages(move |_| {
-            let handle = Arc::clone(&handle);
-            move |m: &Message<'_>| handle(m)
-        })
+        self.handler(handle)
     }
 
-    /// Like [`shared`](Self::shared), but for batches.
+    /// An alias of [`batch_handler`](Self::batch_handler).
     pub fn shared_batches<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
     {
-        let handle = Arc::new(handle);
-        self.batches(move |_| {
-            let handle = Arc::clone(&handle);
-            move |b: &Batch<'_>| handle(b)
-        })
+        self.batch_handler(handle)
     }
 
     fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
@@ -388,7 +448,7 @@ impl<H> ConsumerBuilder<H> {
     /// let consumer = streams
     ///     .consumer("orders")
     ///     .classify(|e| e.is::<LedgerError>().then_some(Action::Block))
-    ///     .messages(|_| |m: &Message<'_>| Ok(post(m)?)) // never skipped while the ledger is down
+    ///     .handler_fn(post) // never skipped while the ledger is down
     ///     .start()?;
     /// # drop(consumer); Ok(()) }
     /// ```
@@ -421,13 +481,13 @@ impl<H> ConsumerBuilder<H> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use streamlane::{ Message, Streams};
+    /// # use streamlane::Streams;
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let consumer = streams
     ///     .consumer("orders")
     ///     .on_gap(|gap| eprintln!("{}[{}] after {}: {gap}", gap.topic, gap.partition, gap.position))
-    ///     .messages(|_| |_: &Message<'_>| Ok(()))
+    ///     .handler(|_| Ok(()))
     ///     .start()?;
     /// # drop(consumer); Ok(()) }
     /// ```

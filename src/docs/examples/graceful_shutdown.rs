@@ -17,7 +17,7 @@ use signal_hook::{
     consts::{SIGINT, SIGTERM},
     iterator::Signals,
 };
-use streamlane::{Message, Streams, testing::eventually};
+use streamlane::{Streams, testing::eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,7 +31,7 @@ fn main() -> support::Result {
     let consumer = streams
         .consumer(&sandbox.topic)
         .name("billing")
-        .shared(move |message: &Message<'_>| Ok(sender.send(message.id())?))
+        .handler(move |message| Ok(sender.send(message.id())?))
         .start()?;
 
     let handle = streams.clone();

@@ -7,7 +7,7 @@ mod support;
 
 use std::{sync::mpsc, time::Duration};
 
-use streamlane::{Batch, Streams, producer::Record};
+use streamlane::{Streams, producer::Record};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,7 +34,7 @@ fn main() -> support::Result {
         .consumer(&sandbox.topic)
         .name("pricing")
         .batch_size(1000)
-        .shared_batches(move |batch: &Batch<'_>| {
+        .batch_handler(move |batch| {
             batch.each(|quote| {
                 sender.send(u64::from_le_bytes(quote.body().try_into()?))?;
                 Ok(())

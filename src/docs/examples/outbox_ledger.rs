@@ -8,7 +8,7 @@ mod support;
 use std::{sync::mpsc, time::Duration};
 
 use streamlane::{
-    Message, Streams,
+    Streams,
     outbox::{Command, Condition, Outbox},
     producer::Record,
 };
@@ -42,7 +42,7 @@ fn main() -> support::Result {
     let consumer = streams
         .consumer(&sandbox.topic)
         .name("audit")
-        .shared(move |event: &Message<'_>| {
+        .handler(move |event| {
             let cents: i64 = str::from_utf8(event.body())?.parse()?;
             println!("{} deposited {cents} cents", event.key());
             sender.send(cents)?;

@@ -7,7 +7,7 @@ mod support;
 
 use std::{sync::mpsc, time::Duration};
 
-use streamlane::{Message, Streams};
+use streamlane::Streams;
 
 fn main() -> support::Result {
     let sandbox = support::Sandbox::start("orders")?;
@@ -23,7 +23,7 @@ fn main() -> support::Result {
     let consumer = streams
         .consumer(&sandbox.topic)
         .name("billing")
-        .shared(move |message: &Message<'_>| {
+        .handler(move |message| {
             let item = str::from_utf8(message.body())?;
             println!("{}: {} ordered {item}", message.id(), message.key());
             sender.send(item.to_owned())?;

@@ -13,9 +13,7 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{
-    Message, Streams, admin::dead_letters::ReplayTo, config::Delivery, testing::eventually,
-};
+use streamlane::{Streams, admin::dead_letters::ReplayTo, config::Delivery, testing::eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -37,7 +35,7 @@ fn main() -> support::Result {
         .delivery(Delivery::WorkQueue)
         .retry(2)
         .retry_delays(Duration::from_millis(50), Duration::from_secs(1))
-        .shared(move |job: &Message<'_>| {
+        .handler(move |job| {
             let recipient = str::from_utf8(job.body())?;
             if recipient == "ann" && MAILBOX_FULL.load(Ordering::SeqCst) {
                 return Err("mailbox is full".into());
