@@ -96,7 +96,7 @@ section! {
         /// The policy for ordinary handler errors. `BestEffort` skips the message. `StopPartition`
         /// stops its partition. `Fail` stops the consumer. `DeadLetter` (or `Park`)
         /// retries the message in order, then dead-letters it. `Retry` (queue modes only) retries
-        /// it later, out of order, then dead-letters it.
+        /// it later, out of order, then dead-letters it. For a `LeasedQueue`, the default is `Retry`.
         on_error: OnError = OnError::BestEffort, "OnError", choice::<OnError>();
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `OnError` applies. Shutdowns
@@ -231,6 +231,14 @@ impl ConsumerSettings {
         )
     }
 
+    /// Returns `OnError`, or the default of the delivery mode.
+    pub(crate) fn effective_on_error(&self) -> OnError {
+        match self.delivery {
+            Delivery::LeasedQueue if !self.is_set("OnError") => OnError::Retry,
+            _ => self.on_error,
+        }
+    }
+
     /// Returns the effective lease renewal interval.
     pub(crate) fn effective_lease_renew(&self) -> Duration {
         let (ms, seconds) = ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds");
@@ -313,7 +321,8 @@ choices! {
         /// Every instance reads every partition. Each message goes to one instance and is
         /// acknowledged individually. Order is not preserved.
         WorkQueue,
-        /// Each partition has one owner, which acknowledges messages individually.
+        /// Each partition has one owner, which acknowledges messages individually. The default
+        /// error policy is [`OnError::Retry`].
         LeasedQueue,
     }
 }

@@ -426,7 +426,7 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
              DeadLetter, or Delivery WorkQueue",
         );
     }
-    if c.on_error != OnError::Retry {
+    if c.effective_on_error() != OnError::Retry {
         let text = "unless OnError is Retry; remove it or change OnError";
         v.no_effect(&RETRY, "OnError", text);
     }

@@ -112,7 +112,7 @@ pub(super) fn start(
         read_ahead: settings.reads_ahead(),
         idle_cap: settings.max_idle_delay,
         persist: settings.persist,
-        on_error: settings.on_error,
+        on_error: settings.effective_on_error(),
         classify: hooks.classify,
         retry: retry_config(&settings, hooks.backoff),
         max_deliveries: match settings.max_deliveries {
@@ -354,7 +354,7 @@ fn validate(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings
 /// Extracts the retry and dead-letter configuration.
 fn retry_config(settings: &ConsumerSettings, backoff: Option<BackoffFn>) -> RetryConfig {
     let s = settings;
-    let (attempts, base, max, jitter) = match settings.on_error {
+    let (attempts, base, max, jitter) = match settings.effective_on_error() {
         OnError::Retry => (
             s.retry_attempts,
             s.retry_backoff_base,

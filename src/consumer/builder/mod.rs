@@ -345,7 +345,7 @@ impl<H> ConsumerBuilder<H> {
         pub fn persist_interval(interval: Duration);
 
         /// Sets the policy for handler errors that do not request an action. Default:
-        /// [`OnError::BestEffort`].
+        /// [`OnError::BestEffort`], or [`OnError::Retry`] for a `LeasedQueue`.
         pub fn on_error(policy: OnError);
 
         /// Sets where to start reading. Default: [`StartFrom::Stored`].
