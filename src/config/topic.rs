@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::codec::{
     Flag, Fraction, Integer, Opt, SettingCodec, StringCodec, StringList, choice, seconds,
 };
-use crate::wire::{ExistingStreams, FieldMap};
+use crate::wire::{CustomPartitioner, ExistingStreams, FieldMap, Partitioner};
 
 /// A day, in seconds.
 const DAY: u64 = 24 * 60 * 60;
@@ -49,8 +49,8 @@ section! {
         /// Published messages always include them.
         state_metadata: bool = false, "StateMetadata", Flag;
         /// The function that maps keys to partitions. It is stored when the topic is created, and
-        /// publishers with a different value are rejected. Only `xxh3` is implemented; with other
-        /// values, keyed messages need an explicit partition.
+        /// publishers with a different value are rejected. `xxh3` is built in. With another
+        /// name, keyed messages need `TopicSettings::custom_partitioner` or an explicit partition.
         partitioner: String = String::from("xxh3"), "Partitioner", StringCodec,
             set(name: impl Into<String>) name.into();
         /// Whether large bodies are stored under separate keys and referenced from the entry. All
@@ -79,6 +79,9 @@ section! {
         type_field: Option<String> = None, "TypeField", Opt(StringCodec),
             set(name: impl Into<String>) Some(name.into());
     }
+    plus {
+        pub(crate) custom_partitioner: Option<CustomPartitioner>,
+    }
 }
 
 impl TopicSettings {
@@ -98,6 +101,14 @@ impl TopicSettings {
                 self.type_field.as_deref(),
             ),
         })
+    }
+
+    /// Routes keys with `partitioner`, and sets `Partitioner` to its name.
+    #[must_use]
+    pub fn custom_partitioner(mut self, partitioner: impl Partitioner) -> Self {
+        let name = partitioner.name();
+        self.custom_partitioner = Some(CustomPartitioner::new(partitioner));
+        self.partitioner(name)
     }
 
     /// Returns the size of the largest body that is stored inline.

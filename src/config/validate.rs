@@ -10,7 +10,10 @@ use super::{
     section::Section,
     topic::{TopicSettings, Trim},
 };
-use crate::{error::Result, wire::Keys};
+use crate::{
+    error::Result,
+    wire::{Keys, XXH3},
+};
 
 /// Settings that apply only where partitions are leased.
 const LEASE_KEYS: [&str; 4] = [
@@ -113,6 +116,16 @@ fn check_topic(
     }
     let text = "is blank; name a partitioner, or remove it to use xxh3";
     v.require("Partitioner", &topic.partitioner, text);
+    if let Some(custom) = &topic.custom_partitioner {
+        if custom.name() == XXH3 {
+            let text = "is xxh3, which is reserved; rename the custom partitioner";
+            v.conflict(&["Partitioner"], text);
+        } else if custom.name() != topic.partitioner {
+            let text =
+                format!("differs from the custom partitioner {custom:?}; remove one of them");
+            v.conflict(&["Partitioner"], &text);
+        }
+    }
     if !topic.claim_check {
         let keys = ["PayloadInlineMax", "PayloadTtlSeconds"];
         let text = "while ClaimCheck is false; remove it or set ClaimCheck to true";

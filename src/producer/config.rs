@@ -7,6 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{
     marker::{Dedupe, check_marker},
     record::Record,
+    routing::{check_partition, check_routing},
 };
 use crate::{
     config::TopicSettings,
@@ -17,7 +18,7 @@ use crate::{
     runtime::Deadline,
     topic::{ClientRole, PartitionCount, StreamKeys, TopicRef, ensure_topic},
     trace::Tracing,
-    wire::{self, Entry, Keys, MAX_ATTEMPTS_LEN, Traceparent, XXH3},
+    wire::{Entry, Keys, Traceparent},
 };
 
 /// The configuration and shared services of a publisher.
@@ -113,58 +114,26 @@ impl PublishConfig {
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<Entry<'a>> {
         self.target.process().check()?;
-        encode_buffers.headers.clear();
-        match m.max_attempts {
-            None => wire::pack(&mut encode_buffers.headers, m.headers.iter().copied()),
-            Some(attempts) => pack_with_max_attempts(&mut encode_buffers.headers, m, attempts),
-        }
-        .map_err(|e| self.add_context(e))?;
         encode_buffers.trace = match m.traceparent {
             Some(_) => None,
             None => self.trace.current(),
         };
         let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);
-        let entry = Entry {
-            body: m.body,
-            message_type: m.message_type,
-            key: m.key,
-            correlation_id: m.correlation_id,
-            traceparent: m.traceparent.or(current),
-            headers: &encode_buffers.headers,
-        };
-        let (size, limit) = (entry.size(), self.max_message_bytes);
-        if size > limit {
-            let reason = format!("the message has {size} bytes; MaxMessageBytes is {limit}");
-            return Err(self.add_context(Error::new(ErrorKind::TooLarge, "publish", reason)));
-        }
+        let entry = m
+            .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
+            .map_err(|e| self.add_context(e))?;
         match (m.partition, self.settings.partitions) {
             (Some(p), Some(set)) => self.check_partition(p, set.max(self.partitions.count()))?,
-            (None, _) if !m.key.is_empty() => self.check_routing()?,
+            (None, _) if !m.key.is_empty() => {
+                check_routing(&self.settings).map_err(|e| self.add_context(e))?
+            }
             _ => {}
         }
         Ok(entry)
     }
 
-    /// Fails if this client cannot route keys with the topic's partitioner.
-    fn check_routing(&self) -> Result<()> {
-        let partitioner = &*self.settings.partitioner;
-        if partitioner == XXH3 {
-            return Ok(());
-        }
-        let reason = format!(
-            "the topic's Partitioner {partitioner:?} is not supported, so a message with a \
-             key needs an explicit partition"
-        );
-        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
-    }
-
     pub(super) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
-        if p < partitions {
-            return Ok(());
-        }
-        let reason =
-            format!("partition {p} is out of range: the topic has {partitions} known partitions");
-        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
+        check_partition(p, partitions).map_err(|e| self.add_context(e))
     }
 
     /// Connects to the topic's server. See [`dial`].
@@ -219,14 +188,6 @@ pub(crate) fn dial(
             done => return done,
         }
     }
-}
-
-/// Encodes the headers with the attempt limit first, so that it overrides a user header of the same
-/// name.
-fn pack_with_max_attempts(out: &mut Vec<u8>, m: &Record<'_>, attempts: u32) -> Result<()> {
-    let mut buf = [0; MAX_ATTEMPTS_LEN];
-    let cap = wire::max_attempts(attempts, &mut buf);
-    wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
 }
 
 /// Locks a shared connection. On timeout, the error says that the call waited for `holders`.

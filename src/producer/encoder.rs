@@ -12,6 +12,7 @@ use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     config::PublishConfig,
     record::Record,
+    routing::route,
 };
 use crate::{
     config::Trim,
@@ -23,7 +24,7 @@ use crate::{
     runtime::Deadline,
     scripts::{EvalMode, PUBLISH_EXTERNAL, Script},
     topic::{RetentionLimits, StreamKeys},
-    wire::{Entry, Keys, StreamId, partition_of},
+    wire::{Entry, Keys, StreamId},
 };
 
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
@@ -156,16 +157,8 @@ impl Encoder {
     /// Selects the partition. Calls `keyless` if the message has no partition, key or dedupe ID.
     #[inline]
     pub(crate) fn route(&self, m: &Record<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
-        let partitions = self.partitions();
-        match m.partition {
-            Some(p) => self.check_partition(p),
-            // Route by dedupe ID so that a retry finds the marker.
-            None if m.key.is_empty() => Ok(match m.dedupe {
-                Some(dedupe) => partition_of(dedupe.id, partitions),
-                None => keyless(),
-            }),
-            None => Ok(partition_of(m.key, partitions)),
-        }
+        route(m, &self.config.settings, self.partitions(), keyless)
+            .map_err(|e| self.config.add_context(e))
     }
 
     pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {

@@ -352,13 +352,11 @@ impl ExclusiveConnection {
         mut deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) {
-        let (mut rest, mut keyless_partition) = (messages, None);
+        let mut rest = messages;
         while !rest.is_empty() {
-            let sent = self.ensure_ready(deadline).and_then(|encoder| {
-                // All keyless messages in a batch go to the same partition.
-                let keyless = || *keyless_partition.get_or_insert_with(|| encoder.next_partition());
-                self.publish_chunk(&encoder, &mut rest, keyless, deadline, results)
-            });
+            let sent = self
+                .ensure_ready(deadline)
+                .and_then(|encoder| self.publish_chunk(&encoder, &mut rest, deadline, results));
             if let Err(e) = sent {
                 self.connection = None;
                 let e = self.config.add_context(e).with_outcome(Outcome::NotApplied);
@@ -374,7 +372,6 @@ impl ExclusiveConnection {
         &mut self,
         encoder: &Encoder,
         rest: &mut &[Record<'_>],
-        mut keyless: impl FnMut() -> u32,
         deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) -> Result<()> {
@@ -386,7 +383,7 @@ impl ExclusiveConnection {
             && !is_chunk_full(&self.out, routes.len(), m.size())
         {
             *rest = after;
-            let routed = encoder.route(m, &mut keyless);
+            let routed = encoder.route(m, || encoder.next_partition());
             routes.push(routed.and_then(|p| self.encode(encoder, m, p, &mut script_loaded)));
         }
         let (tried, last) = (routes.len(), routes.iter().rposition(Result::is_ok));

@@ -11,7 +11,8 @@
 
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
 // are not multiplexed use an `exclusive_connection`.
-// Input: `record`, `builder` and `json`, validated by `config` and `marker`.
+// Input: `record`, `builder` and `json`, validated by `config` and `marker`. `routing` selects the
+// partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe` and `delayed`.
 
 mod buffered;
@@ -28,6 +29,7 @@ mod marker;
 mod multiplexer;
 pub(crate) mod publisher;
 mod record;
+mod routing;
 
 pub(crate) use self::{
     buffered::SenderHandle,
@@ -46,3 +48,4 @@ pub use self::{
     json::{MessageType, WithType},
     record::Record,
 };
+pub use crate::wire::Partitioner;

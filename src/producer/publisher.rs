@@ -151,8 +151,8 @@ impl Publisher {
 
     /// Publishes messages in order in one pipeline and returns a result for each.
     ///
-    /// The batch is not atomic: each message succeeds or fails separately. All keyless messages go
-    /// to the same partition. Buffer sizes are bounded regardless of the batch size.
+    /// The batch is not atomic: each message succeeds or fails separately. Keyless messages are
+    /// distributed round-robin. Buffer sizes are bounded regardless of the batch size.
     ///
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
     /// Concurrent batches run one at a time.

@@ -5,6 +5,10 @@ use std::{fmt, time::Duration};
 use smallvec::SmallVec;
 
 use super::marker::Dedupe;
+use crate::{
+    error::{Error, ErrorKind, Result},
+    wire::{self, Entry, MAX_ATTEMPTS_LEN},
+};
 
 /// A message to publish. It borrows its contents and allocates only if it has more than four
 /// headers.
@@ -133,12 +137,49 @@ impl<'a> Record<'a> {
         self.body
     }
 
+    /// Builds the entry, encoding its headers into `headers`. Fails if it exceeds `limit` bytes.
+    #[inline(always)]
+    pub(crate) fn to_entry<'e>(
+        &'e self,
+        headers: &'e mut Vec<u8>,
+        current_trace: Option<&'e [u8]>,
+        limit: usize,
+    ) -> Result<Entry<'e>> {
+        headers.clear();
+        match self.max_attempts {
+            None => wire::pack(headers, self.headers.iter().copied()),
+            Some(attempts) => pack_with_max_attempts(headers, self, attempts),
+        }?;
+        let entry = Entry {
+            body: self.body,
+            message_type: self.message_type,
+            key: self.key,
+            correlation_id: self.correlation_id,
+            traceparent: self.traceparent.or(current_trace),
+            headers,
+        };
+        let size = entry.size();
+        if size > limit {
+            let reason = format!("the message has {size} bytes; MaxMessageBytes is {limit}");
+            return Err(Error::new(ErrorKind::TooLarge, "publish", reason));
+        }
+        Ok(entry)
+    }
+
     /// Returns the approximate size in bytes, excluding headers.
     pub(crate) fn size(&self) -> usize {
         let traceparent = self.traceparent.unwrap_or_default();
         let parts = [self.body, self.message_type, self.key, self.correlation_id];
         parts.iter().map(|part| part.len()).sum::<usize>() + traceparent.len()
     }
+}
+
+/// Encodes the headers with the attempt limit first, so that it overrides a user header of the same
+/// name.
+fn pack_with_max_attempts(out: &mut Vec<u8>, m: &Record<'_>, attempts: u32) -> Result<()> {
+    let mut buf = [0; MAX_ATTEMPTS_LEN];
+    let cap = wire::max_attempts(attempts, &mut buf);
+    wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
 }
 
 /// Shows only the type and body length, because keys and bodies may contain personal data.

@@ -26,6 +26,7 @@ pub use self::{
     headers::{HeaderIter, Headers},
     id::StreamId,
     key_table::{keys_of, keys_table},
+    partitioner::Partitioner,
     trace::Traceparent,
 };
 pub(crate) use self::{
@@ -41,7 +42,7 @@ pub(crate) use self::{
         position_owner, slot_of,
     },
     lease::{LeaseHolder, PRESENCE, PROCESS},
-    partitioner::{RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
+    partitioner::{CustomPartitioner, RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
     payload::{MAX_REFERENCE_BYTES, PayloadRef},
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
 };

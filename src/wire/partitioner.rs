@@ -1,9 +1,77 @@
 //! Maps messages to partitions. All RedisEvents clients must use the same mapping to preserve
 //! per-key order.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
 
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    error::{Error, ErrorKind, Result},
+    runtime::{random, unwind},
+};
+
+/// Maps message keys to partitions, instead of the default XXH3 hash.
+///
+/// Set it with [`TopicSettings::custom_partitioner`](crate::config::TopicSettings::custom_partitioner).
+/// See [partitioning](crate::guide::publishing#partitioning) for an example.
+pub trait Partitioner: Send + Sync + 'static {
+    /// Returns the name that is recorded with the topic. Publishers with another name are rejected.
+    ///
+    /// Change the name whenever the mapping changes. `xxh3` is reserved.
+    fn name(&self) -> &'static str;
+
+    /// Returns the partition for `key`, which must be less than `partitions`.
+    ///
+    /// To keep per-key order, the result must depend only on the arguments. This method runs on the
+    /// publishing thread, or on the sender thread of a buffered publisher, and must not block. It is
+    /// not called for a message with an empty key or an explicit partition.
+    ///
+    /// If it panics or the result is out of range, the message fails with [`ErrorKind::Argument`].
+    fn partition(&self, key: &[u8], partitions: u32) -> u32;
+}
+
+/// A user's [`Partitioner`], compared and formatted by name.
+#[derive(Clone)]
+pub(crate) struct CustomPartitioner(Arc<dyn Partitioner>);
+
+impl CustomPartitioner {
+    pub(crate) fn new(partitioner: impl Partitioner) -> Self {
+        Self(Arc::new(partitioner))
+    }
+
+    pub(crate) fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    #[inline(never)]
+    pub(crate) fn partition(&self, key: &[u8], partitions: u32) -> Result<u32> {
+        let problem = match unwind::catch(|| self.0.partition(key, partitions)) {
+            Ok(p) if p < partitions => return Ok(p),
+            Ok(p) => format!("returned partition {p}, but the topic has {partitions} partitions"),
+            Err(cause) => format!("panicked: {cause}"),
+        };
+        let reason = format!("partitioner {self:?} {problem}");
+        Err(Error::new(ErrorKind::Argument, "publish", reason))
+    }
+}
+
+impl PartialEq for CustomPartitioner {
+    fn eq(&self, other: &Self) -> bool {
+        self.name() == other.name()
+    }
+}
+
+impl fmt::Debug for CustomPartitioner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.name().fmt(f)
+    }
+}
 
 /// The `Partitioner` name of [`partition_of`].
 pub(crate) const XXH3: &str = "xxh3";
@@ -25,19 +93,28 @@ pub(crate) fn partition_of_hash(hash: u64, partitions: u32) -> u32 {
 }
 
 /// Distributes keyless messages across partitions.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RoundRobin(AtomicU32);
 
+/// Starts at a random partition, so that short-lived processes do not all use the same one.
+impl Default for RoundRobin {
+    fn default() -> Self {
+        Self::starting_at(u32::from_ne_bytes(random::bytes()))
+    }
+}
+
 impl RoundRobin {
-    /// Returns the next partition, starting at 1 like other RedisEvents clients. The sequence may
-    /// skip when the counter wraps.
+    pub(crate) fn starting_at(turn: u32) -> Self {
+        Self(AtomicU32::new(turn))
+    }
+
+    /// Returns the next partition. The sequence may skip when the counter wraps.
     pub(crate) fn next(&self, partitions: u32) -> u32 {
         if partitions <= 1 {
             return 0;
         }
         // Relaxed: the counter does not synchronize other memory.
-        let turn = self.0.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        turn % partitions
+        self.0.fetch_add(1, Ordering::Relaxed) % partitions
     }
 }
 
@@ -105,24 +182,23 @@ mod tests {
     }
 
     fn turns(start: u32, partitions: u32, n: usize) -> Vec<u32> {
-        let robin = RoundRobin(AtomicU32::new(start));
+        let robin = RoundRobin::starting_at(start);
         (0..n).map(|_| robin.next(partitions)).collect()
     }
 
     #[test]
-    fn round_robin_starts_at_partition_one() {
-        assert_eq!(turns(0, 4, 9), [1, 2, 3, 0, 1, 2, 3, 0, 1]);
-        assert_eq!(turns(0, 3, 7), [1, 2, 0, 1, 2, 0, 1]);
-        assert_eq!(RoundRobin::default().next(2), 1);
+    fn round_robin_visits_partitions_in_turn() {
+        assert_eq!(turns(1, 4, 9), [1, 2, 3, 0, 1, 2, 3, 0, 1]);
+        assert_eq!(turns(1, 3, 7), [1, 2, 0, 1, 2, 0, 1]);
         let all = turns(0, 8, 8000);
         assert!((0..8).all(|p| all.iter().filter(|q| **q == p).count() == 1000));
     }
 
     #[test]
     fn round_robin_wraps_and_does_not_advance_for_one_partition() {
-        assert_eq!(turns(u32::MAX - 2, 8, 6), [6, 7, 0, 1, 2, 3]);
+        assert_eq!(turns(u32::MAX - 1, 8, 6), [6, 7, 0, 1, 2, 3]);
         assert!(turns(u32::MAX - 5, 10, 20).iter().all(|p| *p < 10));
-        let robin = RoundRobin::default();
+        let robin = RoundRobin::starting_at(1);
         assert_eq!([robin.next(0), robin.next(1), robin.next(4)], [0, 0, 1]);
     }
 }

@@ -133,3 +133,38 @@ fn publish_reports_server_errors() {
     assert!(error.contains("line 1") && error.contains("OOM"), "{error}");
     assert_eq!(number(&server, "XLEN re:s:{full}:0"), 1);
 }
+
+#[test]
+fn keyless_messages_are_spread_within_and_across_runs() {
+    let server = server();
+    topic(&server, "jobs", 8);
+    let lengths = || (0..8).map(|p| number(&server, &format!("XLEN re:s:{{jobs}}:{p}")));
+    let lines = "job\n".repeat(320);
+    let args = |last| ["publish", "jobs", "--type", "Job", last];
+    run_with(&server, &args("--lines"), lines.as_bytes()).stdout(0);
+    assert_eq!(lengths().collect::<Vec<_>>(), [40; 8]);
+    for _ in 0..16 {
+        run(&server, &args("job")).stdout(0);
+    }
+    assert!(lengths().filter(|n| *n > 40).count() > 2);
+}
+
+#[test]
+fn key_needs_explicit_partition_with_custom_partitioner() {
+    let server = server();
+    run(
+        &server,
+        &["topics", "create", "output", "--partitioner", "tenant"],
+    )
+    .stdout(0);
+    let args = ["publish", "output", "--type", "Note", "hello"];
+    let publish = |more: &[&str]| run(&server, &[&args, more].concat());
+    let refusal = publish(&["--key", "k"]).stderr(2);
+    assert!(
+        refusal.contains("tenant") && refusal.contains("explicit partition"),
+        "{refusal}"
+    );
+    let id = publish(&["--key", "k", "--partition", "0"]).stdout(0);
+    assert_eq!(ids(&server, STREAM), [id.trim()]);
+    publish(&[]).stdout(0);
+}

@@ -23,6 +23,7 @@ const FLAGS: &[(&str, &str)] = &[
     ("or force it", "or pass --force"),
     (" (Reset::force)", ""),
     (" (Reset::create)", ""),
+    (" or TopicSettings::custom_partitioner", " (--partition)"),
     ("another trim mode", "another --trim mode"),
     ("give the intended length limit", "pass --max-len"),
     ("increase the timeout", "increase --timeout"),

@@ -15,6 +15,20 @@ pub(crate) fn partitions(streams: &Streams, topic: &str, timeout: Duration) -> R
     Ok(n.filter(|n| *n > 0))
 }
 
+/// Returns the name of the recorded partitioner, if any.
+pub(crate) fn partitioner(
+    streams: &Streams,
+    topic: &str,
+    timeout: Duration,
+) -> Result<Option<String>> {
+    let key = format!("{}m:{{{topic}}}", prefix(streams));
+    let command = Command::new("HGET").key(key).arg("partitioner");
+    let reply = streams.admin().session()?.call(&command, timeout)?;
+    Ok(reply
+        .text()
+        .map(|name| String::from_utf8_lossy(name).into_owned()))
+}
+
 /// Returns the effective key prefix.
 pub(crate) fn prefix(streams: &Streams) -> &str {
     match &*streams.settings().key_prefix {

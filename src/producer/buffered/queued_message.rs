@@ -30,6 +30,8 @@ enum Route {
     Partition(u32),
     /// The key hash. The partition count may not be known yet.
     Key(u64),
+    /// The custom partitioner maps the key.
+    Custom,
     #[default]
     RoundRobin,
 }
@@ -76,6 +78,7 @@ impl QueuedMessage {
         self.route = match m.partition {
             Some(p) => Route::Partition(p),
             None if m.key.is_empty() => Route::RoundRobin,
+            None if config.settings.custom_partitioner.is_some() => Route::Custom,
             None => Route::Key(hash_of(m.key)),
         };
         self.queued_ms = clock::coarse_ms();
@@ -89,8 +92,15 @@ impl QueuedMessage {
         match self.route {
             Route::Partition(p) => encoder.check_partition(p),
             Route::Key(hash) => Ok(partition_of_hash(hash, encoder.partitions())),
+            Route::Custom => self.custom_partition(encoder),
             Route::RoundRobin => Ok(encoder.next_partition()),
         }
+    }
+
+    #[cold]
+    fn custom_partition(&self, encoder: &Encoder) -> Result<u32> {
+        let keyed = Record::default().key(self.entry().key);
+        encoder.route(&keyed, || encoder.next_partition())
     }
 
     /// Encodes the command that appends this message to `partition`.

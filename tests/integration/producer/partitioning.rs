@@ -1,6 +1,11 @@
 //! Partitioner selection and compatibility between publishers.
 
-use streamlane::{config::TopicSettings, producer::Record, *};
+use streamlane::{
+    config::TopicSettings,
+    idempotency::SourcePosition,
+    producer::{Partitioner, Record},
+    *,
+};
 
 use crate::support::*;
 
@@ -117,15 +122,111 @@ fn unknown_partitioner_requires_explicit_partition() {
     );
 }
 
+/// Parses the key as the partition number. Holds its name.
+struct Numbered(&'static str);
+
+impl Partitioner for Numbered {
+    fn name(&self) -> &'static str {
+        self.0
+    }
+
+    fn partition(&self, key: &[u8], partitions: u32) -> u32 {
+        assert_eq!(partitions, 4);
+        str::from_utf8(key).unwrap().parse().unwrap()
+    }
+}
+
+fn numbered(name: &'static str) -> TopicSettings {
+    TopicSettings::default()
+        .partitions(4)
+        .custom_partitioner(Numbered(name))
+}
+
 #[test]
-fn blank_partitioner_is_rejected() {
-    let e = Settings::default()
-        .connection_string("redis://localhost")
-        .with_topic("orders", TopicSettings::default().partitioner(" "))
-        .check()
-        .unwrap_err();
-    assert!(
-        e.to_string().contains("Streams:Topics:orders:Partitioner"),
-        "{e}"
+fn invalid_partitioner_name_is_rejected() {
+    for (topic, problem) in [
+        (TopicSettings::default().partitioner(" "), "blank"),
+        (numbered(""), "blank"),
+        (numbered("xxh3"), "reserved"),
+        (numbered("v1").partitioner("xxh3"), "differs"),
+    ] {
+        let settings = Settings::default().with_topic("orders", topic);
+        let e = settings.check().unwrap_err().to_string();
+        assert!(
+            e.contains("Streams:Topics:orders:Partitioner") && e.contains(problem),
+            "{e}"
+        );
+    }
+}
+
+#[test]
+fn custom_partitioner_routes_every_api_and_excludes_other_names() {
+    let server = server();
+    let streams = open_with_topic(&server.url(), "orders", numbered("v1"));
+    let keyed = |key| TestMessage {
+        key,
+        body: key,
+        partition: None,
+    };
+    let (keys, apis) = (["0", "1", "2", "3"], publish_apis(&streams, "orders"));
+    for (api, send) in &apis {
+        for (key, problem) in [("4", "returned partition 4"), ("x", "panicked")] {
+            let e =
+                assert_publish_fails(send(keyed(key)), ErrorKind::Argument, Outcome::NotApplied);
+            assert!(e.to_string().contains(problem), "{api}: {e}");
+        }
+        for key in keys {
+            send(keyed(key)).unwrap();
+        }
+    }
+    for other in [numbered("v2"), TopicSettings::default()] {
+        let streams = open_with_topic(&server.url(), "orders", other);
+        for (_, send) in publish_apis(&streams, "orders") {
+            assert_publish_fails(send(keyed("0")), ErrorKind::Config, Outcome::NotApplied);
+        }
+    }
+    let publisher = streams.publisher("orders").unwrap();
+    for (p, key) in (0..).zip(keys) {
+        assert_eq!(stored_bodies(&server, "orders", p), vec![key; apis.len()]);
+        let delayed = publisher.message("T", "B").key(key).deliver_after(HOUR);
+        assert_eq!(delayed.publish().unwrap().partition(), p);
+    }
+}
+
+#[test]
+fn keyless_messages_are_spread_by_every_batching_api() {
+    let server = server();
+    let streams = open(&server.url(), "jobs", 4);
+    let assert_lengths =
+        |n| assert_eq!([0, 1, 2, 3].map(|p| stream_len(&server, "jobs", p)), [n; 4]);
+    let batch = vec![Record::new("T", "B"); 320];
+
+    let publisher = streams.publisher("jobs").unwrap();
+    drop(publisher.publish_batch(&batch));
+    assert_lengths(80);
+    drop(publisher.dedicated().publish_batch(&batch));
+    assert_lengths(160);
+
+    let buffered = streams.buffered("jobs").unwrap();
+    batch.iter().try_for_each(|m| buffered.enqueue(m)).unwrap();
+    assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+    assert_lengths(240);
+
+    let source = SourcePosition::in_order("s", StreamId::new(1, 0));
+    drop(
+        streams
+            .forwarder("jobs")
+            .unwrap()
+            .forward(&source, &batch)
+            .unwrap(),
     );
+    assert_lengths(320);
+
+    let outbox = streams.outbox("jobs").unwrap();
+    let mut transaction = outbox.transaction();
+    for _ in 0..320 {
+        transaction = transaction.publish(Record::new("T", "B"));
+    }
+    assert!(transaction.commit().unwrap().committed().is_some());
+    assert_lengths(400);
 }

@@ -328,38 +328,6 @@ fn each_message_of_a_batch_has_its_own_result() {
 }
 
 #[test]
-fn keyless_batch_goes_to_one_round_robin_partition() {
-    let server = server();
-    let streams = open(&server.url(), "turns", 4);
-    let publisher = streams.publisher("turns").unwrap();
-    let lengths = || [0, 1, 2, 3].map(|p| stream_len(&server, "turns", p));
-    let three = [(); 3].map(|()| Record::new("T", "B"));
-    let all_ok = |messages: &[Record<'_>]| {
-        assert!(publisher.publish_batch(messages).iter().all(Result::is_ok));
-    };
-    all_ok(&three);
-    assert_eq!(lengths(), [0, 3, 0, 0], "round-robin starts at partition 1");
-    all_ok(&three);
-    publisher.publish("", "T", "B").unwrap();
-    assert_eq!(lengths(), [0, 3, 3, 1]);
-    all_ok(&[
-        Record::new("T", "B").key("k"),
-        Record::new("T", "B").partition(2),
-    ]);
-    publisher.publish("", "T", "B").unwrap();
-    let last = lengths();
-    assert_eq!(
-        last[0] + last[1] + last[3],
-        6 - last[2] + 4,
-        "routed messages do not advance the round-robin counter"
-    );
-    assert!(
-        last[0] >= 1,
-        "the next round-robin partition is 0: {last:?}"
-    );
-}
-
-#[test]
 fn large_batch_has_one_chunk_in_flight() {
     let stub = xadd_stub(|_| StubResponse::Nothing);
     let streams = open_with_timeout(&stub.url(), "orders", Duration::from_secs(1));

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::json;
-use streamlane::{Publisher, producer::Record};
+use streamlane::{Publisher, Streams, producer::Record};
 
 use crate::{
     args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
@@ -26,6 +26,7 @@ const BATCH_LINES: usize = 512;
 ///
 /// The body is the BODY argument or all of standard input. With --lines or
 /// --keyed, each input line is a message. Prints the ID of each message.
+/// Messages without a key are spread across the partitions and are not ordered.
 ///
 ///   streamlane publish orders --type OrderPlaced --key customer-7 '{"id":1}'
 ///   streamlane publish orders --type OrderPlaced < order.json
@@ -91,13 +92,25 @@ impl Publish {
                 "{error}; pass --create to create it"
             )));
         }
-        let publisher = streams.publisher(&self.topic)?;
+        let publisher = self.publisher(&streams, global.timeout)?;
         if self.lines || self.keyed {
             self.publish_lines(&publisher, out)?;
         } else {
             self.publish_one(&publisher, out)?;
         }
         Ok(Exit::Success)
+    }
+
+    /// Adopts the name of a custom partitioner, which allows keyless messages and explicit partitions.
+    fn publisher(&self, streams: &Streams, timeout: Duration) -> Result<Publisher> {
+        let topic = streams.settings().topic(&self.topic);
+        let recorded = topic_keys::partitioner(streams, &self.topic, timeout)?;
+        let Some(name) = recorded.filter(|name| *name != topic.partitioner) else {
+            return Ok(streams.publisher(&self.topic)?);
+        };
+        let settings = streams.settings().clone();
+        let settings = settings.with_topic(&self.topic, topic.partitioner(name));
+        Ok(Streams::open(settings)?.publisher(&self.topic)?)
     }
 
     fn publish_one(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {

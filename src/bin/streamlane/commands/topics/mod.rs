@@ -107,6 +107,9 @@ pub(crate) struct Create {
     /// Field that holds the message type
     #[arg(long, value_name = "NAME", requires = "streams")]
     type_field: Option<String>,
+    /// Name of the publishers' custom partitioner (default: xxh3)
+    #[arg(long, value_name = "NAME")]
+    partitioner: Option<String>,
 }
 
 /// Add partitions to a topic
@@ -221,6 +224,7 @@ impl Create {
         let settings = TopicSettings::default()
             .option(self.partitions, TopicSettings::partitions)
             .option(self.max_len, TopicSettings::max_len)
+            .option(self.partitioner.as_ref(), TopicSettings::partitioner)
             .stream_keys(&self.streams)
             .option(self.body_field.as_ref(), TopicSettings::body_field)
             .option(self.key_field.as_ref(), TopicSettings::key_field)
