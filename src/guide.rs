@@ -1,6 +1,7 @@
 //! The user guide.
 //!
-//! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling).
+//! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
+//!   [testing].
 //! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [operations], [performance],
@@ -35,6 +36,7 @@ macro_rules! pages {
 [publishing]: crate::guide::publishing
 [retention]: crate::guide::retention
 [settings reference]: crate::Settings
+[testing]: crate::guide::testing
 [tool]: crate::guide::tool
 [work queues]: crate::guide::work_queues
 
@@ -48,6 +50,7 @@ pages! {
     getting_started: "getting-started.md",
     concepts: "concepts.md",
     error_handling: "error-handling.md",
+    testing: "testing.md",
     publishing: "publishing.md",
     work_queues: "work-queues.md",
     outbox: "outbox.md",

@@ -52,7 +52,7 @@
 //! |---|---|
 //! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
-//! | `testing` | The `testing` module: temporary servers, fault injection and a delivery checker |
+//! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers, fault injection and a delivery checker |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
 
 pub mod admin;

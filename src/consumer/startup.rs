@@ -29,10 +29,9 @@ use crate::{
     context::{Context, env_var},
     error::{Error, ErrorKind, Result},
     message::{ArenaPool, Filter},
-    metrics::ConsumerCounters,
     net::{Connection, ShortReplyReader},
     position::PositionTable,
-    runtime::{Deadline, log},
+    runtime::{Deadline, fence::Fence, log},
     topic::{
         ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,
         warn_of_stream_with_topic_name,
@@ -51,7 +50,6 @@ pub(super) struct Hooks {
 }
 
 /// Starts a consumer. Steps that need Redis are retried while the server is not ready.
-#[expect(clippy::too_many_lines, reason = "only wires components together")]
 pub(super) fn start(
     context: &Arc<Context>,
     entry: &ConsumerSettings,
@@ -92,45 +90,15 @@ pub(super) fn start(
 
     let store = store.with_assignor(&assignor);
     let resets = Arc::new(Resets::default());
-    let counters = Arc::<ConsumerCounters>::default();
-    let read_config = ReadConfig {
-        batch_size: settings.batch_size,
-        batch_bytes: settings.batch_bytes as usize,
-        block: (settings.read_mode == ReadMode::Block).then_some(settings.block),
-        slack: settings.read_slack,
-        spin: settings.spin,
-        connect_timeout: startup.timeout,
-        max_entry_bytes: context.settings.max_message_bytes as usize,
-        filter: Filter::new(settings.filter.iter().map(String::as_str))
-            .with_fields(startup.topic_settings.existing_streams().map(|e| e.fields)),
-        group: group.as_ref().map(|group| group.member.clone()),
-    };
-    let config = LaneConfig {
-        fence: assignor.fence(),
-        pool: ArenaPool::new(read_config.arena_bytes()),
-        read: Arc::new(read_config),
-        read_ahead: settings.reads_ahead(),
-        idle_cap: settings.max_idle_delay,
-        persist: settings.persist,
-        on_error: settings.effective_on_error(),
-        classify: hooks.classify,
-        retry: retry_config(&settings, hooks.backoff),
-        max_deliveries: match settings.max_deliveries {
-            // Redis counts the first read even if the handler never saw the entry.
-            1 if group.is_some() => 2,
-            max => max,
-        },
-
-        out_of_order: settings.delivery == Delivery::WorkQueue,
-        permits: settings
-            .max_in_flight
-            .map(|calls| Arc::new(Semaphore::new(calls))),
-        counters: Arc::clone(&counters),
-        factory: traced(handler, context.trace.clone()),
-        on_start: hooks.on_lane_start,
-        on_gap: hooks.on_gap,
-        target: Arc::clone(&target),
-    };
+    let member = group.as_ref().map(|group| group.member.clone());
+    let config = lane_config(
+        context,
+        &settings,
+        (handler, &hooks),
+        member,
+        assignor.fence(),
+    );
+    let counters = Arc::clone(&config.counters);
     // The member name identifies this run of the process in CLIENT LIST.
     let pod = group.as_ref().map_or(&*context.pod, |g| &g.member.name);
     let flusher_name = client_name(&["streams-positions", topic, consumer, pod]);
@@ -172,6 +140,80 @@ pub(super) fn start(
     let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
     supervisor.start(context, store, flusher_name)?;
     Ok(handle)
+}
+
+/// Validates like [`start`] and describes the consumer's lanes, without connecting.
+#[cfg(feature = "testing")]
+pub(super) fn describe_lanes(
+    context: &Context,
+    entry: &ConsumerSettings,
+    user_code: (HandlerFactory, &Hooks),
+) -> Result<(LaneConfig, LaneSpecFactory)> {
+    let settings = validate(&context.settings, entry)?;
+    let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(&settings));
+    check_topic(topic)?;
+    check_consumer(consumer)?;
+    let member = settings.delivery.is_queue().then(|| GroupIdentity {
+        group: consumer.into(),
+        name: context.pod.as_str().into(),
+    });
+    let specs = LaneSpecFactory {
+        topic: topic.into(),
+        consumer: consumer.into(),
+        keys: context.keys.clone(),
+        co_located: true,
+        pod: context.pod.clone(),
+    };
+    let fence = Arc::new(Fence::never_expiring());
+    let config = lane_config(context, &settings, user_code, member, fence);
+    Ok((config, specs))
+}
+
+fn lane_config(
+    context: &Context,
+    settings: &ConsumerSettings,
+    (handler, hooks): (HandlerFactory, &Hooks),
+    member: Option<GroupIdentity>,
+    fence: Arc<Fence>,
+) -> LaneConfig {
+    let existing = context.settings.topic(&settings.topic).existing_streams();
+    let read_config = ReadConfig {
+        batch_size: settings.batch_size,
+        batch_bytes: settings.batch_bytes as usize,
+        block: (settings.read_mode == ReadMode::Block).then_some(settings.block),
+        slack: settings.read_slack,
+        spin: settings.spin,
+        connect_timeout: context.settings.connect_timeout,
+        max_entry_bytes: context.settings.max_message_bytes as usize,
+        filter: Filter::new(settings.filter.iter().map(String::as_str))
+            .with_fields(existing.map(|e| e.fields)),
+        group: member,
+    };
+    LaneConfig {
+        fence,
+        pool: ArenaPool::new(read_config.arena_bytes()),
+        read: Arc::new(read_config),
+        read_ahead: settings.reads_ahead(),
+        idle_cap: settings.max_idle_delay,
+        persist: settings.persist,
+        on_error: settings.effective_on_error(),
+        classify: hooks.classify.clone(),
+        retry: retry_config(settings, hooks.backoff.clone()),
+        max_deliveries: match settings.max_deliveries {
+            // Redis counts the first read even if the handler never saw the entry.
+            1 if settings.delivery.is_queue() => 2,
+            max => max,
+        },
+        out_of_order: settings.delivery == Delivery::WorkQueue,
+        permits: settings
+            .max_in_flight
+            .map(|calls| Arc::new(Semaphore::new(calls))),
+        counters: Arc::default(),
+        factory: traced(handler, context.trace.clone()),
+        on_start: hooks.on_lane_start.clone(),
+        on_gap: hooks.on_gap.clone(),
+        target: context.topic_target(&settings.topic),
+    }
 }
 
 /// The inputs of the startup steps.

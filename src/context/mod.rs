@@ -48,8 +48,8 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Validates the settings and checks the server.
-    pub(crate) fn open(mut settings: Settings) -> Result<Self> {
+    /// Validates the settings, without connecting.
+    pub(crate) fn new(mut settings: Settings) -> Result<Self> {
         let (warnings, target) = match (
             settings.check(),
             settings.connect_options().map(Target::new),
@@ -110,7 +110,12 @@ impl Context {
             env!("CARGO_PKG_VERSION"),
             context.settings.summary()
         );
+        Ok(context)
+    }
 
+    /// Validates the settings and checks the server.
+    pub(crate) fn open(settings: Settings) -> Result<Self> {
+        let context = Self::new(settings)?;
         if context.target.options().wait_for_server {
             match context.dial(&context.target, "streams", Duration::MAX) {
                 Ok(mut c) => durability_check::check_server(&mut c),

@@ -1,5 +1,5 @@
 //! Builders for publishing one message with options.
-#![expect(private_bounds, reason = "only this crate implements `Publish`")]
+#![expect(private_bounds, reason = "only this crate implements `PublishTarget`")]
 
 use std::time::{Duration, SystemTime};
 
@@ -19,14 +19,14 @@ pub struct PublishBuilder<'a, P> {
 }
 
 /// The publisher operations that the message builders need.
-pub(crate) trait Publish {
+pub(crate) trait PublishTarget {
     fn send(self, message: &Record<'_>) -> Result<PublishAck>;
 
     /// Schedules the message for later delivery.
     fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
 }
 
-impl<'a, P: Publish> PublishBuilder<'a, P> {
+impl<'a, P: PublishTarget> PublishBuilder<'a, P> {
     /// See [`Record::key`].
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
         self.message = self.message.key(key);
@@ -170,7 +170,7 @@ impl<'a, P: Publish> PublishBuilder<'a, P> {
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct DedupeBuilder<'a, P>(PublishBuilder<'a, P>);
 
-impl<P: Publish> DedupeBuilder<'_, P> {
+impl<P: PublishTarget> DedupeBuilder<'_, P> {
     /// Publishes the message unless it is a duplicate, and returns the ID of the stored message.
     ///
     /// # Errors
@@ -203,7 +203,7 @@ impl<'a, P> DedupeBuilder<'a, P> {
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct DelayBuilder<'a, P>(PublishBuilder<'a, P>, DeliveryTime);
 
-impl<P: Publish> DelayBuilder<'_, P> {
+impl<P: PublishTarget> DelayBuilder<'_, P> {
     /// Stores the message in Redis for delivery when it is due.
     ///
     /// Blocks for one round trip, or two if the script is not cached. Requires permission to run

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    builder::{Publish, PublishBuilder},
+    builder::{PublishBuilder, PublishTarget},
     config::PublishConfig,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
@@ -115,7 +115,7 @@ impl DedicatedPublisher {
     }
 }
 
-impl Publish for &mut DedicatedPublisher {
+impl PublishTarget for &mut DedicatedPublisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
         let deadline = Deadline::after(self.exclusive.config().timeout);
         self.exclusive.publish(message, deadline)

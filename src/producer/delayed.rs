@@ -21,10 +21,13 @@ use crate::{
     wire::{Entry, StreamId, decimal},
 };
 
+/// When a delayed message is due, on the server clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DeliveryTime {
-    /// Measured on the server clock.
+#[non_exhaustive]
+pub enum DeliveryTime {
+    /// After a delay of up to 10 years.
     After(Duration),
+    /// At a timestamp.
     At(SystemTime),
 }
 
@@ -91,13 +94,33 @@ impl ScheduledMessage {
         self.repeated
     }
 
+    /// Creates the handle of the `nth` message that an in-memory publisher schedules.
+    #[cfg(feature = "testing")]
+    pub(crate) fn in_memory(partition: u32, when: DeliveryTime, nth: u64) -> Result<Self> {
+        let (_, ms) = when.encode()?;
+        let due_ms = match when {
+            DeliveryTime::After(_) => clock::unix_ms(clock::wall()) + ms,
+            DeliveryTime::At(_) => ms,
+        };
+        Ok(Self {
+            partition,
+            due_ms,
+            added_us: nth,
+            token: 0,
+            repeated: false,
+        })
+    }
+
+    pub(crate) fn into_repeated(self) -> Self {
+        Self {
+            repeated: true,
+            ..self
+        }
+    }
+
     /// Parses the dedupe marker of a scheduled message.
     pub(super) fn parse_marker(found: &[u8], partition: u32) -> Option<Self> {
-        let delayed = Self::parse(found.strip_prefix(b"~")?, partition)?;
-        Some(Self {
-            repeated: true,
-            ..delayed
-        })
+        Self::parse(found.strip_prefix(b"~")?, partition).map(Self::into_repeated)
     }
 
     /// Parses `<due> <id>`.
@@ -114,7 +137,7 @@ impl ScheduledMessage {
     }
 
     /// Returns the item ID in the delay queue.
-    pub(super) fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         format!("{:016}-{:016x}", self.added_us, self.token)
     }
 }

@@ -259,6 +259,19 @@ impl BufferedPublisher {
     }
 }
 
+/// Calls `send` with a record of the serialized value, for publishers without failure counters.
+pub(super) fn with_json_record<V: JsonMessage + ?Sized, R>(
+    key: &[u8],
+    value: &V,
+    send: impl FnOnce(&Record<'_>) -> Result<R>,
+) -> Result<R> {
+    JsonBuffers::with_local(|buffers| {
+        buffers.bodies.clear();
+        Json::write(value, &mut buffers.bodies)?;
+        send(&Record::new(value.message_type(), &buffers.bodies).key(key))
+    })
+}
+
 /// Larger buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 

@@ -8,6 +8,9 @@
 //!
 //! [`PublishBuilder`] adds headers, deduplication or a delay to one message. Batches consist of
 //! [`Record`]s. See [publishing](crate::guide::publishing).
+//!
+//! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
+//! Redis](crate::guide::testing).
 
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
 // are not multiplexed use an `exclusive_connection`.
@@ -29,7 +32,8 @@ mod marker;
 mod multiplexer;
 pub(crate) mod publisher;
 mod record;
-mod routing;
+pub(crate) mod routing;
+mod traits;
 
 pub(crate) use self::{
     buffered::SenderHandle,
@@ -44,8 +48,9 @@ pub use self::{
     builder::{DedupeBuilder, DelayBuilder, PublishBuilder},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
-    delayed::ScheduledMessage,
+    delayed::{DeliveryTime, ScheduledMessage},
     json::{MessageType, WithType},
     record::Record,
+    traits::{Enqueue, Publish},
 };
 pub use crate::wire::Partitioner;

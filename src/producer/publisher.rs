@@ -5,7 +5,7 @@ use std::{cell::Cell, fmt, slice, sync::Arc, time::Duration};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    builder::{Publish, PublishBuilder},
+    builder::{PublishBuilder, PublishTarget},
     config::{EncodeBuffers, PublishConfig, lock_until},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
@@ -206,7 +206,7 @@ impl Publisher {
     }
 }
 
-impl Publish for &Publisher {
+impl PublishTarget for &Publisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.config.timeout);

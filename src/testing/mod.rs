@@ -1,4 +1,13 @@
-//! Fault injection and history checking for tests (Cargo feature `testing`).
+//! Tools for [testing](crate::guide::testing) your services (Cargo feature `testing`).
+//!
+//! # Without a server
+//!
+//! - [`TestMessage`] and [`TestBatch`]: arguments for calling a handler directly.
+//! - [`TestConsumer`]: runs a handler through the real error policy.
+//! - [`MemoryPublisher`]: records published messages and injects failures.
+//! - [`error()`] and [`server_error`]: create library errors.
+//!
+//! # With a server
 //!
 //! - [`PrivateServer`]: a temporary Redis or Valkey server that can be killed, paused and
 //!   restarted.
@@ -10,12 +19,15 @@
 //!   line.
 //!
 //! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
-//! The tools have their own protocol code, so a bug in the library cannot hide itself.
+//! These tools have their own protocol code, so a bug in the library cannot hide itself.
 
 mod checker;
 mod cluster;
+mod consumer;
 mod event_log;
 mod listener;
+mod message;
+mod publisher;
 mod relay;
 mod report;
 mod resp;
@@ -27,14 +39,30 @@ use std::{io, time::Duration};
 pub use self::{
     checker::Checker,
     cluster::PrivateCluster,
+    consumer::{DeliveryReport, Disposition, TestConsumer},
     event_log::{Event, Kind, Line, Recorder, now_ns},
+    message::{TestBatch, TestMessage},
+    publisher::MemoryPublisher,
     relay::{Direction, Fault, Relay},
     report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
     resp::{Client, Reply},
     server::{Aof, Engine, PrivateServer, ServerBuilder},
     stub::{ReceivedCommand, Stub, StubResponse},
 };
-use crate::runtime::clock;
+use crate::{
+    error::{Error, ErrorKind, Outcome},
+    runtime::clock,
+};
+
+/// Creates an error of the given kind and outcome.
+pub fn error(kind: ErrorKind, outcome: Outcome) -> Error {
+    Error::new(kind, "test", format!("injected {kind:?} error")).with_outcome(outcome)
+}
+
+/// Creates the error for a Redis error reply, such as `OOM command not allowed`.
+pub fn server_error(reply: &str) -> Error {
+    Error::server("test", reply.as_bytes())
+}
 
 /// Polls a condition every 2 ms until it holds or the timeout elapses. Returns whether it held.
 pub fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {

@@ -9,7 +9,7 @@ pub(crate) const VERSION: u32 = 1;
 /// The version of a topic that consists of existing streams, whose entries have any format.
 const EXISTING_VERSION: i64 = 0;
 
-const DEFAULT_PARTITIONS: u32 = 2;
+pub(crate) const DEFAULT_PARTITIONS: u32 = 2;
 
 /// Fields of the metadata hash.
 pub(crate) mod field {

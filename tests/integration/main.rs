@@ -20,6 +20,7 @@ mod net;
 mod outbox;
 mod producer;
 mod retention;
+mod testing;
 mod topic;
 mod topology;
 mod trace;

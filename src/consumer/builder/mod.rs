@@ -529,17 +529,32 @@ impl ConsumerBuilder<HasHandler> {
     /// topic and name is already running in this process, or the server is unreachable. Returns
     /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`](crate::Streams::stop) is called while
     /// waiting for the server.
-    pub fn start(self) -> Result<Consumer> {
+    pub fn start(mut self) -> Result<Consumer> {
+        let settings = self.take_settings()?;
+        startup::start(&self.context, &settings, self.handler.0, self.hooks)
+    }
+
+    /// Validates the settings and describes the consumer's lanes, without connecting.
+    #[cfg(feature = "testing")]
+    pub(crate) fn describe_lanes(
+        mut self,
+    ) -> Result<(super::lane::LaneConfig, super::lane::LaneSpecFactory)> {
+        let settings = self.take_settings()?;
+        startup::describe_lanes(&self.context, &settings, (self.handler.0, &self.hooks))
+    }
+
+    /// Applies the builder's options to the loaded settings.
+    fn take_settings(&mut self) -> Result<ConsumerSettings> {
         let all = &self.context.settings;
-        let mut settings = match (self.source, self.name) {
+        let mut settings = match (self.source.clone(), self.name.take()) {
             (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
             (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
             (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
             (SettingsSource::Entry(entry), None) => *entry,
         };
-        for change in self.overrides {
+        for change in self.overrides.drain(..) {
             settings = change(settings);
         }
-        startup::start(&self.context, &settings, self.handler.0, self.hooks)
+        Ok(settings)
     }
 }

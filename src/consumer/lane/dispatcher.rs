@@ -351,6 +351,7 @@ impl Dispatcher {
             is_permanent: is_poison || call.is_invalid_entry(fetcher),
             out_of_order: config.out_of_order,
         });
+        tracker.on_failure(failed.1, &failure, next);
         count_failure(control, next.error_action(), &failure);
         stats.set_failed_calls(calls);
         stats.add(LaneCounter::Skipped, (finished - done) as u64);
@@ -376,7 +377,7 @@ impl Dispatcher {
                     if delay >= LONG_DELAY && tracker.needs_admission() {
                         tracker.on_event(fetcher, control, LaneEvent::LongDelay);
                     }
-                    control.sleep(delay);
+                    tracker.wait_for_retry(control, delay);
                 }
                 return Ok(start);
             }

@@ -61,7 +61,7 @@ impl<T: Tracker> Lane<T> {
         }
     }
 
-    fn new(config: &Arc<LaneConfig>, spec: &LaneSpec, tracker: T) -> Self {
+    pub(crate) fn new(config: &Arc<LaneConfig>, spec: &LaneSpec, tracker: T) -> Self {
         if let Some(on_start) = &config.on_start
             && let LaneId::Partition(partition) = spec.id
         {
@@ -136,6 +136,15 @@ impl<T: Tracker> Lane<T> {
             Err(e) => control.back_off(fetcher, &e, tracker.error_state()),
         }
         Ok(())
+    }
+
+    /// Delivers one batch with a new tracker. Returns the tracker, and whether the lane can continue.
+    #[cfg(feature = "testing")]
+    pub(crate) fn run_once(&mut self, tracker: T) -> (&mut T, bool) {
+        self.tracker = tracker;
+        self.control.spec().interrupt.clear(STOP);
+        let is_running = self.fetch_and_deliver().is_ok();
+        (&mut self.tracker, is_running)
     }
 
     fn notify(&mut self, event: LaneEvent) {

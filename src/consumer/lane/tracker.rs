@@ -1,13 +1,20 @@
 //! The interface between the lane loop and its commit strategy: positions or consumer group
 //! acknowledgements.
 
+use std::time::Duration;
+
 use super::{
     config::LaneConfig,
     control::{Control, Step},
     dead_letter::{FailedMessage, StoredDeadLetter},
     fetcher::Fetcher,
 };
-use crate::{error::Result, message::IndexEntry, metrics::LaneState};
+use crate::{
+    error::Result,
+    handler::{Failure, NextAction},
+    message::IndexEntry,
+    metrics::LaneState,
+};
 
 /// Tracks and commits processed messages. Indexes refer to [`Fetcher::records`].
 pub(crate) trait Tracker {
@@ -34,6 +41,14 @@ pub(crate) trait Tracker {
 
     /// Commits between two handler calls of one batch, if a commit is due.
     fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Step;
+
+    /// Observes the error policy's decision for the `failed` messages, before it is applied.
+    fn on_failure(&mut self, _failed: &[IndexEntry], _: &Failure, _: NextAction) {}
+
+    /// Waits before an in-place retry.
+    fn wait_for_retry(&mut self, control: &Control, delay: Duration) {
+        control.sleep(delay);
+    }
 
     /// Atomically commits a failed message and stores its dead letter or delayed retry. Retries until it succeeds or
     /// is interrupted. Returns the dead letter, if this lane stored one.

@@ -370,6 +370,19 @@ impl Fetcher {
         self.index.records()
     }
 
+    /// Indexes a complete reply that did not come from the connection.
+    #[cfg(feature = "testing")]
+    pub(crate) fn load_reply(&mut self, reply: &[u8]) {
+        self.clear();
+        assert!(self.arena.grow_to(reply.len()), "the batch is too large");
+        self.arena.unfilled()[..reply.len()].copy_from_slice(reply);
+        self.arena.advance(reply.len());
+        self.index
+            .advance(reply, &self.key, StreamId::MIN, &self.config.filter)
+            .expect("the caller encodes a valid reply");
+        self.payloads.reset(&self.index, &self.arena);
+    }
+
     /// Returns the reply bytes and the records, for filtering in place.
     pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<IndexEntry>) {
         (self.arena.received(), self.index.records_mut())

@@ -1,0 +1,341 @@
+//! Runs real lanes on the caller's thread, with a tracker that records instead of committing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt, iter, mem, slice,
+    sync::Arc,
+    time::Duration,
+};
+
+use super::message::{TestMessage, encode_reply};
+use crate::{
+    config::Settings,
+    consumer::{
+        ConsumerBuilder, HasHandler,
+        lane::{
+            Control, Delivery, FailedMessage, Fetched, Fetcher, Lane, LaneConfig, LaneEvent,
+            LaneId, LaneSpecFactory, Step, StoredDeadLetter, Tracker,
+        },
+    },
+    context::Context,
+    error::Result,
+    handler::{Failure, NextAction},
+    message::IndexEntry,
+    net::STOP,
+    runtime::unwind,
+};
+
+/// A message that still blocks after this many failures is reported as blocked.
+const MAX_BLOCKED_FAILURES: usize = 10;
+
+/// Runs a handler through the real filter, decoding and error policy, without a server.
+///
+/// Handlers run on the calling thread and keep their state between calls. Retry delays are recorded
+/// but not waited for. Hooks for events of a running consumer, such as `on_fail`, are not called.
+///
+/// As in production, a panic in the handler is an ordinary failure. **A failed assertion inside the
+/// handler does not fail the test**, so check the report. See [testing](crate::guide::testing) for
+/// an example.
+pub struct TestConsumer {
+    config: Arc<LaneConfig>,
+    specs: LaneSpecFactory,
+    lanes: BTreeMap<LaneId, Lane<MemoryTracker>>,
+}
+
+/// The result of delivering one message to a [`TestConsumer`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[must_use = "the handler may have failed or panicked"]
+#[non_exhaustive]
+pub struct DeliveryReport {
+    /// The final state of the message.
+    pub disposition: Disposition,
+    /// The error of each failed attempt, with its causes.
+    pub errors: Vec<String>,
+    /// The delay before each retry, including jitter.
+    pub retry_delays: Vec<Duration>,
+}
+
+/// The final state of a message in a [`TestConsumer`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+#[non_exhaustive]
+pub enum Disposition {
+    /// The handler succeeded, possibly after retries.
+    Processed,
+    /// The message type does not match the filter.
+    Filtered,
+    /// The message failed and was skipped.
+    Skipped,
+    /// The message failed and was dead-lettered.
+    DeadLettered,
+    /// The message still blocked its partition after 10 attempts. A real consumer would keep retrying.
+    Blocked,
+    /// The message failed and stopped its partition.
+    PartitionStopped,
+    /// The message failed and stopped the consumer (`OnError: Fail`).
+    ConsumerFailed,
+    /// The message is unprocessed, because another message blocked or stopped the delivery.
+    #[default]
+    Pending,
+}
+
+impl TestConsumer {
+    /// Creates a consumer of `topic`. `configure` sets the options and the handler.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the names or options are invalid, like [`ConsumerBuilder::start`].
+    pub fn new(
+        topic: &str,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
+    ) -> Result<Self> {
+        Self::with_settings(&Settings::default().consumer("test"), topic, configure)
+    }
+
+    /// Like [`new`](Self::new), but starts from the `Consumer` and `Consumers` settings. Other
+    /// settings are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the names, options or settings are invalid.
+    pub fn with_settings(
+        settings: &Settings,
+        topic: &str,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
+    ) -> Result<Self> {
+        let mut offline = Settings::default().connection_string("unix:///dev/null");
+        offline.consumer.clone_from(&settings.consumer);
+        offline.consumers.clone_from(&settings.consumers);
+        let context = Arc::new(Context::new(offline)?);
+        let builder = configure(ConsumerBuilder::for_topic(&context, topic.into()));
+        let (config, specs) = builder.describe_lanes()?;
+        Ok(Self {
+            config: Arc::new(config),
+            specs,
+            lanes: BTreeMap::new(),
+        })
+    }
+
+    /// Delivers a message and all its retries.
+    pub fn deliver(&mut self, message: &TestMessage) -> DeliveryReport {
+        self.deliver_all(slice::from_ref(message)).swap_remove(0)
+    }
+
+    /// Delivers messages in order, then their out-of-order retries. Returns a report for each message.
+    ///
+    /// Consecutive messages of one partition with increasing IDs form batches of up to `BatchSize`.
+    /// A blocked or stopped partition resumes with the next call.
+    #[must_use = "the handler may have failed or panicked"]
+    pub fn deliver_all(&mut self, messages: &[TestMessage]) -> Vec<DeliveryReport> {
+        let mut queue: VecDeque<_> = messages
+            .iter()
+            .enumerate()
+            .map(TrackedMessage::new)
+            .collect();
+        let mut reports = vec![DeliveryReport::default(); queue.len()];
+        let mut stopped = BTreeSet::new();
+        while let Some(id) = queue.front().map(TrackedMessage::lane) {
+            let batch = take_batch(&mut queue, self.config.read.batch_size as usize);
+            if stopped.contains(&id) {
+                continue;
+            }
+            let lane = self.lanes.entry(id).or_insert_with(|| {
+                let spec = self.specs.for_stream(id, "test", "test");
+                Lane::new(&self.config, &spec, MemoryTracker::default())
+            });
+            let (tracker, is_running) = lane.run_once(MemoryTracker {
+                batch,
+                failed: Vec::new(),
+            });
+            if !is_running {
+                stopped.insert(id);
+            }
+            let mut has_failed = false;
+            for mut tracked in tracker.batch.drain(..) {
+                has_failed |= tracked.report.disposition == Disposition::ConsumerFailed;
+                reports[tracked.index].clone_from(&tracked.report);
+                if mem::take(&mut tracked.is_rescheduled) {
+                    queue.push_back(tracked);
+                }
+            }
+            if has_failed {
+                break;
+            }
+        }
+        reports
+    }
+}
+
+impl fmt::Debug for TestConsumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestConsumer")
+            .field("topic", &self.specs.topic)
+            .field("name", &self.specs.consumer)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Removes the leading messages that can share a handler call.
+fn take_batch(queue: &mut VecDeque<TrackedMessage>, max: usize) -> Vec<TrackedMessage> {
+    let pairs = iter::zip(queue.iter(), queue.iter().skip(1)).take(max - 1);
+    let compatible =
+        pairs.take_while(|(a, b)| a.retries == b.retries && a.message.precedes(&b.message));
+    let last = compatible.count();
+    queue.drain(..=last).collect()
+}
+
+struct TrackedMessage {
+    /// The index of its report.
+    index: usize,
+    message: TestMessage,
+    report: DeliveryReport,
+    /// Out-of-order retries so far.
+    retries: u32,
+    /// Deliveries in earlier batches.
+    deliveries: u32,
+    is_rescheduled: bool,
+}
+
+impl TrackedMessage {
+    fn new((index, message): (usize, &TestMessage)) -> Self {
+        Self {
+            index,
+            deliveries: message.message().attempt().saturating_sub(1),
+            message: message.clone(),
+            report: DeliveryReport::default(),
+            retries: 0,
+            is_rescheduled: false,
+        }
+    }
+
+    fn lane(&self) -> LaneId {
+        match self.retries {
+            0 => LaneId::Partition(self.message.message().partition()),
+            _ => LaneId::Retry,
+        }
+    }
+
+    /// Sets the disposition, unless the message already has one or awaits a retry.
+    fn settle(&mut self, disposition: Disposition) {
+        if self.report.disposition == Disposition::Pending && !self.is_rescheduled {
+            self.report.disposition = disposition;
+        }
+    }
+}
+
+/// Supplies one batch to a lane and records the results.
+#[derive(Default)]
+struct MemoryTracker {
+    /// After the fetch, filtered messages are last, so that indexes match the fetcher's.
+    batch: Vec<TrackedMessage>,
+    /// The indexes of the messages that failed in the last call.
+    failed: Vec<usize>,
+}
+
+impl MemoryTracker {
+    fn index_of(&self, record: &IndexEntry) -> usize {
+        let mut ids = self.batch.iter().map(|m| m.message.message().id());
+        ids.position(|id| id == record.id)
+            .expect("the record is from this batch")
+    }
+
+    fn mark_processed_before(&mut self, end: usize) {
+        for message in &mut self.batch[..end] {
+            message.settle(Disposition::Processed);
+        }
+    }
+}
+
+impl Tracker for MemoryTracker {
+    fn connect(&mut self, _: &mut Fetcher, _: &Control) -> Result<()> {
+        panic!("a test message cannot reference an external payload");
+    }
+
+    fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched> {
+        let messages: Vec<_> = self.batch.iter().map(|m| &m.message).collect();
+        fetcher.load_reply(&encode_reply(control.key(), &messages));
+        for (index, record) in fetcher.records().iter().enumerate() {
+            self.batch.swap(index, record.nth as usize - 1);
+        }
+        for message in &mut self.batch[fetcher.records().len()..] {
+            message.settle(Disposition::Filtered);
+        }
+        Ok(Fetched::Batch { prefetch: false })
+    }
+
+    fn needs_admission(&self) -> bool {
+        false
+    }
+
+    fn admit(&mut self, _: &mut Fetcher, _: &Control, _: usize) -> Step {
+        Ok(())
+    }
+
+    fn delivery(&self, _: &LaneConfig, index: usize) -> Delivery {
+        let first = &self.batch[index];
+        Delivery {
+            partition: Some(first.message.message().partition()),
+            attempt_offset: first.deliveries,
+            retries: first.retries,
+            ..Delivery::FIRST
+        }
+    }
+
+    fn mark_done(&mut self, record: &IndexEntry) {
+        self.mark_processed_before(self.index_of(record) + 1);
+    }
+
+    fn mark_processed(&mut self, _: &Fetcher, end: usize) {
+        self.mark_processed_before(end);
+    }
+
+    fn commit(&mut self, _: &mut Fetcher, _: &Control) -> Step {
+        Ok(())
+    }
+
+    fn on_failure(&mut self, failed: &[IndexEntry], failure: &Failure, next: NextAction) {
+        self.failed = failed.iter().map(|record| self.index_of(record)).collect();
+        for &index in &self.failed {
+            let message = &mut self.batch[index];
+            message.report.errors.push(unwind::safe_to_string(failure));
+            let is_stuck = message.report.errors.len() >= MAX_BLOCKED_FAILURES;
+            match next {
+                NextAction::Continue => message.settle(Disposition::Skipped),
+                NextAction::StopPartition => message.settle(Disposition::PartitionStopped),
+                // Also applies if the handler has marked the message as done.
+                NextAction::Fail => message.report.disposition = Disposition::ConsumerFailed,
+                NextAction::Block if is_stuck => message.settle(Disposition::Blocked),
+                _ => {}
+            }
+        }
+    }
+
+    fn wait_for_retry(&mut self, control: &Control, delay: Duration) {
+        for &index in &self.failed {
+            let report = &mut self.batch[index].report;
+            match report.disposition {
+                Disposition::Blocked => control.spec().interrupt.set(STOP),
+                _ => report.retry_delays.push(delay),
+            }
+        }
+    }
+
+    fn reject(
+        &mut self,
+        _: &mut Fetcher,
+        _: &Control,
+        failed: &FailedMessage<'_>,
+    ) -> Step<Option<StoredDeadLetter>> {
+        let message = &mut self.batch[failed.index];
+        if let Some(delay) = failed.retry_after {
+            message.report.retry_delays.push(delay);
+            message.retries += 1;
+            message.deliveries += failed.failures.deliveries;
+            message.is_rescheduled = true;
+        } else {
+            message.settle(Disposition::DeadLettered);
+        }
+        Ok(None)
+    }
+
+    fn on_event(&mut self, _: &mut Fetcher, _: &Control, _: LaneEvent) {}
+}

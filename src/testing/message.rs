@@ -1,0 +1,240 @@
+//! Messages and batches that own their receive buffer.
+
+use std::{
+    fmt, slice,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use serde::Serialize;
+
+use crate::{
+    message::{Batch, Filter, Index, Message, MessageContext, Scratch},
+    producer::Record,
+    resp,
+    runtime::fence::Fence,
+    wire::{Entry, StreamId},
+};
+
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+/// A message to pass to a handler or a [`TestConsumer`](super::TestConsumer).
+///
+/// By default, it is the first attempt in partition 0, and both its topic and its consumer are named
+/// `test`. IDs increase in order of creation.
+///
+/// ```
+/// use streamlane::{producer::Record, testing::TestMessage};
+///
+/// let order = Record::new("OrderPlaced", "2 x tea").key("ann").header("region", "eu");
+/// let order = TestMessage::from_record(&order).with_attempt(3);
+/// assert_eq!(order.message().key(), "ann");
+/// assert_eq!(order.message().attempt(), 3);
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct TestMessage {
+    id: StreamId,
+    topic: Arc<str>,
+    partition: u32,
+    attempt: u32,
+    fields: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Built on first use, and discarded by every change.
+    batch: OnceLock<Arc<TestBatch>>,
+}
+
+impl TestMessage {
+    /// Creates a message from the arguments of [`Publisher::publish`](crate::Publisher::publish).
+    pub fn new(
+        key: impl AsRef<[u8]>,
+        message_type: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Self {
+        Self::from_record(&Record::new(&message_type, &body).key(&key))
+    }
+
+    /// Creates a message with a JSON body.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `value` cannot be serialized.
+    pub fn json<V: Serialize + ?Sized>(
+        key: impl AsRef<[u8]>,
+        message_type: impl AsRef<[u8]>,
+        value: &V,
+    ) -> Self {
+        let mut scratch = Scratch::default();
+        let body = scratch.encode_json(value);
+        Self::new(key, message_type, body.expect("the value should serialize"))
+    }
+
+    /// Creates a message with the record's headers and other fields.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the headers exceed their [limits](Record::header).
+    pub fn from_record(record: &Record<'_>) -> Self {
+        let mut headers = Vec::new();
+        let entry = record.to_entry(&mut headers, None, usize::MAX);
+        let entry = entry.expect("the headers should be within their limits");
+        Self::from_entry(&entry, record.partition.unwrap_or(0))
+    }
+
+    pub(super) fn from_entry(entry: &Entry<'_>, partition: u32) -> Self {
+        Self {
+            id: StreamId::new(NEXT_ID.fetch_add(1, Relaxed), 0),
+            topic: "test".into(),
+            partition,
+            attempt: 1,
+            fields: entry
+                .pairs()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+            batch: OnceLock::new(),
+        }
+    }
+
+    /// Sets the stream ID, which also determines the [timestamp](Message::timestamp).
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is `0-0`, which Redis does not allow.
+    pub fn with_id(self, id: StreamId) -> Self {
+        assert_ne!(id, StreamId::MIN, "the ID must be greater than 0-0");
+        self.change(|m| m.id = id)
+    }
+
+    /// Sets the topic name. A `TestConsumer` uses its own topic instead.
+    pub fn with_topic(self, topic: &str) -> Self {
+        self.change(|m| m.topic = topic.into())
+    }
+
+    /// Sets the partition number.
+    pub fn with_partition(self, partition: u32) -> Self {
+        self.change(|m| m.partition = partition)
+    }
+
+    /// Sets the [delivery attempt](Message::attempt), which starts at 1.
+    pub fn with_attempt(self, attempt: u32) -> Self {
+        self.change(|m| m.attempt = attempt)
+    }
+
+    /// Appends a [raw field](Message::fields).
+    pub fn with_field(self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        self.change(|m| m.fields.push((name.as_ref().into(), value.as_ref().into())))
+    }
+
+    /// Borrows the message as a handler receives it.
+    pub fn message(&self) -> Message<'_> {
+        let batch = self
+            .batch
+            .get_or_init(|| Arc::new(TestBatch::new(slice::from_ref(self))));
+        Message::new(&batch.reply, &batch.index.records()[0], &batch.context)
+    }
+
+    /// Returns whether `next` can follow this message in a batch.
+    pub(super) fn precedes(&self, next: &Self) -> bool {
+        self.partition == next.partition && self.id < next.id
+    }
+
+    fn change(mut self, change: impl FnOnce(&mut Self)) -> Self {
+        self.batch.take();
+        change(&mut self);
+        self
+    }
+}
+
+impl fmt::Debug for TestMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let message = self.message();
+        f.debug_struct("TestMessage")
+            .field("id", &self.id)
+            .field("partition", &self.partition)
+            .field("key", &message.key())
+            .field("message_type", &message.message_type())
+            .field("body", &String::from_utf8_lossy(message.body()))
+            .finish_non_exhaustive()
+    }
+}
+
+/// A batch to pass to a batch handler.
+///
+/// To check the effect of [`Batch::done`], use [`TestConsumer::deliver_all`](super::TestConsumer::deliver_all).
+#[must_use]
+pub struct TestBatch {
+    reply: Vec<u8>,
+    index: Index,
+    context: MessageContext,
+}
+
+impl TestBatch {
+    /// Copies messages into a batch, which has the topic and attempt of the first message.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there are no messages, their partitions differ or their IDs do not increase.
+    pub fn new(messages: &[TestMessage]) -> Self {
+        let messages: Vec<_> = messages.iter().collect();
+        let first = messages.first().expect("a batch needs a message");
+        assert!(
+            messages.is_sorted_by(|a, b| a.precedes(b)),
+            "a batch needs one partition and increasing IDs"
+        );
+        let reply = encode_reply(b"", &messages);
+        let mut index = Index::default();
+        index
+            .advance(&reply, b"", StreamId::MIN, &Filter::default())
+            .expect("the reply is valid");
+        let context = MessageContext {
+            topic: Arc::clone(&first.topic),
+            consumer: "test".into(),
+            partition: first.partition,
+            interrupt: Arc::default(),
+            fence: Arc::new(Fence::never_expiring()),
+            attempt: first.attempt.into(),
+            in_order: true,
+        };
+        Self {
+            reply,
+            index,
+            context,
+        }
+    }
+
+    /// Borrows the batch as a handler receives it.
+    pub fn batch(&self) -> Batch<'_> {
+        Batch::new(&self.reply, self.index.records(), &self.context, &|_| {})
+    }
+
+    /// Makes [`Batch::is_cancelled`] and [`Message::is_cancelled`] return `true`, as during a shutdown.
+    pub fn cancel(&self) {
+        self.context.fence.expire();
+    }
+}
+
+impl fmt::Debug for TestBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.batch().fmt(f)
+    }
+}
+
+/// Encodes the reply to an `XREAD` of `key`.
+pub(super) fn encode_reply(key: &[u8], messages: &[&TestMessage]) -> Vec<u8> {
+    let mut out = Vec::new();
+    resp::command(&mut out, 1);
+    resp::command(&mut out, 2);
+    resp::arg(&mut out, key);
+    resp::command(&mut out, messages.len());
+    for message in messages {
+        resp::command(&mut out, 2);
+        resp::arg(&mut out, message.id.to_string().as_bytes());
+        resp::command(&mut out, 2 * message.fields.len());
+        for (name, value) in &message.fields {
+            resp::arg(&mut out, name);
+            resp::arg(&mut out, value);
+        }
+    }
+    out
+}

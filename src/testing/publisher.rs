@@ -1,0 +1,284 @@
+//! A publisher that stores messages in memory.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use super::message::TestMessage;
+use crate::{
+    config::{Settings, TopicSettings},
+    error::{Error, ErrorKind, Outcome, Result},
+    producer::{
+        DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Record, ScheduledMessage,
+        check_marker,
+        routing::{check_routing, route},
+    },
+    wire::{RoundRobin, StreamId, check_topic, topic::DEFAULT_PARTITIONS},
+};
+
+/// An in-memory [`Publish`] and [`Enqueue`] implementation that records messages and injects failures.
+///
+/// It validates and routes messages with the same code as a real publisher. Clones share all state.
+/// No call blocks, and results do not depend on time:
+///
+/// - Stream IDs are `1-0`, `2-0` and so on. Keyless messages start at partition 0.
+/// - Enqueued messages are stored by [`flush`](Enqueue::flush), and delayed messages by
+///   [`publish_scheduled`](Self::publish_scheduled).
+/// - Dedupe IDs do not expire, messages are not trimmed, and the queue has no limit.
+///
+/// See [testing](crate::guide::testing) for an example.
+#[derive(Clone, Debug)]
+pub struct MemoryPublisher(Arc<Mutex<MemoryTopic>>);
+
+#[derive(Debug, Default)]
+struct MemoryTopic {
+    name: String,
+    settings: TopicSettings,
+    max_message_bytes: usize,
+    round_robin: RoundRobin,
+    stored: Vec<TestMessage>,
+    total_stored: u64,
+    queued: Vec<TestMessage>,
+    /// Sorted by due time.
+    scheduled: Vec<(ScheduledMessage, TestMessage)>,
+    total_scheduled: u64,
+    markers: HashMap<Vec<u8>, MemoryMarker>,
+    failures: VecDeque<Error>,
+    flush_failures: VecDeque<Error>,
+    lost_replies: u32,
+}
+
+/// The first use of a dedupe ID.
+#[derive(Clone, Copy, Debug)]
+enum MemoryMarker {
+    Stored(StreamId),
+    Scheduled(ScheduledMessage),
+}
+
+impl MemoryPublisher {
+    /// Creates a publisher for a topic named `test`.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `partitions` is between 1 and 65,536.
+    pub fn new(partitions: u32) -> Self {
+        let topic = TopicSettings::default().partitions(partitions);
+        Self::with_settings(&Settings::default().with_topic("test", topic), "test")
+            .expect("the partition count should be valid")
+    }
+
+    /// Creates a publisher that uses `MaxMessageBytes` and the topic's partition count and partitioner.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic name or the settings are invalid. No connection string is needed.
+    pub fn with_settings(settings: &Settings, topic: &str) -> Result<Self> {
+        settings.check()?;
+        check_topic(topic)?;
+        Ok(Self(Arc::new(Mutex::new(MemoryTopic {
+            name: topic.into(),
+            settings: settings.topic(topic),
+            max_message_bytes: settings.max_message_bytes as usize,
+            round_robin: RoundRobin::starting_at(0),
+            ..MemoryTopic::default()
+        }))))
+    }
+
+    /// Returns the stored messages of all partitions, oldest first.
+    pub fn messages(&self) -> Vec<TestMessage> {
+        self.0.lock().stored.clone()
+    }
+
+    /// Removes and returns the stored messages. IDs continue, and dedupe IDs stay in effect.
+    pub fn take_messages(&self) -> Vec<TestMessage> {
+        mem::take(&mut self.0.lock().stored)
+    }
+
+    /// Returns the messages that were enqueued but not flushed. Their IDs change when they are stored.
+    pub fn queued_messages(&self) -> Vec<TestMessage> {
+        self.0.lock().queued.clone()
+    }
+
+    /// Returns the delayed messages in order of due time. Their IDs change when they are stored.
+    pub fn scheduled_messages(&self) -> Vec<(ScheduledMessage, TestMessage)> {
+        self.0.lock().scheduled.clone()
+    }
+
+    /// Stores all delayed messages, as if they were due.
+    pub fn publish_scheduled(&self) {
+        let mut topic = self.0.lock();
+        for (_, message) in mem::take(&mut topic.scheduled) {
+            topic.store(message);
+        }
+    }
+
+    /// Makes the next publish, enqueue or cancellation return `error` and have no effect.
+    ///
+    /// Each call adds one failure, and each message of a batch takes one. Create the error with
+    /// [`error`](super::error()) or [`server_error`](super::server_error).
+    pub fn fail_next(&self, error: Error) {
+        self.0.lock().failures.push_back(error);
+    }
+
+    /// Makes the next successful publish or cancellation take effect, but return a timeout with
+    /// [`Outcome::Unknown`]. Each call loses one reply.
+    pub fn lose_next_reply(&self) {
+        self.0.lock().lost_replies += 1;
+    }
+
+    /// Makes the next flush of a non-empty queue report `error` and leave the messages queued, as
+    /// during an outage.
+    pub fn fail_next_flush(&self, error: Error) {
+        self.0.lock().flush_failures.push_back(error);
+    }
+}
+
+impl MemoryTopic {
+    /// Validates, routes and copies a record.
+    fn prepare(&self, m: &Record<'_>) -> Result<TestMessage> {
+        if let Some(dedupe) = m.dedupe {
+            check_marker("publish", dedupe.id, dedupe.ttl)?;
+        }
+        let mut headers = Vec::new();
+        let entry = m.to_entry(&mut headers, None, self.max_message_bytes)?;
+        if m.partition.is_none() && !m.key.is_empty() {
+            check_routing(&self.settings)?;
+        }
+        let count = self.settings.partitions.unwrap_or(DEFAULT_PARTITIONS);
+        let partition = route(m, &self.settings, count, || self.round_robin.next(count))?;
+        Ok(TestMessage::from_entry(&entry, partition).with_topic(&self.name))
+    }
+
+    /// Runs `apply` subject to the injected failures.
+    fn request<T>(&mut self, apply: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.take_failure()?;
+        let reply = apply(self)?;
+        if self.lost_replies == 0 {
+            return Ok(reply);
+        }
+        self.lost_replies -= 1;
+        let e = Error::new(ErrorKind::Timeout, "publish", "injected loss of the reply");
+        Err(e.with_outcome(Outcome::Unknown))
+    }
+
+    fn take_failure(&mut self) -> Result<()> {
+        self.failures.pop_front().map_or(Ok(()), Err)
+    }
+
+    fn store(&mut self, message: TestMessage) -> StreamId {
+        self.total_stored += 1;
+        let id = StreamId::new(self.total_stored, 0);
+        self.stored.push(message.with_id(id));
+        id
+    }
+
+    fn marker(&self, m: &Record<'_>) -> Option<MemoryMarker> {
+        self.markers.get(m.dedupe?.id).copied()
+    }
+
+    fn set_marker(&mut self, m: &Record<'_>, marker: MemoryMarker) {
+        if let Some(dedupe) = m.dedupe {
+            self.markers.insert(dedupe.id.into(), marker);
+        }
+    }
+}
+
+impl Publish for MemoryPublisher {
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        let mut topic = self.0.lock();
+        let message = topic.prepare(record)?;
+        topic.request(|topic| match topic.marker(record) {
+            Some(MemoryMarker::Stored(id)) => Ok(PublishAck { id, repeated: true }),
+            Some(MemoryMarker::Scheduled(_)) => {
+                reject("this dedupe id belongs to a delayed message")
+            }
+            None => {
+                let id = topic.store(message);
+                topic.set_marker(record, MemoryMarker::Stored(id));
+                Ok(PublishAck {
+                    id,
+                    repeated: false,
+                })
+            }
+        })
+    }
+
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        let mut topic = self.0.lock();
+        let message = topic.prepare(record)?;
+        let partition = message.message().partition();
+        let handle = ScheduledMessage::in_memory(partition, when, topic.total_scheduled + 1)?;
+        topic.request(|topic| match topic.marker(record) {
+            Some(MemoryMarker::Scheduled(first)) => Ok(first.into_repeated()),
+            // The handle refers to a message that is already published.
+            Some(MemoryMarker::Stored(id)) => {
+                let due = DeliveryTime::At(id.timestamp());
+                Ok(ScheduledMessage::in_memory(partition, due, 0)?.into_repeated())
+            }
+            None => {
+                topic.total_scheduled += 1;
+                topic.scheduled.push((handle, message));
+                topic.scheduled.sort_by_key(|(handle, _)| handle.due());
+                topic.set_marker(record, MemoryMarker::Scheduled(handle));
+                Ok(handle)
+            }
+        })
+    }
+
+    fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+        self.0.lock().request(|topic| {
+            let before = topic.scheduled.len();
+            topic
+                .scheduled
+                .retain(|(handle, _)| handle.id() != delayed.id());
+            Ok(topic.scheduled.len() < before)
+        })
+    }
+}
+
+impl Enqueue for MemoryPublisher {
+    fn enqueue(&self, record: &Record<'_>) -> Result<()> {
+        if record.message_type.is_empty() || record.dedupe.is_some() {
+            return reject("a buffered message needs a type and cannot have a dedupe id");
+        }
+        let mut topic = self.0.lock();
+        let message = topic.prepare(record)?;
+        topic.take_failure()?;
+        topic.queued.push(message);
+        Ok(())
+    }
+
+    fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.enqueue(record)
+    }
+
+    fn flush(&self, _: Duration) -> FlushReport {
+        let mut topic = self.0.lock();
+        let before = topic.queued.len() as u64;
+        let error = topic.flush_failures.pop_front_if(|_| before > 0);
+        if error.is_none() {
+            for message in mem::take(&mut topic.queued) {
+                topic.store(message);
+            }
+        }
+        let queued = topic.queued.len() as u64;
+        FlushReport {
+            stored: before - queued,
+            refused: 0,
+            unknown: 0,
+            dropped: 0,
+            returned: 0,
+            queued,
+            error,
+        }
+    }
+}
+
+fn reject<T>(reason: &'static str) -> Result<T> {
+    Err(Error::new(ErrorKind::Argument, "publish", reason))
+}

@@ -1,0 +1,4 @@
+//! Tests of the tools for unit tests.
+
+mod consumer;
+mod publisher;

@@ -1,0 +1,149 @@
+//! The publishing traits and `MemoryPublisher`.
+
+use std::sync::{Arc, Mutex};
+
+use streamlane::{
+    config::TopicSettings,
+    producer::{Enqueue, Partitioner, Publish, Record, WithType},
+    testing::{MemoryPublisher, TestMessage, error, server_error},
+    *,
+};
+
+use crate::support::*;
+
+struct ByLength;
+
+impl Partitioner for ByLength {
+    fn name(&self) -> &'static str {
+        "length"
+    }
+
+    fn partition(&self, key: &[u8], partitions: u32) -> u32 {
+        key.len() as u32 % partitions
+    }
+}
+
+/// Uses every operation of both traits.
+fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
+    for n in 1..20 {
+        publisher.publish("k".repeat(n), "T", "B").unwrap();
+    }
+    publisher
+        .publish_json("j", &WithType("J", &[1, 2]))
+        .unwrap();
+    let message = || publisher.message("T", "B");
+    let full = message().partition(3).header("a", "b").correlation_id("c");
+    full.traceparent("p").max_attempts(2).publish().unwrap();
+
+    let once = |id| message().dedupe(id, DAY);
+    let [first, again] = ["now"; 2].map(|id| once(id).publish().unwrap());
+    assert_eq!(
+        (first.repeated, again.repeated, again.id),
+        (false, true, first.id)
+    );
+    let delayed = |id| once(id).deliver_after(HOUR).publish();
+    let [first, again] = ["later"; 2].map(|id| delayed(id).unwrap());
+    assert_eq!((first.repeated(), again.repeated()), (false, true));
+    let published = delayed("now").unwrap();
+    assert!(published.repeated() && !publisher.cancel(&published).unwrap());
+    assert!(publisher.cancel(&again).unwrap() && !publisher.cancel(&first).unwrap());
+
+    let (record, large) = (|| Record::new("T", "B").key("k"), [0; 1001]);
+    let mut results = publisher.publish_batch(&[Record::new("T", &large), record()]);
+    assert_publish_fails(results.remove(0), ErrorKind::TooLarge, Outcome::NotApplied);
+    results.remove(0).unwrap();
+    for e in [
+        message().partition(4).publish().unwrap_err(),
+        message().deliver_after(DAY * 4000).publish().unwrap_err(),
+        once(" ").publish().unwrap_err(),
+        once("later").publish().unwrap_err(),
+        buffered.enqueue(&Record::new("", "B")).unwrap_err(),
+        buffered.enqueue(&record().dedupe("id", DAY)).unwrap_err(),
+    ] {
+        assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
+    }
+
+    buffered.try_enqueue(&record()).unwrap();
+    buffered.enqueue_json("jj", &WithType("J", "text")).unwrap();
+    assert_eq!(buffered.flush(WAIT_TIMEOUT).stored, 2);
+}
+
+#[test]
+fn memory_publisher_stores_the_same_entries_as_redis() {
+    let server = server();
+    let default = TopicSettings::default().partitions(4);
+    let settings = Settings::default()
+        .connection_string(server.url())
+        .max_message_bytes(1000)
+        .with_topic("custom", default.clone().custom_partitioner(ByLength))
+        .with_topic("default", default);
+    let streams = Streams::open(settings.clone()).unwrap();
+    let dedicated = streams.publisher("custom").unwrap().dedicated();
+    let publishers: [(_, Arc<dyn Publish>); _] = [
+        ("default", Arc::new(streams.publisher("default").unwrap())),
+        ("custom", Arc::new(Mutex::new(dedicated))),
+    ];
+    for (topic, real) in publishers {
+        let memory = MemoryPublisher::with_settings(&settings, topic).unwrap();
+        exercise(&real, &streams.buffered(topic).unwrap());
+        exercise(&memory, &memory);
+        real.publish("k", "T", "last").unwrap();
+        memory.publish("k", "T", "last").unwrap();
+        let mut recorded = vec![Vec::<Vec<String>>::new(); 4];
+        for m in memory.messages().iter().map(TestMessage::message) {
+            let fields = m.fields().flat_map(<[_; 2]>::from);
+            let fields = fields.map(|text| String::from_utf8_lossy(text).into());
+            recorded[m.partition() as usize].push(fields.collect());
+        }
+        for (p, recorded) in (0..).zip(recorded) {
+            let stored = entries(&server, topic, p).into_iter().map(|entry| entry.1);
+            assert_eq!(stored.collect::<Vec<_>>(), recorded, "{topic}[{p}]");
+        }
+    }
+}
+
+fn take_bodies(publisher: &MemoryPublisher) -> Vec<String> {
+    let messages = publisher.take_messages();
+    messages.iter().map(|m| body_text(&m.message())).collect()
+}
+
+#[test]
+fn injected_failures_apply_once() {
+    let publisher = MemoryPublisher::new(1);
+    publisher.fail_next(server_error("OOM no memory"));
+    publisher.lose_next_reply();
+    let publish = |body| publisher.clone().publish("k", "T", body);
+    let e = assert_publish_fails(publish("a"), ErrorKind::Server, Outcome::NotApplied);
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::OutOfMemory));
+    assert_publish_fails(publish("b"), ErrorKind::Timeout, Outcome::Unknown);
+    assert_eq!(take_bodies(&publisher), ["b"]);
+    assert_eq!(publish("c").unwrap(), StreamId::new(2, 0));
+
+    publisher.fail_next(error(ErrorKind::Full, Outcome::NotApplied));
+    publisher.fail_next_flush(error(ErrorKind::Connect, Outcome::NotApplied));
+    let enqueue = |body: &str| publisher.enqueue(&Record::new("T", body));
+    assert_eq!(enqueue("d").unwrap_err().kind(), ErrorKind::Full);
+    enqueue("e").unwrap();
+    assert!(publisher.flush(HOUR).into_result().is_err());
+    assert_eq!(publisher.queued_messages().len(), 1);
+    assert!(publisher.flush(HOUR).is_clean());
+    assert_eq!(take_bodies(&publisher), ["c", "e"]);
+}
+
+#[test]
+fn delayed_keyless_messages_are_spread_and_stored_by_due_time() {
+    let publisher = MemoryPublisher::new(2);
+    for (body, delay, partition) in [("c", DAY, 0), ("a", HOUR, 1), ("b", 2 * HOUR, 0)] {
+        let delayed = publisher.message("T", body).deliver_after(delay);
+        assert_eq!(delayed.publish().unwrap().partition(), partition);
+    }
+    assert_eq!(
+        (
+            publisher.messages().len(),
+            publisher.scheduled_messages().len()
+        ),
+        (0, 3)
+    );
+    publisher.publish_scheduled();
+    assert_eq!(take_bodies(&publisher), ["a", "b", "c"]);
+}
