@@ -4,8 +4,8 @@
 //!   [testing].
 //! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
-//! - **Production:** [configuration], [retention], [deployment], [failover], [operations], [performance],
-//!   [guarantees and limits](guarantees).
+//! - **Production:** [configuration], [retention], [deployment], [failover], [security],
+//!   [operations], [performance], [guarantees and limits](guarantees).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
 //!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
 
@@ -35,6 +35,7 @@ macro_rules! pages {
 [performance]: crate::guide::performance
 [publishing]: crate::guide::publishing
 [retention]: crate::guide::retention
+[security]: crate::guide::security
 [settings reference]: crate::Settings
 [testing]: crate::guide::testing
 [tool]: crate::guide::tool
@@ -59,6 +60,7 @@ pages! {
     retention: "retention.md",
     deployment: "deployment.md",
     failover: "failover.md",
+    security: "security.md",
     operations: "operations.md",
     performance: "performance.md",
     interoperability: "interoperability.md",

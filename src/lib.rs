@@ -50,6 +50,7 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
+//! | `tls` | [TLS connections](guide::security) (`rediss://`), with rustls |
 //! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
 //! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers, fault injection and a delivery checker |

@@ -4,7 +4,10 @@
 use std::{
     io::{self, ErrorKind, Read, Write},
     net::TcpStream,
-    os::{fd::AsFd, unix::net::UnixStream},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::net::UnixStream,
+    },
     path::Path,
 };
 
@@ -15,12 +18,13 @@ use rustix::{
 
 use crate::{KEY, MAX_LEN, TYPE};
 
-trait Duplex: Read + Write + AsFd + Send {}
-impl<T: Read + Write + AsFd + Send> Duplex for T {}
+trait Duplex: Read + Write + Send {}
+impl<T: Read + Write + Send> Duplex for T {}
 
 /// A connection and its receive buffer.
 pub(crate) struct RawConnection {
     socket: Box<dyn Duplex>,
+    descriptor: OwnedFd,
     buffer: Vec<u8>,
     filled: usize,
 }
@@ -29,16 +33,32 @@ impl RawConnection {
     pub(crate) fn tcp(port: u16) -> io::Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_nodelay(true)?;
-        Ok(Self::of(socket))
+        Ok(Self::of(socket.as_fd().try_clone_to_owned()?, socket))
+    }
+
+    #[cfg(feature = "tls")]
+    pub(crate) fn tls(port: u16, ca: &Path) -> crate::BenchResult<Self> {
+        use rustls::pki_types::{CertificateDer, pem::PemObject};
+
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(ca)?)?;
+        let config = rustls::ClientConfig::builder().with_root_certificates(roots);
+        let config = config.with_no_client_auth().into();
+        let session = rustls::ClientConnection::new(config, "localhost".try_into()?)?;
+        let tcp = Self::tcp(port)?;
+        let stream = rustls::StreamOwned::new(session, tcp.socket);
+        Ok(Self::of(tcp.descriptor, stream))
     }
 
     pub(crate) fn unix(path: &Path) -> io::Result<Self> {
-        Ok(Self::of(UnixStream::connect(path)?))
+        let socket = UnixStream::connect(path)?;
+        Ok(Self::of(socket.as_fd().try_clone_to_owned()?, socket))
     }
 
-    fn of(socket: impl Duplex + 'static) -> Self {
+    fn of(descriptor: OwnedFd, socket: impl Duplex + 'static) -> Self {
         Self {
             socket: Box::new(socket),
+            descriptor,
             buffer: vec![0; 512 * 1024],
             filled: 0,
         }
@@ -64,7 +84,7 @@ impl RawConnection {
 
     /// Receives once, discards the data and returns its number of newlines.
     pub(crate) fn line_ends(&mut self, flags: RecvFlags) -> io::Result<u64> {
-        match recv(&self.socket, &mut self.buffer[..], flags) {
+        match recv(&self.descriptor, &mut self.buffer[..], flags) {
             Ok((_, 0)) => Err(ErrorKind::UnexpectedEof.into()),
             Ok((_, n)) => {
                 let arrived = self.buffer[..n].iter();

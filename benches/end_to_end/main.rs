@@ -24,6 +24,9 @@ mod overhead;
 mod publish;
 mod report;
 mod setup;
+#[allow(unreachable_pub, clippy::unwrap_used)]
+#[path = "../../tests/support/tls.rs"]
+mod tls;
 
 use std::{error::Error, io, process::ExitCode};
 
@@ -53,10 +56,14 @@ impl Bench {
     fn open(options: Options) -> BenchResult<Self> {
         let placement = Placement::new(options.cores)?;
         placement.for_server()?;
-        let server = PrivateServer::builder().tcp().start()?;
+        let pki = options.tls.then(tls::Pki::new);
+        let builder = pki.as_ref().map(tls::Pki::server);
+        let server = builder.unwrap_or_default().tcp().start()?;
         placement.for_client()?;
         let (url, transport) = if options.unix {
             (server.url(), "Unix socket")
+        } else if options.tls {
+            (server.tcp_url(), "loopback TLS")
         } else {
             (server.tcp_url(), "loopback TCP")
         };
@@ -91,7 +98,10 @@ impl Bench {
             });
         let buffer = ProducerSettings::new(publish::TOPIC).max_queue(publish::QUEUE);
         let settings = settings.with_producer(buffer).connection_string(url);
-        let streams = Streams::open(settings)?;
+        let streams = Streams::open(match &pki {
+            Some(pki) => pki.trust(settings),
+            None => settings,
+        })?;
         Ok(Self {
             options,
             server,
@@ -101,6 +111,11 @@ impl Bench {
 
     /// A bare connection to the server.
     pub(crate) fn connect(&self) -> io::Result<baseline::RawConnection> {
+        #[cfg(feature = "tls")]
+        if self.options.tls {
+            let ca = self.server.dir().join("ca.pem");
+            return baseline::RawConnection::tls(self.server.port(), &ca).map_err(io::Error::other);
+        }
         if self.options.unix {
             baseline::RawConnection::unix(&self.server.socket_path())
         } else {
@@ -125,6 +140,9 @@ fn run() -> BenchResult<()> {
     lanes::measure(&bench)?;
     large_messages::measure(&bench)?;
     overhead::measure(&bench)?;
+    if bench.options.tls {
+        return Ok(()); // The paced publisher reads replies from the raw socket.
+    }
     latency::measure(&bench)
 }
 

@@ -8,6 +8,7 @@ pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server.
 
   --unix           over a Unix socket instead of loopback TCP
+  --tls            over TLS, compared with a bare rustls socket (needs --features tls)
   --cores 1|1+1|2  server and client together on one core (default), on one each, or together on two
   --rounds N       interleaved rounds (default 5)
   --bodies A,B     body sizes in bytes (default 100,1024)
@@ -23,6 +24,7 @@ Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) unix: bool,
+    pub(crate) tls: bool,
     pub(crate) cores: Cores,
     pub(crate) rounds: usize,
     pub(crate) bodies: Vec<usize>,
@@ -42,6 +44,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             unix: false,
+            tls: false,
             cores: Cores::One,
             rounds: 5,
             bodies: vec![100, 1024],
@@ -85,6 +88,7 @@ impl Options {
                 "--bench" | "--smoke" => {}
                 "--help" | "-h" => return Ok(None),
                 "--unix" => o.unix = true,
+                "--tls" => o.tls = true,
                 "--cores" => o.cores = value()?.parse()?,
                 "--rounds" => o.rounds = value()?.parse()?,
                 "--bodies" => o.bodies = list(&value()?)?,
@@ -98,6 +102,9 @@ impl Options {
         }
         if o.rounds == 0 || o.threads.contains(&0) || o.lanes.contains(&0) {
             return Err("--rounds, --threads and --lanes must be at least 1".into());
+        }
+        if o.tls && o.unix {
+            return Err("--tls cannot be combined with --unix".into());
         }
         if o.bodies.iter().any(|b| *b < 64) {
             return Err("--bodies must be at least 64".into());

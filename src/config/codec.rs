@@ -9,6 +9,7 @@ use std::{
 
 use super::{
     secret::{MASK, Secret},
+    tls::PemSource,
     url::ConnectionString,
 };
 use crate::runtime::{clock, clock::IsoTimestamp};
@@ -228,6 +229,30 @@ impl SettingCodec for Password {
 
     fn show(&self, _: &Secret) -> Vec<String> {
         vec![MASK.into()]
+    }
+}
+
+/// A path or PEM text, which may contain a private key.
+pub(crate) struct PemCodec;
+
+impl SettingCodec for PemCodec {
+    type Value = PemSource;
+    const SECRET: bool = true;
+
+    fn allowed(&self) -> String {
+        "the path of a PEM file, or PEM text".into()
+    }
+
+    fn read(&self, text: &str) -> Option<PemSource> {
+        Some(text.into())
+    }
+
+    fn write(&self, value: &PemSource) -> Vec<String> {
+        vec![value.reveal()]
+    }
+
+    fn show(&self, value: &PemSource) -> Vec<String> {
+        vec![value.to_string()]
     }
 }
 

@@ -128,6 +128,7 @@ mod tests {
             "producers",
             "environment",
             "warnings",
+            "provider",
             "origins",
         ];
         each_field_has_a_row::<Settings>(&sections);

@@ -17,6 +17,7 @@ mod bind;
 mod codec;
 mod compat;
 mod consumer;
+mod credentials;
 pub(crate) mod display;
 mod load;
 mod problem;
@@ -24,14 +25,18 @@ mod producer;
 pub(crate) mod root;
 mod secret;
 mod source;
+mod tls;
 mod topic;
 mod url;
 mod validate;
 
 #[cfg(test)]
 pub(crate) use self::display::settings_table;
+#[cfg(feature = "tls")]
+pub(crate) use self::tls::TlsOptions;
 pub(crate) use self::{
     codec::{Named, is_list, is_secret},
+    credentials::CredentialsProvider,
     root::Settings,
     section::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
     url::{Address, ConnectOptions},
@@ -41,8 +46,10 @@ pub use self::{
         AckDelete, ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead,
         ReadMode, StartFrom,
     },
+    credentials::Credentials,
     producer::ProducerSettings,
     secret::Secret,
+    tls::PemSource,
     topic::{TopicSettings, Trim},
     url::ConnectionString,
 };

@@ -4,14 +4,17 @@ use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
     codec::{
-        Flag, Integer, Opt, Password, Prefix, ServerAddress, SettingCodec, StringCodec, millis,
+        Flag, Integer, Opt, Password, PemCodec, Prefix, ServerAddress, SettingCodec, StringCodec,
+        millis,
     },
     consumer::ConsumerSettings,
+    credentials::{Credentials, CredentialsProvider},
     producer::ProducerSettings,
     secret::{Secret, SecretBytes},
     section::{Section, SettingOrigin},
+    tls::{PemSource, TlsOptions},
     topic::TopicSettings,
-    url::{ConnectOptions, ConnectionString},
+    url::{Address, ConnectOptions, ConnectionString},
 };
 use crate::{
     error::{Error, Result},
@@ -53,6 +56,20 @@ section! {
         /// The database number. Overrides the connection string. If neither sets it, 0 is used.
         database: Option<u32> = None, "Database", Opt(Integer("", 0, i32::MAX as u32)),
             set(n: u32) Some(n);
+        /// The CA certificates that TLS servers are verified with. If unset, the system's root
+        /// certificates are used.
+        tls_ca: Option<PemSource> = None, "Tls:Ca", Opt(PemCodec),
+            set(pem: impl Into<PemSource>) Some(pem.into());
+        /// The client certificate for mutual TLS, followed by any intermediate certificates.
+        tls_certificate: Option<PemSource> = None, "Tls:Certificate", Opt(PemCodec),
+            set(pem: impl Into<PemSource>) Some(pem.into());
+        /// The unencrypted private key of the client certificate. Never printed.
+        tls_key: Option<PemSource> = None, "Tls:Key", Opt(PemCodec),
+            set(pem: impl Into<PemSource>) Some(pem.into());
+        /// The name that every server's certificate must have. Overrides the connection string's
+        /// `sslHost`. If neither is set, each server's own host name or IP address is used.
+        tls_server_name: Option<String> = None, "Tls:ServerName", Opt(StringCodec),
+            set(name: impl Into<String>) Some(name.into());
         /// The default consumer name. If unset, the executable's name without its extension is
         /// used.
         consumer: Option<String> = None, "Consumer", Opt(StringCodec),
@@ -99,6 +116,7 @@ section! {
         pub environment: Option<String>,
         /// Warnings from loading. [`check`](Self::check) also returns them.
         pub warnings: Vec<String>,
+        provider: Option<CredentialsProvider>,
     }
 }
 
@@ -117,7 +135,58 @@ impl Settings {
         if let Some(password) = &self.password {
             options.password = Some(SecretBytes::new(password.reveal().as_bytes()));
         }
+        if self.provider.is_some() && options.password.is_some() {
+            return Err(Error::config(
+                "a credentials provider and a password are both set; remove the password from \
+                 Streams:Password and Streams:ConnectionString",
+            ));
+        }
+        options.provider.clone_from(&self.provider);
+        options.tls = self.tls_options(&options).map_err(Error::config)?;
         Ok(options)
+    }
+
+    fn tls_options(&self, url: &ConnectOptions) -> Result<Option<TlsOptions>, &'static str> {
+        if self.tls_certificate.is_some() != self.tls_key.is_some() {
+            return Err("Streams:Tls:Certificate and Streams:Tls:Key must be set together");
+        }
+        let tls = TlsOptions {
+            ca: self.tls_ca.clone(),
+            identity: self.tls_certificate.clone().zip(self.tls_key.clone()),
+            server_name: self.tls_server_name.clone().or(url.ssl_host.clone()),
+        };
+        match (&url.tls, &url.addresses[0]) {
+            (None, _) if tls == TlsOptions::default() => Ok(None),
+            (_, Address::Unix(_)) => {
+                Err("TLS is not available on a Unix socket; use a TCP address")
+            }
+            (None, _) => Err(
+                "Streams:Tls or sslHost is set, but the connection would be plaintext; use \
+                 rediss:// or ssl=true",
+            ),
+            _ if cfg!(feature = "tls") => Ok(Some(tls)),
+            _ => Err("the server address requires TLS; enable streamlane's Cargo feature `tls`"),
+        }
+    }
+
+    /// Sets a callback that supplies the user name and password, for rotating passwords and tokens.
+    ///
+    /// The callback runs on a background thread, for each connection attempt and halfway to the
+    /// [expiry](Credentials::expires_at) of its result. Cache the token if fetching it is slow. If
+    /// the callback fails, panics or takes over half of `ConnectTimeoutMs`, its previous result is
+    /// used until that expires. Its errors are logged, so they must not contain secrets.
+    ///
+    /// Cannot be combined with a fixed password. See the [security guide](crate::guide::security).
+    #[must_use]
+    pub fn credentials_provider<F>(mut self, provider: F) -> Self
+    where
+        F: Fn() -> Result<Credentials, Box<dyn std::error::Error + Send + Sync>>
+            + Send
+            + Sync
+            + 'static,
+    {
+        self.provider = Some(CredentialsProvider::new(Box::new(provider)));
+        self
     }
 
     /// Adds or replaces a topic's settings.

@@ -5,7 +5,11 @@ use std::{fmt, net::Ipv6Addr, sync::Arc, time::Duration};
 
 use percent_encoding::percent_decode_str;
 
-use super::secret::{MASK, SecretBytes};
+use super::{
+    credentials::{Credentials, CredentialsProvider},
+    secret::{MASK, SecretBytes},
+    tls::TlsOptions,
+};
 use crate::{
     error::{Error, Result},
     runtime::{log, os::MAX_SOCKET_PATH},
@@ -154,6 +158,11 @@ pub(crate) struct ConnectOptions {
     pub(crate) addresses: Vec<Address>,
     pub(crate) username: Option<String>,
     pub(crate) password: Option<SecretBytes>,
+    /// Replaces `username` and `password`.
+    pub(crate) provider: Option<CredentialsProvider>,
+    /// `None` for plaintext. The parser only enables TLS, and the settings supply the options.
+    pub(crate) tls: Option<TlsOptions>,
+    pub(crate) ssl_host: Option<String>,
     pub(crate) db: u32,
     /// Whether startup waits for an unreachable server (`abortConnect=false`).
     pub(crate) wait_for_server: bool,
@@ -177,7 +186,7 @@ impl SentinelOptions {
 }
 
 impl ConnectOptions {
-    /// Parses a `redis://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
+    /// Parses a `redis://`, `rediss://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
     /// string such as `host:6379,password=…,defaultDatabase=2`.
     ///
     /// Comma-separated hosts are sentinels, nodes of one cluster, or a primary and its replicas.
@@ -212,6 +221,7 @@ impl ConnectOptions {
     pub(crate) fn for_sentinels(&self) -> Self {
         let mut options = self.clone();
         options.db = 0;
+        options.provider = None;
         // A sentinel without authentication accepts any password, but no unknown user.
         if self.sentinel.has_credentials() || self.username.as_ref().is_some_and(|u| u != "default")
         {
@@ -252,6 +262,15 @@ impl ConnectOptions {
         Some((self.username.as_deref().unwrap_or("default"), password))
     }
 
+    /// Returns a copy that authenticates with `credentials`.
+    pub(crate) fn with_credentials(&self, credentials: &Credentials) -> Self {
+        Self {
+            username: Some(credentials.username().into()),
+            password: Some(SecretBytes::new(credentials.reveal())),
+            ..self.clone()
+        }
+    }
+
     fn parse_url(&mut self, scheme: &str, rest: &str) -> Result<()> {
         let scheme = scheme.to_ascii_lowercase();
         let sentinel_scheme = scheme
@@ -260,11 +279,14 @@ impl ConnectOptions {
         let unix = match sentinel_scheme.unwrap_or(&scheme) {
             "redis" | "valkey" => false,
             "unix" | "redis+unix" | "valkey+unix" => true,
-            "rediss" | "valkeys" => return Err(no_tls("the URL's scheme")),
+            "rediss" | "valkeys" => {
+                self.tls.get_or_insert_default();
+                false
+            }
             _ => {
                 return Err(invalid(
                     "scheme",
-                    "must be redis, redis+sentinel, unix or redis+unix (TLS is not supported)",
+                    "must be redis, rediss, redis+sentinel, rediss+sentinel, unix or redis+unix",
                 ));
             }
         };
@@ -402,8 +424,9 @@ impl ConnectOptions {
             }
             "user" => self.username = (!value.is_empty()).then(|| value.into()),
             "defaultdatabase" => self.db = parse_database("option defaultDatabase", value)?,
-            "ssl" if parse_bool("option ssl", value)? => return Err(no_tls("the option ssl")),
+            "ssl" if parse_bool("option ssl", value)? => _ = self.tls.get_or_insert_default(),
             "ssl" => {}
+            "sslhost" => self.ssl_host = (!value.is_empty()).then(|| value.into()),
             "abortconnect" => self.wait_for_server = !parse_bool("option abortConnect", value)?,
             "connecttimeout" => {
                 self.connect_timeout = Some(parse_millis("option connectTimeout", value)?);
@@ -414,7 +437,7 @@ impl ConnectOptions {
                 "ignoring an unknown connection string option \
                  (event=unknown_connection_option); the supported options are password, \
                  user, serviceName, sentinelUser, sentinelPassword, \
-                 defaultDatabase, connectTimeout, abortConnect and ssl"
+                 defaultDatabase, connectTimeout, abortConnect, ssl and sslHost"
             ),
         }
         Ok(())
@@ -423,13 +446,6 @@ impl ConnectOptions {
 
 fn invalid(part: &str, reason: &str) -> Error {
     Error::config(format!("invalid server address: the {part} {reason}"))
-}
-
-fn no_tls(description: &str) -> Error {
-    Error::config(format!(
-        "invalid server address: {description} requires TLS, which is not supported; use a plain \
-         connection, or a tunnel such as stunnel"
-    ))
 }
 
 /// Like [`invalid`], with a hint about percent-encoding.
@@ -670,8 +686,6 @@ mod tests {
             ("redis://", "host is missing"),
             ("redis://:s3cret@:6379", "host is missing"),
             ("s3cret://h", "scheme must be"),
-            ("rediss://:s3cret@h", "requires TLS"),
-            ("h,password=s3cret,ssl=true", "requires TLS"),
             ("redis://:s3cret#x@h", "password is not encoded"),
             ("redis://:s3cret?x@h", "password is not encoded"),
             ("redis://:s3cret/x@h", "password is not encoded"),

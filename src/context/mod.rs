@@ -61,6 +61,10 @@ impl Context {
                 return Err(e.with_message(both));
             }
         };
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &target.options().tls {
+            crate::net::check_tls_options(tls)?;
+        }
         settings.apply_connect_timeout(target.options().connect_timeout);
         let lookup = |name: &str| env_var(&settings, name);
         let (keys, pod) = (Keys::with_prefix(&settings.key_prefix)?, pod_name(lookup));

@@ -160,7 +160,8 @@ impl CircuitBreaker {
         static BREAKERS: PerProcess<Mutex<Breakers>> = PerProcess::new();
         let mut breakers = BREAKERS.get_or_init(Mutex::default).lock();
         // A keyed hash identifies the credentials without retaining them.
-        let login = breakers.hasher().hash_one(options.credentials());
+        let identity = (options.credentials(), &options.provider, &options.tls);
+        let login = breakers.hasher().hash_one(identity);
         let key = (address.clone(), login);
         if let Some(breaker) = breakers.get(&key) {
             return Arc::clone(breaker);

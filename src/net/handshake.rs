@@ -245,8 +245,11 @@ impl Handshake<'_> {
                     format!("no reply to {step} within {ms} ms"),
                 );
             }
-            std::io::ErrorKind::UnexpectedEof if step == "HELLO" => {
-                "the peer closed the connection after HELLO; it may require TLS".to_owned()
+            std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset
+                if step == "HELLO" && self.options.tls.is_none() =>
+            {
+                "the peer closed the connection after HELLO; it may require TLS (rediss://)"
+                    .to_owned()
             }
             _ => format!("the connection was lost before the reply to {step}"),
         };
@@ -286,9 +289,9 @@ impl Handshake<'_> {
     #[cold]
     fn not_redis_error(&self, received: &[u8]) -> Error {
         let message = if is_tls(received) {
-            "the peer uses TLS, but this connection does not".to_owned()
+            "the peer uses TLS, but this connection does not; use rediss://".to_owned()
         } else {
-            let received = self.without_secrets(&received[..received.len().min(200)]);
+            let received = self.without_secrets(received);
             let received: String = received.chars().take(40).collect();
             format!(
                 "the peer is not a Redis server: it sent \"{}\"",

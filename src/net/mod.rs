@@ -5,6 +5,7 @@
 //! - Connecting, in the order of [`Target::connect`]: `routing` chooses the server,
 //!   `circuit_breaker` limits attempts, `resolver` and `transport` open a `socket`, and `handshake`
 //!   authenticates. `server_bugs` lists version-specific workarounds.
+//! - Security: `tls` encrypts a socket, and `credentials` calls the application's provider.
 //! - Requests: `connection` sends commands, and `pool` caches connections.
 //! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
 //!   `short_reply_reader` reads scalars and `eliding_reader` discards long strings.
@@ -12,6 +13,7 @@
 
 mod circuit_breaker;
 mod connection;
+mod credentials;
 mod eliding_reader;
 mod handshake;
 mod interrupt;
@@ -22,10 +24,14 @@ mod routing;
 mod server_bugs;
 mod short_reply_reader;
 mod socket;
+#[cfg(feature = "tls")]
+mod tls;
 mod transport;
 mod worker;
 
 pub use self::server_bugs::KnownServerBug;
+#[cfg(feature = "tls")]
+pub(crate) use self::tls::check_tls_options;
 pub(crate) use self::{
     connection::{Connection, Duplex},
     eliding_reader::ElidingReader,

@@ -1,8 +1,11 @@
-//! A TCP or Unix socket. Every blocking call has a timeout and returns when another thread shuts
-//! the socket down.
+//! A TCP, TLS or Unix socket. Every blocking call has a timeout and returns when another thread
+//! shuts the socket down.
 
 use std::{
-    io,
+    io::{
+        self,
+        ErrorKind::{Interrupted, TimedOut, WouldBlock},
+    },
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
@@ -14,6 +17,8 @@ use rustix::{
 };
 use socket2::SockAddr;
 
+#[cfg(feature = "tls")]
+use super::tls::TlsSession;
 use crate::runtime::{Deadline, clock, fork::Process, os};
 
 /// A connected stream socket. Reading and writing take `&self`: one thread may read while another
@@ -26,9 +31,12 @@ pub(crate) struct Socket {
     shut_down: AtomicBool,
     retired: AtomicBool,
     process: Process,
+    #[cfg(feature = "tls")]
+    tls: std::sync::OnceLock<Box<TlsSession>>,
 }
 
-/// A write error and the number of bytes written before it.
+/// A write error and the number of bytes written before it. With TLS, only the plaintext of
+/// complete records counts.
 #[derive(Debug)]
 pub(crate) struct SendError {
     pub(crate) written: usize,
@@ -43,7 +51,23 @@ impl Socket {
             shut_down: AtomicBool::new(false),
             retired: AtomicBool::new(false),
             process: Process::default(),
+            #[cfg(feature = "tls")]
+            tls: std::sync::OnceLock::new(),
         }
+    }
+
+    /// Runs the TLS handshake. All later reads and writes are encrypted.
+    #[cfg(feature = "tls")]
+    pub(super) fn start_tls(&self, mut session: TlsSession, deadline: Instant) -> io::Result<()> {
+        session.handshake(
+            |bytes| {
+                self.send_all(bytes, clock::until(deadline))
+                    .map_err(|e| e.source)
+            },
+            |buf| self.recv_until(buf, deadline),
+        )?;
+        self.tls.get_or_init(|| Box::new(session));
+        Ok(())
     }
 
     #[cfg(test)]
@@ -61,13 +85,16 @@ impl Socket {
     /// timeout is unchanged.
     ///
     /// Fails with `UnexpectedEof` if either side closed the connection, or with `TimedOut`. Fails with
-    /// `Interrupted` after a signal, because only the caller knows the deadline.
+    /// `Interrupted` after a signal or a partial TLS record, because only the caller knows the deadline.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
         self.set_read_timeout(timeout)?;
-        map_read_result(self.recv_with(buf, RecvFlags::empty()))
+        match self.recv_with(buf, RecvFlags::empty()) {
+            Err(e) if e.kind() == WouldBlock => Err(TimedOut.into()),
+            result => result,
+        }
     }
 
-    /// Reads once. After a signal, waits only for the time left until `by`.
+    /// Reads once. After an interruption, waits only for the time left until `by`.
     #[inline]
     pub(super) fn recv_by(
         &self,
@@ -82,9 +109,7 @@ impl Socket {
             self.recv_spin(buf, spin, timeout)
         };
         match got {
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {
-                self.recv_until(buf, clock::after(by.remaining()))
-            }
+            Err(e) if e.kind() == Interrupted => self.recv_until(buf, clock::after(by.remaining())),
             got => got,
         }
     }
@@ -94,11 +119,11 @@ impl Socket {
         let until = clock::after(spin.min(timeout));
         loop {
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
-                Err(Errno::AGAIN | Errno::INTR) if clock::now() < until => std::hint::spin_loop(),
-                Err(Errno::AGAIN | Errno::INTR) => {
+                Err(e) if is_pending(&e) && clock::now() < until => std::hint::spin_loop(),
+                Err(e) if is_pending(&e) => {
                     return self.recv(buf, timeout.saturating_sub(spin));
                 }
-                r => return map_read_result(r),
+                r => return r,
             }
         }
     }
@@ -106,11 +131,19 @@ impl Socket {
     /// Like [`Self::recv`], but with a deadline that several reads can share. Takes two system
     /// calls.
     pub(crate) fn recv_until(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
+        // `poll` does not report data that the session has buffered.
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.tls.get() {
+            match tls.read(buf, |_| Err(WouldBlock.into())) {
+                Err(e) if is_pending(&e) => {}
+                r => return r,
+            }
+        }
         loop {
             self.poll_until(PollFlags::IN, deadline)?;
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
-                Err(Errno::AGAIN | Errno::INTR) => {}
-                r => return map_read_result(r),
+                Err(e) if is_pending(&e) => {}
+                r => return r,
             }
         }
     }
@@ -119,48 +152,81 @@ impl Socket {
     /// `InvalidData` if it has unread data.
     pub(crate) fn check_idle(&self) -> io::Result<()> {
         let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
-        match self.recv_with(&mut [0], flags) {
-            Err(Errno::AGAIN | Errno::INTR) => Ok(()),
-            Ok(n) if n > 0 => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the server sent unsolicited data",
-            )),
-            r => map_read_result(r).map(|_| ()),
+        loop {
+            return match self.recv_with(&mut [0], flags) {
+                // A TLS session ticket or key update may precede the end of the stream.
+                Err(e) if e.kind() == Interrupted => continue,
+                Err(e) if e.kind() == WouldBlock => Ok(()),
+                Err(e) => Err(e),
+                Ok(_) => Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the server sent unsolicited data",
+                )),
+            };
         }
     }
 
-    fn recv_with(&self, buf: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
+    /// With TLS, `PEEK` has no effect.
+    #[inline]
+    fn recv_with(&self, buf: &mut [u8], flags: RecvFlags) -> io::Result<usize> {
         debug_assert!(
             !buf.is_empty(),
             "an empty read is indistinguishable from EOF"
         );
-        rustix::net::recv(&self.inner, buf, flags).map(|(_, n)| n)
+        let recv = |buf: &mut [u8], flags| match rustix::net::recv(&self.inner, buf, flags)? {
+            (_, 0) => Err(io::ErrorKind::UnexpectedEof.into()),
+            (_, n) => Ok(n),
+        };
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.tls.get() {
+            return tls.read(buf, |buf| recv(buf, flags - RecvFlags::PEEK));
+        }
+        recv(buf, flags)
     }
 
     /// Writes all of `bytes` within `timeout`. After an error the peer may have a partial command,
-    /// so the connection is unusable.
+    /// so the caller must either send the unwritten bytes next or close the connection.
     pub(crate) fn send_all(&self, bytes: &[u8], timeout: Duration) -> Result<(), SendError> {
         let mut written = 0;
         let mut deadline = None;
         while written < bytes.len() {
-            let source = match rustix::net::send(&self.inner, &bytes[written..], os::SEND_FLAGS) {
+            let source = match self.send_some(&bytes[written..]) {
                 Ok(n) => {
                     written += n;
                     continue;
                 }
-                Err(Errno::INTR) => continue,
-                Err(Errno::AGAIN) => {
+                Err(e) if e.kind() == Interrupted => continue,
+                Err(e) if e.kind() == WouldBlock => {
                     let deadline = *deadline.get_or_insert_with(|| clock::after(timeout));
                     match self.poll_until(PollFlags::OUT, deadline) {
                         Ok(()) => continue,
                         Err(e) => e,
                     }
                 }
-                Err(e) => e.into(),
+                Err(e) => e,
             };
             return Err(SendError { written, source });
         }
         Ok(())
+    }
+
+    /// Sends an empty line, which Redis ignores, if that is possible without blocking.
+    pub(super) fn try_send_newline(&self) {
+        let _ = self.send_some(b"\n");
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.tls.get() {
+            tls.detach();
+        }
+    }
+
+    #[inline]
+    fn send_some(&self, bytes: &[u8]) -> io::Result<usize> {
+        let send = |bytes: &[u8]| Ok(rustix::net::send(&self.inner, bytes, os::SEND_FLAGS)?);
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.tls.get() {
+            return tls.write(bytes, send);
+        }
+        send(bytes)
     }
 
     /// Shuts down both directions and unblocks all I/O. The descriptor is closed on drop.
@@ -223,19 +289,27 @@ impl Socket {
                 return Ok(());
             }
             if left.is_zero() {
-                return Err(io::ErrorKind::TimedOut.into());
+                return Err(TimedOut.into());
             }
         }
     }
 }
 
-fn map_read_result(read: Result<usize, Errno>) -> io::Result<usize> {
-    match read {
-        Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
-        Ok(n) => Ok(n),
-        Err(Errno::AGAIN) => Err(io::ErrorKind::TimedOut.into()),
-        Err(e) => Err(e.into()),
+#[cfg(feature = "tls")]
+impl Drop for Socket {
+    /// Ends the TLS session, because servers and proxies log an abrupt close as an error.
+    fn drop(&mut self) {
+        if !self.process.is_forked()
+            && let Some(alert) = self.tls.get_mut().and_then(|tls| tls.close_notify())
+        {
+            let _ = rustix::net::send(&self.inner, alert, os::SEND_FLAGS);
+        }
     }
+}
+
+/// Returns whether a read found no data yet.
+fn is_pending(e: &io::Error) -> bool {
+    matches!(e.kind(), WouldBlock | Interrupted)
 }
 
 /// Returns whether the socket became ready within `time`. Returns `false` on `EINTR`.

@@ -58,6 +58,25 @@ pub(super) fn connect(
     connect_any(&addresses, deadline, interrupt).map_err(|e| failed("connecting", e))
 }
 
+/// Encrypts a new socket and verifies the server by `deadline`.
+#[cfg(feature = "tls")]
+pub(super) fn start_tls(
+    socket: &Socket,
+    address: &Address,
+    options: &crate::config::TlsOptions,
+    deadline: Instant,
+    timeout: Duration,
+) -> Result<()> {
+    use super::tls::{TlsSession, handshake_error};
+
+    let (Address::Tcp { host, .. } | Address::Unix(host)) = address;
+    // Not a configuration error: the files were valid at startup and may be under renewal.
+    let session = TlsSession::new(options, host)
+        .map_err(|reason| Error::new(ErrorKind::Connect, "connect", reason))?;
+    let started = socket.start_tls(session, deadline);
+    started.map_err(|e| handshake_error(&e, timeout))
+}
+
 /// Returns whether the peer's host still accepts connections.
 pub(super) fn is_peer_alive(socket: &Socket) -> bool {
     let probe = |peer| connect_one(&peer, clock::after(PROBE_TIMEOUT), &Interrupt::default());

@@ -263,6 +263,7 @@ impl TransactionConnection {
         let sent = c.send(&self.begin_buf, deadline.io_timeout());
         let values = sent.and_then(|()| c.read_replies(n, deadline.io_timeout()));
         let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        c.defer_reauthentication();
         Ok(parse_begin_replies(conditions, values))
     }
 

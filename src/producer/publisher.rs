@@ -302,7 +302,9 @@ impl PublisherShared {
         // The multiplexer owns its encoder, so it is replaced when the topic grows.
         let current = || {
             let multiplexer = self.current.lock().multiplexer.clone();
-            multiplexer.filter(|m| !m.transport().encoder.is_stale())
+            multiplexer.filter(|m| {
+                !m.transport().encoder.is_stale() && !m.transport().connection.is_expiring()
+            })
         };
         if let Some(multiplexer) = current() {
             return Ok(multiplexer);

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use super::{PrivateServer, Reply, eventually, info_field, io_error};
+use super::{PrivateServer, Reply, ServerBuilder, eventually, info_field, io_error};
 
 /// The timeout for the nodes to converge, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -27,8 +27,22 @@ impl PrivateCluster {
     ///
     /// Fails if a server does not start or the cluster does not converge.
     pub fn start(primaries: usize, replicas: usize) -> io::Result<Self> {
+        Self::start_with(&PrivateServer::builder(), primaries, replicas)
+    }
+
+    /// Like [`start`](Self::start), but configures each node with `builder`, for example for TLS.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server does not start or the cluster does not converge.
+    pub fn start_with(
+        builder: &ServerBuilder,
+        primaries: usize,
+        replicas: usize,
+    ) -> io::Result<Self> {
         let node = || {
-            PrivateServer::builder()
+            builder
+                .clone()
                 .tcp()
                 .config("cluster-enabled yes")
                 .config("cluster-node-timeout 1000")
@@ -95,10 +109,11 @@ impl PrivateCluster {
         self.wait_converged(|info| info.contains("cluster_slots_ok:16384\r"))
     }
 
-    /// Returns a `redis:` URL that lists all nodes.
+    /// Returns a `redis:` or `rediss:` URL that lists all nodes.
     pub fn url(&self) -> String {
         let addresses = self.nodes.iter().map(|n| format!("127.0.0.1:{}", n.port()));
-        format!("redis://{}", addresses.collect::<Vec<_>>().join(","))
+        let scheme = self.nodes[0].scheme();
+        format!("{scheme}://{}", addresses.collect::<Vec<_>>().join(","))
     }
 
     /// Returns all nodes, with the initial primaries first.

@@ -71,6 +71,7 @@ pub struct Relay {
     shared: Arc<RelayState>,
     listener: Mutex<Option<Listener>>,
     port: Port,
+    scheme: &'static str,
 }
 
 struct RelayState {
@@ -98,13 +99,13 @@ struct Link {
 }
 
 impl Relay {
-    /// Starts a relay to the server's Unix socket.
+    /// Starts a relay to the server's Unix socket, or to its TLS port if it has one.
     ///
     /// # Errors
     ///
     /// Fails if no port is available.
     pub fn to(server: &PrivateServer) -> io::Result<Self> {
-        Self::start(SockAddr::unix(server.socket_path())?)
+        Self::start(server.relay_target()?, server.scheme())
     }
 
     /// Starts a relay to a TCP address, which need not be listening yet.
@@ -113,10 +114,10 @@ impl Relay {
     ///
     /// Fails if no port is available.
     pub fn to_addr(target: SocketAddr) -> io::Result<Self> {
-        Self::start(target.into())
+        Self::start(target.into(), "redis")
     }
 
-    fn start(target: SockAddr) -> io::Result<Self> {
+    fn start(target: SockAddr, scheme: &'static str) -> io::Result<Self> {
         let shared = Arc::new(RelayState {
             state: Mutex::new(RelayLinks {
                 target,
@@ -132,6 +133,7 @@ impl Relay {
             shared,
             listener: Mutex::new(Some(listener)),
             port,
+            scheme,
         })
     }
 
@@ -140,9 +142,9 @@ impl Relay {
         self.port.addr()
     }
 
-    /// Returns the relay's `redis:` URL, without a password.
+    /// Returns the relay's `redis:` or `rediss:` URL, without a password.
     pub fn url(&self) -> String {
-        format!("redis://{}", self.addr())
+        format!("{}://{}", self.scheme, self.addr())
     }
 
     /// Sets a fault for one direction of existing and new connections.
@@ -177,7 +179,7 @@ impl Relay {
     ///
     /// Fails if the server's socket path is invalid.
     pub fn redirect_to(&self, server: &PrivateServer) -> io::Result<()> {
-        let target = SockAddr::unix(server.socket_path())?;
+        let target = server.relay_target()?;
         self.shared.state.lock().target = target;
         Ok(())
     }

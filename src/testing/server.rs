@@ -14,6 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::process::{Pid, Signal, kill_process};
+use socket2::SockAddr;
 use tempfile::TempDir;
 
 use super::{
@@ -22,10 +23,19 @@ use super::{
     resp::{Client, Reply},
     sleep,
 };
-use crate::runtime::{clock, os::MAX_SOCKET_PATH};
+use crate::{
+    config::Secret,
+    runtime::{clock, os::MAX_SOCKET_PATH},
+};
 
 /// The timeout for starting or stopping, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The TLS directives and their files in the server's directory.
+const TLS_FILES: [(&str, &str); 3] = [
+    ("tls-ca-cert-file", "ca.pem"),
+    ("tls-cert-file", "certificate.pem"),
+    ("tls-key-file", "key.pem"),
+];
 
 /// The `appendfsync` policy of the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +55,8 @@ pub struct ServerBuilder {
     args: Vec<String>,
     aof: Option<Aof>,
     tcp: bool,
+    /// The contents of [`TLS_FILES`].
+    tls: Option<[Secret; 3]>,
     password: Option<String>,
 }
 
@@ -80,6 +92,20 @@ impl ServerBuilder {
         self
     }
 
+    /// Like [`tcp`](Self::tcp), but the port, replication and the cluster bus use TLS. The arguments
+    /// are PEM text. The Unix socket stays plaintext.
+    ///
+    /// To require client certificates, add the line `tls-auth-clients yes`.
+    pub fn tls(
+        mut self,
+        ca: impl Into<String>,
+        certificate: impl Into<String>,
+        key: impl Into<String>,
+    ) -> Self {
+        self.tls = Some([ca.into(), certificate.into(), key.into()].map(Secret::from));
+        self.tcp()
+    }
+
     /// Requires clients to authenticate with this password.
     pub fn password(mut self, password: impl Into<String>) -> Self {
         self.password = Some(password.into());
@@ -104,6 +130,7 @@ impl ServerBuilder {
             args: self.args.clone(),
             password: self.password.clone(),
             port: None,
+            has_tls: self.tls.is_some(),
             running: Mutex::new(None),
         };
         if server.socket_path().as_os_str().len() > MAX_SOCKET_PATH {
@@ -111,6 +138,9 @@ impl ServerBuilder {
                 "{} is too long for a socket: set TMPDIR to something shorter",
                 server.socket_path().display()
             )));
+        }
+        for ((_, file), pem) in TLS_FILES.iter().zip(self.tls.iter().flatten()) {
+            fs::write(server.dir().join(file), pem.reveal())?;
         }
         for left in (0..10).rev() {
             if self.tcp {
@@ -133,7 +163,18 @@ impl ServerBuilder {
             let _ = writeln!(t, "{name} \"{value}\"");
         };
         let port = server.port.as_ref().map_or(0, Port::number);
-        line("port", &port.to_string());
+        if server.has_tls {
+            line("port", "0");
+            line("tls-port", &port.to_string());
+            line("tls-auth-clients", "no");
+            line("tls-replication", "yes");
+            line("tls-cluster", "yes");
+            for (name, file) in TLS_FILES {
+                line(name, file);
+            }
+        } else {
+            line("port", &port.to_string());
+        }
         line("unixsocket", &server.socket_path().to_string_lossy());
         line("save", "");
         line("appendonly", if self.aof.is_some() { "yes" } else { "no" });
@@ -196,6 +237,7 @@ pub struct PrivateServer {
     args: Vec<String>,
     password: Option<String>,
     port: Option<Port>,
+    has_tls: bool,
     running: Mutex<Option<ServerProcess>>,
 }
 
@@ -222,7 +264,7 @@ impl PrivateServer {
         format!("redis+unix://{}{query}", path.display())
     }
 
-    /// Returns the `redis:` URL, including the password.
+    /// Returns the `redis:` or `rediss:` URL, including the password.
     ///
     /// # Panics
     ///
@@ -230,7 +272,19 @@ impl PrivateServer {
     pub fn tcp_url(&self) -> String {
         let pass = self.escaped_password();
         let auth = pass.map_or_else(String::new, |p| format!(":{p}@"));
-        format!("redis://{auth}127.0.0.1:{}", self.port())
+        format!("{}://{auth}127.0.0.1:{}", self.scheme(), self.port())
+    }
+
+    pub(super) fn scheme(&self) -> &'static str {
+        if self.has_tls { "rediss" } else { "redis" }
+    }
+
+    /// Returns the TLS port if there is one, and otherwise the Unix socket.
+    pub(super) fn relay_target(&self) -> io::Result<SockAddr> {
+        match &self.port {
+            Some(port) if self.has_tls => Ok(port.addr().into()),
+            _ => SockAddr::unix(self.socket_path()),
+        }
     }
 
     /// Returns the loopback port.

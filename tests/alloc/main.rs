@@ -1,5 +1,8 @@
 //! Checks that lanes, publishers and flushers do not allocate in steady state, by counting
 //! allocations per thread over 20,000 messages. `STREAMLANE_ALLOC_MESSAGES` overrides the number.
+//!
+//! With `STREAMLANE_ALLOC_TLS=1`, connects over TLS and only reports the counts, because rustls
+//! allocates for each record.
 #![allow(
     unsafe_code,
     unreachable_pub,
@@ -11,6 +14,8 @@
 )]
 
 mod counting;
+#[path = "../support/tls.rs"]
+mod tls;
 mod window;
 
 use std::{
@@ -38,6 +43,7 @@ use window::{Pacer, Window};
 /// Number of measured messages, across all threads.
 static MESSAGES: LazyLock<usize> =
     LazyLock::new(|| env::var("STREAMLANE_ALLOC_MESSAGES").map_or(20_000, |n| n.parse().unwrap()));
+static TLS: LazyLock<bool> = LazyLock::new(|| env::var_os("STREAMLANE_ALLOC_TLS").is_some());
 /// Unmeasured messages per thread, which let buffers and fetch sizes stabilize.
 const WARM_UP: usize = 5000;
 const PARTITIONS: usize = 2;
@@ -111,7 +117,7 @@ fn main() -> ExitCode {
         };
         let calls: u64 = counts.iter().map(|c| c.calls).sum();
         let bytes: u64 = counts.iter().map(|c| c.bytes).sum();
-        let clean = calls == 0 && !counts.is_empty();
+        let clean = (calls == 0 || *TLS) && !counts.is_empty();
         println!(
             "{name}: {} messages, {calls} allocations, {bytes} bytes ... {}",
             *MESSAGES,
@@ -135,7 +141,9 @@ fn main() -> ExitCode {
 impl Fixture {
     /// Starts a server and fills the topic that the consumer cases read.
     fn new() -> Self {
-        let server = PrivateServer::start().unwrap();
+        let pki = TLS.then(tls::Pki::new);
+        let builder = pki.as_ref().map(tls::Pki::server);
+        let server = builder.unwrap_or_default().start().unwrap();
         let topic = || {
             TopicSettings::default()
                 .partitions(PARTITIONS as u32)
@@ -153,6 +161,10 @@ impl Fixture {
             .with_topic("live", topic())
             .with_topic("apart", claim_check_topic(Duration::from_hours(1)))
             .with_topic("passing", claim_check_topic(Duration::from_secs(1)));
+        let settings = match pki {
+            Some(pki) => pki.trust(settings).connection_string(server.tcp_url()),
+            None => settings,
+        };
         let streams = Streams::open(settings).unwrap();
         let fixture = Self { server, streams };
         fixture.fill("orders", &order());

@@ -18,7 +18,11 @@ mod safeguards;
 mod sentinel;
 mod status;
 mod tail;
+mod tls;
 mod topics;
 
+#[allow(dead_code, unreachable_pub)]
+#[path = "../support/tls.rs"]
+mod certificates;
 #[path = "../support/cli.rs"]
 mod support;

@@ -125,7 +125,7 @@ impl SlowMember {
     /// Counts the handler calls that started in `from..to`.
     pub fn calls_between(&self, from: Instant, to: Instant) -> usize {
         let all = self.calls.all();
-        all.iter().filter(|at| (from..to).contains(at)).count()
+        all.iter().filter(|at| (from..to).contains(*at)).count()
     }
 
     /// Waits for the next handler call and returns the elapsed time.

@@ -31,6 +31,7 @@ pub mod queue;
 pub mod replication;
 pub mod retention;
 pub mod rng;
+pub mod tls;
 
 #[allow(unused_imports)]
 pub use self::{

@@ -26,6 +26,12 @@ const FLAGS: &[(&str, &str)] = &[
     (" or TopicSettings::custom_partitioner", " (--partition)"),
     ("another trim mode", "another --trim mode"),
     ("give the intended length limit", "pass --max-len"),
+    ("set Tls:Ca", "set --cacert"),
+    ("set Tls:ServerName", "set --sni"),
+    (
+        "set Tls:Certificate and Tls:Key",
+        "set --cert and --cert-key",
+    ),
     ("increase the timeout", "increase --timeout"),
 ];
 

@@ -11,6 +11,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         circuit_breaker::{self, CircuitBreaker},
+        credentials::CredentialsCache,
         handshake::{Handshake, RequiredRole},
         interrupt::Interrupt,
         reply_reader::ReplyReader,
@@ -25,6 +26,8 @@ const DIAL_RESERVE_DIVISOR: u32 = 4;
 /// The parameters of a connection attempt that are the same for every server.
 pub(in crate::net) struct Connector<'a> {
     pub(in crate::net) options: &'a ConnectOptions,
+    /// Used only if `options` has a provider.
+    pub(in crate::net) credentials: Option<&'a Arc<CredentialsCache>>,
     pub(in crate::net) client_name: &'a str,
     pub(in crate::net) interrupt: &'a Arc<Interrupt>,
     pub(in crate::net) listener: Arc<dyn ErrorListener>,
@@ -59,12 +62,21 @@ impl Connector<'_> {
             let socket = Arc::new(socket);
             // Attach before the handshake, so that a silent server cannot delay shutdown.
             interrupt.attach(&socket);
+            #[cfg(feature = "tls")]
+            if let Some(tls) = &self.options.tls {
+                transport::start_tls(&socket, address, tls, deadline, timeout)?;
+            }
+            let cache = self.options.provider.as_ref().and(self.credentials);
+            let login = cache.map(|c| c.login(interrupt, deadline)).transpose()?;
+            let provided = login
+                .as_ref()
+                .map(|l| self.options.with_credentials(l.credentials()));
             let mut replies = ReplyReader::default();
             let handshake = Handshake {
                 socket: &socket,
                 replies: &mut replies,
                 address,
-                options: self.options,
+                options: provided.as_ref().unwrap_or(self.options),
                 required_role,
                 deadline,
                 timeout,
@@ -81,6 +93,7 @@ impl Connector<'_> {
                 broken: AtomicBool::new(false),
                 demotions,
                 stall_hook: None,
+                login: login.map(Box::new),
             })
         });
         match result {

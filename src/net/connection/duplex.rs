@@ -42,7 +42,7 @@ impl Duplex {
     }
 
     /// Like [`Connection::recv`], but returns `None` on timeout.
-    /// A signal also returns `None`.
+    /// A signal or a partial TLS record also returns `None`.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
         self.check_open()?;
         match self.connection.socket.recv(buf, timeout) {
@@ -50,6 +50,14 @@ impl Duplex {
             Err(e) if matches!(e.kind(), TimedOut | Interrupted) => Ok(None),
             Err(e) => Err(self.fail(e, timeout)),
         }
+    }
+
+    /// Returns whether the token was renewed. The owner must then replace the connection, which may
+    /// never be idle long enough for `AUTH`.
+    #[inline]
+    pub(crate) fn is_expiring(&self) -> bool {
+        let login = self.connection.login.as_ref();
+        login.is_some_and(|login| login.is_expiring())
     }
 
     /// See [`Connection::check_idle`].

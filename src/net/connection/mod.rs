@@ -27,6 +27,7 @@ pub(super) use self::{connector::Connector, set::ConnectionSet};
 use self::{error_context::add_context, stall::StallHook};
 use super::{
     circuit_breaker::CircuitBreaker,
+    credentials::Login,
     handshake::HelloReply,
     reply_reader::{ReplyReader, error_text},
     socket::{SendError, Socket},
@@ -34,8 +35,12 @@ use super::{
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    resp,
     runtime::{Deadline, clock, fork::Process},
 };
+
+/// The maximum wait for the reply to a repeated `AUTH`, during which no stall hook runs.
+const MAX_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the error replies of a connection, so that routing can learn from redirects.
 pub(super) trait ErrorListener: Send + Sync {
@@ -59,6 +64,8 @@ pub(crate) struct Connection {
     /// The endpoint's demotion count when this connection was opened.
     demotions: u64,
     stall_hook: Option<StallHook>,
+    /// `None` without a credentials provider.
+    login: Option<Box<Login>>,
 }
 
 impl Connection {
@@ -116,17 +123,54 @@ impl Connection {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// Writes raw bytes, blocking for up to `timeout`.
+    /// Writes raw bytes, blocking for up to `timeout`. If replies are outstanding, call
+    /// [`Self::defer_reauthentication`] first.
     ///
     /// A failure closes the connection. Its outcome is `Unknown` if any byte was written.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<()> {
         self.check_open()?;
         self.process.check()?;
+        if self.login.is_some() {
+            self.reauthenticate(timeout)?;
+        }
         let sent = match &self.stall_hook {
             None => self.socket.send_all(bytes, timeout),
             Some(hook) => hook.send(&self.socket, bytes, timeout),
         };
         sent.map_err(|e| self.fail_send(e, timeout))
+    }
+
+    /// Prevents an `AUTH` before the next write, which continues a transaction or pipeline.
+    pub(crate) fn defer_reauthentication(&mut self) {
+        if let Some(login) = &mut self.login {
+            login.defer();
+        }
+    }
+
+    /// Sends `AUTH` if the token was renewed. After a rejection, the previous login stays valid.
+    #[cold]
+    fn reauthenticate(&mut self, timeout: Duration) -> Result<()> {
+        let Some(credentials) = self.login.as_mut().and_then(|login| login.renew()) else {
+            return Ok(());
+        };
+        let (mut auth, timeout) = (Vec::new(), timeout.min(MAX_AUTH_TIMEOUT));
+        let user = credentials.username().as_bytes();
+        resp::encode_command(&mut auth, &[b"AUTH", user, credentials.reveal()]);
+        let deadline = clock::after(timeout);
+        let reply = match self.socket.send_all(&auth, timeout) {
+            Ok(()) => self.read_reply(deadline, timeout),
+            Err(e) => Err(self.fail_send(e, timeout)),
+        };
+        // The caller's command has not been sent.
+        match reply.map_err(|e| e.with_outcome(Outcome::NotApplied))? {
+            Ok(Value::Okay) => {}
+            Ok(_) => {
+                let e = io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to AUTH");
+                return Err(self.fail(e, timeout));
+            }
+            Err(e) => self.login.iter().for_each(|login| login.log_rejection(&e)),
+        }
+        Ok(())
     }
 
     /// Reads available bytes, busy-polling for up to `spin` and then blocking for up to `timeout`.
@@ -256,6 +300,7 @@ impl Connection {
 
     fn send_out(&mut self, timeout: Duration) -> Result<()> {
         self.check_idle()?;
+        self.reauthenticate(timeout)?;
         let sent = self.socket.send_all(&self.out, timeout);
         sent.map_err(|e| self.fail_send(e, timeout))
     }

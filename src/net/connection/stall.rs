@@ -66,7 +66,7 @@ impl StallHook {
             if mem::replace(&mut is_retry, true) && self.needs_wakeup {
                 // An empty line has no reply. Other servers do not get one, because a proxy might
                 // reject it. If the write fails, the read reports the broken connection.
-                let _ = socket.send_all(b"\n", Duration::ZERO);
+                socket.try_send_newline();
             }
             socket.recv_by(buf, Duration::ZERO, wait, Deadline::after(wait))
         })

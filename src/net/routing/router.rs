@@ -18,6 +18,7 @@ use crate::{
     net::{
         circuit_breaker::CircuitBreaker,
         connection::{Connection, Connector},
+        credentials::CredentialsCache,
         interrupt::Interrupt,
     },
     runtime::Deadline,
@@ -27,6 +28,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Router {
     options: ConnectOptions,
+    credentials: Option<Arc<CredentialsCache>>,
     standalone: Standalone,
     /// Started by the first connection to Sentinel, or to one of several servers outside a cluster.
     monitor: OnceLock<Monitor>,
@@ -36,6 +38,7 @@ pub(super) struct Router {
 impl Router {
     pub(super) fn new(options: ConnectOptions) -> Self {
         Self {
+            credentials: options.provider.clone().map(CredentialsCache::new),
             options,
             standalone: Standalone::default(),
             monitor: OnceLock::new(),
@@ -77,6 +80,7 @@ impl Router {
     ) -> Result<Connection> {
         let connector = Connector {
             options: &self.options,
+            credentials: self.credentials.as_ref(),
             client_name,
             interrupt,
             listener: Arc::<Cluster>::clone(&self.cluster),

@@ -19,13 +19,30 @@ const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct GlobalArgs {
     /// Redis URL; overrides STREAMS__CONNECTIONSTRING and --settings
     ///
-    /// For example redis://:password@host:6379/0, unix:///path or host:port,password=...
+    /// For example redis://:password@host:6379/0, unix:///path or host:port,password=... Use
+    /// rediss:// for TLS.
     #[arg(long, global = true, value_name = "URL")]
     url: Option<String>,
 
     /// JSON settings file, in the format that services use
     #[arg(long, global = true, value_name = "FILE")]
     settings: Option<PathBuf>,
+
+    /// CA certificates for TLS (default: the system's)
+    #[arg(long, global = true, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+
+    /// Client certificate for TLS
+    #[arg(long, global = true, value_name = "FILE")]
+    cert: Option<PathBuf>,
+
+    /// Private key of the client certificate
+    #[arg(long, global = true, value_name = "FILE")]
+    cert_key: Option<PathBuf>,
+
+    /// Name to verify in the server's certificate
+    #[arg(long, global = true, value_name = "NAME")]
+    sni: Option<String>,
 
     /// Key prefix (default: "re:")
     #[arg(long, global = true, value_name = "PREFIX")]
@@ -75,6 +92,18 @@ impl GlobalArgs {
             .map_err(usage_error)?;
         if let Some(url) = &self.url {
             settings = settings.connection_string(url.as_str());
+        }
+        if let Some(path) = &self.cacert {
+            settings = settings.tls_ca(path);
+        }
+        if let Some(path) = &self.cert {
+            settings = settings.tls_certificate(path);
+        }
+        if let Some(path) = &self.cert_key {
+            settings = settings.tls_key(path);
+        }
+        if let Some(name) = &self.sni {
+            settings = settings.tls_server_name(name);
         }
         if let Some(prefix) = &self.prefix {
             settings = settings.key_prefix(prefix);

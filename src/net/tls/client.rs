@@ -1,0 +1,155 @@
+//! Creates rustls connections from the settings, and describes their failures.
+
+use std::{fs, io, sync::Arc, time::Duration};
+
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore,
+    client::Resumption,
+    crypto::{CryptoProvider, ring},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+};
+
+use crate::{
+    config::{PemSource, TlsOptions},
+    error::{Error, ErrorKind, Result},
+    runtime::{clock, fork::PerProcess},
+};
+
+const PLAINTEXT_HINT: &str = "this may be a plaintext port; use the server's tls-port";
+
+/// Checks at startup that the certificates, the key and the server name are usable.
+pub(crate) fn check_tls_options(options: &TlsOptions) -> Result<()> {
+    let connection = new_connection(options, "localhost");
+    connection.map(drop).map_err(Error::config)
+}
+
+/// Reads the certificate files on every call, so that they can be renewed.
+pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientConnection, String> {
+    let name = options.server_name.as_deref().unwrap_or(host);
+    let name = ServerName::try_from(name.to_owned()).map_err(|_| {
+        format!("Streams:Tls:ServerName: {name:?} is not a host name or IP address")
+    })?;
+    let provider = CryptoProvider::get_default().cloned();
+    #[allow(
+        deprecated,
+        reason = "applications can install a post-quantum provider"
+    )]
+    let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|e| describe(&e))?
+        .with_root_certificates(options.ca.as_ref().map_or_else(system_roots, load_roots)?);
+    let mut config = match &options.identity {
+        None => builder.with_no_client_auth(),
+        Some((certificate, key)) => {
+            let chain = load_certificates("Certificate", certificate)?;
+            // Parser errors can quote their input, so they are discarded.
+            let key = PrivateKeyDer::from_pem_slice(&read("Key", key)?).map_err(|_| {
+                format!("Streams:Tls:Key: {key} has no unencrypted PEM private key")
+            })?;
+            builder
+                .with_client_auth_cert(chain, key)
+                .map_err(|e| format!("Streams:Tls:Key cannot be used with Tls:Certificate: {e}"))?
+        }
+    };
+    config.resumption = Resumption::disabled();
+    ClientConnection::new(Arc::new(config), name).map_err(|e| describe(&e))
+}
+
+fn system_roots() -> Result<Arc<RootCertStore>, String> {
+    static ROOTS: PerProcess<Arc<RootCertStore>> = PerProcess::new();
+    let roots = ROOTS.get_or_init(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Arc::new(roots)
+    });
+    if roots.is_empty() {
+        return Err(
+            "the system has no root certificates; install ca-certificates or set Tls:Ca".into(),
+        );
+    }
+    Ok(Arc::clone(roots))
+}
+
+fn load_roots(ca: &PemSource) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(load_certificates("Ca", ca)?);
+    if roots.is_empty() {
+        return Err(format!("Streams:Tls:Ca: {ca} has no valid certificate"));
+    }
+    Ok(Arc::new(roots))
+}
+
+fn load_certificates(key: &str, pem: &PemSource) -> Result<Vec<CertificateDer<'static>>, String> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(key, pem)?).collect();
+    let chain = parsed.ok().filter(|chain| !chain.is_empty());
+    chain.ok_or_else(|| format!("Streams:Tls:{key}: {pem} has no PEM certificate"))
+}
+
+fn read(key: &str, pem: &PemSource) -> Result<Vec<u8>, String> {
+    let bytes = pem.path().map_or_else(|| Ok(pem.reveal().into()), fs::read);
+    bytes.map_err(|e| format!("Streams:Tls:{key}: cannot read {pem}: {e}"))
+}
+
+/// Names the cause of a TLS failure and its remedy.
+#[cold]
+pub(super) fn describe(e: &rustls::Error) -> String {
+    use AlertDescription as Alert;
+    use CertificateError as Invalid;
+    use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
+    let (cause, remedy) = match e {
+        InvalidCertificate(Invalid::Expired | Invalid::ExpiredContext { .. }) => (
+            "the server's certificate has expired",
+            "renew it, or check this machine's clock",
+        ),
+        InvalidCertificate(Invalid::NotValidForName | Invalid::NotValidForNameContext { .. }) => (
+            "the server's certificate is for a different name",
+            "connect by a name in the certificate, or set Tls:ServerName",
+        ),
+        InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => (
+            "the server's certificate is from an unknown CA",
+            "set Tls:Ca to the certificate of its CA",
+        ),
+        AlertReceived(Alert::CertificateRequired) => (
+            "the server requires a client certificate",
+            "set Tls:Certificate and Tls:Key",
+        ),
+        AlertReceived(
+            Alert::UnknownCA
+            | Alert::BadCertificate
+            | Alert::CertificateExpired
+            | Alert::CertificateUnknown
+            | Alert::UnsupportedCertificate
+            | Alert::DecryptError,
+        ) => (
+            "the server rejected the client certificate",
+            "check the CA and expiry of Tls:Certificate",
+        ),
+        // TLS 1.2 has no separate alert for a missing client certificate.
+        AlertReceived(Alert::HandshakeFailure) => (
+            "the server requires a client certificate or other ciphers",
+            "check Tls:Certificate and the server's tls-ciphers",
+        ),
+        InvalidMessage(_) => ("the server's reply is not TLS", PLAINTEXT_HINT),
+        _ => return format!("TLS error: {e}"),
+    };
+    format!("{cause} ({e}); {remedy}")
+}
+
+#[cold]
+pub(in crate::net) fn handshake_error(e: &io::Error, timeout: Duration) -> Error {
+    let reason = match e.kind() {
+        // On a plaintext port, Redis waits for the rest of what it takes to be a command.
+        io::ErrorKind::TimedOut => format!(
+            "no reply within {} ms; unless the server is stalled, {PLAINTEXT_HINT}",
+            clock::ceil_ms(timeout)
+        ),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => format!(
+            "the server closed the connection; unless it is stopping or at maxclients, \
+             {PLAINTEXT_HINT}"
+        ),
+        _ => e.to_string(),
+    };
+    let message = format!("TLS handshake failed: {reason}");
+    Error::new(ErrorKind::Connect, "connect", message)
+}

@@ -1,0 +1,8 @@
+//! TLS with rustls. `client` loads certificates and explains failures, and `session` encrypts the
+//! bytes of one socket.
+
+mod client;
+mod session;
+
+pub(crate) use self::client::check_tls_options;
+pub(super) use self::{client::handshake_error, session::TlsSession};

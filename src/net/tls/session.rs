@@ -1,0 +1,206 @@
+//! Encrypts and decrypts the bytes of one socket. The caller supplies the I/O as closures.
+//!
+//! One thread may read while another writes. They share only the lock on the rustls state, which is
+//! never held during I/O. Only the writer sends: output that a read produces, such as the response
+//! to a key update, precedes the next record.
+
+use std::{
+    fmt,
+    io::{self, ErrorKind, Read, Write},
+    ops::Range,
+};
+
+use parking_lot::Mutex;
+use rustls::ClientConnection;
+
+use super::client::{describe, new_connection};
+use crate::config::TlsOptions;
+
+/// The maximum plaintext size of a TLS record.
+const MAX_RECORD_BYTES: usize = 16 * 1024;
+const RECORD_HEADER_BYTES: usize = 5;
+/// The receive buffer doubles up to the maximum whenever a read fills it.
+const MIN_RECEIVE_BYTES: usize = 4 * 1024;
+const MAX_RECEIVE_BYTES: usize = 128 * 1024;
+
+pub(in crate::net) struct TlsSession {
+    state: Mutex<ClientConnection>,
+    /// Locked only by the reader.
+    incoming: Mutex<IncomingRecords>,
+    /// Locked only by the writer.
+    outgoing: Mutex<OutgoingRecords>,
+}
+
+#[derive(Default)]
+struct IncomingRecords {
+    bytes: Vec<u8>,
+    unread: Range<usize>,
+}
+
+#[derive(Default)]
+struct OutgoingRecords {
+    bytes: Vec<u8>,
+    /// The number of leading bytes to send until the current data record is complete.
+    record_end: usize,
+    /// The plaintext size of that record, or 0 if there is none.
+    plaintext: usize,
+}
+
+impl TlsSession {
+    pub(in crate::net) fn new(options: &TlsOptions, host: &str) -> Result<Self, String> {
+        Ok(Self {
+            state: Mutex::new(new_connection(options, host)?),
+            incoming: Mutex::default(),
+            outgoing: Mutex::default(),
+        })
+    }
+
+    /// Runs the handshake with blocking `send_all` and `recv` functions.
+    pub(in crate::net) fn handshake(
+        &mut self,
+        send_all: impl Fn(&[u8]) -> io::Result<()>,
+        recv: impl Fn(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<()> {
+        let (state, incoming) = (self.state.get_mut(), self.incoming.get_mut());
+        let mut processed = Ok(());
+        loop {
+            // After a failure, this sends the alert for the server's log.
+            let mut out = Vec::new();
+            take_output(state, &mut out)?;
+            processed.and(send_all(&out))?;
+            if !state.is_handshaking() {
+                return Ok(());
+            }
+            if incoming.unread.is_empty() {
+                incoming.fill(&recv)?;
+            }
+            processed = incoming.process(state);
+        }
+    }
+
+    /// Returns buffered plaintext, or else calls `recv` once.
+    ///
+    /// Fails with `Interrupted` after a partial record or a record without data, because only the
+    /// caller knows the deadline.
+    #[inline(never)]
+    pub(in crate::net) fn read(
+        &self,
+        buf: &mut [u8],
+        recv: impl FnOnce(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let mut incoming = self.incoming.lock();
+        match self.decrypt(&mut incoming, buf) {
+            Err(e) if e.kind() == ErrorKind::Interrupted => incoming.fill(recv)?,
+            result => return result,
+        }
+        self.decrypt(&mut incoming, buf)
+    }
+
+    fn decrypt(&self, incoming: &mut IncomingRecords, buf: &mut [u8]) -> io::Result<usize> {
+        let (mut state, mut filled) = (self.state.lock(), 0);
+        while filled < buf.len() {
+            match state.reader().read(&mut buf[filled..]) {
+                Ok(n @ 1..) => filled += n,
+                Err(e) if e.kind() == ErrorKind::WouldBlock && !incoming.unread.is_empty() => {
+                    incoming.process(&mut state)?;
+                }
+                _ if filled > 0 => break,
+                Ok(_) => return Err(ErrorKind::UnexpectedEof.into()),
+                Err(e) if e.kind() == ErrorKind::WouldBlock => {
+                    return Err(ErrorKind::Interrupted.into());
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(filled)
+    }
+
+    /// Sends the start of `bytes` as one record and returns its plaintext size.
+    ///
+    /// After an error the record is incomplete, so the server can decrypt none of it. The next call
+    /// completes the record and must pass the same `bytes`, unless [`Self::detach`] is called.
+    #[inline(never)]
+    pub(in crate::net) fn write(
+        &self,
+        bytes: &[u8],
+        send: impl Fn(&[u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let out = &mut *self.outgoing.lock();
+        if out.plaintext == 0 {
+            self.encrypt(out, &bytes[..bytes.len().min(MAX_RECORD_BYTES)])?;
+        }
+        while out.record_end > 0 {
+            let n = send(&out.bytes[..out.record_end])?;
+            out.bytes.drain(..n);
+            out.record_end -= n;
+        }
+        Ok(std::mem::take(&mut out.plaintext))
+    }
+
+    /// Lets the next write have different bytes. An incomplete record is still sent first.
+    pub(in crate::net) fn detach(&self) {
+        self.outgoing.lock().plaintext = 0;
+    }
+
+    fn encrypt(&self, out: &mut OutgoingRecords, bytes: &[u8]) -> io::Result<()> {
+        let mut state = self.state.lock();
+        // Key updates can precede or follow the data record, whose end decides the outcome of a
+        // failed write. The empty write emits those that precede it.
+        let _empty = state.writer().write(&[])?;
+        take_output(&mut state, &mut out.bytes)?;
+        let start = out.bytes.len();
+        state.writer().write_all(bytes)?;
+        take_output(&mut state, &mut out.bytes)?;
+        let [_, _, _, high, low, ..] = out.bytes[start..] else {
+            return Err(ErrorKind::WriteZero.into());
+        };
+        out.record_end = start + RECORD_HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]));
+        out.plaintext = bytes.len();
+        Ok(())
+    }
+
+    /// Returns the alert that ends the session, unless a record is incomplete.
+    pub(in crate::net) fn close_notify(&mut self) -> Option<&[u8]> {
+        let (state, out) = (self.state.get_mut(), self.outgoing.get_mut());
+        if out.record_end > 0 {
+            return None;
+        }
+        state.send_close_notify();
+        take_output(state, &mut out.bytes).ok()?;
+        Some(&out.bytes)
+    }
+}
+
+impl IncomingRecords {
+    fn fill(&mut self, recv: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> io::Result<()> {
+        if self.unread.end == self.bytes.len() {
+            let len = (2 * self.bytes.len()).clamp(MIN_RECEIVE_BYTES, MAX_RECEIVE_BYTES);
+            self.bytes.resize(len, 0);
+        }
+        self.unread = 0..recv(&mut self.bytes)?;
+        Ok(())
+    }
+
+    /// Passes some of the unread bytes to rustls.
+    fn process(&mut self, state: &mut ClientConnection) -> io::Result<()> {
+        match state.read_tls(&mut &self.bytes[self.unread.clone()])? {
+            0 => return Err(ErrorKind::UnexpectedEof.into()),
+            n => self.unread.start += n,
+        }
+        let processed = state.process_new_packets().map(drop);
+        processed.map_err(|e| io::Error::other(describe(&e)))
+    }
+}
+
+fn take_output(state: &mut ClientConnection, out: &mut Vec<u8>) -> io::Result<()> {
+    while state.wants_write() {
+        state.write_tls(out)?;
+    }
+    Ok(())
+}
+
+impl fmt::Debug for TlsSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsSession").finish_non_exhaustive()
+    }
+}

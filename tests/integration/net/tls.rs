@@ -1,0 +1,309 @@
+//! TLS connections, and the secrecy of passwords and private keys.
+
+use std::{fmt::Write, fs, thread, time::Duration};
+
+use streamlane::{
+    ErrorKind, Outcome, Settings, Streams,
+    config::Credentials,
+    producer::Record,
+    testing::{Direction, Fault, PrivateCluster, Relay},
+};
+
+use crate::support::{tls::Pki, *};
+
+fn with_identity(settings: Settings, pki: &Pki) -> Settings {
+    let (certificate, key) = pki.issue(&["client"], 2999);
+    settings.tls_certificate(certificate).tls_key(key)
+}
+
+#[test]
+fn every_publisher_and_consumer_works_with_mutual_tls() {
+    let pki = Pki::new();
+    for protocol in ["TLSv1.2", "TLSv1.3"] {
+        let server = pki.server().config(format!("tls-protocols {protocol}"));
+        let server = server.config("tls-auth-clients yes").start().unwrap();
+        let address = format!("localhost:{},ssl=true", server.port());
+        for_modes("tls", ALL_MODES, |mode, topic| {
+            let settings = with_identity(pki.trust(settings(&address, topic, 1)), &pki);
+            let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
+            let builder = streams.consumer(topic).name("c").delivery(mode);
+            let consumer = recording(builder.block(LONG_BLOCK), &seen).start().unwrap();
+            let mut sent = Vec::new();
+            for (api, publish) in publish_apis(&streams, topic) {
+                // Within one record, and across several.
+                for body in [api.to_owned(), api.repeat(10_000)] {
+                    publish(TestMessage {
+                        body: &body,
+                        ..TestMessage::default()
+                    })
+                    .unwrap();
+                    sent.push(body);
+                }
+            }
+            assert!(seen.wait_for(sent.len()) == sent);
+            assert_prompt("stopping a blocked read", || consumer.stop());
+        });
+    }
+}
+
+#[test]
+fn threads_share_one_session() {
+    let pki = Pki::new();
+    let server = pki.server().start().unwrap();
+    let streams = Streams::open(pki.trust(settings(&server.tcp_url(), "t", 1))).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                for n in 0..100 {
+                    publisher.publish("k", "T", "x".repeat(200 * n)).unwrap();
+                }
+            });
+        }
+    });
+    assert_eq!(stream_len(&server, "t", 0), 800);
+}
+
+#[test]
+fn discovered_nodes_use_tls_and_the_server_name() {
+    let pki = Pki::new();
+    let nodes = PrivateCluster::start_with(&pki.server_for(&["db.test"], 2999), 2, 1).unwrap();
+    // The only seed is a replica, so the topic's node must be discovered.
+    let seed = format!(
+        "127.0.0.1:{},ssl=true,sslHost=db.test",
+        nodes.nodes()[3].port()
+    );
+    let streams = Streams::open(pki.trust(settings(&seed, "t", 1))).unwrap();
+    let seen = Seen::default();
+    let _consumer = recording(streams.consumer("t"), &seen).start().unwrap();
+    publish(&streams, "t", 0..3);
+    assert_eq!(seen.wait_for(3), numbers(0..3));
+}
+
+#[test]
+fn each_handshake_failure_has_its_own_error() {
+    let (pki, other) = (Pki::new(), Pki::new());
+    let mutual = || pki.server().config("tls-auth-clients yes");
+    let trusting = || pki.trust(Settings::default());
+    for (server, settings, expected) in [
+        (
+            pki.server_for(&["127.0.0.1"], 2001),
+            trusting(),
+            "certificate has expired",
+        ),
+        (
+            pki.server_for(&["db.test"], 2999),
+            trusting(),
+            "for a different name",
+        ),
+        (
+            pki.server(),
+            trusting().tls_server_name("db.test"),
+            "for a different name",
+        ),
+        (other.server(), trusting(), "from an unknown CA"),
+        (mutual(), trusting(), "requires a client certificate"),
+        (
+            mutual().config("tls-protocols TLSv1.2"),
+            trusting(),
+            "requires a client certificate",
+        ),
+        (
+            mutual(),
+            with_identity(trusting(), &other),
+            "rejected the client certificate",
+        ),
+    ] {
+        let server = server.start().unwrap();
+        let e = Streams::open(settings.connection_string(server.tcp_url())).unwrap_err();
+        assert!(e.to_string().contains(expected), "{expected}: {e}");
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Connect, Outcome::NotApplied)
+        );
+    }
+
+    let plain = server();
+    let settings = trusting().connection_string(format!("rediss://127.0.0.1:{}", plain.port()));
+    let e = Streams::open(settings.connect_timeout(Duration::from_secs(1))).unwrap_err();
+    assert!(e.to_string().contains("plaintext port"), "{e}");
+    assert_eq!(call_count(&plain, "hello"), 0);
+
+    let encrypted = pki.server().start().unwrap();
+    let e = Streams::connect(format!("redis://127.0.0.1:{}", encrypted.port())).unwrap_err();
+    assert!(e.to_string().contains("rediss://"), "{e}");
+}
+
+#[test]
+fn invalid_settings_are_refused_before_connecting() {
+    let pki = Pki::new();
+    let at = |url: &str| pki.trust(Settings::default()).connection_string(url);
+    let valid = || with_identity(at("127.0.0.1:1,ssl=true,abortConnect=false"), &pki);
+    for (settings, expected) in [
+        (at("redis://127.0.0.1:1"), "would be plaintext"),
+        (at("/run/r.sock,ssl=true"), "Unix socket"),
+        (
+            at("rediss://127.0.0.1:1").tls_key("key.pem"),
+            "set together",
+        ),
+        (valid().tls_ca("/missing.pem"), "cannot read /missing.pem"),
+        (valid().tls_ca("/dev/null"), "no PEM certificate"),
+        (valid().tls_key(pki.ca()), "no unencrypted PEM private key"),
+        (valid().tls_certificate(pki.ca()), "cannot be used with"),
+        (valid().tls_server_name("a b"), "not a host name"),
+    ] {
+        let e = Streams::open(settings).unwrap_err();
+        assert!(e.to_string().contains(expected), "{expected}: {e}");
+        assert_eq!(e.kind(), ErrorKind::Config);
+    }
+}
+
+#[test]
+fn renewed_certificate_files_are_used_without_a_restart() {
+    let [old, new] = [(); 2].map(|()| Pki::new().server().start().unwrap());
+    let (relay, ca) = (Relay::to(&old).unwrap(), old.dir().join("ca.pem"));
+    let streams = Streams::open(settings(&relay.url(), "t", 1).tls_ca(&ca)).unwrap();
+    relay.redirect_to(&new).unwrap();
+    fs::copy(new.dir().join("ca.pem"), ca).unwrap();
+    publish(&streams, "t", 0..1);
+    assert_eq!(stream_len(&new, "t", 0), 1);
+}
+
+#[test]
+fn outcomes_match_what_the_server_stored() {
+    let pki = Pki::new();
+    let server = pki.server().start().unwrap();
+    let relay = Relay::to(&server).unwrap();
+    let settings = pki.trust(settings(&relay.url(), "t", 1));
+    let streams = Streams::open(settings.publish_timeout(Duration::from_secs(2))).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    let mut dedicated = publisher.dedicated();
+    let mut connect = || {
+        publisher.publish("k", "T", "ok").unwrap();
+        dedicated.publish("k", "T", "ok").unwrap();
+    };
+    connect();
+
+    // The idle check sees the end of the session, so no message is written to it.
+    run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+    relay.close();
+    thread::sleep(SHORT);
+    connect();
+
+    // A reply that is cut within its record, and one whose record misses the deadline.
+    for (fault, kind) in [
+        (Fault::CutAfter(10), ErrorKind::Io),
+        (
+            Fault::Trickle(Duration::from_millis(500)),
+            ErrorKind::Timeout,
+        ),
+    ] {
+        publisher.publish("k", "T", "ok").unwrap();
+        relay.fault_existing(Direction::Replies, fault);
+        assert_publish_fails(publisher.publish("k", "T", "x"), kind, Outcome::Unknown);
+        relay.heal();
+    }
+
+    relay.fault_existing(Direction::Requests, Fault::BlackHole);
+    let partial = dedicated.publish("k", "T", vec![0; 16 * MB]);
+    assert_publish_fails(partial, ErrorKind::Timeout, Outcome::NotApplied);
+    relay.heal();
+    dedicated.publish("k", "T", "ok").unwrap();
+    assert_eq!(stream_len(&server, "t", 0), 9);
+}
+
+#[test]
+fn buffered_publisher_resumes_a_partly_written_record() {
+    let pki = Pki::new();
+    let server = pki.server().start().unwrap();
+    let settings = pki.trust(settings(&server.tcp_url(), "t", 1));
+    let streams = Streams::open(settings.publish_timeout(Duration::from_secs(1))).unwrap();
+    let buffered = streams.buffered("t").unwrap();
+    let enqueue = |body: &str| buffered.enqueue_tracked(&Record::new("T", body)).unwrap();
+    enqueue("first").wait(WAIT_TIMEOUT).unwrap().unwrap();
+    server.pause().unwrap();
+    let large = "0123456".repeat(MB);
+    let mut receipt = enqueue(&large);
+    assert!(receipt.wait(Duration::from_millis(1500)).is_none());
+    server.resume().unwrap();
+    receipt.wait(WAIT_TIMEOUT).unwrap().unwrap();
+    assert!(stored_bodies(&server, "t", 0) == ["first", &large]);
+}
+
+#[test]
+fn password_and_private_key_appear_in_no_output() {
+    const PASSWORD: &str = "MARKED-PASSWORD";
+    let pki = Pki::new();
+    let builder = pki
+        .server()
+        .password(PASSWORD)
+        .config("tls-auth-clients yes");
+    let server = builder.start().unwrap();
+    // This server quotes the arguments of both login commands in its error replies.
+    let echo = pki
+        .server()
+        .config("rename-command HELLO \"\"\nrename-command AUTH \"\"");
+    let echo = echo.start().unwrap();
+    let (certificate, key) = pki.issue(&["client"], 2999);
+    let base = |url: &str| {
+        let settings = pki.trust(settings(url, "secrecy", 1));
+        settings.tls_certificate(&certificate).tls_key(&key)
+    };
+    let address = format!("127.0.0.1:{},ssl=true", server.port());
+    let token = |password: String| {
+        base(&address).credentials_provider(move || Ok(Credentials::new("default", &password)))
+    };
+    let (url, wrong) = (server.tcp_url(), format!("{PASSWORD}-2"));
+    let mut output = format!("{:?}", Credentials::new("default", PASSWORD));
+    for (settings, connects) in [
+        (base(&url), true),
+        (base(&format!("{address},password={PASSWORD}")), true),
+        (base(&address).password(PASSWORD), true),
+        (token(PASSWORD.into()), true),
+        (token(wrong.clone()), false),
+        (base(&address).password(&wrong), false),
+        (base(&echo.tcp_url()).password(PASSWORD), false),
+        (base(&format!("{url}x")), false),
+        (base(&url).tls_ca(&key), false),
+        (base(&url).tls_certificate(&key), false),
+        (base(&url).tls_certificate(pki.ca()), false),
+        (base(&url).tls_key(key.replace('\n', " ")), false),
+        (base(&url).tls_key(&key[10..]), false),
+    ] {
+        write!(output, "{settings:#?} {}", settings.summary()).unwrap();
+        let opened = Streams::open(settings);
+        write!(output, "{opened:?}").unwrap();
+        assert_eq!(opened.is_ok(), connects, "{opened:?}");
+        let Ok(streams) = opened else { continue };
+        let publisher = streams.publisher("secrecy").unwrap();
+        let mut dedicated = publisher.dedicated();
+        dedicated.publish("k", "T", "x").unwrap();
+        let consumer = recording(streams.consumer("secrecy"), &Seen::default()).start();
+        run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+        let values = (
+            publisher.publish("k", "T", "x"),
+            (publisher, dedicated, consumer, streams.consumer("secrecy")),
+            (streams.buffered("secrecy"), streams.outbox("secrecy")),
+            (streams.state_store("secrecy"), streams.forwarder("secrecy")),
+            (
+                streams.idempotency("secrecy"),
+                streams.admin(),
+                streams.health(),
+            ),
+        );
+        write!(output, "{values:#?}").unwrap();
+    }
+    for tls in [
+        serde_json::json!(key),
+        serde_json::json!({ "Kee": key, "Key": [key] }),
+    ] {
+        let json = serde_json::json!({ "Streams": { "Tls": tls, "Pasword": PASSWORD } });
+        write!(output, "{:?}", Settings::from_json(&json.to_string())).unwrap();
+    }
+    assert!(!logged(&["secrecy", "Tls:Key=***"]).is_empty());
+    let key_lines = key.lines().filter(|line| !line.starts_with('-'));
+    for secret in key_lines.map(|line| &line[..12]).chain(["MARKED"]) {
+        assert!(!output.contains(secret), "{secret} in {output}");
+        assert_eq!(logged(&[secret]), [""; 0]);
+    }
+}
