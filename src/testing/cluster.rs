@@ -67,11 +67,18 @@ impl PrivateCluster {
                 let (first, last) = (first.to_string(), (next - 1).to_string());
                 run(node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
-            let port = self.nodes[0].port().to_string();
-            run(node, &["CLUSTER", "MEET", "127.0.0.1", &port])?;
         }
-        self.wait_converged(|info| {
-            info.contains(&format!("cluster_known_nodes:{}\r", self.nodes.len()))
+        let port = self.nodes[0].port().to_string();
+        let all_known = format!("cluster_known_nodes:{}\r", self.nodes.len());
+        let knows_all = |node: &PrivateServer| {
+            let info = node.command(&["CLUSTER", "INFO"]);
+            info.is_ok_and(|i| i.text().contains(&all_known) && i.text().contains("state:ok"))
+        };
+        // On a busy machine, a handshake can exceed the node timeout. Redis does not retry it.
+        wait("waiting for the nodes to meet", || {
+            let meet = |node| run(node, &["CLUSTER", "MEET", "127.0.0.1", &port]).is_ok();
+            self.nodes.iter().all(meet)
+                && eventually(TIMEOUT / 10, || self.nodes.iter().all(knows_all))
         })?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {
             let id = node_id(&self.nodes[i % primaries])?;
