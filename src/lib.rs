@@ -105,7 +105,7 @@ pub mod __private {
     #[cfg(fuzzing)]
     pub use crate::fuzzing::{entry, header_block, json, resp_value, stream_id, xread_index};
     pub use crate::{
-        config::display::settings_table,
+        config::{acl::acl_table, display::settings_table},
         wire::{keys_of, keys_table},
     };
 }

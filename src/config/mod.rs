@@ -9,10 +9,12 @@
 
 // Declarations: `root`, `topic`, `consumer` and `producer`, written with `section` and `codec`.
 // Loading: `load` flattens a `source` and `bind`s it; `compat` covers RedisEvents-only keys.
+// Security: `tls`, `credentials`, `secret` and `acl`.
 // Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
 
 #[macro_use]
 mod section;
+pub(crate) mod acl;
 mod bind;
 mod codec;
 mod compat;
@@ -34,14 +36,8 @@ mod validate;
 pub(crate) use self::display::settings_table;
 #[cfg(feature = "tls")]
 pub(crate) use self::tls::TlsOptions;
-pub(crate) use self::{
-    codec::{Named, is_list, is_secret},
-    credentials::CredentialsProvider,
-    root::Settings,
-    section::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
-    url::{Address, ConnectOptions},
-};
 pub use self::{
+    acl::AclRole,
     consumer::{
         AckDelete, ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead,
         ReadMode, StartFrom,
@@ -52,4 +48,12 @@ pub use self::{
     tls::PemSource,
     topic::{TopicSettings, Trim},
     url::ConnectionString,
+};
+pub(crate) use self::{
+    acl::{AclRules, with_acl_rules},
+    codec::{Named, is_list, is_secret},
+    credentials::CredentialsProvider,
+    root::Settings,
+    section::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
+    url::{Address, ConnectOptions},
 };

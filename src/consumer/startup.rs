@@ -77,14 +77,17 @@ pub(super) fn start(
     let group = is_queue.then(|| startup.group(&assignor));
     let group = group.transpose()?.map(Arc::new);
     let target = context.topic_target(topic);
-    let (recorded, starts) = context.retry_until_ready(&target, |c| {
-        let (recorded, streams) = startup.join_topic(c, &partitions)?;
-        let starts = match &group {
-            None => startup.resolve_start_positions(c, &streams, &mut store)?,
-            Some(group) => create_groups(group, c, &streams)?,
-        };
-        Ok((recorded, starts))
-    })?;
+    let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
+    let (recorded, starts) = context
+        .retry_until_ready(&target, |c| {
+            let (recorded, streams) = startup.join_topic(c, &partitions)?;
+            let starts = match &group {
+                None => startup.resolve_start_positions(c, &streams, &mut store)?,
+                Some(group) => create_groups(group, c, &streams)?,
+            };
+            Ok((recorded, starts))
+        })
+        .map_err(with_acl_rules)?;
     partitions.update_and_notify(recorded);
     partitions.note_streams(starts.len() as u32);
 
@@ -138,7 +141,9 @@ pub(super) fn start(
     let supervisor = Supervisor::new(state, resets, starts, name_guard);
     // If a thread fails to start, dropping the handle stops the others.
     let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
-    supervisor.start(context, store, flusher_name)?;
+    supervisor
+        .start(context, store, flusher_name)
+        .map_err(with_acl_rules)?;
     Ok(handle)
 }
 

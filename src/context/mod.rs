@@ -15,9 +15,10 @@ use std::{env, sync::Arc, time::Duration};
 pub(crate) use self::consumers::{ConsumerSet, ConsumerStatus, RunningConsumer};
 use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
 use crate::{
-    config::{Settings, TopicSettings},
+    commands,
+    config::{AclRole, ConsumerSettings, Settings, TopicSettings, with_acl_rules},
     delay::SchedulerHandle,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
     health::Sampler,
     net::{Connection, Target},
     retention::Retention,
@@ -129,15 +130,48 @@ impl Context {
                      (event=started_disconnected)"
                     );
                 }
-                Err(e) => return Err(e),
+                Err(e) => return Err(context.with_all_acl_rules(e)),
             }
         } else {
-            context.retry_until_ready(&context.target, |c| {
-                durability_check::check_server(c);
-                Ok(())
-            })?;
+            context
+                .retry_until_ready(&context.target, |c| {
+                    durability_check::check_server(c);
+                    Ok(())
+                })
+                .map_err(|e| context.with_all_acl_rules(e))?;
         }
         Ok(context)
+    }
+
+    /// Completes a permission error from `SELECT` or cluster discovery. The client's role and the
+    /// server's version are still unknown.
+    fn with_all_acl_rules(&self, e: Error) -> Error {
+        let purpose =
+            "to publish and consume (on Redis 7.4, Valkey 9 or later, add +hpexpire +hpttl)";
+        with_acl_rules(e, purpose, || {
+            (self.target.acl_rules().keys(self.keys.prefix()))
+                .with(AclRole::Cluster, self.target.options().db == 0)
+                .with(AclRole::Publisher, true)
+                .with(AclRole::OrderedConsumer, true)
+                .with(AclRole::QueueConsumer, true)
+        })
+    }
+
+    /// Adds all of a consumer's ACL rules to a permission error. Connects to the server, because
+    /// `ACL SETUSER` rejects commands that the server does not have.
+    pub(crate) fn with_consumer_acl_rules(&self, e: Error, consumer: &ConsumerSettings) -> Error {
+        with_acl_rules(e, "for this consumer", || {
+            let (topic, timeout) = (&consumer.topic, self.settings.connect_timeout);
+            let probe = commands::hpttl(self.keys.topic_meta(topic), "");
+            let connection = self.dial(&self.topic_target(topic), "streams-admin", timeout);
+            let reply = connection.and_then(|mut c| c.call(&probe, timeout));
+            let has_field_expiry = reply
+                .err()
+                .is_none_or(|e| e.server_error_kind() == Some(ServerErrorKind::NoPermission));
+            (self.target.acl_rules().consumer(consumer))
+                .with(AclRole::FieldExpiry, has_field_expiry)
+                .topic(self.keys.prefix(), topic, &self.settings.topic(topic))
+        })
     }
 
     /// Starts the background services for a topic. They run for as long as the result exists.

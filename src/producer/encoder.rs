@@ -55,7 +55,7 @@ impl Encoder {
     ) -> Result<Arc<Self>> {
         match config.ensure_topic(c, deadline) {
             Ok(streams) => Ok(Arc::new(Self::new(config, streams))),
-            Err(e) => Err(e.with_outcome(Outcome::NotApplied)),
+            Err(e) => Err(config.with_acl_rules(e).with_outcome(Outcome::NotApplied)),
         }
     }
 

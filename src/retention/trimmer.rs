@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     commands::{self, StreamInfo, TrimOptions, TrimStrategy, lock, trim},
-    config::{TopicSettings, Trim},
+    config::{AclRole, AclRules, TopicSettings, Trim},
     error::{Error, Result, ServerErrorKind},
     metrics::TrimCounters,
     net::{ConnectionPool, Interrupt, STOP, Target, Worker},
@@ -35,10 +35,6 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Caps the delay between consumer scans of a very large keyspace.
 const MAX_SCAN_COOLDOWN: Duration = Duration::from_mins(10);
-
-/// The ACL permissions that trimming needs.
-const ACL_RULES: &str = "+evalsha +eval +get +set +pexpire +del +time +hget +hgetall +exists +scan +xlen +xrange \
-                      +xtrim +xdel +xinfo +xpending";
 
 /// Signals that a topic or dead-letter stream was added.
 const ADDED: u32 = 1 << 1;
@@ -581,7 +577,8 @@ fn acl_hint(e: &Error, prefix: &str, topic: &str) -> String {
     if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
         return String::new();
     }
-    format!("; trimming needs ACL SETUSER <user> {ACL_RULES} ~{prefix}*{{{topic}}}*")
+    let command = AclRules::default().with(AclRole::Trimming, true).command();
+    format!("; trimming needs {command} ~{prefix}*{{{topic}}}*")
 }
 
 #[cfg(all(test, not(loom)))]

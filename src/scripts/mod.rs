@@ -67,7 +67,7 @@ scripts! {
 
     // Partition leases
     RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline"],
-        "+time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +hpexpire +hpttl +del +zadd +zrem +zscore +zrangebyscore";
+        "+time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +del +zadd +zrem +zscore +zrangebyscore";
     RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"],
         "+time +hget +hdel +zrem";
     LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"],
@@ -101,7 +101,7 @@ scripts! {
     CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"],
         "+xpending +xinfo +xlen +xgroup +hget +hset";
     DROP_PENDING = "drop_pending", "allow-oom", [], "+xpending +xack +xgroup";
-    COUNT_RETRIES = "count_retries", "no-writes", [], "+zrange +xlen";
+    COUNT_RETRIES = "count_retries", "no-writes", [], "+zrange +zcard +xlen";
 
     // Other
     REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock"],

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::{
     admin::Admin,
-    config::Settings,
+    config::{AclRole, Settings},
     consumer::ConsumerBuilder,
     context::Context,
     error::Result,
@@ -182,6 +182,11 @@ impl Streams {
             settings: topic_settings,
             client_name: client_name(&[role, &topic, &context.pod]),
             topic,
+            acl_role: match role {
+                "streams-outbox" => AclRole::Outbox,
+                "streams-forward" => AclRole::Forwarder,
+                _ => AclRole::Publisher,
+            },
             connect_timeout: settings.connect_timeout,
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,

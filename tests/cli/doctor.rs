@@ -1,6 +1,7 @@
 //! `streamlane doctor` and `streamlane bench`.
 
 use serde_json::Value;
+use streamlane::config::AclRole;
 use streamlane::testing::{Aof, PrivateServer};
 
 use crate::support::*;
@@ -159,7 +160,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             .iter()
             .filter(|f| f["status"] == "ok")
             .count(),
-        3
+        0
     );
     // This user can access only a different key prefix.
     let findings = run(&server, &["doctor", "--json", "--user", "narrow"]).objects(1);
@@ -173,6 +174,26 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
     );
     run(&server, &["doctor", "--user", "svc", "--prefix", "re:x:"]).stdout(1);
 
+    // The documented rules pass, and probing with them writes nothing.
+    let roles = [
+        AclRole::Publisher,
+        AclRole::OrderedConsumer,
+        AclRole::QueueConsumer,
+        AclRole::Admin,
+    ];
+    topic(&server, "t", 1);
+    for (i, role) in roles.into_iter().enumerate() {
+        query(&server, "ACL SETUSER one reset on >pw ~re:topics ~re:*{t}*");
+        for command in role.commands().chain(AclRole::FieldExpiry.commands()) {
+            query(&server, &format!("ACL SETUSER one +{command}"));
+        }
+        let url = format!("{}?user=one&pass=pw", server.url());
+        let out = program(&["doctor", "t", "--json", "--url", &url]).output();
+        let findings = CliOutput::of(&out.unwrap()).objects(0);
+        assert_eq!(findings_for(&findings, "acl")[i]["status"], "ok");
+    }
+    query(&server, "DEL re:m:{t}");
+
     // Without ACL DRYRUN, permissions are probed with real commands.
     let path = server.socket_path();
     let url = format!("redis+unix://{}?user=poor&pass=pw", path.display());
@@ -181,7 +202,11 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
         .unwrap();
     let findings = CliOutput::of(&out).objects(1);
     let fixes = fixes(&findings);
-    assert!(fixes[0].contains("+xadd +hmget +eval"), "{fixes:?}");
+    for (role, fix) in roles.iter().zip(&fixes) {
+        for command in role.commands().filter(|c| !["ping", "xread"].contains(c)) {
+            assert!(fix.contains(&format!("+{command} ")), "{command}: {fix}");
+        }
+    }
     assert!(!fixes.iter().any(|f| f.contains("+xread ")), "{fixes:?}");
     for check in ["version", "persistence", "memory", "clock"] {
         assert_eq!(

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The required ACL permissions, excluding those for expiry.
-const ACL_RULES: &str = "+hset +hgetall +hdel +hmget +hpttl";
+const ACL_RULES: &str = "+hset +hgetall +hdel +hmget";
 
 /// A script deadline that never passes.
 const NO_DEADLINE: u64 = u64::MAX;
@@ -133,7 +133,7 @@ impl<'a> OwnerStore<'a> {
             return e;
         }
         let more = if self.has_field_ttl {
-            "+hpexpire"
+            "+hpexpire +hpttl"
         } else {
             "+time +zadd +zrem +zrangebyscore +watch +unwatch +multi +exec"
         };

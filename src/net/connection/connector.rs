@@ -26,7 +26,6 @@ const DIAL_RESERVE_DIVISOR: u32 = 4;
 /// The parameters of a connection attempt that are the same for every server.
 pub(in crate::net) struct Connector<'a> {
     pub(in crate::net) options: &'a ConnectOptions,
-    /// Used only if `options` has a provider.
     pub(in crate::net) credentials: Option<&'a Arc<CredentialsCache>>,
     pub(in crate::net) client_name: &'a str,
     pub(in crate::net) interrupt: &'a Arc<Interrupt>,
@@ -66,7 +65,7 @@ impl Connector<'_> {
             if let Some(tls) = &self.options.tls {
                 transport::start_tls(&socket, address, tls, deadline, timeout)?;
             }
-            let cache = self.options.provider.as_ref().and(self.credentials);
+            let cache = self.credentials;
             let login = cache.map(|c| c.login(interrupt, deadline)).transpose()?;
             let provided = login
                 .as_ref()

@@ -13,6 +13,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         connection::{Connection, Connector, ErrorListener},
+        credentials::CredentialsCache,
         handshake::RequiredRole,
         interrupt::{Interrupt, STOP},
         pool::LazyConnection,
@@ -87,7 +88,11 @@ struct Findings {
 
 impl Monitor {
     /// Starts to poll the addresses of `options`.
-    pub(super) fn start<D: Discovery>(discovery: &D, options: &ConnectOptions) -> Self {
+    pub(super) fn start<D: Discovery>(
+        discovery: &D,
+        options: &ConnectOptions,
+        credentials: Option<&Arc<CredentialsCache>>,
+    ) -> Self {
         let findings = Arc::<Findings>::default();
         let hosts = options.addresses.iter().map(|address| Host {
             address: address.clone(),
@@ -99,6 +104,7 @@ impl Monitor {
             let mut poller = HostPoller {
                 discovery: discovery.clone(),
                 options: options.clone(),
+                credentials: credentials.cloned(),
                 index,
                 hosts: Arc::clone(&hosts),
                 findings: Arc::clone(&findings),
@@ -169,6 +175,7 @@ impl ErrorListener for Findings {
 struct HostPoller<D: Discovery> {
     discovery: D,
     options: ConnectOptions,
+    credentials: Option<Arc<CredentialsCache>>,
     /// The position of the host in `hosts` and in the addresses of `options`.
     index: usize,
     hosts: Arc<Mutex<Vec<Host<D::Report>>>>,
@@ -205,6 +212,7 @@ impl<D: Discovery> HostPoller<D> {
     fn poll(&mut self) -> Result<D::Report> {
         let connector = Connector {
             options: &self.options,
+            credentials: self.credentials.as_ref(),
             client_name: "streams-monitor",
             interrupt: &self.interrupt,
             listener: Arc::<Findings>::clone(&self.findings),

@@ -87,7 +87,8 @@ impl Router {
         };
         let deadline = Deadline::after(timeout);
         if let Some(service) = &self.options.sentinel.service {
-            let start = || Monitor::start(&Sentinel::new(service), &self.options.for_sentinels());
+            let start =
+                || Monitor::start(&Sentinel::new(service), &self.options.for_sentinels(), None);
             self.monitor.get_or_init(start);
         }
         if let Some(monitor) = self.monitor.get() {
@@ -100,7 +101,13 @@ impl Router {
                     return Ok(seed);
                 }
                 // Another listed server may be a primary too.
-                let start = || Monitor::start(&Replication::default(), &self.options);
+                let start = || {
+                    Monitor::start(
+                        &Replication::default(),
+                        &self.options,
+                        connector.credentials,
+                    )
+                };
                 let monitor = self.monitor.get_or_init(start);
                 return monitor.primary().connect(&connector, deadline);
             }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{monitor::TopologyProblem, router::Router};
 use crate::{
-    config::{Address, ConnectOptions},
+    config::{AclRole, AclRules, Address, ConnectOptions},
     error::{Error, Result},
     net::{
         connection::{Connection, ErrorListener},
@@ -80,6 +80,13 @@ impl Target {
 
     pub(crate) fn topology_problem(&self) -> Option<TopologyProblem> {
         self.router.problem()
+    }
+
+    /// Returns the ACL rules that every client of this deployment needs.
+    pub(crate) fn acl_rules(&self) -> AclRules {
+        AclRules::default()
+            .with(AclRole::Cluster, self.is_in_cluster())
+            .with(AclRole::Database, self.options().db != 0)
     }
 
     fn owner(&self) -> Option<Address> {

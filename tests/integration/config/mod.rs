@@ -1,3 +1,4 @@
 //! Tests of the `config` module.
 
+mod acl;
 mod startup;

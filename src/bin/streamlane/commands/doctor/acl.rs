@@ -1,29 +1,27 @@
 //! Checks a user's ACL permissions.
 
-use streamlane::{ErrorKind, admin::Session, outbox::Command};
+use std::collections::BTreeMap;
+
+use streamlane::{ErrorKind, admin::Session, config::AclRole, outbox::Command};
 
 use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
-/// A workload that needs a particular set of permissions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum AclRole {
-    Publish,
-    Consume,
-    Queue,
-    Operate,
-}
-
-impl AclRole {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Publish => "publishing",
-            Self::Consume => "ordered consumers",
-            Self::Queue => "work queues",
-            Self::Operate => "the command-line tool",
-        }
-    }
-}
+/// The roles to check, with their names and the commands that they cannot work without.
+pub(super) const ROLES: [(AclRole, &str, &[&str]); 4] = [
+    (
+        AclRole::Publisher,
+        "publishing",
+        &["xadd", "hmget", "exists"],
+    ),
+    (
+        AclRole::OrderedConsumer,
+        "ordered consumers",
+        &["xread", "hgetall", "hset", "hdel", "eval", "evalsha"],
+    ),
+    (AclRole::QueueConsumer, "work queues", &[]),
+    (AclRole::Admin, "the command-line tool", &[]),
+];
 
 /// One command that a role needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,143 +39,101 @@ pub(crate) enum Access {
     Unknown,
 }
 
-/// The commands that each role needs. `S`, `H` and `D` stand for nonexistent stream, position and
-/// dead-letter keys. Commands prefixed with `!` would write, so they are only dry-run.
-const REQUIRED_COMMANDS: [(AclRole, &str); 32] = [
-    (AclRole::Publish, "XADD S NOMKSTREAM * b x t x"),
-    (AclRole::Publish, "HMGET H f"),
-    (AclRole::Publish, "!HSET H f x"),
-    (AclRole::Publish, "EVAL return~1 0"),
-    (AclRole::Publish, "EXISTS S"),
-    (AclRole::Consume, "XREAD COUNT 1 STREAMS S 0-0"),
-    (AclRole::Consume, "XINFO STREAM S"),
-    (AclRole::Consume, "XREVRANGE S + - COUNT 1"),
-    (AclRole::Consume, "HGETALL H"),
-    (AclRole::Consume, "HDEL H f"),
-    (AclRole::Consume, "GETRANGE S 0 0"),
-    (AclRole::Consume, "!HSET H f x"),
-    (AclRole::Consume, "EVAL return~1 1 H"),
-    (
-        AclRole::Consume,
-        "EVALSHA 0000000000000000000000000000000000000000 1 H",
-    ),
-    (AclRole::Queue, "XREADGROUP GROUP g m STREAMS S >"),
-    (AclRole::Queue, "XGROUP SETID S g 0-0"),
-    (AclRole::Queue, "XINFO GROUPS S"),
-    (AclRole::Queue, "XPENDING S g"),
-    (AclRole::Queue, "XLEN S"),
-    (AclRole::Queue, "XACK S g 1-1"),
-    (AclRole::Queue, "XCLAIM S g m 0 1-1"),
-    (AclRole::Queue, "ZRANGE H 0 0"),
-    (AclRole::Queue, "ZREM H f"),
-    (AclRole::Operate, "XRANGE S - + COUNT 1"),
-    (AclRole::Operate, "XLEN S"),
-    (AclRole::Operate, "XDEL D 1-1"),
-    (AclRole::Operate, "XTRIM S MAXLEN 0"),
-    (AclRole::Operate, "UNLINK S"),
-    (AclRole::Operate, "PTTL S"),
-    (AclRole::Operate, "TIME"),
-    (AclRole::Operate, "INFO"),
-    (AclRole::Operate, "CONFIG GET save"),
-];
-
-/// Returns a key of a nonexistent topic.
-pub(super) fn probe_key(prefix: &str, kind: &str) -> String {
-    match kind {
-        "s" => format!("{prefix}s:{{streamlane-doctor}}:0"),
-        kind => format!("{prefix}{kind}:{{streamlane-doctor}}:doctor"),
+/// Returns arguments that pass the arity check, which precedes the ACL check, but change nothing.
+/// `S` and `H` stand for nonexistent stream and position keys.
+fn probe_arguments(command: &str) -> &'static str {
+    match command {
+        "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" => "",
+        "info" | "scan" | "client|list" | "client|setname" => "streamlane-doctor",
+        "eval" | "evalsha" => "return 1 H",
+        "exists" | "pttl" | "xlen" | "xinfo|groups" | "memory|usage" => "S",
+        "del" | "unlink" | "get" | "strlen" | "hgetall" | "hkeys" | "hlen" | "zcard" => "H",
+        "hget" | "hexists" | "zscore" => "H x",
+        "hsetnx" | "getrange" => "H x x",
+        "xgroup|destroy" | "xinfo|consumers" => "S x",
+        "xgroup|delconsumer" => "S x x",
+        "xread" => "STREAMS S x",
+        "xreadgroup" => "GROUP x x STREAMS S x",
+        // For every command that could create the key, these are a syntax error.
+        _ if command.starts_with('x') => "S x x x x x",
+        _ => "H x x x x x",
     }
 }
 
-/// Checks permissions with `ACL DRYRUN`. If that is denied, checks the connected user by running
-/// the commands on nonexistent keys.
+/// Returns a nonexistent key that the ACL patterns of the checked topic cover.
+pub(super) fn probe_key(scope: &DoctorScope<'_>, kind: &str) -> String {
+    let topic = scope.acl_topic.unwrap_or("streamlane-doctor");
+    // A consumer name cannot end in `:meta`.
+    format!("{}{kind}:{{{topic}}}:doctor:meta:meta", scope.prefix)
+}
+
+/// Checks the commands of every role.
 pub(super) fn check(
     session: &mut Session,
     scope: &DoctorScope<'_>,
     user: Option<&str>,
+    is_in_cluster: bool,
 ) -> Result<Vec<Permission>> {
-    let mut dry = user.is_some();
-    let mut permissions = Vec::with_capacity(REQUIRED_COMMANDS.len());
-    for (role, template) in REQUIRED_COMMANDS {
-        let words: Vec<_> = words(template.trim_start_matches('!'), scope.prefix);
-        let command = template
-            .trim_start_matches('!')
-            .split(' ')
-            .next()
-            .unwrap_or_default();
-        let mut access = Access::Unknown;
-        if let Some(user) = user.filter(|_| dry) {
-            let dry_run = Command::new("ACL").arg("DRYRUN").arg(user);
-            let dry_run = words.iter().fold(dry_run, Command::arg);
-            match try_call(session, &dry_run, scope.timeout)? {
-                Some(reply) => access = parse_dry_run(reply.text().unwrap_or_default()),
-                None => dry = false,
-            }
+    let (mut permissions, mut known) = (Vec::new(), BTreeMap::new());
+    for (role, ..) in ROLES {
+        let is_consumer = matches!(role, AclRole::OrderedConsumer | AclRole::QueueConsumer);
+        let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
+        let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);
+        for command in role.commands().chain(leases).chain(cluster) {
+            let access = known.remove(command);
+            let access = access.map_or_else(|| probe(session, scope, user, command), Ok)?;
+            known.insert(command, access.clone());
+            permissions.push(Permission {
+                role,
+                command,
+                access,
+            });
         }
-        if access == Access::Unknown && !dry && scope.user.is_none() && !template.starts_with('!') {
-            access = probe(session, &words, scope)?;
-        }
-        permissions.push(Permission {
-            role,
-            command,
-            access,
-        });
     }
     Ok(permissions)
 }
 
-fn words(template: &str, prefix: &str) -> Vec<String> {
-    let word = |word: &str| match word {
-        "S" => probe_key(prefix, "s"),
-        "H" => probe_key(prefix, "p"),
-        "D" => probe_key(prefix, "d"),
-        word => word.replace('~', " "),
-    };
-    template.split(' ').map(word).collect()
-}
-
-/// Parses an `ACL DRYRUN` reply.
-fn parse_dry_run(reply: &[u8]) -> Access {
-    if reply == b"OK" {
-        return Access::Allowed;
+/// Uses `ACL DRYRUN`. If that is denied, checks the connected user by running the command.
+fn probe(
+    session: &mut Session,
+    scope: &DoctorScope<'_>,
+    user: Option<&str>,
+    name: &str,
+) -> Result<Access> {
+    let words = name
+        .split('|')
+        .chain(probe_arguments(name).split_whitespace());
+    let words: Vec<_> = words
+        .map(|word| match word {
+            "S" => probe_key(scope, "s"),
+            "H" => probe_key(scope, "p"),
+            word => word.to_owned(),
+        })
+        .collect();
+    if let Some(user) = user {
+        let dry_run = Command::new("ACL").arg("DRYRUN").arg(user);
+        let dry_run = words.iter().fold(dry_run, Command::arg);
+        if let Some(reply) = try_call(session, &dry_run, scope.timeout)? {
+            return Ok(match reply.text().unwrap_or_default() {
+                b"OK" => Access::Allowed,
+                reason => Access::Denied(String::from_utf8_lossy(reason).into_owned()),
+            });
+        }
     }
-    Access::Denied(String::from_utf8_lossy(reply).into_owned())
-}
-
-fn probe(session: &mut Session, words: &[String], scope: &DoctorScope<'_>) -> Result<Access> {
-    let command = Command::new(&words[0]);
-    let command = words[1..].iter().fold(command, Command::arg);
+    // `HSETNX` writes with any arguments.
+    if scope.user.is_some() || name == "hsetnx" {
+        return Ok(Access::Unknown);
+    }
+    let command = words[1..]
+        .iter()
+        .fold(Command::new(&words[0]), Command::arg);
     match session.call(&command, scope.timeout) {
         Ok(_) => Ok(Access::Allowed),
         Err(e) if e.server_code() == Some("NOPERM") => Ok(Access::Denied(e.to_string())),
-        // Any other error means that the command passed the ACL check.
+        // Any other error means that the command passed the ACL check, or does not exist.
         Err(e) if e.kind() == ErrorKind::Server => Ok(Access::Allowed),
+        // A session does not send commands that can change the connection.
+        Err(e) if e.kind() == ErrorKind::Argument => Ok(Access::Unknown),
         Err(e) => Err(e.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn probes_use_only_reserved_keys() {
-        assert_eq!(
-            words("EVAL return~1 1 H", "re:"),
-            ["EVAL", "return 1", "1", "re:p:{streamlane-doctor}:doctor"]
-        );
-        for (_, template) in REQUIRED_COMMANDS {
-            for word in words(template, "x:").iter().filter(|w| w.contains('{')) {
-                assert!(
-                    word.starts_with("x:") && word.contains("{streamlane-doctor}"),
-                    "{word}"
-                );
-            }
-        }
-        assert_eq!(parse_dry_run(b"OK"), Access::Allowed);
-        assert_eq!(
-            parse_dry_run(b"User x has no"),
-            Access::Denied("User x has no".into())
-        );
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamlane::health::KnownServerBug;
 
 use super::{
-    acl::{Access, AclRole, Permission},
+    acl::{Access, Permission, ROLES},
     finding::{CheckStatus, Finding},
     probe::{ClockSkew, Latency, ServerFacts, TopicFacts},
 };
@@ -234,29 +234,28 @@ fn connections(facts: &ServerFacts) -> Vec<Finding> {
 fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
     let user = user.unwrap_or("this user");
     let mut found = Vec::new();
-    for role in [
-        AclRole::Publish,
-        AclRole::Consume,
-        AclRole::Queue,
-        AclRole::Operate,
-    ] {
+    let is_denied = |p: &&Permission| matches!(p.access, Access::Denied(_));
+    let denied = || permissions.iter().filter(is_denied);
+    // A user that was created for one role is expected to lack the others.
+    let has_a_role = ROLES
+        .iter()
+        .any(|(role, ..)| denied().all(|p| p.role != *role));
+    for (role, name, essential) in ROLES {
         let of_role = || permissions.iter().filter(move |r| r.role == role);
-        let missing = of_role().filter_map(|r| match &r.access {
-            Access::Denied(reason) => Some((r.command, reason)),
-            _ => None,
-        });
-        let missing: Vec<_> = missing.collect();
-        let name = role.name();
-        if let Some((_, reason)) = missing.first() {
-            let mut commands: Vec<_> = missing
-                .iter()
-                .map(|(c, _)| format!("+{}", c.to_ascii_lowercase()))
+        let missing = || of_role().filter(is_denied);
+        if let Some(Access::Denied(reason)) = missing().next().map(|p| &p.access) {
+            // Include the commands that could not be checked, if every server has them.
+            let unchecked = of_role()
+                .filter(|p| p.access == Access::Unknown && role.commands().any(|c| c == p.command));
+            let commands: Vec<_> = missing()
+                .chain(unchecked)
+                .map(|p| format!("+{}", p.command))
                 .collect();
-            commands.dedup();
             let message = format!("{user} lacks permissions for {name}: {reason}");
-            let status = match role {
-                AclRole::Publish | AclRole::Consume => CheckStatus::Error,
-                AclRole::Queue | AclRole::Operate => CheckStatus::Warn,
+            let status = if !has_a_role && missing().any(|p| essential.contains(&p.command)) {
+                CheckStatus::Error
+            } else {
+                CheckStatus::Warn
             };
             found.push(status.finding("acl", message).with_fix(format!(
                 "ACL SETUSER {user} {} and allow the topic keys, if the user needs this role",

@@ -69,6 +69,7 @@ impl Doctor {
         let mut scope = DoctorScope {
             prefix: topic_keys::prefix(&streams),
             topics: &topics,
+            acl_topic: self.topics.first().map(String::as_str),
             user: self.user.as_deref(),
             timeout: global.timeout,
         };

@@ -71,20 +71,21 @@ impl ServerFacts {
 
         let info = try_call(session, &Command::new("INFO").arg("everything"), timeout)?;
         let info = info.as_ref().and_then(Reply::text).unwrap_or_default();
+        let is_in_cluster = String::from_utf8_lossy(info).contains("cluster_enabled:1");
         let config = Command::new("CONFIG").arg("GET").arg("*");
         let config = try_call(session, &config, timeout)?;
         let user = try_call(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
         let user = user.as_ref().and_then(Reply::text);
         let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
         let user = scope.user.map(str::to_owned).or(user);
-        let (key, block_ms) = (acl::probe_key(scope.prefix, "s"), WAIT.as_millis() as u64);
+        let (key, block_ms) = (acl::probe_key(scope, "s"), WAIT.as_millis() as u64);
         let read = Command::new("XREAD").arg("BLOCK").arg(block_ms);
         let read = read.arg("STREAMS").key(key).arg("0-0");
         let ping = Command::new("PING");
         Ok(Self {
             info: info_fields(&String::from_utf8_lossy(info)),
             config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
-            permissions: acl::check(session, scope, user.as_deref())?,
+            permissions: acl::check(session, scope, user.as_deref(), is_in_cluster)?,
             user,
             clock: clock(session, timeout)?,
             ping: measure(session, &ping, PINGS, Duration::ZERO, timeout)?,

@@ -13,6 +13,8 @@ use crate::exit::Result;
 pub(crate) struct DoctorScope<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topics: &'a [String],
+    /// The topic whose keys the user must have access to.
+    pub(crate) acl_topic: Option<&'a str>,
     /// The user whose ACL permissions are checked. Defaults to the connected user.
     pub(crate) user: Option<&'a str>,
     pub(crate) timeout: Duration,

@@ -1,3 +1,5 @@
+use streamlane::config::AclRole;
+
 use super::*;
 
 fn facts(info: &[(&str, &str)], config: &[(&str, &str)]) -> ServerFacts {
@@ -156,16 +158,16 @@ fn missing_permissions_suggest_acl_setuser() {
     let found = permissions(
         Some("svc"),
         &[
-            permission(AclRole::Publish, "XADD", Access::Allowed),
-            permission(AclRole::Publish, "HSET", Access::Unknown),
-            permission(AclRole::Consume, "XREAD", no()),
-            permission(AclRole::Consume, "EVAL", no()),
-            permission(AclRole::Queue, "XACK", no()),
-            permission(AclRole::Operate, "INFO", Access::Unknown),
+            permission(AclRole::Publisher, "xadd", Access::Allowed),
+            permission(AclRole::Publisher, "hset", Access::Unknown),
+            permission(AclRole::OrderedConsumer, "xread", no()),
+            permission(AclRole::OrderedConsumer, "eval", no()),
+            permission(AclRole::QueueConsumer, "xack", no()),
+            permission(AclRole::Admin, "info", Access::Unknown),
         ],
     );
     let verdicts: Vec<_> = found.iter().map(|f| f.status).collect();
-    assert_eq!(verdicts, [Fine, Error, Warn, Unknown]);
+    assert_eq!(verdicts, [Fine, Warn, Warn, Unknown]);
     assert!(
         found[1]
             .fix

@@ -1,0 +1,170 @@
+//! The ACL permissions of each role: the source of the guide's table, startup errors and `doctor`.
+//!
+//! Permissions are not checked in advance, because many are optional. When Redis denies a startup
+//! command, the error lists the complete rules instead.
+
+use super::{
+    consumer::{AckDelete, ConsumerSettings, Instances},
+    topic::TopicSettings,
+};
+use crate::error::{Error, ServerErrorKind};
+
+/// Declares each role as `Variant, description: commands;`.
+macro_rules! roles {
+    ($($role:ident, $description:literal: $commands:literal;)*) => {
+        /// A kind of client, or a feature that adds ACL permissions to those of a client.
+        ///
+        /// The [security guide](crate::guide::security) lists the commands and key patterns.
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+        #[non_exhaustive]
+        pub enum AclRole {
+            $(#[doc = concat!($description, ".")] $role,)*
+        }
+
+        const ROLES: &[(&str, &str)] = &[$(($description, $commands)),*];
+    };
+}
+
+roles! {
+    Publisher, "Publisher":
+        "client|setname eval evalsha exists hget hmget hset hsetnx info ping xadd xgroup|create \
+         xgroup|destroy xinfo|stream xlen xrange zadd";
+    OrderedConsumer, "Ordered consumer":
+        "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget \
+         hset hsetnx info ping pttl strlen time xadd xgroup|create xgroup|destroy xinfo|stream xlen \
+         xrange xread xrevrange xtrim zadd zmscore zrangebyscore zrem zscore";
+    QueueConsumer, "Queue consumer":
+        "client|list client|setname del eval evalsha exists get getrange hdel hexists hget hgetall \
+         hkeys hlen hmget hset hsetnx info pexpire ping set strlen time xack xadd xautoclaim xclaim \
+         xdel xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xinfo|consumers \
+         xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim zadd zcard zrange \
+         zrangebyscore zrem zscore";
+    Admin, "Admin API and command-line tool":
+        "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
+         hrandfield hset hsetnx info memory|usage ping pttl scan set time unlink xack xadd xdel \
+         xgroup|create xgroup|destroy xgroup|setid xinfo|consumers xinfo|groups xinfo|stream xlen \
+         xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscore";
+    FieldExpiry, "Consumers on Redis 7.4, Valkey 9 or later. Older servers reject these rules":
+        "hpexpire hpttl";
+    Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
+    Database, "A database other than 0": "select";
+    Markers, "Dedupe IDs, `Idempotency`, and publishing with `ClaimCheck`": "del get set";
+    Delay, "Every client of a topic with delayed messages":
+        "del get hdel pexpire set time zrange zrangebyscore zrem zrevrangebyscore";
+    Outbox, "Outbox and state store, in addition to your own commands":
+        "discard exec get hexists multi unwatch watch";
+    Forwarder, "Forwarder": "del hdel set xdel";
+    Trimming, "Trimming by age, `DeadLetters:MaxAgeSeconds` and `AckDelete`":
+        "del eval evalsha exists get hget hgetall pexpire scan set time xdel xinfo|groups \
+         xinfo|stream xlen xpending xrange xtrim";
+    StaticAssignment, "Static assignment": "exec multi unwatch watch";
+    WaitForReplicas, "`WaitForReplicas`": "set wait";
+    WaitForFsync, "`WaitForFsync`, on Redis 7.2 or later and Valkey": "set waitaof";
+    ExistingStreams, "Existing streams": "type";
+    ServerCheck, "Optional checks of persistence and eviction. Also reveals passwords in the server's configuration":
+        "config|get";
+}
+
+impl AclRole {
+    /// Returns the commands as ACL rules name them, such as `xadd` or `xinfo|stream`.
+    pub fn commands(self) -> impl Iterator<Item = &'static str> {
+        ROLES[self as usize].1.split(' ')
+    }
+}
+
+/// The arguments of an `ACL SETUSER` command.
+#[derive(Debug, Default)]
+pub(crate) struct AclRules {
+    roles: Vec<AclRole>,
+    patterns: Vec<String>,
+}
+
+impl AclRules {
+    /// Adds a role if `is_needed`.
+    pub(crate) fn with(mut self, role: AclRole, is_needed: bool) -> Self {
+        self.roles.extend(is_needed.then_some(role));
+        self
+    }
+
+    pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
+        self.with(AclRole::Publisher, true)
+            .with(AclRole::Markers, topic.claim_check)
+    }
+
+    pub(crate) fn consumer(self, consumer: &ConsumerSettings) -> Self {
+        let is_queue = consumer.delivery.is_queue();
+        self.with(AclRole::OrderedConsumer, !is_queue)
+            .with(AclRole::QueueConsumer, is_queue)
+            .with(
+                AclRole::StaticAssignment,
+                consumer.instances == Instances::Static,
+            )
+            .with(AclRole::Trimming, consumer.ack_delete != AckDelete::None)
+            .with(AclRole::Trimming, !consumer.dead_letters_max_age.is_zero())
+    }
+
+    /// Adds the keys of a topic, and the roles that all of its clients need.
+    pub(crate) fn topic(mut self, prefix: &str, name: &str, topic: &TopicSettings) -> Self {
+        let (prefix, name) = (escape(prefix), escape(name));
+        self.patterns.push(format!("{prefix}topics"));
+        self.patterns.push(format!("{prefix}*{{{name}}}*"));
+        if !topic.co_locate_partitions {
+            self.patterns.push(format!("{prefix}s:{name}:*"));
+            self.patterns
+                .push(format!("{prefix}*{{{prefix}s:{name}:*}}*"));
+        }
+        for key in topic.stream_keys.iter().map(|key| escape(key)) {
+            self.patterns.push(key);
+        }
+        self.with(AclRole::ExistingStreams, topic.has_existing_streams())
+            .with(AclRole::Trimming, !topic.background_trim_interval.is_zero())
+    }
+
+    /// Adds all keys that start with `prefix`.
+    pub(crate) fn keys(mut self, prefix: &str) -> Self {
+        self.patterns.push(format!("{}*", escape(prefix)));
+        self
+    }
+
+    /// Returns the complete command, with a placeholder for the user.
+    pub(crate) fn command(&self) -> String {
+        let commands = self.roles.iter().flat_map(|role| role.commands());
+        let mut rules: Vec<_> = commands.map(|command| format!("+{command}")).collect();
+        rules.sort_unstable();
+        rules.dedup();
+        rules.extend(self.patterns.iter().map(|pattern| format!("~{pattern}")));
+        format!("ACL SETUSER <user> {}", rules.join(" "))
+    }
+}
+
+/// Adds the complete rules for `purpose` to a permission error, in place of any narrower advice.
+#[cold]
+pub(crate) fn with_acl_rules(e: Error, purpose: &str, rules: impl FnOnce() -> AclRules) -> Error {
+    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
+        return e;
+    }
+    let clauses = e.message().split("; ");
+    let kept: Vec<_> = clauses.filter(|c| !c.contains("ACL SETUSER")).collect();
+    let (cause, command) = (kept.join("; "), rules().command());
+    e.with_message(format!(
+        "{cause}; grant everything needed {purpose} with {command}"
+    ))
+}
+
+/// Escapes glob characters. An ACL pattern cannot contain a space, so `?` matches it.
+fn escape(text: &str) -> String {
+    let mut pattern = String::new();
+    for c in text.chars() {
+        pattern.extend("*?[]\\".contains(c).then_some('\\'));
+        pattern.push(if c == ' ' { '?' } else { c });
+    }
+    pattern
+}
+
+/// Returns the rules of all roles as a Markdown list.
+pub fn acl_table() -> String {
+    let item = |(description, commands): &(&str, &str)| {
+        format!("- {description}: `+{}`\n", commands.replace(' ', " +"))
+    };
+    ROLES.iter().map(item).collect()
+}

@@ -1,0 +1,265 @@
+//! The documented ACL rules, and the rules in startup errors.
+
+use std::{env, fs, time::Duration};
+
+use streamlane::{
+    __private::acl_table,
+    admin::{
+        dead_letters::ReplayTo,
+        reset::{PendingPolicy, ResetTo},
+        trim::TrimTo,
+    },
+    config::{AckDelete, AclRole, Delivery, TopicSettings},
+    testing::{PrivateServer, Reply},
+    *,
+};
+
+use crate::support::{cluster::single_node_cluster, queue::xinfo_field, *};
+
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
+
+fn set_user(server: &PrivateServer, user: &str, rules: &str) {
+    let mut command = vec!["ACL", "SETUSER", user, "on", ">pw"];
+    command.extend(rules.split_whitespace());
+    assert_eq!(command_text(server, &command), "OK");
+}
+
+fn knows(server: &PrivateServer, command: &str) -> bool {
+    !run_command(server, &["COMMAND", "INFO", command]).items()[0]
+        .items()
+        .is_empty()
+}
+
+/// Creates a user with only the rules of `roles`, and returns its settings.
+fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings {
+    let user = format!("{roles:?}").replace(' ', "");
+    set_user(server, &user, &format!("~re:topics ~re:*{{{topic}}}*"));
+    let is_supported = |r: &&AclRole| **r != AclRole::FieldExpiry || knows(server, "hpexpire");
+    for command in roles.iter().filter(is_supported).flat_map(|r| r.commands()) {
+        set_user(server, &user, &format!("+{command}"));
+    }
+    let settings = settings(&server.url(), topic, 1).topic_refresh(SHORT);
+    settings
+        .sample_interval(SECOND)
+        .username(user)
+        .password("pw")
+}
+
+/// Also detects denials that a background thread or a fallback would hide.
+#[track_caller]
+fn assert_nothing_denied(server: &PrivateServer) {
+    let log = run_command(server, &["ACL", "LOG", "100"]);
+    let describe = |entry: &Reply| ["username", "object"].map(|f| xinfo_field(entry, f).text());
+    let denied = log.items().iter().map(describe);
+    let denied: Vec<_> = denied
+        .filter(|[_, object]| object != "config|get")
+        .collect();
+    assert!(denied.is_empty(), "{denied:?}");
+}
+
+#[test]
+fn guide_lists_the_rules() {
+    let path = format!("{SOURCES}/docs/security.md");
+    let mut page = fs::read_to_string(&path).unwrap();
+    if env::var_os("STREAMLANE_WRITE").is_some() {
+        let start = page.find("- Publisher:").unwrap();
+        let end = start + page[start..].find("\n\n").unwrap();
+        page.replace_range(start..=end, &acl_table());
+        fs::write(&path, &page).unwrap();
+    }
+    assert!(page.contains(&acl_table()), "set STREAMLANE_WRITE=1");
+}
+
+#[test]
+fn every_command_in_the_sources_belongs_to_a_role() {
+    let (table, mut found) = (acl_table().replace(['|', '`'], " "), 0);
+    for (dir, call) in [
+        ("commands", "request(\""),
+        ("scripts", "call('"),
+        ("scripts/prelude", "call('"),
+    ] {
+        for file in fs::read_dir(format!("{SOURCES}/{dir}")).unwrap() {
+            let code = fs::read_to_string(file.unwrap().path()).unwrap_or_default();
+            for rest in code.split(call).skip(1) {
+                let name = rest.split(['"', '\'']).next().unwrap().to_lowercase();
+                assert!(table.contains(&format!("+{name} ")), "{name} in {dir}");
+                found += 1;
+            }
+        }
+    }
+    assert!(found > 100, "{found}");
+}
+
+#[test]
+fn documented_rules_suffice_for_each_kind_of_client() {
+    for_modes("acl", ALL_MODES, |mode, topic| {
+        let server = server();
+        let open = |roles: &[_]| Streams::open(user_with(&server, topic, roles)).unwrap();
+        let is_ordered = mode == Delivery::Ordered;
+        let role = if is_ordered {
+            AclRole::OrderedConsumer
+        } else {
+            AclRole::QueueConsumer
+        };
+        let streams = open(&[role, AclRole::FieldExpiry]);
+        let start = || {
+            let builder = streams
+                .consumer(topic)
+                .name("c")
+                .delivery(mode)
+                .block(SHORT);
+            let builder = builder.retry(2).retry_delays(SHORT, SHORT);
+            let handler = |m: &Message<'_>| -> HandlerResult {
+                if m.body() == b"1" {
+                    Err("no")?;
+                }
+                Ok(())
+            };
+            builder.shared(handler).start().unwrap()
+        };
+        let consumer = start();
+        let publishing = open(&[AclRole::Publisher]);
+        publish(&publishing, topic, 0..3);
+
+        let admin = open(&[AclRole::Admin]).admin();
+        let letters = admin.dead_letters(topic, "c");
+        wait_until("a dead letter", || letters.count().unwrap() == 1);
+        run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+        letters.replay_all(ReplayTo::AllConsumers, 100).unwrap();
+        wait_until("the replay", || letters.count().unwrap() == 2);
+        fresh_sample(&streams, topic, 0);
+        admin.consumers(topic).unwrap();
+        admin.progress(topic, "c").unwrap();
+        admin.ownership(topic, "c").unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+
+        let reset = admin.reset(topic, "c", ResetTo::Start).force();
+        let reset = if is_ordered {
+            reset
+        } else {
+            reset.pending(PendingPolicy::Drop)
+        };
+        reset.apply().unwrap();
+        admin
+            .trim(topic, TrimTo::Length(2))
+            .force()
+            .apply()
+            .unwrap();
+        start().drain(WAIT_TIMEOUT).unwrap();
+
+        set_user(&server, "[Admin]", "~re:*");
+        admin.topics(None, 10).unwrap();
+        admin.describe(topic).unwrap();
+        admin.recent(topic, 10).unwrap();
+        admin
+            .tail(topic, ResetTo::Start)
+            .unwrap()
+            .next(SHORT)
+            .unwrap();
+        admin
+            .alter(topic)
+            .retention(Some(HOUR))
+            .force()
+            .apply()
+            .unwrap();
+        admin.trim_now(topic).unwrap();
+        admin.create("other", TopicSettings::default()).unwrap();
+        admin.grow("other", 64).unwrap();
+        admin.adopt().unwrap();
+        letters.delete_all().unwrap();
+        admin.delete_consumer(topic, "c").force().apply().unwrap();
+        admin.delete(topic).force().apply().unwrap();
+        assert_nothing_denied(&server);
+    });
+}
+
+#[test]
+fn documented_rules_suffice_for_each_publishing_feature() {
+    let server = server();
+    let user = |topic, role| user_with(&server, topic, &[AclRole::Publisher, role]);
+    for (role, apis) in [
+        (
+            AclRole::Publisher,
+            &["shared", "dedicated", "batch", "buffered"][..],
+        ),
+        (AclRole::Markers, &["once"]),
+        (AclRole::Outbox, &["outbox", "state store"]),
+        (AclRole::Forwarder, &["forwarder"]),
+    ] {
+        let all = publish_apis(&Streams::open(user("t", role)).unwrap(), "t");
+        for api in apis {
+            let (_, publish) = all.iter().find(|(name, _)| name == api).unwrap();
+            publish(TestMessage::default()).unwrap();
+        }
+    }
+
+    let streams = Streams::open(user("later", AclRole::Delay)).unwrap();
+    let publisher = streams.publisher("later").unwrap();
+    publisher
+        .message("T", "x")
+        .deliver_after(SHORT)
+        .publish()
+        .unwrap();
+    wait_until("the delivery", || stream_len(&server, "later", 0) == 1);
+
+    let aging = TopicSettings::default().partitions(1).retention(SECOND);
+    let aging = aging.background_trim_interval(Duration::from_secs(1));
+    let streams =
+        Streams::open(user("aging", AclRole::Trimming).with_topic("aging", aging)).unwrap();
+    let publisher = streams.publisher("aging").unwrap();
+    publisher.publish("k", "T", "x").unwrap();
+    wait_until("the trim", || stream_len(&server, "aging", 0) == 0);
+    assert_nothing_denied(&server);
+}
+
+/// Runs `start` as a user with `rules`, grants the advice in its error, and runs it again.
+fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<()>) {
+    set_user(server, "app", &format!("-@all resetkeys {rules}"));
+    let error = start().unwrap_err().to_string();
+    let (cause, advice) = error.split_once("ACL SETUSER <user>").expect(&error);
+    set_user(server, "app", advice);
+    if cause.contains("add +hpexpire +hpttl") && knows(server, "hpexpire") {
+        set_user(server, "app", "+hpexpire +hpttl");
+    }
+    run_command(server, &["ACL", "LOG", "RESET"]);
+    start().unwrap();
+    assert_nothing_denied(server);
+}
+
+#[test]
+fn one_failed_start_lists_everything_to_grant() {
+    for_modes("a [b]", ALL_MODES, |mode, topic| {
+        let (standalone, cluster) = (server(), single_node_cluster());
+        let plain = TopicSettings::default().partitions(1);
+        let spread = plain.clone().co_locate_partitions(false).claim_check(true);
+        for (server, database, rules, of_topic) in [
+            (&standalone, 0, "", &plain),
+            (&standalone, 1, "", &plain),
+            (&standalone, 2, "+select", &spread),
+            (&cluster, 0, "", &plain),
+        ] {
+            let settings = Settings::default().connection_string(server.tcp_url());
+            let settings = settings.database(database).username("app").password("pw");
+            let open = || Streams::open(settings.clone().with_topic(topic, of_topic.clone()));
+            start_twice(server, rules, || {
+                open()?
+                    .publisher(topic)?
+                    .publish("k", "T", vec![b'x'; 2 * INLINE])
+                    .map(drop)
+            });
+            start_twice(server, rules, || {
+                let (builder, seen) = (open()?.consumer(topic).delivery(mode), Seen::default());
+                let builder = match (database, mode) {
+                    (2, Delivery::Ordered) => builder.instance_of(0, 1),
+                    (2, _) => builder.ack_delete(AckDelete::AllGroups),
+                    _ => builder,
+                };
+                recording(builder.block(SHORT), &seen)
+                    .start()?
+                    .drain(WAIT_TIMEOUT)?;
+                assert_eq!(seen.len(), 1);
+                Ok(())
+            });
+        }
+    });
+}
