@@ -1,6 +1,6 @@
 //! The crate's error type and its classifications.
 
-use std::{borrow::Cow, error, fmt};
+use std::{any::Any, borrow::Cow, error, fmt, sync::Arc};
 
 /// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -38,6 +38,9 @@ pub enum ErrorKind {
     Stopped,
     /// A handler failed and the error policy stopped the consumer.
     Handler,
+    /// The primary executed the write, but the wait for replicas (`WaitForReplicas`) or disk
+    /// (`WaitForFsync`) failed. [`Unconfirmed::of`](crate::producer::Unconfirmed::of) returns the IDs.
+    NotDurable,
 }
 
 impl ErrorKind {
@@ -58,6 +61,7 @@ impl ErrorKind {
             Self::Full => "Full",
             Self::Stopped => "Stopped",
             Self::Handler => "Handler",
+            Self::NotDurable => "NotDurable",
         }
     }
 }
@@ -72,7 +76,7 @@ pub enum Outcome {
     /// The reply was lost, so the operation may have taken effect. Retrying may apply it twice.
     ///
     /// A command that was in flight when the connection failed can still execute later, even after
-    /// the next command.
+    /// the next command. Also the outcome of [`ErrorKind::NotDurable`]: the write may not survive.
     Unknown,
 }
 
@@ -179,6 +183,8 @@ struct Repr {
     message: Cow<'static, str>,
     server: Option<(ServerErrorKind, Box<str>)>,
     source: Option<Box<dyn error::Error + Send + Sync>>,
+    /// Data whose type is defined in a higher module.
+    details: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Error {
@@ -202,7 +208,11 @@ impl Error {
             ErrorKind::Connect | ErrorKind::Server => self
                 .server_error_kind()
                 .is_none_or(ServerErrorKind::is_retryable),
-            ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Protocol | ErrorKind::Full => true,
+            ErrorKind::Io
+            | ErrorKind::Timeout
+            | ErrorKind::Protocol
+            | ErrorKind::Full
+            | ErrorKind::NotDurable => true,
             ErrorKind::Config
             | ErrorKind::Argument
             | ErrorKind::NotFound
@@ -254,6 +264,7 @@ impl Error {
             message: message.into(),
             server: None,
             source: None,
+            details: None,
         }))
     }
 
@@ -375,6 +386,16 @@ impl Error {
         self
     }
 
+    #[must_use]
+    pub(crate) fn with_details(mut self, details: impl Any + Send + Sync) -> Self {
+        self.0.details = Some(Arc::new(details));
+        self
+    }
+
+    pub(crate) fn details<T: Any>(&self) -> Option<&T> {
+        self.0.details.as_ref()?.downcast_ref()
+    }
+
     /// Copies the error for another caller. The source cannot be cloned, so it is appended to the
     /// message.
     #[cold]
@@ -393,6 +414,7 @@ impl Error {
             message,
             server: e.server.clone(),
             source: None,
+            details: e.details.clone(),
         }))
     }
 
@@ -417,6 +439,8 @@ impl fmt::Display for Error {
             write!(f, ": {source}")?;
         }
         match e.outcome {
+            // The message already states what was stored.
+            _ if e.kind == ErrorKind::NotDurable => Ok(()),
             Outcome::NotApplied => Ok(()),
             Outcome::Applied => f.write_str(" (it was applied)"),
             Outcome::Unknown => f.write_str(" (it may have been applied)"),

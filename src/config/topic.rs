@@ -45,6 +45,14 @@ section! {
         /// Whether all partitions share one hash slot. If false, transactions cannot span
         /// partitions. Must be true on Redis Cluster.
         co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
+        /// Number of replicas that must receive a message before a publish succeeds (`WAIT`), like
+        /// Kafka's `acks`. Otherwise the publish fails as `NotDurable` after `PublishTimeoutMs`.
+        /// Applies only to this process's publishers.
+        wait_for_replicas: u32 = 0, "WaitForReplicas", Integer("replicas", 0, 100);
+        /// Whether a publish also waits until the primary and `WaitForReplicas` replicas have
+        /// flushed the message to disk (`WAITAOF`). Requires Redis 7.2 or Valkey, and
+        /// `appendonly yes` on those servers.
+        wait_for_fsync: bool = false, "WaitForFsync", Flag;
         /// Whether state streams also store each event's correlation ID, trace context and headers.
         /// Published messages always include them.
         state_metadata: bool = false, "StateMetadata", Flag;
@@ -109,6 +117,12 @@ impl TopicSettings {
         let name = partitioner.name();
         self.custom_partitioner = Some(CustomPartitioner::new(partitioner));
         self.partitioner(name)
+    }
+
+    /// Returns whether publishes wait for replicas or disk.
+    #[inline]
+    pub(crate) fn is_durable(&self) -> bool {
+        self.wait_for_replicas > 0 || self.wait_for_fsync
     }
 
     /// Returns the size of the largest body that is stored inline.

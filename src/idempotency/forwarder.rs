@@ -12,7 +12,7 @@ use crate::{
     outbox::Reply,
     producer::{
         EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, check_marker,
-        check_ttl, lock_until, protocol_error, requires_reconnect,
+        check_ttl, lock_until, not_durable, protocol_error, requires_reconnect,
     },
     resp,
     runtime::{Deadline, LogThrottle, clock, log},
@@ -354,6 +354,13 @@ impl ForwardState {
                 ForwardResult::OutOfOrder { .. } => {}
             }
         }
+        let (ids, repeated_in) = match &result {
+            ForwardResult::Forwarded(ids) => (&ids[..], None),
+            _ => (&[][..], Some(partitions[0])),
+        };
+        self.exclusive
+            .confirm(repeated_in, deadline)
+            .map_err(|e| not_durable(&e, ids, None))?;
         Ok(result)
     }
 

@@ -25,6 +25,8 @@ pub(crate) struct PublishCounts {
     stored: Mutex<Vec<Arc<AtomicU64>>>,
     totals: [AtomicU64; COUNTER_COUNT],
     last_failure: Mutex<Option<LastFailure>>,
+    /// The number of successful waits for durability, if the topic waits.
+    confirmed: Mutex<Option<u64>>,
 }
 
 /// How long a failure is reported if no publish succeeds after it.
@@ -141,7 +143,15 @@ impl PublishCounts {
             .then(|| last.reason.clone())
     }
 
+    /// Counts a wait for durability. From then on, storing a message does not count as recovery.
+    pub(crate) fn count_wait(&self, succeeded: bool) {
+        *self.confirmed.lock().get_or_insert(0) += u64::from(succeeded);
+    }
+
     fn successes(&self) -> u64 {
+        if let Some(confirmed) = *self.confirmed.lock() {
+            return confirmed;
+        }
         let stored = self.stored.lock();
         let stored: u64 = stored.iter().map(|n| n.load(Ordering::Relaxed)).sum();
         stored
@@ -178,7 +188,8 @@ pub struct PublishStats {
     pub stored: Vec<u64>,
     /// Number of messages definitely not stored: rejected by Redis or the client, or never sent.
     pub refused: u64,
-    /// Number of messages that may have been stored, but whose reply was lost.
+    /// Number of messages that may have been stored, but whose reply was lost. Messages that failed
+    /// as [`NotDurable`](ErrorKind::NotDurable) count both here and as stored.
     pub unknown: u64,
     /// Number of duplicates suppressed by a dedupe ID.
     pub repeated: u64,

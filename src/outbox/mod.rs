@@ -191,6 +191,7 @@ impl<'a> Transaction<'a> {
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
     /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
     ///   out whether the transaction ran.
+    /// - [`ErrorKind::NotDurable`]: the wait for replicas or disk failed.
     /// - [`Outcome::Applied`](crate::Outcome::Applied): a command failed during `EXEC`, for example
     ///   with `WRONGTYPE`, and the others were not rolled back. [`Error::partial_failure`] lists the
     ///   messages that were published.

@@ -18,7 +18,8 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, follow_redirects},
     producer::{
-        EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, requires_reconnect,
+        EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, not_durable,
+        requires_reconnect,
     },
     resp,
     runtime::Deadline,
@@ -157,7 +158,26 @@ impl TransactionConnection {
     ) -> Result<CommitResult> {
         let encoder = self.exclusive.ensure_ready(deadline)?;
         let routes = self.route(parts, &encoder)?;
-        self.encode(parts, &routes)?;
+        let result = self.execute(parts, &routes, deadline);
+        // A condition may have failed because of an earlier attempt that is not durable yet.
+        let (ids, repeated_in) = match &result {
+            Ok(CommitResult::Committed(done)) => (&done.ids[..], None),
+            Ok(CommitResult::ConditionFailed) => (&[][..], Some(routes.partitions[0])),
+            Err(_) => return result,
+        };
+        self.exclusive
+            .confirm(repeated_in, deadline)
+            .map_err(|e| not_durable(&e, ids, None))?;
+        result
+    }
+
+    fn execute(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        routes: &TopicRoutes<'_>,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        self.encode(parts, routes)?;
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
         let mut c = self.exclusive.take_connection(deadline)?;
@@ -194,9 +214,9 @@ impl TransactionConnection {
             self.exclusive.return_connection(c);
         }
         match executed {
-            ExecResult::Done(values) => split_exec_reply(parts, &routes, values),
+            ExecResult::Done(values) => split_exec_reply(parts, routes, values),
             ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
-            ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, &routes)),
+            ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, routes)),
             ExecResult::Failed(None, e) => Err(e),
         }
     }

@@ -145,6 +145,11 @@ impl Encoder {
         resp::arg_joined(out, self.markers[partition as usize].as_bytes(), id);
     }
 
+    /// Returns an unused key in the partition's slot: the marker of the invalid empty dedupe ID.
+    pub(super) fn barrier_key(&self, partition: u32) -> &[u8] {
+        self.markers[partition as usize].as_bytes()
+    }
+
     pub(crate) fn claim_check(&self) -> &ClaimCheck {
         &self.claim_check
     }

@@ -6,6 +6,7 @@ use super::{
     config::{EncodeBuffers, PublishConfig},
     dedupe::{self, PublishAck},
     delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
+    durability::{DurableWait, not_durable},
     encoder::Encoder,
     record::Record,
 };
@@ -55,6 +56,20 @@ pub(crate) struct ExclusiveConnection {
     reader: ShortReplyReader,
     setup: fn(&mut Connection, &Arc<PublishConfig>),
     interrupt: Option<Arc<Interrupt>>,
+    /// Counts connects. A wait for durability covers only the writes of the current socket.
+    generation: u64,
+    /// The messages of the current batch that await [`Self::confirm_batch`].
+    unconfirmed: Vec<BatchWrite>,
+}
+
+/// A stored message of a batch.
+#[derive(Debug)]
+struct BatchWrite {
+    /// The index of the message's result.
+    index: usize,
+    ack: PublishAck,
+    partition: u32,
+    generation: u64,
 }
 
 /// A message's partition and expected reply format.
@@ -79,6 +94,8 @@ impl ExclusiveConnection {
             reader: ShortReplyReader::default(),
             setup: |_, _| {},
             interrupt: None,
+            generation: 0,
+            unconfirmed: Vec::new(),
         }
     }
 
@@ -168,7 +185,10 @@ impl ExclusiveConnection {
             self.item = scratch;
         }
         self.encode_buffers = encode_buffers;
-        scheduled.map_err(|e| encoder.add_context(e, partition))
+        let scheduled = scheduled.map_err(|e| encoder.add_context(e, partition))?;
+        self.confirm(scheduled.repeated().then_some(partition), deadline)
+            .map_err(|e| not_durable(&e, &[], Some(scheduled)))?;
+        Ok(scheduled)
     }
 
     /// Removes a message from its delay queue and returns whether it was present.
@@ -180,12 +200,16 @@ impl ExclusiveConnection {
         let cancelled = follow_redirects(&Arc::clone(&self.config.target), deadline, || {
             let encoder = self.ensure_ready(deadline)?;
             let partition = encoder.check_partition(message.partition())?;
-            self.run_script(
-                deadline,
-                |out, mode| delayed::encode_cancel(&encoder, out, message, mode),
-                |head, text| delayed::parse_cancel_reply(&encoder, head, text),
-            )
-            .map_err(|e| encoder.add_context(e, partition))
+            let cancelled = self
+                .run_script(
+                    deadline,
+                    |out, mode| delayed::encode_cancel(&encoder, out, message, mode),
+                    |head, text| delayed::parse_cancel_reply(&encoder, head, text),
+                )
+                .map_err(|e| encoder.add_context(e, partition))?;
+            self.confirm((!cancelled).then_some(partition), deadline)
+                .map_err(|e| not_durable(&e, &[], None))?;
+            Ok(cancelled)
         });
         self.mark_idle();
         cancelled.map_err(|e| e.with_operation("cancel"))
@@ -238,10 +262,73 @@ impl ExclusiveConnection {
         };
         self.encode_buffers = encode_buffers;
         match &published {
-            Ok(p) => self.config.trace.record_stored(partition, p.id),
+            Ok(p) => {
+                self.config.trace.record_stored(partition, p.id);
+                self.confirm(p.repeated.then_some(partition), deadline)
+                    .map_err(|e| not_durable(&e, &[p.id], None))?;
+            }
             Err(e) => self.on_error(e),
         }
         published
+    }
+
+    /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
+    ///
+    /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
+    #[inline]
+    pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
+        if self.config.settings.is_durable() {
+            self.wait_until_durable(repeated_in, deadline)
+        } else {
+            Ok(())
+        }
+    }
+
+    #[cold]
+    fn wait_until_durable(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
+        let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
+            return Err(self.config.add_context(not_connected()));
+        };
+        let mut wait = DurableWait {
+            settings: &self.config.settings,
+            connection,
+            out: &mut self.out,
+            reader: &mut self.reader,
+        };
+        let result = repeated_in
+            .map_or(Ok(()), |p| {
+                wait.write_barrier(encoder.barrier_key(p), deadline)
+            })
+            .and_then(|()| wait.run(deadline))
+            .map_err(|e| {
+                self.config
+                    .add_context(e.with_endpoint(connection.endpoint()))
+            });
+        self.config.counts.count_wait(result.is_ok());
+        if result
+            .as_ref()
+            .is_err_and(|e| e.kind() != ErrorKind::NotDurable)
+        {
+            self.disconnect();
+        }
+        result
+    }
+
+    /// Waits once for the batch's stored messages, and fails those that were not confirmed.
+    fn confirm_batch<R>(&mut self, results: &mut [Result<R>], deadline: Deadline) {
+        if self.unconfirmed.is_empty() {
+            return;
+        }
+        let repeated = self.unconfirmed.iter().rfind(|write| write.ack.repeated);
+        let confirmed = self.confirm(repeated.map(|write| write.partition), deadline);
+        for write in self.unconfirmed.drain(..) {
+            let cause = match &confirmed {
+                Ok(()) if write.generation == self.generation => continue,
+                Ok(()) => &self.config.add_context(not_connected()),
+                Err(e) => e,
+            };
+            results[write.index] = Err(not_durable(cause, &[write.ack.id], None));
+        }
     }
 
     /// Sends the buffered command and reads its reply.
@@ -353,12 +440,14 @@ impl ExclusiveConnection {
         results: &mut Vec<Result<R>>,
     ) {
         let mut rest = messages;
+        self.unconfirmed.clear();
         while !rest.is_empty() {
             let sent = self
                 .ensure_ready(deadline)
                 .and_then(|encoder| self.publish_chunk(&encoder, &mut rest, deadline, results));
             if let Err(e) = sent {
                 self.connection = None;
+                self.confirm_batch(results, deadline);
                 let e = self.config.add_context(e).with_outcome(Outcome::NotApplied);
                 return results.extend(rest.iter().map(|_| Err(e.duplicate())));
             }
@@ -393,6 +482,7 @@ impl ExclusiveConnection {
         let may_be_oversized =
             tried == 1 && unsent.as_ref().is_some_and(|e| e.kind() == ErrorKind::Io);
         let (mut lost, mut should_disconnect) = (unsent, false);
+        let is_durable = self.config.settings.is_durable();
         for (i, route) in routes.drain(..).enumerate() {
             let published = match (route, &lost) {
                 (Err(e), _) => Err(e),
@@ -400,7 +490,17 @@ impl ExclusiveConnection {
                     let partition = route.partition;
                     let received = self.receive(encoder, route, deadline);
                     match &received {
-                        Ok(p) => self.config.trace.record_stored(partition, p.id),
+                        Ok(p) => {
+                            self.config.trace.record_stored(partition, p.id);
+                            if is_durable {
+                                self.unconfirmed.push(BatchWrite {
+                                    index: results.len(),
+                                    ack: *p,
+                                    partition,
+                                    generation: self.generation,
+                                });
+                            }
+                        }
                         Err(e) => {
                             should_disconnect |= requires_reconnect(e);
                             lost = Some(e)
@@ -421,7 +521,13 @@ impl ExclusiveConnection {
             results.push(published.map(R::from));
         }
         self.routes = routes;
-        if should_disconnect || lost.is_some() {
+        if lost.is_some() {
+            self.connection = None;
+        }
+        if should_disconnect || rest.is_empty() {
+            self.confirm_batch(results, deadline);
+        }
+        if should_disconnect {
             self.connection = None;
         }
         match lost {
@@ -489,6 +595,17 @@ impl ExclusiveConnection {
             c
         } else {
             let mut c = self.config.dial(self.interrupt.as_ref(), deadline)?;
+            self.generation += 1;
+            if self.config.settings.is_durable() {
+                let mut wait = DurableWait {
+                    settings: &self.config.settings,
+                    connection: &mut c,
+                    out: &mut Vec::new(),
+                    reader: &mut self.reader,
+                };
+                wait.check_supported(deadline)
+                    .map_err(|e| self.config.add_context(e))?;
+            }
             (self.setup)(&mut c, &self.config);
             self.reader.clear();
             self.connection.insert(c)

@@ -16,7 +16,7 @@
 // are not multiplexed use an `exclusive_connection`.
 // Input: `record`, `builder` and `json`, validated by `config` and `marker`. `routing` selects the
 // partition.
-// Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe` and `delayed`.
+// Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed` and `durability`.
 
 mod buffered;
 mod builder;
@@ -25,6 +25,7 @@ mod config;
 mod dedicated;
 mod dedupe;
 mod delayed;
+mod durability;
 mod encoder;
 mod exclusive_connection;
 mod json;
@@ -38,6 +39,7 @@ mod traits;
 pub(crate) use self::{
     buffered::SenderHandle,
     config::{EncodeBuffers, PublishConfig, dial, lock_until},
+    durability::not_durable,
     encoder::{Encoder, protocol_error},
     exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
     marker::{check_marker, check_ttl},
@@ -49,6 +51,7 @@ pub use self::{
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
+    durability::Unconfirmed,
     json::{MessageType, WithType},
     record::Record,
     traits::{Enqueue, Publish},

@@ -1,6 +1,14 @@
 //! The thread-safe publisher.
 
-use std::{cell::Cell, fmt, slice, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    fmt, slice,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -33,6 +41,8 @@ use crate::{
 /// deduplicated or delayed messages, and messages larger than 64 KiB or `PayloadInlineMax`
 /// (including key and type).
 ///
+/// With `WaitForReplicas` or `WaitForFsync`, each concurrent call uses its own connection, up to 64.
+///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
 /// let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
@@ -48,14 +58,16 @@ pub struct Publisher {
 
 struct PublisherShared {
     config: Arc<PublishConfig>,
-    /// Larger messages use the exclusive connection.
-    max_multiplexed_bytes: usize,
+    /// Messages of at least this size use an exclusive connection.
+    min_exclusive_bytes: usize,
     /// The current multiplexer, and the encoder, which survives reconnects.
     current: Mutex<CurrentConnection>,
     /// Serializes connection attempts. Keeps the connection if topic creation failed.
     connecting: Mutex<LazyConnection>,
     /// For requests that are not multiplexed.
-    exclusive: Mutex<ExclusiveConnection>,
+    exclusive: Box<[OnceLock<Mutex<ExclusiveConnection>>]>,
+    /// Selects the exclusive connection to wait for when all are in use.
+    next_exclusive: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -67,13 +79,26 @@ struct CurrentConnection {
 /// Writing a larger message would delay other callers too long.
 const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 
+/// `WAIT` blocks its connection, so durable publishes cannot be multiplexed. The server combines
+/// concurrent waits into one request to its replicas.
+const MAX_DURABLE_CONNECTIONS: usize = 64;
+
 impl Publisher {
     pub(crate) fn new(config: PublishConfig) -> Self {
         let config = Arc::new(config);
+        let (connections, min_exclusive_bytes) = if config.settings.is_durable() {
+            (MAX_DURABLE_CONNECTIONS, 0)
+        } else {
+            (
+                1,
+                MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()) + 1,
+            )
+        };
         Self {
             shared: Arc::new(PublisherShared {
-                exclusive: Mutex::new(ExclusiveConnection::new(Arc::clone(&config))),
-                max_multiplexed_bytes: MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()),
+                exclusive: (0..connections).map(|_| OnceLock::new()).collect(),
+                next_exclusive: AtomicUsize::new(0),
+                min_exclusive_bytes,
                 config,
                 current: Mutex::default(),
                 connecting: Mutex::default(),
@@ -109,7 +134,7 @@ impl Publisher {
     ///   sent.
     /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
     ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
-    ///   [dedupe ID](PublishBuilder::dedupe).
+    ///   [dedupe ID](PublishBuilder::dedupe). The same applies to [`ErrorKind::NotDurable`].
     pub fn publish(
         &self,
         key: impl AsRef<[u8]>,
@@ -155,7 +180,7 @@ impl Publisher {
     /// distributed round-robin. Buffer sizes are bounded regardless of the batch size.
     ///
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
-    /// Concurrent batches run one at a time.
+    /// Concurrent batches run one at a time, unless the topic waits for replicas or disk.
     #[must_use = "individual messages may have failed"]
     pub fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
         let mut results = Vec::with_capacity(messages.len());
@@ -210,7 +235,7 @@ impl PublishTarget for &Publisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.config.timeout);
-        if message.size() > shared.max_multiplexed_bytes || message.dedupe.is_some() {
+        if message.size() >= shared.min_exclusive_bytes || message.dedupe.is_some() {
             let exclusive = shared.exclusive(deadline);
             let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
             return exclusive.publish(message, deadline);
@@ -344,7 +369,13 @@ impl PublisherShared {
     }
 
     fn exclusive(&self, deadline: Deadline) -> Result<MutexGuard<'_, ExclusiveConnection>> {
-        self.lock(&self.exclusive, deadline)
+        let create = || Mutex::new(ExclusiveConnection::new(Arc::clone(&self.config)));
+        let mut all = self.exclusive.iter();
+        if let Some(idle) = all.find_map(|slot| slot.get_or_init(create).try_lock()) {
+            return Ok(idle);
+        }
+        let next = self.next_exclusive.fetch_add(1, Ordering::Relaxed) % self.exclusive.len();
+        self.lock(self.exclusive[next].get_or_init(create), deadline)
     }
 
     fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {

@@ -1,6 +1,6 @@
 //! Replicas and sentinels.
 
-use streamlane::testing::{PrivateServer, ServerBuilder};
+use streamlane::testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder};
 
 use super::{capture_logs, command_text, run_command, wait_until};
 
@@ -52,4 +52,61 @@ pub fn sentinel_for(builder: ServerBuilder, port: u16) -> ServerBuilder {
 pub fn announced_port(sentinel: &PrivateServer) -> u16 {
     let address = run_command(sentinel, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE]);
     address.items()[1].text().parse().unwrap()
+}
+
+/// A primary and a replica whose replication link can be stalled.
+pub struct Replicated {
+    pub primary: PrivateServer,
+    pub replica: PrivateServer,
+    link: Relay,
+}
+
+impl Replicated {
+    pub fn start() -> Self {
+        Self::start_with(|server| server)
+    }
+
+    pub fn start_with(configure: impl Fn(ServerBuilder) -> ServerBuilder) -> Self {
+        capture_logs();
+        let [primary, replica] = [(); 2].map(|()| {
+            let server = configure(PrivateServer::builder().tcp());
+            server.config("repl-diskless-sync no").start().unwrap()
+        });
+        let link = Relay::to(&primary).unwrap();
+        let port = link.addr().port().to_string();
+        run_command(&replica, &["REPLICAOF", "127.0.0.1", &port]);
+        let pair = Self {
+            primary,
+            replica,
+            link,
+        };
+        pair.catch_up();
+        pair
+    }
+
+    /// Holds back replication until [`catch_up`](Self::catch_up).
+    pub fn stall(&self) {
+        self.link.fault(Direction::Replies, Fault::BlackHole);
+    }
+
+    /// Waits until the replica has all writes so far.
+    pub fn catch_up(&self) {
+        self.link.heal();
+        let n = super::command_int(&self.primary, &["INCR", "replicated"]);
+        wait_until("the replica to catch up", || {
+            let info = command_text(&self.replica, &["INFO", "replication"]);
+            info.contains("master_link_status:up")
+                && super::exists(&self.replica, "replicated")
+                && command_text(&self.replica, &["GET", "replicated"]) == n.to_string()
+        });
+    }
+
+    pub fn promote(&self) {
+        promote(&self.replica);
+    }
+
+    /// Makes the old primary a replica of the promoted server.
+    pub fn demote(&self) {
+        demote(&self.primary, &self.replica);
+    }
 }

@@ -16,6 +16,7 @@ use crate::{
     net::{Connection, STOP},
     producer::{
         config::PublishConfig,
+        durability::not_durable,
         encoder::Encoder,
         exclusive_connection::{
             CHUNK_BYTES, ExclusiveConnection, is_chunk_full, requires_reconnect,
@@ -278,12 +279,50 @@ impl BatchSender {
                 }
                 Err(e) => {
                     self.exclusive.disconnect();
-                    return self.fail_unanswered(&self.shared.config.add_context(e));
+                    self.fail_unanswered(&self.shared.config.add_context(e));
+                    break;
                 }
             };
         }
+        if self.shared.config.settings.is_durable() {
+            self.confirm(deadline);
+        }
         if should_disconnect {
             self.exclusive.disconnect();
+        }
+    }
+
+    /// Waits until the stored messages are durable, and fails them otherwise.
+    #[cold]
+    fn confirm(&mut self, deadline: Deadline) {
+        if !self
+            .results
+            .iter()
+            .any(|r| matches!(r, SendResult::Stored(_)))
+        {
+            return;
+        }
+        let config = &self.shared.config;
+        let cause = loop {
+            let step = Deadline::after(deadline.remaining().min(config.timeout));
+            let Err(e) = self.exclusive.confirm(None, step) else {
+                return;
+            };
+            if e.kind() != ErrorKind::NotDurable || deadline.remaining().is_zero() {
+                break e;
+            }
+            config.counts.record_error(&e);
+            log::warn_throttled!(
+                self.retry_log,
+                "buffered messages are not durable yet, waiting up to RetryForMs: {e} \
+                 (event=publish_stalled topic={}){suppressed}",
+                config.topic
+            );
+        };
+        for result in &mut self.results {
+            if let SendResult::Stored(id) = *result {
+                *result = SendResult::Failed(not_durable(&cause, &[id], None));
+            }
         }
     }
 

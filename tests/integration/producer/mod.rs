@@ -3,6 +3,7 @@
 mod buffered;
 mod claim_check;
 mod dedupe;
+mod durability;
 mod entry_ids;
 mod faults;
 mod json;

@@ -37,6 +37,7 @@ const BATCH_LINES: usize = 512;
 /// --delay is set.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
+#[allow(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Publish {
     /// Topic name
     topic: String,
@@ -77,6 +78,14 @@ pub(crate) struct Publish {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["lines", "keyed"])]
     delay: Option<Duration>,
 
+    /// Wait until this many replicas have each message
+    #[arg(long, value_name = "N")]
+    wait_for_replicas: Option<u32>,
+
+    /// Wait until each message is flushed to disk (Redis 7.2 or later)
+    #[arg(long)]
+    wait_for_fsync: bool,
+
     /// Create the topic if it does not exist
     #[arg(long)]
     create: bool,
@@ -84,7 +93,13 @@ pub(crate) struct Publish {
 
 impl Publish {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let streams = global.open()?;
+        let mut settings = global.settings()?;
+        if self.wait_for_replicas.is_some() || self.wait_for_fsync {
+            let topic = settings.topics.entry(self.topic.clone()).or_default();
+            topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
+            topic.wait_for_fsync |= self.wait_for_fsync;
+        }
+        let streams = Streams::open(settings)?;
         if !self.create && topic_keys::partitions(&streams, &self.topic, global.timeout)?.is_none()
         {
             let error = CliError::no_topic(&self.topic);

@@ -1,0 +1,195 @@
+//! Publishing with `WaitForReplicas` and `WaitForFsync`.
+
+use std::{thread, time::Duration};
+
+use streamlane::{
+    config::{ProducerSettings, TopicSettings},
+    idempotency::SourcePosition,
+    producer::{Record, Unconfirmed},
+    testing::{Aof, PrivateServer},
+    *,
+};
+
+use crate::support::{replication::Replicated, *};
+
+fn open_durable(server: &PrivateServer, topic: TopicSettings, timeout: Duration) -> Streams {
+    let settings = settings(&server.url(), "t", 1).with_topic("t", topic);
+    let producer = ProducerSettings::new("t").retry_for(timeout);
+    Streams::open(settings.with_producer(producer).publish_timeout(timeout)).unwrap()
+}
+
+fn one_replica() -> TopicSettings {
+    claim_check_settings().wait_for_replicas(1)
+}
+
+fn message(body: &str) -> TestMessage<'_> {
+    TestMessage {
+        body,
+        ..TestMessage::default()
+    }
+}
+
+#[track_caller]
+fn unconfirmed<T: std::fmt::Debug>(result: Result<T>) -> Unconfirmed {
+    let e = result.unwrap_err();
+    let class = (e.kind(), e.outcome(), e.is_retryable());
+    assert_eq!(
+        class,
+        (ErrorKind::NotDurable, Outcome::Unknown, true),
+        "{e}"
+    );
+    Unconfirmed::of(&e).unwrap().clone()
+}
+
+#[test]
+fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
+    let pair = Replicated::start();
+    let bodies = [String::new(), json_document(0, INLINE + 1)];
+    let streams = open_durable(&pair.primary, one_replica(), 2 * SECOND);
+    let (apis, mut stored) = (publish_apis(&streams, "t"), 0);
+    for (name, publish) in &apis {
+        for body in &bodies {
+            publish(message(body)).unwrap();
+            stored += 1;
+            assert_eq!(stream_len(&pair.replica, "t", 0), stored, "{name}");
+        }
+    }
+
+    pair.stall();
+    let ids = Seen::default();
+    thread::scope(|s| {
+        let (streams, ids) = (&streams, &ids);
+        for api in 0..apis.len() {
+            for body in &bodies {
+                s.spawn(move || {
+                    let own = Streams::open(streams.settings().clone()).unwrap();
+                    let apis = publish_apis(&own, "t");
+                    // The forwarders share a source, so one of them may be out of order.
+                    if apis[api].0 != "forwarder" || body.is_empty() {
+                        ids.push(unconfirmed(apis[api].1(message(body))).ids[0].to_string());
+                    }
+                });
+            }
+        }
+        // Callers of one publisher do not queue behind each other's waits.
+        let shared = streams.publisher("t").unwrap();
+        for shared in vec![shared; 4] {
+            s.spawn(move || ids.push(unconfirmed(shared.publish("", "", "")).ids[0].to_string()));
+        }
+    });
+    let tail = entries(&pair.primary, "t", 0).split_off(stored as usize);
+    let tail = tail.into_iter().map(|entry| entry.0).collect();
+    assert_eq!(sorted(ids.all()), sorted(tail));
+    assert!(format!("{:?}", streams.health()).contains("not confirmed as durable"));
+}
+
+#[test]
+fn retry_that_writes_nothing_waits_for_the_original() {
+    let pair = Replicated::start();
+    let connect = || open_durable(&pair.primary, one_replica(), ms(1500));
+    let publisher = || connect().publisher("t").unwrap();
+    let schedule = |id| {
+        let publisher = publisher();
+        let message = publisher.message("T", "").dedupe(id, DAY);
+        message.deliver_after(HOUR).publish()
+    };
+    let scheduled = schedule("cancelled").unwrap();
+    let record = || Record::new("T", "");
+    let source = SourcePosition::in_order("s", StreamId::new(1, 0));
+    let calls: [&(dyn Fn() -> Result<()> + Sync); 6] = [
+        &|| {
+            publisher()
+                .message("T", "")
+                .dedupe("a", DAY)
+                .publish()
+                .map(drop)
+        },
+        &|| {
+            publisher()
+                .publish_batch(&[record().dedupe("b", DAY)])
+                .remove(0)
+                .map(drop)
+        },
+        &|| {
+            let has_handle = |e: &Error| assert!(Unconfirmed::of(e).unwrap().scheduled.is_some());
+            schedule("c").map(drop).inspect_err(has_handle)
+        },
+        &|| publisher().cancel(&scheduled).map(drop),
+        &|| {
+            connect()
+                .forwarder("t")?
+                .forward(&source, &[record()])
+                .map(drop)
+        },
+        &|| {
+            connect()
+                .state_store("t")?
+                .append("s", 0, &[record()])
+                .map(drop)
+        },
+    ];
+    pair.stall();
+    thread::scope(|s| {
+        for call in calls {
+            s.spawn(move || [unconfirmed(call()), unconfirmed(call())]);
+        }
+    });
+    pair.catch_up();
+    for call in calls {
+        call().unwrap();
+    }
+    assert_eq!(stream_len(&pair.replica, "t", 0), 4);
+}
+
+#[test]
+fn batch_waits_once() {
+    let pair = Replicated::start();
+    let streams = open_durable(&pair.primary, one_replica(), WAIT_TIMEOUT);
+    let publisher = streams.publisher("t").unwrap();
+    publisher.publish("", "T", "").unwrap();
+    let batch = vec![Record::new("T", ""); 1200];
+    // A wait of more than 500 ms takes several commands.
+    wait_until("a batch with one WAIT", || {
+        let before = call_count(&pair.primary, "wait");
+        assert!(publisher.publish_batch(&batch).iter().all(Result::is_ok));
+        call_count(&pair.primary, "wait") == before + 1
+    });
+
+    pair.stall();
+    thread::scope(|s| {
+        let before = call_count(&pair.primary, "wait");
+        let results = s.spawn(|| publisher.publish_batch(&batch));
+        wait_until("WAIT", || call_count(&pair.primary, "wait") > before);
+        pair.primary.kill();
+        let results = results.join().unwrap().into_iter();
+        assert!(
+            results
+                .map(|r| unconfirmed(r).ids[0])
+                .is_sorted_by(|a, b| a < b)
+        );
+    });
+}
+
+#[test]
+fn fsync_is_awaited_or_refused_before_storing() {
+    let pair = Replicated::start_with(|server| server.aof(Aof::Always));
+    let topic = one_replica().wait_for_fsync(true);
+    let publish = |server| {
+        let streams = open_durable(server, topic.clone(), 3 * SECOND);
+        streams.publisher("t")?.publish("", "T", "")
+    };
+    let without_aof = server();
+    let e = assert_publish_fails(
+        publish(&without_aof),
+        ErrorKind::Config,
+        Outcome::NotApplied,
+    );
+    assert!(e.to_string().contains("appendonly yes"), "{e}");
+    assert_eq!(stream_len(&without_aof, "t", 0), 0);
+
+    if pair.primary.engine().unwrap().version >= (7, 2, 0) {
+        publish(&pair.primary).unwrap();
+        run_command(&pair.replica, &["CONFIG", "SET", "appendonly", "no"]);
+        unconfirmed(publish(&pair.primary));
+    }
+}
