@@ -8,11 +8,13 @@
 //! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the
 //!   Redis command reference.
 //! - `xinfo`: `XINFO GROUPS` and `XINFO CONSUMERS`. `stream_info`: `XINFO STREAM`.
+//! - `history`: checks for entries that a failover lost.
 //! - `lock`: a single-key lock for background workers.
 //! - `scan`, `xtrim`: `SCAN` and `XTRIM`, in steps that do not block the server.
 
 mod group;
 mod hash;
+mod history;
 mod keys;
 pub(crate) mod lock;
 mod request;
@@ -30,6 +32,9 @@ pub(crate) use self::{
         xpending_summary,
     },
     hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpexpire, hpttl, hset, hsetnx},
+    history::{
+        Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
+    },
     keys::{exists, getrange, memory_usage, set_nx_get, unlink},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{scan, scan_page},

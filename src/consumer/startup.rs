@@ -9,7 +9,7 @@ use super::{
     handle::Consumer,
     lane::{
         BackoffFn, Classify, GapHook, GroupIdentity, HandlerFactory, LaneConfig, LaneSpecFactory,
-        ReadConfig, RetryConfig, Semaphore, traced,
+        ReadConfig, ReadHistories, RetryConfig, Semaphore, traced,
     },
     lane_set::{FailHook, LaneResources, LaneSet},
     name_guard::NameGuard,
@@ -93,6 +93,7 @@ pub(super) fn start(
 
     let store = store.with_assignor(&assignor);
     let resets = Arc::new(Resets::default());
+    let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
     let member = group.as_ref().map(|group| group.member.clone());
     let config = lane_config(
         context,
@@ -122,6 +123,7 @@ pub(super) fn start(
             keys: context.keys.clone(),
             co_located: startup.topic_settings.co_locate_partitions,
             pod: pod.to_owned(),
+            histories: Arc::clone(&histories),
         },
         on_fail: hooks.on_fail,
         consumers: Arc::clone(&context.consumers),
@@ -134,6 +136,7 @@ pub(super) fn start(
         partition_count: partitions,
         table: Arc::new(PositionTable::new(starts.len() as u32)),
         lanes,
+        histories,
         group,
         assignor,
         counters,
@@ -167,6 +170,7 @@ pub(super) fn describe_lanes(
         consumer: consumer.into(),
         keys: context.keys.clone(),
         co_located: true,
+        histories: Arc::default(),
         pod: context.pod.clone(),
     };
     let fence = Arc::new(Fence::never_expiring());

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     group::GroupContext,
-    lane::{LaneId, PAUSE},
+    lane::{LaneId, PAUSE, ReadHistories},
     lane_set::{LaneHandle, LaneSet},
 };
 use crate::{
@@ -34,6 +34,7 @@ pub(super) struct ConsumerState {
     /// Positions of the partitions known to this consumer.
     pub(super) table: Arc<PositionTable>,
     pub(super) lanes: LaneSet,
+    pub(super) histories: Arc<ReadHistories>,
     /// Consumer group state (queue modes only).
     pub(super) group: Option<Arc<GroupContext>>,
     pub(super) assignor: Assignor,

@@ -148,6 +148,7 @@ impl Supervisor {
             self.to_string(),
             FlushState {
                 table: Arc::clone(&self.state.table),
+                histories: Arc::clone(&self.state.histories),
                 resets: Arc::clone(&self.resets),
                 store,
                 counters: Arc::clone(&self.state.counters),

@@ -125,6 +125,19 @@ impl TopicWatcher {
         partitions
     }
 
+    /// Returns the topics that recently lost messages in a failover, each with a description.
+    pub(crate) fn lost_tails(&self) -> Vec<(String, String)> {
+        let loss = |t: &Arc<WatchedTopic>| {
+            Some((t.name.clone(), t.partitions.upgrade()?.tails.recent_loss()?))
+        };
+        self.shared
+            .topics
+            .lock()
+            .values()
+            .filter_map(loss)
+            .collect()
+    }
+
     /// Returns a handle that keeps the thread running after the client is dropped.
     pub(crate) fn worker(&self) -> Arc<Worker> {
         Arc::clone(&self.thread)
@@ -165,6 +178,7 @@ impl WatchLoop {
             self.collect();
             // Limits come first: restoring lost metadata would otherwise record the defaults.
             let refreshed = self.refresh_limits();
+            let refreshed = refreshed.and(self.check_tails());
             let counted = self.refresh();
             let notified = self.notify_consumers().and(self.remove_deleted());
             self.topics.clear();
@@ -224,6 +238,7 @@ impl WatchLoop {
                     }
                 }
                 for (topic, partitions) in damaged {
+                    partitions.tails.clear();
                     let topic_ref = TopicRef::new(&shared.keys, &topic.name, &topic.settings);
                     let n = restore_metadata(connection, topic_ref, partitions.count(), deadline)?;
                     update_count(topic, partitions, n);
@@ -233,6 +248,19 @@ impl WatchLoop {
                 rejected.map_or(Ok(()), Err)
             },
         )
+    }
+
+    /// Checks whether a failover lost messages that this process published.
+    fn check_tails(&mut self) -> Result<()> {
+        let mut result = Ok(());
+        for (topic, partitions) in &self.topics {
+            result = result.and(partitions.tails.check(
+                &mut self.pool,
+                &topic.name,
+                self.shared.timeout,
+            ));
+        }
+        result
     }
 
     /// Reloads the retention limits of every topic in use.

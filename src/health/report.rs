@@ -90,6 +90,9 @@ rules! {
         Unassigned: Degraded,
         /// Two instances both act as the owner of a partition.
         Contested: Degraded,
+        /// In the last 10 minutes, a failover or restart of Redis was found to have lost messages that this process
+        /// published or read.
+        TailLost: Degraded,
         /// Unread messages were found to be missing in the last 10 minutes.
         Gap: Degraded,
         /// Queue modes: a pending message has been idle for longer than `DegradedPendingSeconds`.
@@ -137,6 +140,8 @@ pub struct HealthContext {
     pub sentinel_error: Option<String>,
     /// The topics to which publishing fails, each with its latest error.
     pub publish_failures: Vec<(String, String)>,
+    /// The topics that recently lost messages in a failover, each with a description.
+    pub lost_tails: Vec<(String, String)>,
     /// The number of consumers.
     pub consumers: usize,
     /// The number of consumers that were not stopped on request.

@@ -187,6 +187,9 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let message = format!("publishing to {topic} is failing: {error}");
         add(Rule::PublishFailing, topic.clone(), message);
     }
+    for (topic, loss) in &context.lost_tails {
+        add(Rule::TailLost, topic.clone(), loss.clone());
+    }
     for s in &idle {
         let subject = format!("{}/{}", s.topic, s.consumer);
         let (idle_for, limit) = (s.idle_for.as_secs_f64(), s.limit.as_secs());

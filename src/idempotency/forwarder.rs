@@ -347,9 +347,9 @@ impl ForwardState {
             FORWARD.with_acl_hint(e, prefixes)
         })?;
         let result = parse_reply(reply, messages.len())?;
-        for p in &partitions {
-            match result {
-                ForwardResult::Forwarded(_) => encoder.count_stored(*p),
+        for (i, p) in partitions.iter().enumerate() {
+            match &result {
+                ForwardResult::Forwarded(ids) => encoder.count_stored(*p, ids[i]),
                 ForwardResult::AlreadyForwarded => encoder.count_repeated(),
                 ForwardResult::OutOfOrder { .. } => {}
             }

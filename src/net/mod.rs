@@ -4,7 +4,8 @@
 //!
 //! - Connecting, in the order of [`Target::connect`]: `routing` chooses the server,
 //!   `circuit_breaker` limits attempts, `resolver` and `transport` open a `socket`, and `handshake`
-//!   authenticates. `server_bugs` lists version-specific workarounds.
+//!   authenticates. `server_bugs` lists version-specific workarounds, and `history_id` identifies
+//!   the data that a server holds.
 //! - Security: `tls` encrypts a socket, and `credentials` calls the application's provider.
 //! - Requests: `connection` sends commands, and `pool` caches connections.
 //! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
@@ -16,6 +17,7 @@ mod connection;
 mod credentials;
 mod eliding_reader;
 mod handshake;
+mod history_id;
 mod interrupt;
 mod pool;
 mod reply_reader;
@@ -35,6 +37,7 @@ pub(crate) use self::tls::check_tls_options;
 pub(crate) use self::{
     connection::{Connection, Duplex},
     eliding_reader::ElidingReader,
+    history_id::HistoryId,
     interrupt::{Interrupt, STOP},
     pool::{ConnectionPool, LazyConnection},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},

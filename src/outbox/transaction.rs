@@ -331,8 +331,8 @@ fn split_exec_reply(
     let ids = replies.drain(parts.commands.len()..);
     let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
     for (id, partition) in published.iter().zip(&routes.partitions) {
-        if id.is_some() {
-            routes.encoder.count_stored(*partition);
+        if let Some(id) = id {
+            routes.encoder.count_stored(*partition, *id);
         }
     }
     let Some((command, e)) = failed else {

@@ -159,6 +159,7 @@ impl PublishConfig {
         let count = streams.len() as u32;
         self.partitions.limits.load(c, count, deadline)?;
         self.partitions.register(c, &self.topic, deadline)?;
+        self.partitions.tails.init(c, deadline.remaining())?;
         self.partitions.update_and_notify(count);
         Ok(streams)
     }

@@ -23,7 +23,7 @@ use crate::{
     resp::Head,
     runtime::Deadline,
     scripts::{EvalMode, PUBLISH_EXTERNAL, Script},
-    topic::{RetentionLimits, StreamKeys},
+    topic::{PartitionTail, RetentionLimits, StreamKeys},
     wire::{Entry, Keys, StreamId},
 };
 
@@ -42,8 +42,8 @@ pub(crate) struct Encoder {
     /// The dedupe marker key prefix for each partition.
     markers: Vec<String>,
     claim_check: ClaimCheck,
-    /// Stored-message counters by partition.
-    stored: Vec<Arc<AtomicU64>>,
+    /// Stored-message counters and recent IDs, by partition.
+    stored: Vec<(Arc<AtomicU64>, Arc<PartitionTail>)>,
 }
 
 impl Encoder {
@@ -110,11 +110,17 @@ impl Encoder {
         let (max_inline, ttl) = (config.settings.max_inline(), config.settings.payload_ttl);
         // An external body must not expire before its message does.
         let ttl = ttl.max(limits.retention.unwrap_or_default());
+        let tails = config.partitions.tails.of(&streams, &config.target);
         Self {
             markers: prefixes(Keys::dedupe_marker_prefix),
             claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
             heads: streams.iter().map(|key| head(key)).collect(),
-            stored: config.counts.stored(streams.len()),
+            stored: config
+                .counts
+                .stored(streams.len())
+                .into_iter()
+                .zip(tails)
+                .collect(),
             config: Arc::clone(config),
             streams,
             limits,
@@ -263,14 +269,16 @@ impl Encoder {
         };
         let id =
             id.map_err(|reason| self.add_context(protocol_error("publish", reason), partition))?;
-        self.count_stored(partition);
+        self.count_stored(partition, id);
         Ok(id)
     }
 
     #[inline]
-    pub(crate) fn count_stored(&self, partition: u32) {
+    pub(crate) fn count_stored(&self, partition: u32, id: StreamId) {
+        let (count, tail) = &self.stored[partition as usize];
+        tail.record(id);
         // Relaxed: the counter does not synchronize other memory.
-        self.stored[partition as usize].fetch_add(1, Ordering::Relaxed);
+        count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn count_repeated(&self) {

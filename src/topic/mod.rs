@@ -5,7 +5,7 @@
 //!   `shrink_check` reports the entries that a lower count would lose.
 //! - `existing` records topics that consist of another application's streams.
 //! - `active` tracks the topics that background workers serve.
-//! - `limits` stores and caches the retention limits.
+//! - `limits` stores and caches the retention limits. `tail` detects messages lost in a failover.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
 
@@ -20,6 +20,7 @@ mod metadata;
 mod partitions;
 mod registry;
 mod shrink_check;
+mod tail;
 
 pub use self::limits::RetentionLimits;
 pub(crate) use self::{
@@ -34,4 +35,5 @@ pub(crate) use self::{
     partitions::{GROWN, PartitionCount},
     registry::TopicRegistry,
     shrink_check::PartitionList,
+    tail::{PartitionTail, TopicTails},
 };

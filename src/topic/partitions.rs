@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
-use super::{limits::LimitsCache, registry::TopicRegistry};
+use super::{limits::LimitsCache, registry::TopicRegistry, tail::TopicTails};
 use crate::{
     error::Result,
     net::{Connection, Interrupt},
@@ -29,6 +29,7 @@ pub(crate) struct PartitionCount {
     /// Whether registering the topic has succeeded or failed permanently.
     registered: AtomicBool,
     pub(crate) limits: Arc<LimitsCache>,
+    pub(crate) tails: Arc<TopicTails>,
 }
 
 impl PartitionCount {
@@ -44,6 +45,7 @@ impl PartitionCount {
             registry,
             registered: AtomicBool::new(false),
             limits,
+            tails: Arc::default(),
         }
     }
 

@@ -94,8 +94,7 @@ impl Replicated {
         self.link.heal();
         let n = super::command_int(&self.primary, &["INCR", "replicated"]);
         wait_until("the replica to catch up", || {
-            let info = command_text(&self.replica, &["INFO", "replication"]);
-            info.contains("master_link_status:up")
+            run_command(&self.replica, &["ROLE"]).items()[3].text() == "connected"
                 && super::exists(&self.replica, "replicated")
                 && command_text(&self.replica, &["GET", "replicated"]) == n.to_string()
         });

@@ -168,7 +168,7 @@ impl AckBuffer {
         let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
         let send = |mut connection| self.send(&mut connection, buffers, control, timeout);
         if unacked > 0
-            && let Err(e) = fetcher.dial_separate(timeout).and_then(send)
+            && let Err(e) = control.dial_separate(fetcher, timeout).and_then(send)
         {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \

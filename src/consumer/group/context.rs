@@ -161,6 +161,13 @@ impl GroupContext {
         lost
     }
 
+    /// Moves the in-memory checkpoint back to `id`, so that a recreated group does not start later.
+    pub(super) fn limit_checkpoint(&self, lane: LaneId, id: StreamId) {
+        if let Some(checkpoint) = self.state.checkpoints.lock().get_mut(&lane) {
+            checkpoint.delivered = checkpoint.delivered.min(id);
+        }
+    }
+
     pub(super) fn reset_reported_losses(&self, lane: LaneId) {
         self.state.reported_losses.lock().remove(&lane);
     }

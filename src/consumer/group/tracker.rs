@@ -201,6 +201,7 @@ impl AckTracker {
             let mut processed = self.processed.borrow_mut();
             processed.extend(self.acks.take_all());
             processed.prune(stream);
+            control.spec().history.truncate(StreamId::MIN);
             self.must_read_pending = true;
         })
     }
@@ -281,7 +282,7 @@ impl AckTracker {
         let (deliveries, timeout) = (&mut self.deliveries, control.config().read.connect_timeout);
         let store = |mut c| deliveries.store_counts(&mut c, control, &counts, false);
         if !counts.is_empty()
-            && let Err(e) = fetcher.dial_separate(timeout).and_then(store)
+            && let Err(e) = control.dial_separate(fetcher, timeout).and_then(store)
         {
             log::debug!("cannot update delivery counts: {e} ({control})");
         }
@@ -400,6 +401,15 @@ impl Tracker for AckTracker {
                 if is_shared && !self.acks.is_empty() && self.connect(fetcher, control).is_ok() {
                     self.acks.try_flush(fetcher, control);
                 }
+                fetcher.seek(StreamId::MIN);
+                self.end_batch();
+                self.has_claimed = false;
+            }
+            LaneEvent::HistoryChanged(common) => {
+                // The new server may have assigned these IDs to other messages.
+                self.acks.take_all();
+                self.processed.take();
+                self.group.limit_checkpoint(self.lane, common);
                 fetcher.seek(StreamId::MIN);
                 self.end_batch();
                 self.has_claimed = false;

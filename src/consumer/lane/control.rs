@@ -7,18 +7,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{config::LaneConfig, fetcher::Fetcher, gap::Gap, spec::LaneSpec};
+use super::{
+    config::LaneConfig,
+    fetcher::Fetcher,
+    gap::{Gap, GapCause},
+    spec::LaneSpec,
+};
 use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{ErrorAction, LaneCounter, LaneState, LaneStats},
-    net::STOP,
+    net::{Connection, STOP},
     runtime::{IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
+    wire::StreamId,
 };
 
 /// Set while the lane is paused.
 pub(crate) const PAUSE: u32 = 1 << 1;
 
-/// Set while a reset is pending for the lane.
+/// Set while a reset or a change of history is pending for the lane.
 pub(crate) const RESET: u32 = 1 << 3;
 
 /// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
@@ -169,6 +175,9 @@ impl Control {
     /// Connects if needed. Returns `true` if the connection is new.
     pub(crate) fn connect(&self, fetcher: &mut Fetcher) -> Result<bool> {
         fetcher.disconnect_if_replica();
+        if self.spec.history.take_reconnect_request() {
+            fetcher.disconnect();
+        }
         if fetcher.is_connected() {
             return Ok(false);
         }
@@ -178,7 +187,68 @@ impl Control {
         self.stats().add(LaneCounter::Connects, 1);
         self.stats().mark_behind();
         self.connected_ms.set(clock::coarse_ms());
+        let timeout = self.config.read.slack.max(self.config.read.connect_timeout);
+        self.verify_history(fetcher.connection("connect")?, timeout)
+            .inspect_err(|_| fetcher.disconnect())?;
         Ok(true)
+    }
+
+    /// Opens a connection that signals do not interrupt. Fails if the lane's progress is invalid on its server.
+    pub(crate) fn dial_separate(&self, fetcher: &Fetcher, timeout: Duration) -> Result<Connection> {
+        let mut connection = fetcher.dial_separate(timeout)?;
+        self.verify_history(&mut connection, timeout)?;
+        Ok(connection)
+    }
+
+    /// Fails and interrupts the current batch if the lane's progress is invalid on this server.
+    #[cold]
+    fn verify_history(&self, connection: &mut Connection, timeout: Duration) -> Result<()> {
+        if self
+            .spec
+            .history
+            .verify(connection, &self.config.read, timeout)?
+        {
+            return Ok(());
+        }
+        self.spec.interrupt.set(RESET);
+        let e = Error::new(
+            ErrorKind::Connect,
+            "connect",
+            "the server changed in a failover or restart",
+        );
+        Err(self.error_at(self.key(), e))
+    }
+
+    /// If the server's history has changed, calls `discard` and reports lost messages.
+    #[cold]
+    pub(super) fn resolve_history(&self, discard: impl FnOnce(StreamId)) {
+        let spec = &self.spec;
+        let Some(divergence) = spec.history.resolve(discard) else {
+            return;
+        };
+        // A lost retry is not a lost message, because its acknowledgement was lost with it.
+        let (Some(position), Some(partition)) = (divergence.lost, spec.id.partition()) else {
+            log::info!(
+                "the server changed, messages may be redelivered (event=history_changed {self})"
+            );
+            return;
+        };
+        let gap = Gap {
+            topic: Arc::clone(&spec.topic),
+            consumer: Arc::clone(&spec.consumer),
+            partition,
+            position,
+            first: None,
+            lost: None,
+            cause: GapCause::Failover,
+            resumes_after: divergence.common,
+        };
+        self.stats().record_gap(None, true);
+        spec.history
+            .tails()
+            .record_loss(&spec.topic, partition, position);
+        log::error!("{gap} (event=tail_lost {self}){}", gap.cause.remedy());
+        self.call_gap_hook(&gap);
     }
 
     /// Records a read that returned entries.

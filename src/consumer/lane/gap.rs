@@ -28,7 +28,8 @@ pub struct Gap {
     pub lost: Option<u64>,
     /// Why the messages are missing.
     pub cause: GapCause,
-    /// Reading resumes after this ID.
+    /// Reading resumes after this ID. For [`GapCause::Failover`], this is an ID before the lost messages, and
+    /// reading resumes from the progress that the new primary has stored.
     pub resumes_after: StreamId,
 }
 
@@ -50,6 +51,9 @@ pub enum GapCause {
     /// The stored position was ahead of the stream and did not belong to it, so it was moved
     /// according to `PositionAhead`.
     Ahead,
+    /// After a failover or restart, Redis lacks messages that this consumer had read. Later messages may have been
+    /// lost unread. All messages that the new primary holds are delivered, some of them again.
+    Failover,
 }
 
 impl Gap {
@@ -69,6 +73,7 @@ impl GapCause {
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::Removed => "; raise MaxLen or consume faster",
+            Self::Failover => "; republish them, and set WaitForReplicas or WaitForFsync",
             _ => "",
         }
     }
@@ -101,6 +106,13 @@ impl fmt::Display for Gap {
                 " may be missing: the stream was deleted and recreated after being read up \
                  to {position}"
             )?,
+            GapCause::Failover => {
+                return write!(
+                    f,
+                    " were lost in a failover or restart of Redis, after {} and including {position}",
+                    self.resumes_after
+                );
+            }
             GapCause::Ahead => write!(
                 f,
                 " may be missing: the stored position {position} was ahead of the stream"

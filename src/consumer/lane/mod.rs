@@ -5,7 +5,7 @@
 //! - `fetcher`: the connection, `XREAD` or `XREADGROUP`, and the arena. Uses `fetch_size`.
 //! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore` and `failure_log`.
 //! - `tracker`: the trait for committing progress, which `ordered` and `group` implement.
-//! - `control`: signals, the fence, reconnect backoff and the reported state.
+//! - `control`: signals, the fence, reconnect backoff and the reported state. Uses `history` after a failover.
 //!
 //! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters, `gap`
 //! describes lost messages and `span` adds tracing to handlers.
@@ -21,6 +21,7 @@ mod fetcher;
 mod gap;
 mod handler_timer;
 mod handlers;
+mod history;
 mod run_loop;
 mod semaphore;
 mod span;
@@ -36,6 +37,7 @@ pub(crate) use self::{
     fetcher::{Buffers, FetchResult, Fetcher, GroupIdentity, ReadConfig},
     gap::GapHook,
     handlers::{Handler, HandlerFactory},
+    history::ReadHistories,
     run_loop::Lane,
     semaphore::Semaphore,
     span::traced,

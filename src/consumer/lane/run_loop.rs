@@ -84,6 +84,7 @@ impl<T: Tracker> Lane<T> {
     }
 
     fn run_loop(&mut self) -> LaneExit {
+        self.control.spec().history.on_lane_start();
         self.notify(LaneEvent::Started);
         let exit = loop {
             match self.fetch_and_deliver() {
@@ -91,6 +92,7 @@ impl<T: Tracker> Lane<T> {
                 Err(Interruption::Reset) => {
                     self.control.stats().reset_in_flight();
                     self.notify(LaneEvent::Reset);
+                    self.resolve_history();
                 }
                 Err(Interruption::LeaseExpired) => {
                     let (tracker, fetcher, control) =
@@ -109,6 +111,12 @@ impl<T: Tracker> Lane<T> {
         } else {
             LaneEvent::Stopped
         });
+        self.resolve_history();
+        let spec = self.control.spec();
+        if let Some(partition) = spec.id.partition() {
+            spec.history
+                .on_lane_exit(partition, &self.control.config().target);
+        }
         self.dispatcher.close(&self.control);
         exit
     }
@@ -121,6 +129,7 @@ impl<T: Tracker> Lane<T> {
         match tracker.fetch(fetcher, control) {
             Ok(Fetched::Batch { prefetch }) => {
                 control.on_entries();
+                control.spec().history.record_read(fetcher);
                 if prefetch {
                     send_prefetch(tracker, fetcher, control)?;
                 }
@@ -145,6 +154,13 @@ impl<T: Tracker> Lane<T> {
         self.control.spec().interrupt.clear(STOP);
         let is_running = self.fetch_and_deliver().is_ok();
         (&mut self.tracker, is_running)
+    }
+
+    fn resolve_history(&mut self) {
+        let (tracker, fetcher, control) = (&mut self.tracker, &mut self.fetcher, &self.control);
+        control.resolve_history(|id| {
+            tracker.on_event(fetcher, control, LaneEvent::HistoryChanged(id));
+        });
     }
 
     fn notify(&mut self, event: LaneEvent) {

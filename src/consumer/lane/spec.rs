@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
+use super::history::{ReadHistories, ReadHistory};
 use crate::{
     health::PartitionStatus,
     metrics::LaneStats,
@@ -60,6 +61,7 @@ pub(crate) struct LaneSpec {
     pub(crate) client_name: String,
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) stats: Arc<LaneStats>,
+    pub(crate) history: Arc<ReadHistory>,
 }
 
 impl fmt::Display for LaneSpec {
@@ -76,6 +78,7 @@ pub(crate) struct LaneSpecFactory {
     pub(crate) co_located: bool,
     /// The pod name used in Redis client names.
     pub(crate) pod: String,
+    pub(crate) histories: Arc<ReadHistories>,
 }
 
 impl LaneSpecFactory {
@@ -92,6 +95,7 @@ impl LaneSpecFactory {
             client_name: client_name(&["streams-rd", topic, consumer, name, &self.pod]),
             interrupt: Arc::default(),
             stats: Arc::default(),
+            history: self.histories.get_or_create(id.number(), key.as_bytes()),
         }
     }
 

@@ -14,6 +14,7 @@ use crate::{
     handler::{Failure, NextAction},
     message::IndexEntry,
     metrics::LaneState,
+    wire::StreamId,
 };
 
 /// Tracks and commits processed messages. Indexes refer to [`Fetcher::records`].
@@ -92,6 +93,9 @@ pub(crate) enum LaneEvent {
     Reset,
     /// Fetched messages must be discarded, because another instance may process them.
     LeaseExpired,
+    /// The server has changed, so fetched messages and uncommitted progress must be discarded. The old and the new
+    /// stream appear to agree up to this ID.
+    HistoryChanged(StreamId),
     /// The lane exits after losing its partition. Only the new owner may commit.
     Lost,
     /// The lane exits because of a stop request or its error policy.

@@ -34,6 +34,8 @@ pub(super) struct Committer {
     pending_commit: Option<Position>,
     /// Whether a commit succeeded on this connection, which implies that the script is cached.
     has_committed: bool,
+    /// The limit for the next loaded position, after a failover that did not roll it back.
+    max_loaded: Option<StreamId>,
 }
 
 impl Committer {
@@ -53,6 +55,7 @@ impl Committer {
             resets,
             pending_commit: None,
             has_committed: false,
+            max_loaded: None,
         }
     }
 
@@ -129,6 +132,22 @@ impl Committer {
         self.writer.mark_committed(self.writer.load().version);
     }
 
+    /// Discards uncommitted progress after a failover, and moves the in-memory position back to `common`.
+    pub(super) fn roll_back(&mut self, fetcher: &mut Fetcher, control: &Control, common: StreamId) {
+        self.discard_uncommitted();
+        if common < self.position().id {
+            self.writer.store_committed(common, None);
+            if !self
+                .store
+                .shares_history(&control.config().target, control.key())
+            {
+                self.max_loaded = Some(common);
+            }
+        }
+        self.set_base(control, self.position().ordinal);
+        fetcher.seek(self.position().id);
+    }
+
     /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
     /// takes precedence; returns `true` if there is one. Blocks for a few round trips.
     pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
@@ -147,7 +166,12 @@ impl Committer {
                 self.set(start.id, start.ordinal);
             }
             (None, LoadedPosition::At(stored)) => {
-                self.writer.store_committed(stored.id, stored.ordinal);
+                match self.max_loaded.filter(|id| *id < stored.id) {
+                    Some(id) => {
+                        self.rewind(fetcher, control, ReadPosition { id, ordinal: None })?
+                    }
+                    None => self.writer.store_committed(stored.id, stored.ordinal),
+                }
             }
             (None, LoadedPosition::Lost | LoadedPosition::Never) => {
                 let known = self.position();
@@ -162,6 +186,8 @@ impl Committer {
         self.pending_commit = None;
         self.set_base(control, self.position().ordinal);
         fetcher.move_to(self.position().id);
+        self.max_loaded = None;
+        control.spec().history.record_seek(self.position().id);
         Ok(self.pending_reset.is_some())
     }
 
@@ -178,6 +204,7 @@ impl Committer {
             .filter(|_| self.in_flight)
             .and_then(|r| self.ordinal(r.nth));
         fetcher.seek(to);
+        control.spec().history.record_seek(to);
         self.set(to, ordinal);
         self.set_base(control, ordinal);
         (self.pending_commit, self.pending_reset) = (None, Some(marker));
@@ -218,6 +245,7 @@ impl Committer {
     ) -> Result<()> {
         // Update memory first, or the flusher could overwrite the move with the old position.
         self.writer.store_committed(to.id, to.ordinal);
+        control.spec().history.truncate(to.id);
         self.force_commit(fetcher, control, None, to.id).map(drop)
     }
 

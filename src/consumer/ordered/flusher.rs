@@ -15,6 +15,7 @@ use super::{
 use crate::{
     assignment::Lease,
     config::ConsumerSettings,
+    consumer::lane::ReadHistories,
     error::{Error, ErrorKind, Result},
     metrics::ConsumerCounters,
     net::{Connection, Interrupt, LazyConnection, ShortReplyReader, Target},
@@ -29,6 +30,7 @@ pub(crate) const FLUSH: u32 = 1 << 1;
 pub(crate) struct Flusher {
     name: String,
     table: Arc<PositionTable>,
+    histories: Arc<ReadHistories>,
     resets: Arc<Resets>,
     store: PositionStore,
     target: Arc<Target>,
@@ -56,6 +58,7 @@ pub(crate) struct Flusher {
 /// The consumer state that the flusher works on.
 pub(crate) struct FlushState {
     pub(crate) table: Arc<PositionTable>,
+    pub(crate) histories: Arc<ReadHistories>,
     pub(crate) resets: Arc<Resets>,
     pub(crate) store: PositionStore,
     pub(crate) counters: Arc<ConsumerCounters>,
@@ -109,6 +112,7 @@ impl Flusher {
             timeout,
             resets: state.resets,
             table: state.table,
+            histories: state.histories,
         }
     }
 
@@ -187,12 +191,21 @@ impl Flusher {
             return false; // The leases may have expired.
         }
         self.results.clear();
+        let mut all_valid = true;
         let written = self.with_connection("store positions", |f, connection| {
+            all_valid = f.retain_valid(connection)?;
+            if f.dirty.is_empty() {
+                return Ok(());
+            }
             let buffers = (&mut f.commands, &mut f.replies);
             let each = |_, result| f.results.push(result);
             f.store
                 .commit(connection, buffers, &f.dirty, f.timeout, each)
         });
+        if !all_valid {
+            // This connection may be the one that still reaches the old primary.
+            self.connection.close();
+        }
         match written {
             Ok(()) => {
                 self.log_recovery();
@@ -204,6 +217,28 @@ impl Flusher {
                 false
             }
         }
+    }
+
+    /// Removes the positions that came from a different history than the server's. Returns `false` if there are any.
+    fn retain_valid(&mut self, connection: &mut Connection) -> Result<bool> {
+        let mut all_valid = true;
+        for i in (0..self.dirty.len()).rev() {
+            let p = self.dirty[i].0;
+            let history = self.histories.get(p);
+            let Some(history) =
+                history.filter(|h| self.store.shares_history(&self.target, h.key()))
+            else {
+                continue;
+            };
+            let loaded = history.load_if_valid(connection, self.timeout, || self.uncommitted(p))?;
+            all_valid &= loaded.is_some();
+            if let Some(position) = loaded.flatten() {
+                self.dirty[i].1 = position;
+            } else {
+                self.dirty.remove(i);
+            }
+        }
+        Ok(all_valid)
     }
 
     fn apply_results(&mut self, group: usize) {

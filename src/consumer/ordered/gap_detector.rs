@@ -114,6 +114,12 @@ impl GapDetector {
         self.due_ms = 0;
     }
 
+    /// Discards the observations of a previous server.
+    pub(super) fn forget_stream(&mut self) {
+        self.last_info = None;
+        self.invalidate();
+    }
+
     /// Records the first entry of a previously empty stream, which helps to detect recreation.
     pub(super) fn record_first_id(&mut self, id: StreamId) {
         if let Some(last_info) = self.last_info.as_mut().filter(|s| s.first.is_none()) {
@@ -312,6 +318,9 @@ impl GapDetector {
                 resumes_after: at.id,
             };
             self.report_gap(control, &gap);
+            if cause == GapCause::Recreated {
+                control.spec().history.truncate(StreamId::MIN);
+            }
             committer.set_base(control, at.ordinal);
             if at.id != position.id {
                 fetcher.move_to(at.id);

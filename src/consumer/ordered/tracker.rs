@@ -124,7 +124,7 @@ impl PositionTracker {
         let written = if control.has_signal(STOP) {
             // The stop signal has closed the lane's own connection.
             let (store, timeout) = (self.committer.store(), SHUTDOWN_WRITE_TIMEOUT);
-            fetcher.dial_separate(timeout).and_then(|mut c| {
+            control.dial_separate(fetcher, timeout).and_then(|mut c| {
                 store.store_delivery_count(&mut c, control.partition(), before, timeout)
             })
         } else {
@@ -340,7 +340,11 @@ impl Tracker for PositionTracker {
     #[inline]
     fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: LaneEvent) {
         match event {
-            LaneEvent::Started => fetcher.move_to(self.committer.position().id),
+            LaneEvent::Started => {
+                let id = self.committer.position().id;
+                fetcher.move_to(id);
+                control.spec().history.record_seek(id);
+            }
             LaneEvent::BatchStarted => {
                 if let Some(first) = fetcher.records().first().filter(|r| r.nth == 1) {
                     self.gaps.record_first_id(first.id);
@@ -364,6 +368,11 @@ impl Tracker for PositionTracker {
             LaneEvent::LeaseExpired => {
                 fetcher.seek(self.committer.position().id);
                 self.committer.discard_uncommitted();
+                self.loaded.set(false);
+            }
+            LaneEvent::HistoryChanged(common) => {
+                self.committer.roll_back(fetcher, control, common);
+                self.gaps.forget_stream();
                 self.loaded.set(false);
             }
             LaneEvent::Lost => self.committer.discard_uncommitted(),

@@ -87,6 +87,7 @@ impl Connector<'_> {
                 breaker: Arc::clone(&breaker),
                 listener: Arc::clone(&self.listener),
                 process: Process::default(),
+                history_id: None,
                 out: Vec::new(),
                 replies,
                 broken: AtomicBool::new(false),

@@ -29,6 +29,7 @@ use super::{
     circuit_breaker::CircuitBreaker,
     credentials::Login,
     handshake::HelloReply,
+    history_id::HistoryId,
     reply_reader::{ReplyReader, error_text},
     socket::{SendError, Socket},
 };
@@ -56,6 +57,7 @@ pub(crate) struct Connection {
     breaker: Arc<CircuitBreaker>,
     address: Address,
     server: HelloReply,
+    history_id: Option<HistoryId>,
     listener: Arc<dyn ErrorListener>,
     process: Process,
     out: Vec<u8>,
@@ -111,6 +113,15 @@ impl Connection {
 
     pub(crate) fn is_in_cluster(&self) -> bool {
         self.server.is_in_cluster()
+    }
+
+    /// Returns the history ID if it has been queried on this connection.
+    pub(crate) fn history_id(&self) -> Option<HistoryId> {
+        self.history_id
+    }
+
+    pub(crate) fn set_history_id(&mut self, id: HistoryId) {
+        self.history_id = Some(id);
     }
 
     /// Returns the version, such as `7.0.15`, if the server reported one.

@@ -3,4 +3,6 @@
 mod cluster;
 mod cluster_faults;
 mod failover;
+mod lost_history;
 mod primary_switch;
+mod unclean_failover;

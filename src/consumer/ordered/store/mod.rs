@@ -21,7 +21,7 @@ use crate::{
     commands::{self, StreamInfo},
     consumer::lane::{Buffers, PendingDeadLetter, StoredDeadLetter},
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, ShortReplyReader},
+    net::{Connection, ShortReplyReader, Target},
     position::Position,
     resp,
     runtime::{
@@ -34,7 +34,7 @@ use crate::{
     },
     wire::{
         InstanceId, Keys, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue,
-        ResetMarker, StreamId,
+        ResetMarker, StreamId, slot_of,
     },
 };
 
@@ -93,6 +93,11 @@ impl PositionStore {
     /// Returns `None` under static assignment.
     pub(crate) fn lease(&self) -> Option<&Arc<Lease>> {
         self.lease.as_ref()
+    }
+
+    /// Returns `true` if a failover rolls back the positions together with `stream`.
+    pub(crate) fn shares_history(&self, target: &Target, stream: &[u8]) -> bool {
+        !target.is_in_cluster() || slot_of(stream) == slot_of(self.key())
     }
 
     pub(crate) fn key(&self) -> &[u8] {

@@ -632,6 +632,15 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Rule::SentinelsDown,
         ),
         (
+            vec![idle_partition(0, 60_001)],
+            HealthContext {
+                lost_tails: vec![("t".into(), "failover".into())],
+                ..one()
+            },
+            Degraded,
+            Rule::TailLost,
+        ),
+        (
             vec![idle_partition(0, 60_001), idle_partition(1, 60_000)],
             one(),
             Healthy,

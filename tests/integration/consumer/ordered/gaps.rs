@@ -479,15 +479,17 @@ fn restart_from_older_snapshot_causes_no_duplicates() {
         .unwrap();
     let streams = open(&server.url(), "older", 1);
     let recorder = GapRecorder::start(streams.consumer("older"));
-    publish_to(&streams, "older", 0, &refs(&ten()));
-    recorder.seen.wait_for(10);
+    let kept = publish_to(&streams, "older", 0, &refs(&ten()));
+    wait_until("the position to be stored", || {
+        stored_position(&server, "older", "c", 0) == Some(kept[9])
+    });
     server.command(&["SAVE"]).unwrap();
     publish_to(&streams, "older", 0, &["x", "y", "z"]);
     recorder.seen.wait_for(13);
     server.kill();
     server.restart().unwrap();
     let gap = recorder.expect_gap();
-    assert_eq!(gap.cause, GapCause::TailLost, "{gap}");
+    assert_eq!(gap.cause, GapCause::Failover, "{gap}");
     publish_to(&streams, "older", 0, &["new"]);
     assert_eq!(recorder.seen.wait_for(14)[13], "new");
     recorder.consumer.drain(WAIT_TIMEOUT).unwrap();

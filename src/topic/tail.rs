@@ -1,0 +1,202 @@
+//! Detects and records that a failover lost messages that this process had published or read.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    commands::{Presence, find_entry, history_id},
+    error::Result,
+    net::{Connection, ConnectionPool, HistoryId, Target},
+    runtime::{clock, log},
+    wire::{StreamId, slot_of},
+};
+
+/// An ID is packed into one word, with this many bits for its sequence number.
+const SEQ_BITS: u32 = 20;
+/// The last ID of every 256 ms is kept, because publishing may resume before the next check.
+const PERIOD_BITS: u32 = SEQ_BITS + 8;
+/// Covers 16 s of continuous publishing.
+const MAX_SAMPLES: usize = 64;
+/// How long a loss degrades health.
+const REPORT_MS: u64 = 600_000;
+
+/// The published IDs and the latest loss of one topic.
+#[derive(Debug, Default)]
+pub(crate) struct TopicTails {
+    partitions: Mutex<Vec<Arc<PartitionTail>>>,
+    /// The tails of publishers and of exited lanes.
+    watched: Mutex<Vec<Weak<PartitionTail>>>,
+    /// The server of the first publish.
+    first_server: Mutex<Option<HistoryId>>,
+    /// The coarse time and description of the latest loss.
+    loss: Mutex<Option<(u64, String)>>,
+}
+
+/// Recent IDs that this process published to one partition or read from it.
+#[derive(Debug)]
+pub(crate) struct PartitionTail {
+    partition: u32,
+    key: Box<[u8]>,
+    target: Arc<Target>,
+    /// The latest packed ID, or 0.
+    last: AtomicU64,
+    samples: Mutex<VecDeque<u64>>,
+    /// The server at the last check.
+    server: Mutex<Option<HistoryId>>,
+}
+
+impl TopicTails {
+    /// Call before the first publish.
+    pub(crate) fn init(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
+        if self.first_server.lock().is_none() {
+            let server = history_id(c, timeout)?;
+            self.first_server.lock().get_or_insert(server);
+        }
+        Ok(())
+    }
+
+    /// Returns the tail of each stream.
+    pub(crate) fn of(&self, streams: &[Box<[u8]>], target: &Target) -> Vec<Arc<PartitionTail>> {
+        let mut all = self.partitions.lock();
+        for key in streams.iter().skip(all.len()) {
+            let tail = self.watch(
+                all.len() as u32,
+                key,
+                target,
+                *self.first_server.lock(),
+                StreamId::MIN,
+            );
+            all.push(tail);
+        }
+        all.clone()
+    }
+
+    /// Watches an entry that was seen on `server`, for as long as the result exists.
+    pub(crate) fn watch(
+        &self,
+        partition: u32,
+        key: &[u8],
+        target: &Target,
+        server: Option<HistoryId>,
+        id: StreamId,
+    ) -> Arc<PartitionTail> {
+        let tail = Arc::new(PartitionTail {
+            partition,
+            key: key.into(),
+            target: target.for_slot(slot_of(key)),
+            last: AtomicU64::new(0),
+            samples: Mutex::new(VecDeque::with_capacity(MAX_SAMPLES)),
+            server: Mutex::new(server),
+        });
+        tail.record(id);
+        self.watched.lock().push(Arc::downgrade(&tail));
+        tail
+    }
+
+    /// Reports recorded messages that are missing. Sends no commands unless the server has changed.
+    pub(crate) fn check(
+        &self,
+        pool: &mut ConnectionPool,
+        topic: &str,
+        timeout: Duration,
+    ) -> Result<()> {
+        let mut first = None;
+        self.watched.lock().retain(|tail| tail.strong_count() > 0);
+        let all = (0..)
+            .map_while(|i| self.watched.lock().get(i).map(Weak::upgrade))
+            .flatten();
+        let result = all
+            .filter(|tail| tail.last.load(Relaxed) != 0 && tail.target.outage().is_none())
+            .try_for_each(|tail| {
+                if let Some(id) = tail.find_lost(pool.get(&tail.target)?, timeout)? {
+                    first.get_or_insert((tail.partition, id));
+                }
+                Ok(())
+            });
+        if let Some((partition, id)) = first {
+            self.record_loss(topic, partition, id);
+            log::error!(
+                "a failover or restart of Redis lost messages that this process published or read \
+                 (event=tail_lost topic={topic} partition={partition} id={id}); republish them, \
+                 and set WaitForReplicas or WaitForFsync"
+            );
+        }
+        result.inspect_err(|_| pool.clear())
+    }
+
+    /// Forgets the published IDs of a deleted topic.
+    pub(crate) fn clear(&self) {
+        for tail in self.watched.lock().iter().filter_map(Weak::upgrade) {
+            tail.clear();
+        }
+    }
+
+    pub(crate) fn record_loss(&self, topic: &str, partition: u32, id: StreamId) {
+        let text = format!(
+            "a failover or restart of Redis lost messages of {topic}[{partition}], including {id}"
+        );
+        *self.loss.lock() = Some((clock::coarse_ms(), text));
+    }
+
+    /// Describes a recent loss, for the health report.
+    pub(crate) fn recent_loss(&self) -> Option<String> {
+        let (at_ms, text) = self.loss.lock().clone()?;
+        (clock::coarse_ms().saturating_sub(at_ms) < REPORT_MS).then_some(text)
+    }
+}
+
+impl PartitionTail {
+    /// Records a stored message. Concurrent calls may overwrite each other; any recent ID will do.
+    #[inline]
+    pub(crate) fn record(&self, id: StreamId) {
+        if id.seq() >> SEQ_BITS | id.ms() >> (u64::BITS - SEQ_BITS) == 0 {
+            let (previous, packed) = (self.last.load(Relaxed), id.ms() << SEQ_BITS | id.seq());
+            self.last.store(packed, Relaxed);
+            if (previous ^ packed) >> PERIOD_BITS != 0 {
+                self.keep(previous);
+            }
+        }
+    }
+
+    #[cold]
+    fn keep(&self, packed: u64) {
+        let mut samples = self.samples.lock();
+        samples.truncate(MAX_SAMPLES - 1);
+        samples.push_front(packed);
+    }
+
+    fn clear(&self) {
+        self.last.store(0, Relaxed);
+        self.samples.lock().clear();
+    }
+
+    /// After a change of server, returns the newest recorded ID that the new server never had.
+    fn find_lost(&self, c: &mut Connection, timeout: Duration) -> Result<Option<StreamId>> {
+        let (server, earlier) = (history_id(c, timeout)?, *self.server.lock());
+        if earlier == Some(server) {
+            return Ok(None);
+        }
+        let changed = earlier.is_some_and(|earlier| server.has_changed_from(earlier));
+        let mut samples = vec![self.last.load(Relaxed)];
+        samples.extend(&*self.samples.lock());
+        let mut lost = None;
+        for packed in samples.into_iter().filter(|packed| *packed != 0) {
+            let id = StreamId::new(packed >> SEQ_BITS, packed % (1 << SEQ_BITS));
+            if find_entry(c, &self.key, (id, None), changed, timeout)? == Presence::Missing {
+                lost = Some(id);
+                self.clear();
+                break;
+            }
+        }
+        *self.server.lock() = Some(server);
+        Ok(lost)
+    }
+}

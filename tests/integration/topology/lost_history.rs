@@ -1,0 +1,309 @@
+//! Failovers to a server whose history differs from the old primary's.
+
+use std::{ops::Range, thread};
+
+use streamlane::{
+    config::{AckDelete, Delivery, Persist, StartFrom},
+    consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
+    health::Rule,
+    testing::{PrivateServer, Relay},
+    *,
+};
+
+use crate::support::{replication::Replicated, *};
+
+type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
+const CONSUMERS: [(&str, Configure); 7] = [
+    ("ordered", |b| b.persist_interval(SHORT)),
+    ("work", |b| b.delivery(Delivery::WorkQueue)),
+    ("leased", |b| b.delivery(Delivery::LeasedQueue)),
+    ("deleting", |b| {
+        b.delivery(Delivery::WorkQueue)
+            .ack_delete(AckDelete::Immediate)
+    }),
+    ("sync", |b| b.persist(Persist::SyncMessage)),
+    ("volatile", |b| {
+        b.persist(Persist::None).start_from(StartFrom::Beginning)
+    }),
+    ("static", |b| b.instance_of(0, 1)),
+];
+
+/// A replicated pair behind one address, with a topic that has the messages `0..5`.
+struct Deployment {
+    pair: Replicated,
+    address: Relay,
+    topic: String,
+    configure: Configure,
+    seen: Seen<String>,
+    gaps: Seen<Gap>,
+}
+
+fn for_each(name: &str, consumers: &[(&str, Configure)], test: impl Fn(&Deployment) + Sync) {
+    thread::scope(|s| {
+        for &(kind, configure) in consumers {
+            let (topic, test) = (format!("{name}-{kind}"), &test);
+            let thread = thread::Builder::new().name(topic.clone());
+            let run = move || {
+                let pair = Replicated::start();
+                let address = Relay::to(&pair.primary).unwrap();
+                let d = Deployment {
+                    pair,
+                    address,
+                    topic,
+                    configure,
+                    seen: Seen::default(),
+                    gaps: Seen::default(),
+                };
+                d.add(&d.pair.primary, 0..5, 0);
+                test(&d);
+            };
+            thread.spawn_scoped(s, run).unwrap();
+        }
+    });
+}
+
+impl Deployment {
+    fn builder(&self, url: &str, pod: &str) -> (Streams, ConsumerBuilder) {
+        let streams = Streams::open(
+            settings(url, &self.topic, 1)
+                .pod_name(pod)
+                .topic_refresh(SECOND),
+        )
+        .unwrap();
+        let mut builder = (self.configure)(streams.consumer(&self.topic).name("c"));
+        if !self.topic.ends_with("static") {
+            builder = builder
+                .block(SHORT)
+                .lease_ttl(leases::TTL)
+                .lease_renew(leases::RENEW);
+        }
+        let gaps = self.gaps.clone();
+        (streams, builder.on_gap(move |gap| gaps.push(gap.clone())))
+    }
+
+    fn consume(&self) -> (Streams, Consumer) {
+        let (streams, builder) = self.builder(&self.address.url(), "a");
+        (streams, recording(builder, &self.seen).start().unwrap())
+    }
+
+    /// Appends `bodies` with consecutive IDs, one second apart.
+    fn add(&self, server: &PrivateServer, bodies: Range<u32>, first_second: u64) {
+        let (key, mut client) = (stream_key(&self.topic, 0), server.client().unwrap());
+        for (body, second) in numbers(bodies).iter().zip(first_second..) {
+            let id = format!("{}-0", PAST_MS + 1000 * second);
+            let reply = client.command(&["XADD", &key, &id, "b", body, "t", "T", "k", ""]);
+            assert_eq!(reply.unwrap().text(), id);
+        }
+    }
+
+    #[track_caller]
+    fn wait_for(&self, bodies: Range<u32>) {
+        wait_until(&format!("messages {bodies:?}"), || {
+            let seen = self.seen.all();
+            numbers(bodies.clone()).iter().all(|n| seen.contains(n))
+        });
+    }
+
+    fn switch_address(&self) {
+        self.address.redirect_to(&self.pair.replica).unwrap();
+        self.address.reset();
+    }
+
+    /// Delivers messages that the replica does not have, then kills the primary.
+    fn lose_tail(&self) {
+        self.wait_for(0..5);
+        self.pair.catch_up();
+        self.pair.stall();
+        self.add(&self.pair.primary, 5..10, 5);
+        self.wait_for(5..10);
+        self.pair.primary.kill();
+        self.pair.promote();
+    }
+
+    #[track_caller]
+    fn assert_reported(&self, streams: &Streams) {
+        let causes: Vec<_> = self.gaps.wait_for(1).iter().map(|g| g.cause).collect();
+        assert_eq!(causes, [GapCause::Failover]);
+        assert!(reports_loss(streams));
+        assert_eq!(
+            logged(&["ERROR", "failover", "event=tail_lost", &self.topic]).len(),
+            1
+        );
+    }
+}
+
+fn reports_loss(streams: &Streams) -> bool {
+    streams
+        .health()
+        .reasons
+        .iter()
+        .any(|r| r.rule == Rule::TailLost)
+}
+
+/// Both servers assign the same IDs, so only the content shows that the histories differ.
+#[test]
+fn entries_below_a_cursor_from_the_old_primary_are_delivered() {
+    for_each("diverged", &CONSUMERS, |d| {
+        let first = d.consume();
+        d.wait_for(0..5);
+        drop(first);
+        d.pair.catch_up();
+        run_command(&d.pair.primary, &["SAVE"]);
+        d.pair.primary.kill();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.pair.primary.restart().unwrap();
+        let (streams, _consumer) = d.consume();
+        d.add(&d.pair.primary, 5..10, 20);
+        d.wait_for(5..10);
+        d.address.redirect_to(&d.pair.replica).unwrap();
+        d.pair.demote();
+        d.wait_for(100..130);
+        d.assert_reported(&streams);
+    });
+}
+
+#[test]
+fn lost_tail_is_reported_although_the_new_primary_has_grown_past_it() {
+    for_each("overtaken", &CONSUMERS, |d| {
+        if d.topic.ends_with("sync") {
+            for server in [&d.pair.primary, &d.pair.replica] {
+                run_command(server, &["ACL", "SETUSER", "default", "-info"]);
+            }
+        }
+        let (streams, _consumer) = d.consume();
+        d.lose_tail();
+        d.add(&d.pair.replica, 100..110, 100);
+        d.switch_address();
+        d.wait_for(100..110);
+        d.assert_reported(&streams);
+    });
+}
+
+#[test]
+fn lost_tail_is_reported_after_the_lease_expired() {
+    thread::scope(|s| {
+        for (name, has_successor) in [("lapsed", false), ("succeeded", true)] {
+            let test = move |d: &Deployment| {
+                let (streams, consumer) = d.consume();
+                d.lose_tail();
+                wait_until("the lease to expire", || {
+                    consumer
+                        .partitions()
+                        .iter()
+                        .all(|p| p.state == LaneState::LeaseExpired)
+                });
+                let _successor = has_successor.then(|| {
+                    let (_, builder) = d.builder(&d.pair.replica.url(), "0");
+                    let successor = recording(builder, &d.seen).start().unwrap();
+                    d.add(&d.pair.replica, 100..110, 100);
+                    d.wait_for(100..110);
+                    successor
+                });
+                d.switch_address();
+                let line = ["ERROR", "failover", "event=tail_lost", &d.topic];
+                wait_until("the report", || !logged(&line).is_empty());
+                assert!(reports_loss(&streams));
+            };
+            s.spawn(move || for_each(name, &CONSUMERS[..3], test));
+        }
+    });
+}
+
+#[test]
+fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
+    let unflushed: (_, Configure) = ("static", |b| b.instance_of(0, 1).persist_interval(NEVER));
+    for_each("unflushed", &[unflushed, CONSUMERS[0], CONSUMERS[1]], |d| {
+        let (_streams, builder) = d.builder(&d.address.url(), "a");
+        let seen = d.seen.clone();
+        let consumer = builder.shared(move |m: &Message<'_>| {
+            seen.push(body_text(m));
+            wait_until("the stop", || m.body() != b"5" || m.is_cancelled());
+            Ok(())
+        });
+        let consumer = consumer.start().unwrap();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..110, 5);
+        d.add(&d.pair.primary, 5..6, 10);
+        d.wait_for(5..6);
+        if d.topic.ends_with("work") {
+            // The member owns the same ID on both servers, as it can after claiming entries.
+            let key = stream_key(&d.topic, 0);
+            let pending = run_command(&d.pair.primary, &["XPENDING", &key, "c", "-", "+", "1"]);
+            let member = pending.items()[0].items()[1].text();
+            run_command(
+                &d.pair.replica,
+                &["XREADGROUP", "GROUP", "c", &member, "STREAMS", &key, ">"],
+            );
+        }
+        d.switch_address();
+        drop(consumer);
+        let _next = d.consume();
+        d.wait_for(100..110);
+    });
+}
+
+#[test]
+fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
+    // This consumer neither blocks nor commits, so it stays connected during the demotion.
+    let polling: (_, Configure) = ("static", |b| {
+        b.instance_of(0, 1)
+            .persist_interval(NEVER)
+            .read_mode(config::ReadMode::Poll)
+    });
+    for_each("resynced", &[polling], |d| {
+        let (streams, _consumer) = d.consume();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.add(&d.pair.primary, 5..10, 20);
+        d.wait_for(5..10);
+        d.address.redirect_to(&d.pair.replica).unwrap();
+        d.pair.demote();
+        d.wait_for(129..130);
+        d.switch_address();
+        d.wait_for(100..130);
+        assert!(reports_loss(&streams));
+    });
+}
+
+#[test]
+fn clean_failover_reports_nothing_and_keeps_the_cursor() {
+    let unflushed: (_, Configure) = ("static", |b| b.instance_of(0, 1).persist_interval(NEVER));
+    for_each("lossless", &[unflushed, CONSUMERS[2], CONSUMERS[3]], |d| {
+        let (streams, _consumer) = d.consume();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.promote();
+        d.switch_address();
+        d.add(&d.pair.replica, 5..10, 5);
+        d.wait_for(5..10);
+        assert_eq!((d.gaps.all(), reports_loss(&streams)), (vec![], false));
+        if d.topic.ends_with("static") {
+            assert_eq!(d.seen.all(), numbers(0..10));
+        }
+    });
+}
+
+#[test]
+fn publisher_reports_a_lost_tail() {
+    for_each("published", &CONSUMERS[..1], |d| {
+        let settings = settings(&d.address.url(), &d.topic, 1).topic_refresh(SECOND);
+        let streams = Streams::open(settings).unwrap();
+        let publisher = streams.publisher(&d.topic).unwrap();
+        d.pair.stall();
+        let lost = publisher.publish("k", "T", "lost").unwrap();
+        d.pair.primary.kill();
+        thread::sleep(ms(300));
+        d.pair.promote();
+        d.switch_address();
+        wait_until("a publish", || publisher.publish("k", "T", "kept").is_ok());
+        let line = ["event=tail_lost", &d.topic, &lost.to_string()];
+        wait_until("the report", || !logged(&line).is_empty());
+        assert!(reports_loss(&streams));
+    });
+}
