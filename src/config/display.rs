@@ -132,7 +132,7 @@ mod tests {
             "origins",
         ];
         each_field_has_a_row::<Settings>(&sections);
-        each_field_has_a_row::<TopicSettings>(&["origins"]);
+        each_field_has_a_row::<TopicSettings>(&["custom_partitioner", "origins"]);
         each_field_has_a_row::<ConsumerSettings>(&["origins"]);
         each_field_has_a_row::<ProducerSettings>(&["origins"]);
     }

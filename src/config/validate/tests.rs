@@ -453,7 +453,8 @@ fn retry_settings_require_retry_policy_and_queue_delivery() {
         ),
         (work().retry_attempts(5), &retries[..1]),
         (work().retry_backoff_base(ms(5)), &retries[1..2]),
-        (leased().retry_backoff_max(ms(5000)), &retries[2..3]),
+        (work().retry_backoff_max(ms(5000)), &retries[2..3]),
+        (with_retry_keys(leased()), &[]),
         (work().retry_jitter(25), &retries[3..]),
         (with_retry_keys(retrying(leased())), &[]),
     ] {
