@@ -181,6 +181,7 @@ struct Repr {
     key: Option<Box<str>>,
     endpoint: Option<Box<str>>,
     message: Cow<'static, str>,
+    is_node_failure: bool,
     server: Option<(ServerErrorKind, Box<str>)>,
     source: Option<Box<dyn error::Error + Send + Sync>>,
     /// Data whose type is defined in a higher module.
@@ -263,6 +264,7 @@ impl Error {
             endpoint: None,
             message: message.into(),
             server: None,
+            is_node_failure: false,
             source: None,
             details: None,
         }))
@@ -315,12 +317,15 @@ impl Error {
     }
 
     /// Returns `true` if the connection can be reused: the server rejected the command, and
-    /// reconnecting would not change that.
+    /// reconnecting would not change that. It is also reusable after a [node failure](Self::is_node_failure).
     ///
     /// Role, cluster and authentication errors need a new connection. After a protocol error, such
     /// as an oversized argument, the server closes it.
     pub(crate) fn is_connection_reusable(&self) -> bool {
         use ServerErrorKind::{Auth, ReadOnly};
+        if self.0.is_node_failure {
+            return true;
+        }
         self.0.kind == ErrorKind::Server
             && !matches!(self.server_error_kind(), Some(Auth | ReadOnly))
             && !self.0.message.starts_with("ERR Protocol error")
@@ -328,6 +333,17 @@ impl Error {
                 self.server_code(),
                 Some("MOVED" | "UNBLOCKED" | "MASTERDOWN" | "CLUSTERDOWN")
             )
+    }
+
+    /// Returns `true` if one cluster node failed, and the connection still serves the others.
+    pub(crate) fn is_node_failure(&self) -> bool {
+        self.0.is_node_failure
+    }
+
+    #[must_use]
+    pub(crate) fn into_node_failure(mut self) -> Self {
+        self.0.is_node_failure = true;
+        self
     }
 
     #[must_use]
@@ -413,6 +429,7 @@ impl Error {
             endpoint: e.endpoint.clone(),
             message,
             server: e.server.clone(),
+            is_node_failure: e.is_node_failure,
             source: None,
             details: e.details.clone(),
         }))

@@ -5,7 +5,7 @@
 //! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
-//!   [operations], [performance], [guarantees and limits](guarantees).
+//!   [Redis Cluster](cluster), [operations], [performance], [guarantees and limits](guarantees).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
 //!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
 
@@ -18,6 +18,7 @@ macro_rules! pages {
         $(#[$title])*
         #[doc = "
 [architecture]: crate::guide::architecture
+[cluster]: crate::guide::cluster
 [concepts]: crate::guide::concepts
 [configuration]: crate::guide::configuration
 [deployment]: crate::guide::deployment
@@ -59,6 +60,7 @@ pages! {
     configuration: "configuration.md",
     retention: "retention.md",
     deployment: "deployment.md",
+    cluster: "cluster.md",
     failover: "failover.md",
     security: "security.md",
     operations: "operations.md",

@@ -11,6 +11,7 @@
 )]
 
 mod baseline;
+mod cluster;
 mod contention;
 mod drain;
 mod lanes;
@@ -138,6 +139,7 @@ fn run() -> BenchResult<()> {
     publish::measure(&bench)?;
     contention::measure(&bench)?;
     lanes::measure(&bench)?;
+    cluster::measure(&bench)?;
     large_messages::measure(&bench)?;
     overhead::measure(&bench)?;
     if bench.options.tls {

@@ -190,16 +190,16 @@ impl<'a> TopicClient<'a> {
     }
 
     /// Detects co-location from the existing stream keys, falling back to the settings.
-    fn is_co_located(&mut self) -> Result<bool> {
-        if self.connection.is_in_cluster() {
-            return Ok(true); // a cluster supports only co-located partitions
+    pub(super) fn is_co_located(&mut self) -> Result<bool> {
+        // One at a time, because the second key may be on an unrelated cluster node.
+        for co_located in [true, false] {
+            if self.run(&commands::exists(
+                self.keys.stream(self.topic, 0, co_located),
+            ))? {
+                return Ok(co_located);
+            }
         }
-        let streams = [true, false].map(|co_located| self.keys.stream(self.topic, 0, co_located));
-        Ok(match self.run_all(&streams, commands::exists)?[..] {
-            [false, true] => false,
-            [false, false] => self.context.settings.topic(self.topic).co_locate_partitions,
-            _ => true,
-        })
+        Ok(self.context.settings.topic(self.topic).co_locate_partitions)
     }
 
     /// Returns the key of each partition. Fails if the topic does not exist.

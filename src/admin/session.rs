@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{Admin, context::AdminContext};
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{ConnectionPool, RedirectState, Target, is_redirect},
+    net::{ConnectionPool, RedirectState, Routing, Target, is_redirect},
     outbox::{Command, Reply},
     runtime::Deadline,
     wire::slot_of,
@@ -131,6 +131,8 @@ impl Session {
                 command.encode(&mut self.out);
             }
             let sent = self.pool.get(&node).and_then(|connection| {
+                // Only the caller knows the keys of an arbitrary command.
+                connection.set_routing(Routing::Home);
                 connection.send(&self.out, deadline.remaining())?;
                 connection.read_replies(batch.len(), deadline.remaining())
             });

@@ -37,7 +37,7 @@ pub(crate) use self::{
     },
     keys::{exists, getrange, memory_usage, set_nx_get, unlink},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
-    scan::{scan, scan_page},
+    scan::{require_stable_slot, scan, scan_page},
     server::{client_list, config_get, discard, exec, multi, time, unwatch, watch},
     sorted_set::{zadd, zcard, zrange_by_lex, zrange_with_scores, zrangebyscore, zrem, zscore},
     stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},

@@ -18,6 +18,16 @@ pub(crate) fn scan_page(cursor: u64, pattern: &str, count: u32) -> Request<(u64,
     request("SCAN", (cursor, "MATCH", pattern, "COUNT", count))
 }
 
+/// Fails with `TRYAGAIN` while the cluster slot of `key`, which must have a hash tag, is migrating.
+/// `SCAN` misses the keys that have already moved.
+pub(crate) fn require_stable_slot(c: &mut Connection, key: &str, timeout: Duration) -> Result<()> {
+    if !c.is_in_cluster() {
+        return Ok(());
+    }
+    // Both nodes reject a multi-key command if one of its keys is missing.
+    request("EXISTS", (key, format!("{key}:missing"))).run(c, timeout)
+}
+
 /// Passes matching keys to the callback until it returns `false`, and returns whether the scan
 /// completed. A key may be passed more than once. `timeout` applies to each round trip.
 pub(crate) fn scan(

@@ -43,7 +43,7 @@ section! {
         /// Recorded with the topic, like `MaxLen`.
         clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", Fraction;
         /// Whether all partitions share one hash slot. If false, transactions cannot span
-        /// partitions. Must be true on Redis Cluster.
+        /// partitions. Set it to false to spread a topic over the nodes of a cluster.
         co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
         /// Number of replicas that must receive a message before a publish succeeds (`WAIT`), like
         /// Kafka's `acks`. Otherwise the publish fails as `NotDurable` after `PublishTimeoutMs`.

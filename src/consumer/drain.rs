@@ -16,7 +16,7 @@ use crate::{
     context::{ConsumerStatus, Context},
     error::{Error, ErrorKind, Result},
     metrics::{LaneCounter, LaneState},
-    net::{Connection, Interrupt, LazyConnection, STOP},
+    net::{Connection, Interrupt, LazyConnection, STOP, follow_redirects},
     runtime::{Deadline, log},
     topic::{count_streams, read_metadata, read_positions},
     wire::{PRESENCE, StreamId},
@@ -340,10 +340,13 @@ impl Drain<'_> {
     }
 
     /// Runs a query with the remaining time as its timeout. All queries share one connection.
-    fn query<T>(&mut self, run: impl FnOnce(&mut Connection, Duration) -> Result<T>) -> Result<T> {
+    fn query<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
         let (target, remaining) = (&self.state.target, || self.deadline.remaining());
         let dial = || self.context.dial(target, "streams-admin", remaining());
-        run(self.connection.get_or_connect(dial)?, remaining())
+        follow_redirects(target, self.deadline, || {
+            run(self.connection.get_or_connect(dial)?, remaining())
+                .inspect_err(|e| self.connection.on_error(e))
+        })
     }
 
     /// Sleeps for up to `time`, and returns whether the deadline has passed.

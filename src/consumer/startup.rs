@@ -308,14 +308,7 @@ impl Startup<'_> {
     /// Creates the consumer group state for a queue consumer.
     fn group(&self, assignor: &Assignor) -> Result<GroupContext> {
         let (context, c, consumer) = (self.context, self.settings, self.consumer);
-        if !self.topic_settings.co_locate_partitions {
-            let message = format!(
-                "Delivery {:?} requires co-located partitions; set CoLocatePartitions of \
-                 topic {:?} to true",
-                c.delivery, c.topic
-            );
-            return Err(Error::new(ErrorKind::Config, "start", message));
-        }
+
         let lease = assignor.lease().ok_or_else(|| {
             Error::new(
                 ErrorKind::Config,
@@ -343,6 +336,7 @@ impl Startup<'_> {
             lease: (c.delivery == Delivery::LeasedQueue).then(|| Arc::clone(lease)),
             start: group_start,
             ack_delete: c.ack_delete,
+            topic_settings: self.topic_settings.clone(),
             ack_interval: c.persist_interval,
             keys: GroupKeys::new(&context.keys, &c.topic, consumer),
             lanes: GroupLanes::default(),

@@ -197,7 +197,7 @@ impl ConsumerStatus for ConsumerState {
                 consumer: Arc::clone(&self.name),
                 partition: id.number(),
                 key: spec.key.clone(),
-                node: Arc::clone(&self.target),
+                node: self.target.for_key(&spec.key),
                 on_pending: group.map(|g| Box::new(move |n| g.set_pending(id, n)) as _),
                 position,
                 stats: Arc::clone(&spec.stats),

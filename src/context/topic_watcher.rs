@@ -370,8 +370,13 @@ fn find_unrecorded(
         let co_located = topic.settings.co_locate_partitions;
         shared.keys.stream(&topic.name, p, co_located)
     };
+    let is_in_cluster = connection.is_in_cluster();
+    let topics = topics.iter().filter(|(topic, _)| {
+        !topic.settings.has_existing_streams()
+            && (topic.settings.co_locate_partitions || !is_in_cluster)
+    });
     commands.clear();
-    for (topic, partitions) in topics {
+    for (topic, partitions) in topics.clone() {
         let mut probe = topic.probe.lock();
         commands.extend(probe.command(|p| key(topic, p), partitions.readable()));
     }
@@ -379,11 +384,11 @@ fn find_unrecorded(
     let probed = reader.exchange(
         connection,
         commands,
-        topics.len(),
+        topics.clone().count(),
         shared.timeout,
         |i, count| {
-            if count != b"0" && !topics[i].0.settings.has_existing_streams() {
-                found.push(&topics[i]);
+            if count != b"0" {
+                found.extend(topics.clone().nth(i));
             }
         },
     );

@@ -371,7 +371,14 @@ impl Scheduler {
                 if queue.suspended_until.is_some() {
                     continue;
                 }
-                let head = self.reader.next(c, deadline)?;
+                let head = match self.reader.next(c, deadline) {
+                    Err(e) if e.is_node_failure() => {
+                        queue.clear_lock();
+                        errors.add(e, true);
+                        continue;
+                    }
+                    head => head?,
+                };
                 let text = self.reader.bytes_of(head);
                 if let resp::Head::Error(_) = head {
                     let e =

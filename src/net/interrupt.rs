@@ -16,7 +16,7 @@ pub(crate) const STOP: u32 = 1;
 /// Restarts a connection attempt after a failover. All other bits are defined by users of this module.
 pub(super) const REROUTE: u32 = 1 << 31;
 
-/// Signal bits for one thread, and the socket it may be blocked on.
+/// Signal bits for one thread, and the sockets it may be blocked on.
 #[derive(Debug, Default)]
 pub(crate) struct Interrupt {
     bits: AtomicU32,
@@ -31,7 +31,7 @@ struct InterruptState {
     /// Counts calls of `wake`, so that one which comes before the wait is not missed.
     wakes: u64,
     /// Weak, so that an idle interrupt keeps no descriptor open.
-    socket: Weak<Socket>,
+    sockets: Vec<Weak<Socket>>,
 }
 
 impl Interrupt {
@@ -49,17 +49,17 @@ impl Interrupt {
         self.woken.notify_all();
     }
 
-    /// Sets bits and shuts the attached socket down, so that a blocked read or write returns at
+    /// Sets bits and shuts the attached sockets down, so that a blocked read or write returns at
     /// once. Until the bits are cleared, sockets attached later are shut as well.
     pub(crate) fn abort(&self, bits: u32) {
-        let socket = {
+        let sockets = {
             let mut state = self.state.lock();
             state.abort_bits |= bits;
             self.bits.fetch_or(bits, Ordering::Release);
             self.woken.notify_all();
-            state.socket.upgrade()
+            std::mem::take(&mut state.sockets)
         };
-        if let Some(socket) = socket {
+        for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.shutdown();
         }
     }
@@ -72,11 +72,12 @@ impl Interrupt {
         self.woken.notify_all();
     }
 
-    /// Replaces the socket that [`Self::abort`] shuts down. A dropped socket is detached
+    /// Adds a socket that [`Self::abort`] shuts down. A dropped socket is detached
     /// automatically.
     pub(crate) fn attach(&self, socket: &Arc<Socket>) {
         let mut state = self.state.lock();
-        state.socket = Arc::downgrade(socket);
+        state.sockets.retain(|socket| socket.strong_count() > 0);
+        state.sockets.push(Arc::downgrade(socket));
         if state.abort_bits != 0 {
             socket.shutdown();
         }

@@ -35,7 +35,7 @@ pub use self::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
 pub(crate) use self::tls::check_tls_options;
 pub(crate) use self::{
-    connection::{Connection, Duplex},
+    connection::{Connection, Duplex, Routing},
     eliding_reader::ElidingReader,
     history_id::HistoryId,
     interrupt::{Interrupt, STOP},

@@ -157,6 +157,7 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         let encoder = self.exclusive.ensure_ready(deadline)?;
+        self.config.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
         let result = self.execute(parts, &routes, deadline);
         // A condition may have failed because of an earlier attempt that is not durable yet.

@@ -138,13 +138,14 @@ impl PublishConfig {
         check_partition(p, partitions).map_err(|e| self.add_context(e))
     }
 
-    /// Connects to the topic's server. See [`dial`].
+    /// Connects to `target`. See [`dial`].
     pub(super) fn dial(
         &self,
+        target: &Target,
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let (target, name) = (&self.target, &self.client_name);
+        let name = &self.client_name;
         let c = dial(target, name, self.connect_timeout, interrupt, deadline);
         c.map_err(|e| self.add_context(e))
     }
@@ -171,6 +172,18 @@ impl PublishConfig {
             let rules = rules.publisher(&self.settings).with(self.acl_role, true);
             rules.topic(prefix, &self.topic, &self.settings)
         })
+    }
+
+    /// Fails if the topic is spread over a cluster, where a transaction cannot span its keys.
+    pub(crate) fn check_transactions(&self) -> Result<()> {
+        if self.settings.co_locate_partitions || !self.target.is_in_cluster() {
+            return Ok(());
+        }
+        Err(Error::config(format!(
+            "Streams:Topics:{}:CoLocatePartitions: an outbox on a cluster needs all keys in one hash slot; use a \
+             topic with CoLocatePartitions true",
+            self.topic
+        )))
     }
 
     pub(super) fn topic_ref(&self) -> TopicRef<'_> {

@@ -66,11 +66,11 @@ pub(crate) fn not_durable(
 }
 
 /// One wait, on the connection that made the writes.
-pub(super) struct DurableWait<'a> {
-    pub(super) settings: &'a TopicSettings,
-    pub(super) connection: &'a mut Connection,
-    pub(super) out: &'a mut Vec<u8>,
-    pub(super) reader: &'a mut ShortReplyReader,
+pub(crate) struct DurableWait<'a> {
+    pub(crate) settings: &'a TopicSettings,
+    pub(crate) connection: &'a mut Connection,
+    pub(crate) out: &'a mut Vec<u8>,
+    pub(crate) reader: &'a mut ShortReplyReader,
 }
 
 impl DurableWait<'_> {
@@ -109,7 +109,7 @@ impl DurableWait<'_> {
     }
 
     /// Waits until the deadline. The connection remains usable only after [`ErrorKind::NotDurable`].
-    pub(super) fn run(&mut self, deadline: Deadline) -> Result<()> {
+    pub(crate) fn run(&mut self, deadline: Deadline) -> Result<()> {
         let required = u64::from(self.settings.wait_for_replicas);
         loop {
             let wait_ms = clock::ceil_ms(deadline.remaining()).clamp(1, MAX_WAIT_MS);

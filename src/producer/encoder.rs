@@ -18,7 +18,7 @@ use crate::{
     config::Trim,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
-    net::Connection,
+    net::{Connection, Target},
     resp,
     resp::Head,
     runtime::Deadline,
@@ -32,6 +32,7 @@ use crate::{
 pub(crate) struct Encoder {
     config: Arc<PublishConfig>,
     streams: StreamKeys,
+    is_spread: bool,
     limits: RetentionLimits,
     limits_generation: u32,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
@@ -112,6 +113,7 @@ impl Encoder {
         let ttl = ttl.max(limits.retention.unwrap_or_default());
         let tails = config.partitions.tails.of(&streams, &config.target);
         Self {
+            is_spread: streams.iter().any(|key| config.target.is_cross_slot(key)),
             markers: prefixes(Keys::dedupe_marker_prefix),
             claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
             heads: streams.iter().map(|key| head(key)).collect(),
@@ -137,6 +139,16 @@ impl Encoder {
     /// Returns the hash tag that places a key in the same slot as the partition's stream.
     pub(super) fn hash_tag(&self, partition: u32) -> Cow<'_, str> {
         hash_tag(&self.config, self.stream(partition))
+    }
+
+    /// Returns whether the partitions can be on other cluster nodes than the topic's metadata.
+    #[inline]
+    pub(super) fn is_spread(&self) -> bool {
+        self.is_spread
+    }
+
+    pub(super) fn target(&self, partition: u32) -> Arc<Target> {
+        self.config.target.for_key(self.stream(partition))
     }
 
     pub(super) fn partitions(&self) -> u32 {
@@ -286,7 +298,8 @@ impl Encoder {
     }
 
     pub(crate) fn add_context(&self, e: Error, partition: u32) -> Error {
-        self.config.add_context(e).with_key(self.stream(partition))
+        let e = e.with_operation("publish").with_key(self.stream(partition));
+        self.target(partition).add_context(e)
     }
 }
 

@@ -12,7 +12,10 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Interrupt, RedirectState, ShortReplyReader, follow_redirects, is_redirect},
+    net::{
+        Connection, Interrupt, RedirectState, Routing, ShortReplyReader, follow_redirects,
+        is_redirect,
+    },
     resp::Head,
     runtime::{Deadline, clock},
     scripts::{EvalMode, with_eval_fallback},
@@ -35,6 +38,9 @@ pub(super) fn is_chunk_full(chunk: &[u8], messages: usize, next: usize) -> bool 
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives
 /// an unknown outcome.
 const IDLE_CHECK_MS: u64 = 5;
+
+/// After one cluster node has used up the timeout, the time for reading a reply of another node.
+const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
@@ -278,14 +284,14 @@ impl ExclusiveConnection {
     #[inline]
     pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
         if self.config.settings.is_durable() {
-            self.wait_until_durable(repeated_in, deadline)
+            self.wait_until_durable(repeated_in.as_slice(), deadline)
         } else {
             Ok(())
         }
     }
 
     #[cold]
-    fn wait_until_durable(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
+    fn wait_until_durable(&mut self, repeated_in: &[u32], deadline: Deadline) -> Result<()> {
         let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
             return Err(self.config.add_context(not_connected()));
         };
@@ -296,9 +302,8 @@ impl ExclusiveConnection {
             reader: &mut self.reader,
         };
         let result = repeated_in
-            .map_or(Ok(()), |p| {
-                wait.write_barrier(encoder.barrier_key(p), deadline)
-            })
+            .iter()
+            .try_for_each(|&p| wait.write_barrier(encoder.barrier_key(p), deadline))
             .and_then(|()| wait.run(deadline))
             .map_err(|e| {
                 self.config
@@ -319,8 +324,14 @@ impl ExclusiveConnection {
         if self.unconfirmed.is_empty() {
             return;
         }
-        let repeated = self.unconfirmed.iter().rfind(|write| write.ack.repeated);
-        let confirmed = self.confirm(repeated.map(|write| write.partition), deadline);
+        let repeated = self.unconfirmed.iter().filter(|write| write.ack.repeated);
+        let mut repeated: Vec<_> = repeated.map(|write| write.partition).collect();
+        repeated.sort_unstable();
+        repeated.dedup();
+        if !self.config.target.is_in_cluster() {
+            repeated.truncate(1); // One barrier covers the whole server.
+        }
+        let confirmed = self.wait_until_durable(&repeated, deadline);
         for write in self.unconfirmed.drain(..) {
             let cause = match &confirmed {
                 Ok(()) if write.generation == self.generation => continue,
@@ -481,7 +492,7 @@ impl ExclusiveConnection {
         let cut_off = last.filter(|_| unsent.is_some());
         let may_be_oversized =
             tried == 1 && unsent.as_ref().is_some_and(|e| e.kind() == ErrorKind::Io);
-        let (mut lost, mut should_disconnect) = (unsent, false);
+        let (mut lost, mut should_disconnect, mut deadline) = (unsent, false, deadline);
         let is_durable = self.config.settings.is_durable();
         for (i, route) in routes.drain(..).enumerate() {
             let published = match (route, &lost) {
@@ -503,6 +514,7 @@ impl ExclusiveConnection {
                         }
                         Err(e) => {
                             should_disconnect |= requires_reconnect(e);
+                            deadline = deadline_after(e, deadline);
                             lost = Some(e)
                                 .filter(|e| !is_message_error(e))
                                 .map(Error::duplicate);
@@ -548,8 +560,12 @@ impl ExclusiveConnection {
     ) -> Result<MessageRoute> {
         let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut self.encode_buffers)?;
         // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
+        // In a cluster, any message can be the first on its node.
         let deduplicated = dedupe.is_some();
-        let mode = if deduplicated && mem::replace(script_loaded, true) {
+        let mode = if deduplicated
+            && mem::replace(script_loaded, true)
+            && !self.config.target.is_in_cluster()
+        {
             EvalMode::EvalSha
         } else {
             EvalMode::Eval
@@ -594,7 +610,7 @@ impl ExclusiveConnection {
         let c = if let Some(c) = &mut self.connection {
             c
         } else {
-            let mut c = self.config.dial(self.interrupt.as_ref(), deadline)?;
+            let mut c = self.dial(deadline)?;
             self.generation += 1;
             if self.config.settings.is_durable() {
                 let mut wait = DurableWait {
@@ -615,8 +631,37 @@ impl ExclusiveConnection {
             return Ok(Arc::clone(encoder));
         }
         // Errors are not cached, so the next call retries.
-        let encoder = Encoder::load(&self.config, c, deadline).inspect_err(|e| self.on_error(e))?;
+        let loaded = Encoder::load(&self.config, c, deadline);
+        if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
+            c.set_routing(Routing::Unpinned);
+        }
+        let encoder = loaded.inspect_err(|e| self.on_error(e))?;
         Ok(Arc::clone(self.encoder.insert(encoder)))
+    }
+
+    /// Connects to the topic's server. Once a spread topic is known to exist, any reachable node will do.
+    #[cold]
+    fn dial(&self, deadline: Deadline) -> Result<Connection> {
+        let (config, interrupt) = (&self.config, self.interrupt.as_ref());
+        if self
+            .encoder
+            .as_ref()
+            .is_none_or(|encoder| !encoder.is_spread())
+        {
+            return config.dial(&config.target, interrupt, deadline);
+        }
+        let reachable = config
+            .target
+            .nodes()
+            .into_iter()
+            .find(|node| node.outage().is_none());
+        let mut c = config.dial(
+            reachable.as_ref().unwrap_or(&config.target),
+            interrupt,
+            deadline,
+        )?;
+        c.set_routing(Routing::Unpinned);
+        Ok(c)
     }
 
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
@@ -684,13 +729,44 @@ impl ExclusiveConnection {
     fn read_reply(&mut self, deadline: Deadline) -> Result<Head> {
         let c = self.connection.as_mut().ok_or_else(not_connected)?;
         let head = self.reader.next(c, deadline);
-        head.map_err(|e| e.with_outcome(Outcome::Unknown))
+        head.map_err(unanswered)
+    }
+}
+
+/// Sets the outcome of a command whose reply is missing. A node failure already has the exact one.
+#[cold]
+fn unanswered(e: Error) -> Error {
+    if e.is_node_failure() {
+        e
+    } else {
+        e.with_outcome(Outcome::Unknown)
+    }
+}
+
+/// Returns the deadline for the replies that follow the error `e` in a pipeline.
+#[cold]
+pub(super) fn deadline_after(e: &Error, deadline: Deadline) -> Deadline {
+    if e.is_node_failure() && deadline.remaining() < OTHER_NODES_TIMEOUT {
+        Deadline::after(OTHER_NODES_TIMEOUT)
+    } else {
+        deadline
     }
 }
 
 /// Returns the indexes of redirected messages that can be retried without reordering.
 fn retryable_redirects<R>(results: &[Result<R>]) -> Vec<usize> {
-    let refused = |i: &usize| results[*i].as_ref().is_err_and(is_redirect);
+    // A single message waits for its cluster node. A batch does not, because it serves other nodes too.
+    let waits_for_node = |e: &Error| {
+        results.len() == 1
+            && e.is_node_failure()
+            && e.is_retryable()
+            && e.outcome() == Outcome::NotApplied
+    };
+    let refused = |i: &usize| {
+        results[*i]
+            .as_ref()
+            .is_err_and(|e| is_redirect(e) || waits_for_node(e))
+    };
     let Some(first) = (0..results.len()).find(refused) else {
         return Vec::new();
     };
@@ -711,7 +787,7 @@ fn retryable_redirects<R>(results: &[Result<R>]) -> Vec<usize> {
 
 /// Returns whether the error affects only one message, so the remaining replies can still be read.
 fn is_message_error(e: &Error) -> bool {
-    matches!(e.kind(), ErrorKind::Server | ErrorKind::Config)
+    matches!(e.kind(), ErrorKind::Server | ErrorKind::Config) || e.is_node_failure()
 }
 
 pub(crate) fn requires_reconnect(e: &Error) -> bool {

@@ -31,6 +31,7 @@ mod exclusive_connection;
 mod json;
 mod marker;
 mod multiplexer;
+mod node_table;
 pub(crate) mod publisher;
 mod record;
 pub(crate) mod routing;
@@ -39,6 +40,7 @@ mod traits;
 pub(crate) use self::{
     buffered::SenderHandle,
     config::{EncodeBuffers, PublishConfig, dial, lock_until},
+    durability::DurableWait,
     durability::not_durable,
     encoder::{Encoder, protocol_error},
     exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},

@@ -21,11 +21,12 @@ use super::{
     encoder::Encoder,
     exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
     multiplexer::{Multiplexer, Transport, Waiter},
+    node_table::NodeTable,
     record::Record,
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Duplex, LazyConnection, is_redirect},
+    net::{Duplex, LazyConnection, Target, is_redirect},
     resp::Head,
     runtime::Deadline,
     wire::StreamId,
@@ -60,17 +61,47 @@ struct PublisherShared {
     config: Arc<PublishConfig>,
     /// Messages of at least this size use an exclusive connection.
     min_exclusive_bytes: usize,
-    /// The current multiplexer, and the encoder, which survives reconnects.
-    current: Mutex<CurrentConnection>,
-    /// Serializes connection attempts. Keeps the connection if topic creation failed.
-    connecting: Mutex<LazyConnection>,
+    /// The server of the topic's metadata.
+    home: Arc<NodeConnection>,
+    /// Set if the topic is spread over a cluster.
+    nodes: OnceLock<Mutex<NodeTable<NodeConnection>>>,
     /// For requests that are not multiplexed.
     exclusive: Box<[OnceLock<Mutex<ExclusiveConnection>>]>,
     /// Selects the exclusive connection to wait for when all are in use.
     next_exclusive: AtomicUsize,
 }
 
-#[derive(Default)]
+/// The multiplexed connection to one server.
+struct NodeConnection {
+    target: Arc<Target>,
+    /// The current multiplexer, and the encoder, which survives reconnects.
+    current: Mutex<CurrentConnection>,
+    /// Serializes connection attempts. Keeps the connection if topic creation failed.
+    connecting: Mutex<LazyConnection>,
+}
+
+impl NodeConnection {
+    fn new(target: Arc<Target>, encoder: Option<Arc<Encoder>>) -> Self {
+        Self {
+            target,
+            current: Mutex::new(CurrentConnection {
+                multiplexer: None,
+                encoder,
+            }),
+            connecting: Mutex::default(),
+        }
+    }
+
+    /// Discards a closed multiplexer unless it was already replaced.
+    #[cold]
+    fn discard(&self, multiplexer: &Arc<Multiplexer<TopicTransport>>) {
+        self.current
+            .lock()
+            .multiplexer
+            .take_if(|m| Arc::ptr_eq(m, multiplexer));
+    }
+}
+
 struct CurrentConnection {
     multiplexer: Option<Arc<Multiplexer<TopicTransport>>>,
     encoder: Option<Arc<Encoder>>,
@@ -83,6 +114,9 @@ const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 /// concurrent waits into one request to its replicas.
 const MAX_DURABLE_CONNECTIONS: usize = 64;
 
+/// In a cluster, a call that waits for one slot must not block the calls for other slots.
+const MAX_CLUSTER_CONNECTIONS: usize = 64;
+
 impl Publisher {
     pub(crate) fn new(config: PublishConfig) -> Self {
         let config = Arc::new(config);
@@ -90,7 +124,11 @@ impl Publisher {
             (MAX_DURABLE_CONNECTIONS, 0)
         } else {
             (
-                1,
+                if config.target.is_in_cluster() {
+                    MAX_CLUSTER_CONNECTIONS
+                } else {
+                    1
+                },
                 MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()) + 1,
             )
         };
@@ -99,9 +137,9 @@ impl Publisher {
                 exclusive: (0..connections).map(|_| OnceLock::new()).collect(),
                 next_exclusive: AtomicUsize::new(0),
                 min_exclusive_bytes,
+                home: Arc::new(NodeConnection::new(Arc::clone(&config.target), None)),
+                nodes: OnceLock::new(),
                 config,
-                current: Mutex::default(),
-                connecting: Mutex::default(),
             }),
         }
     }
@@ -180,7 +218,7 @@ impl Publisher {
     /// distributed round-robin. Buffer sizes are bounded regardless of the batch size.
     ///
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
-    /// Concurrent batches run one at a time, unless the topic waits for replicas or disk.
+    /// Concurrent batches run one at a time, except in a cluster or if the topic waits for replicas or disk.
     #[must_use = "individual messages may have failed"]
     pub fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
         let mut results = Vec::with_capacity(messages.len());
@@ -273,14 +311,26 @@ impl PublisherShared {
         let entry = self.config.entry(m, &mut state.encode_buffers)?;
         let mut may_retry = true;
         loop {
-            let multiplexer = self.multiplexer(deadline)?;
+            let routed = match self.nodes.get() {
+                Some(nodes) => Some(nodes.lock().route(m)?),
+                None => None,
+            };
+            let node = routed.as_ref().map_or(&self.home, |(node, _)| node);
+            let multiplexer = self.multiplexer(node, deadline)?;
             let encoder = &*multiplexer.transport().encoder;
-            let p = encoder.route(m, || encoder.next_partition())?;
+            let p = match routed {
+                Some((_, p)) => p,
+                None if encoder.is_spread() => {
+                    self.start_routing(&multiplexer.transport().encoder);
+                    continue;
+                }
+                None => encoder.route(m, || encoder.next_partition())?,
+            };
             state.command.clear();
             encoder.xadd(&mut state.command, &entry, p);
             let id = multiplexer.call(&state.waiter, &state.command, p, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
-                self.discard(&multiplexer);
+                node.discard(&multiplexer);
             }
             match id {
                 // The connection was closed before anything was sent, so retry on a new one.
@@ -293,6 +343,16 @@ impl PublisherShared {
                 Some(id) => return id.inspect(|id| self.config.trace.record_stored(p, *id)),
             }
         }
+    }
+
+    #[cold]
+    fn start_routing(&self, encoder: &Arc<Encoder>) {
+        let nodes = NodeTable::new(
+            Arc::clone(encoder),
+            Arc::clone(&self.home),
+            NodeConnection::new,
+        );
+        self.nodes.get_or_init(|| Mutex::new(nodes));
     }
 
     /// Retries a redirected message on the exclusive connection.
@@ -313,20 +373,15 @@ impl PublisherShared {
         }
     }
 
-    /// Discards a closed multiplexer unless it was already replaced.
-    #[cold]
-    fn discard(&self, multiplexer: &Arc<Multiplexer<TopicTransport>>) {
-        self.current
-            .lock()
-            .multiplexer
-            .take_if(|m| Arc::ptr_eq(m, multiplexer));
-    }
-
     /// Returns the current multiplexer, connecting if necessary.
-    fn multiplexer(&self, deadline: Deadline) -> Result<Arc<Multiplexer<TopicTransport>>> {
+    fn multiplexer(
+        &self,
+        node: &NodeConnection,
+        deadline: Deadline,
+    ) -> Result<Arc<Multiplexer<TopicTransport>>> {
         // The multiplexer owns its encoder, so it is replaced when the topic grows.
         let current = || {
-            let multiplexer = self.current.lock().multiplexer.clone();
+            let multiplexer = node.current.lock().multiplexer.clone();
             multiplexer.filter(|m| {
                 !m.transport().encoder.is_stale() && !m.transport().connection.is_expiring()
             })
@@ -334,13 +389,13 @@ impl PublisherShared {
         if let Some(multiplexer) = current() {
             return Ok(multiplexer);
         }
-        let mut spare = self.lock(&self.connecting, deadline)?;
+        let mut spare = self.lock(&node.connecting, deadline)?;
         if let Some(multiplexer) = current() {
             return Ok(multiplexer);
         }
-        let connect = || self.config.dial(None, deadline);
+        let connect = || self.config.dial(&node.target, None, deadline);
         let mut connection = spare.take().map_or_else(connect, Ok)?;
-        let known = self.current.lock().encoder.clone();
+        let known = node.current.lock().encoder.clone();
         let encoder = match known {
             Some(mut encoder) => {
                 encoder.refresh();
@@ -361,7 +416,7 @@ impl PublisherShared {
             connection: Duplex::new(connection),
             encoder: Arc::clone(&encoder),
         }));
-        *self.current.lock() = CurrentConnection {
+        *node.current.lock() = CurrentConnection {
             multiplexer: Some(Arc::clone(&multiplexer)),
             encoder: Some(encoder),
         };

@@ -42,6 +42,7 @@ pub(crate) fn readers(
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
+    commands::require_stable_slot(connection, &keys.topic_meta(topic), timeout)?;
     let registered = registered(connection, keys, topic, timeout)?;
     let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
     let mut readers = Vec::new();

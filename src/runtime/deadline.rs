@@ -26,6 +26,14 @@ impl Deadline {
         }
     }
 
+    /// Creates the deadline of a `timeout` of which `remaining` is left.
+    pub(crate) fn resumed(timeout: Duration, remaining: Duration) -> Self {
+        Self {
+            at_ms: Self::after(remaining).at_ms,
+            ..Self::after(timeout)
+        }
+    }
+
     /// Creates a deadline that has just expired.
     #[cfg(test)]
     pub(crate) fn expired(timeout: Duration) -> Self {
@@ -48,6 +56,12 @@ impl Deadline {
     /// Returns the remaining time, or zero after expiry.
     pub(crate) fn remaining(self) -> Duration {
         Duration::from_millis(self.remaining_ms())
+    }
+
+    /// Returns the time to leave for the reply to a retry. A later retry would risk turning a definite
+    /// rejection into an unknown outcome.
+    pub(crate) fn reply_reserve(self) -> Duration {
+        (self.timeout / 4).min(Duration::from_secs(1))
     }
 
     fn remaining_ms(self) -> u64 {

@@ -14,7 +14,9 @@ if payload then
   redis.call('SET', payload, ARGV[3], 'PX', ARGV[2])
   first = 4
 end
-local new_id = redis.pcall('XADD', stream, 'NOMKSTREAM', '*', unpack(ARGV, first))
+-- Without KEYS[3], the caller publishes: ARGV[2] is the new ID, or is missing to only run the checks.
+local new_id = ARGV[2]
+if stream then new_id = redis.pcall('XADD', stream, 'NOMKSTREAM', '*', unpack(ARGV, first)) end
 local failed = type(new_id) == 'table'
 if payload and (failed or not new_id) then redis.call('DEL', payload) end
 if failed then return new_id end

@@ -5,12 +5,15 @@
 -- Reply: `d` if the item is stored, now or by an earlier call, or `x` if this member does not own
 --   the entry.
 local queue_key, items_key, id, item_id = KEYS[4], KEYS[5], ARGV[7], ARGV[8]
-if #redis.call('XPENDING', stream, group, id, id, 1, member) == 0 then
+-- Without the stream, the caller checks the owner and acknowledges.
+local has_stream = stream ~= KEYS[2]
+if has_stream and #redis.call('XPENDING', stream, group, id, id, 1, member) == 0 then
   return redis.call('HEXISTS', items_key, item_id) == 1 and 'd' or 'x'
 end
 local due = now_ms() + ARGV[9]
 redis.call('HSET', items_key, item_id, cmsgpack.pack({'1', '', '~', unpack(ARGV, 10)}))
 redis.call('ZADD', queue_key, string.format('%.0f', due), item_id)
+if not has_stream then return 'd' end
 redis.call('XACK', stream, group, id)
 if delete_on_ack then redis.call('XDEL', stream, id) end
 return 'd'

@@ -146,11 +146,11 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid.
+    /// Fails if the topic name is invalid, or in a cluster if the topic has `CoLocatePartitions: false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
-        Ok(Outbox::new(
-            self.publish_config("streams-outbox", topic.into())?,
-        ))
+        let config = self.publish_config("streams-outbox", topic.into())?;
+        config.check_transactions()?;
+        Ok(Outbox::new(config))
     }
 
     /// Creates a state store for a topic.

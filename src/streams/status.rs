@@ -58,6 +58,9 @@ impl Streams {
         let mut publish_failures = Vec::new();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topic_target(topic));
+            if !self.context.settings.topic(topic).co_locate_partitions {
+                targets.extend(self.context.target.nodes());
+            }
             publish_failures.extend(counts.failure().map(|error| (topic.clone(), error)));
         }
         if targets.is_empty() {

@@ -48,14 +48,10 @@ pub(crate) fn ensure_topic(
         create_streams(connection, &streams, deadline)?;
         return Ok(streams);
     }
-    if !settings.co_locate_partitions && connection.is_in_cluster() {
-        return Err(Error::config(format!(
-            "Streams:Topics:{name}:CoLocatePartitions: all partitions of a topic must be on \
-             one cluster node; set it to true or remove it"
-        )));
-    }
+
     let metadata = read_metadata(topic.keys, name);
     let mut record = metadata.run(connection, deadline)?;
+    let existed = record.partitions.is_some();
     if record.partitions.is_none() || record.version.is_none() {
         let wanted = resolve_partitions(name, settings.partitions, &record)?.partitions();
         let mut inferred = match record.partitions {
@@ -100,7 +96,14 @@ pub(crate) fn ensure_topic(
         _ => resolve_partitions(name, settings.partitions, &record)?,
     };
     let streams = topic.streams(0..decision.partitions());
-    create_streams(connection, &streams, deadline)?;
+    if existed {
+        check_layout(connection, topic, deadline)?;
+    }
+    match create_streams(connection, &streams, deadline) {
+        // The other partitions must stay usable. The first write creates a missing stream.
+        Err(e) if e.is_node_failure() && role != ClientRole::Operator => {}
+        created => created?,
+    }
     if let PartitionDecision::Grow { from, to } = decision {
         log::warn!(
             "partition count increased, so keys that change partition may be reordered \
@@ -241,6 +244,32 @@ fn partition(field: &[u8]) -> Option<u32> {
     (digits && p < MAX_PARTITIONS).then_some(p)
 }
 
+/// Fails if the topic's streams exist only under the keys of the other `CoLocatePartitions` value.
+/// Publishers and consumers would otherwise use different streams.
+fn check_layout(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    deadline: Deadline,
+) -> Result<()> {
+    let (name, configured) = (topic.name, topic.settings.co_locate_partitions);
+    let mut exists = |co_located| match commands::exists(topic.keys.stream(name, 0, co_located))
+        .run(connection, deadline)
+    {
+        Err(e) if e.is_node_failure() && !configured => Ok(false),
+        // The ACL may cover only one layout.
+        Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
+        exists => exists,
+    };
+    if exists(configured)? || !exists(!configured)? {
+        return Ok(());
+    }
+    Err(Error::config(format!(
+        "Streams:Topics:{name}:CoLocatePartitions: the topic was created with {}; use that value in \
+         every service",
+        !configured
+    )))
+}
+
 /// Creates empty streams with `XGROUP CREATE … MKSTREAM` and a temporary group.
 fn create_streams(
     connection: &mut Connection,
@@ -249,6 +278,7 @@ fn create_streams(
 ) -> Result<()> {
     let probes = streams.iter().map(|key| commands::exists(&**key));
     let exists = commands::run_all(connection, probes, deadline)?;
+
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
     let mut requests = Vec::new();
     for (key, _) in streams.iter().zip(exists).filter(|(_, exists)| !exists) {

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use super::metadata::MAX_PARTITIONS;
-use crate::{commands, error::Result, net::Connection, resp, runtime::Deadline};
+use crate::{commands, error::Result, net::Connection, resp, runtime::Deadline, wire::slot_of};
 
 /// The search ends after this many consecutive missing streams.
 const WINDOW: u32 = 64;
@@ -25,9 +25,20 @@ pub(crate) fn count_streams(
     mut known: u32,
     by: Deadline,
 ) -> Result<u32> {
+    // The outbox cannot write to partitions that are spread over a cluster.
+    if connection.is_in_cluster() && slot_of(key(0).as_bytes()) != slot_of(key(1).as_bytes()) {
+        return Ok(known);
+    }
     let mut any_exists = |partitions: Range<u32>| {
         let keys: Vec<_> = partitions.map(&key).collect();
-        match commands::exists(keys).run(connection, by) {
+        match commands::exists(&keys).run(connection, by) {
+            // A migrating slot accepts only single-key commands.
+            Err(e) if e.server_code() == Some("TRYAGAIN") => {
+                Ok(
+                    commands::run_all(connection, keys.iter().map(commands::exists), by)?
+                        .contains(&true),
+                )
+            }
             Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
             exists => exists,
         }

@@ -422,6 +422,12 @@ impl LimitsCache {
             longest = longest.max(str::from_utf8(length).ok().and_then(|n| n.parse().ok()));
         });
         match read {
+            // Trimming stays as it is until all lengths are known.
+            Err(e) if e.is_node_failure() => {
+                let mut state = self.state.lock();
+                state.suspended |= state.record.is_none();
+                Ok(None)
+            }
             Err(e) if is_denied(&e) => {
                 self.state.lock().lengths_denied = true;
                 log::warn!(

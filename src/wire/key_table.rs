@@ -133,7 +133,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
         ),
         row(
             KeyKind::PositionsMeta,
-            "p:{T}:C:meta",
+            "p:{T*}:C:meta",
             "hash",
             (Persistent, KeyOwner::Consumer),
             "Position metadata: commit time, writer, ordinal, in-flight message and consumer \

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::key_table::{KeyName, parse_key};
+use super::key_table::{KeyKind, KeyName, parse_key};
 use crate::error::Error;
 
 pub(crate) const DEFAULT_PREFIX: &str = "re:";
@@ -90,6 +90,16 @@ impl Keys {
     /// The hash of position metadata and ordinals.
     pub(crate) fn positions_meta(&self, topic: &str, consumer: &str) -> String {
         format!("{}p:{{{topic}}}:{consumer}{META}", self.prefix)
+    }
+
+    /// The hash of a consumer group's checkpoints for `stream`, in the slot of that stream.
+    pub(crate) fn checkpoints(&self, topic: &str, consumer: &str, stream: &[u8]) -> String {
+        match self.read(stream) {
+            Some(name) if name.kind == KeyKind::SpreadStream && name.topic == topic => {
+                self.positions_meta(&String::from_utf8_lossy(stream), consumer)
+            }
+            _ => self.positions_meta(topic, consumer),
+        }
     }
 
     /// The hash of partition leases and instance heartbeats.

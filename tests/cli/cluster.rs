@@ -112,3 +112,35 @@ fn commands_are_routed_to_each_topics_node() {
         assert!(keys.items().iter().all(are_letters), "{keys:?}");
     }
 }
+
+#[test]
+fn commands_detect_a_spread_topic() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    run(&cluster, "topics create wide --partitions 4 --spread").stdout(0);
+    for p in 0..4 {
+        run(
+            &cluster,
+            &format!("publish wide --type T --partition {p} x"),
+        )
+        .stdout(0);
+        let key = format!("re:s:wide:{p}");
+        assert_eq!(
+            cluster.command(&key, &["XLEN", &key]).unwrap().int(),
+            Some(1)
+        );
+    }
+    assert_eq!(
+        run(&cluster, "tail wide --from start --json")
+            .objects(0)
+            .len(),
+        4
+    );
+    assert_eq!(
+        run(&cluster, "topics describe wide --json").objects(0)[0]["entries"],
+        4
+    );
+    run(&cluster, "topics delete wide --force --yes").stdout(0);
+    for node in cluster.nodes() {
+        assert_eq!(node.command(&["DBSIZE"]).unwrap().int(), Some(0));
+    }
+}

@@ -24,14 +24,20 @@ pub fn open_all(cluster: &PrivateCluster) -> Streams {
     capture_logs();
     let of = TopicSettings::default().partitions(2).max_len(1_000_000);
     let topic = |all: Settings, name| all.with_topic(name, of.clone());
-    let settings = Settings::default().connection_string(cluster.url());
+    let settings = Settings::default()
+        .connection_string(cluster.url())
+        .publish_timeout(LONG);
     Streams::open(TOPICS.into_iter().fold(settings, topic)).unwrap()
 }
 
 /// Publishes through every API while `disturb` runs. Asserts that no publish fails, that a work
 /// queue receives every message, and that an ordered consumer receives them in key order.
 pub fn publish_during(cluster: &PrivateCluster, disturb: impl FnOnce()) {
-    let streams = open_all(cluster);
+    publish_with(&open_all(cluster), disturb);
+}
+
+/// Like [`publish_during`], with the given client.
+pub fn publish_with(streams: &Streams, disturb: impl FnOnce()) {
     let [ordered, shared] = [Seen::default(), Seen::default()];
     let billing = recording(streams.consumer("orders").name("billing"), &ordered);
     let billing = billing.start().unwrap();
@@ -39,9 +45,9 @@ pub fn publish_during(cluster: &PrivateCluster, disturb: impl FnOnce()) {
     let queue = recording(queue.delivery(Delivery::WorkQueue), &shared);
     let queue = queue.start().unwrap();
     let stop = AtomicBool::new(false);
-    let apis = publish_apis(&streams, "orders").len();
+    let apis = publish_apis(streams, "orders").len();
     let publish = |api: usize| {
-        let (name, send) = publish_apis(&streams, "orders").swap_remove(api);
+        let (name, send) = publish_apis(streams, "orders").swap_remove(api);
         let mut sent = Vec::new();
         while sent.is_empty() || !stop.load(Relaxed) {
             let body = format!("{name} {:06}", sent.len());
@@ -98,4 +104,11 @@ pub fn single_node_cluster_with(lines: &[&str]) -> PrivateServer {
         info.contains("cluster_state:ok")
     });
     server
+}
+
+/// Migrates the slot of `key`, calling `halfway` when half of its keys have moved.
+pub fn move_slowly(cluster: &PrivateCluster, key: &str, halfway: impl FnOnce()) {
+    let from = cluster.owner(key).unwrap().port();
+    let to = cluster.nodes().iter().find(|n| n.port() != from);
+    cluster.move_slot_while(key, to.unwrap(), halfway).unwrap();
 }

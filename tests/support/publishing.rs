@@ -77,11 +77,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
     let publisher = || streams.publisher(topic).unwrap();
     let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
     let buffered = streams.buffered(topic).unwrap();
-    let outbox = streams.outbox(topic).unwrap();
-    let (store, forwarder) = (
-        streams.state_store(topic).unwrap(),
-        streams.forwarder(topic).unwrap(),
-    );
+
     let next = || NEXT_ID.fetch_add(1, Relaxed);
     let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
         let draft = p.message("T", m.body).key(m.key);
@@ -100,7 +96,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
     };
     let dedicated =
         move |m: TestMessage<'_>| only(dedicated.dedicated().publish_batch(&[m.outgoing()]));
-    vec![
+    let mut apis: Vec<(_, PublishFn)> = vec![
         ("shared", Box::new(move |m| draft(&shared, m, None))),
         ("dedicated", Box::new(dedicated)),
         (
@@ -118,6 +114,21 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                 receipt.wait(WAIT_TIMEOUT).expect("receipt should resolve")
             }),
         ),
+    ];
+    if streams
+        .settings()
+        .topics
+        .get(topic)
+        .is_some_and(|t| !t.co_locate_partitions)
+    {
+        return apis;
+    }
+    let outbox = streams.outbox(topic).unwrap();
+    let (store, forwarder) = (
+        streams.state_store(topic).unwrap(),
+        streams.forwarder(topic).unwrap(),
+    );
+    apis.extend::<[(_, PublishFn); 3]>([
         (
             "outbox",
             Box::new(move |m| {
@@ -140,7 +151,8 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                 }
             }),
         ),
-    ]
+    ]);
+    apis
 }
 
 pub const INLINE: usize = 64 * 1024;

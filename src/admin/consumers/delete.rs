@@ -163,9 +163,7 @@ impl DeleteConsumer {
             for partition in &found.groups {
                 destroy_group(client, &streams[*partition as usize], consumer)?;
             }
-            if !found.keys.is_empty() {
-                client.run(&commands::unlink(&found.keys))?;
-            }
+            client.run_all(&found.keys, commands::unlink)?;
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);
             client.run(&commands::hdel(registry, consumer))?;
@@ -211,6 +209,10 @@ impl DeleteConsumer {
             keys.retry_queue(topic, name),
             keys.retry_items(topic, name),
         ];
+        let checkpoints = streams
+            .iter()
+            .map(|stream| keys.checkpoints(topic, name, stream.as_bytes()));
+        own.extend(checkpoints.filter(|key| *key != keys.positions_meta(topic, name)));
         if self.dead_letters {
             own.push(keys.dead_letters(topic, name));
             own.push(keys.dead_letters_meta(topic, name));

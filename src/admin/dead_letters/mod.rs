@@ -416,7 +416,8 @@ impl DeadLetters {
     ///
     /// One script appends the message with its original fields and marks the dead letter as
     /// replayed, so retrying after a lost reply does not replay it twice. The dead letter remains
-    /// until it is deleted. Blocks for a few round trips.
+    /// until it is deleted. Blocks for a few round trips. With `CoLocatePartitions: false` these are two
+    /// steps, and a dedupe marker protects the retry for 24 hours.
     ///
     /// A message replayed to the topic is ordered after newer messages with the same key, and
     /// carries its original ID in the `streamlane-first-id` header. An external payload is stored
@@ -425,13 +426,12 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// Fails if the topic's partitions are not co-located in one hash slot, or if Redis is
-    /// unreachable or returns an error. Safe to retry.
+    /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
         let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);
         };
-        self.require_co_located()?;
+
         self.operation.run("replay a dead letter", |client| {
             self.replay_counted(client, &letter, to)
         })
@@ -455,7 +455,7 @@ impl DeadLetters {
                 message,
             ));
         }
-        self.require_co_located()?;
+
         self.operation.run("replay dead letters", |client| {
             let mut cursor = self.bounded_cursor(client)?;
             let interval = Duration::from_secs(1) / per_second;

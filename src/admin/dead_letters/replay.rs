@@ -4,17 +4,21 @@ use std::{borrow::Cow, time::SystemTime};
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
-    admin::{client::TopicClient, operation::Operation},
+    admin::client::TopicClient,
+    commands,
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     runtime::clock,
-    scripts::REPLAY_DEAD_LETTER,
+    scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
         pack_one,
     },
 };
+
+/// How long an interrupted replay to a spread topic can be retried without a duplicate.
+const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The recipients of a replayed dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -76,19 +80,6 @@ impl DeadLetters {
         self
     }
 
-    /// Returns a configuration error if the topic's partitions are not co-located.
-    pub(super) fn require_co_located(&self) -> Result<()> {
-        let Operation { admin, topic, .. } = &self.operation;
-        match admin.context.settings.topics.get(topic) {
-            Some(settings) if !settings.co_locate_partitions => Err(Error::config(format!(
-                "cannot replay atomically: topic {topic:?} has CoLocatePartitions false, so its \
-                 partitions and dead letters are in different hash slots; republish the \
-                 message manually"
-            ))),
-            _ => Ok(()),
-        }
-    }
-
     /// Updates this process's dead-letter metrics.
     pub(super) fn update_metrics(&self, change: impl FnOnce(&mut DeadLetterCounts)) {
         let counts = &self.operation.admin.context.dead_letters;
@@ -116,6 +107,43 @@ impl DeadLetters {
         done
     }
 
+    /// Checks, publishes and records in separate steps. Replies like [`REPLAY_DEAD_LETTER`].
+    fn replay_across_slots(
+        &self,
+        client: &mut TopicClient<'_>,
+        id: StreamId,
+        stream: &str,
+        payload: Option<&ReplayPayload<'_>>,
+        fields: &[(&[u8], &[u8])],
+    ) -> Result<Vec<u8>> {
+        let (id, timeout) = (id.to_string(), client.timeout());
+        let state: Vec<u8> =
+            REPLAY_DEAD_LETTER.invoke(client.connection, self.keys(), &id, timeout)?;
+        if state != b"n" || !client.run(&commands::exists(stream))? {
+            return Ok(state);
+        }
+        let prefix = client.keys.dedupe_marker_prefix(stream);
+        let marker = format!(
+            "{prefix}streamlane-replay:{}:{id}",
+            self.operation.consumer()
+        );
+        let keys = (stream, marker, payload.map(|p| &p.key));
+        let args = (
+            REPLAY_MARKER_TTL_MS,
+            payload.map(|p| (p.ttl_ms, &*p.body)),
+            "*",
+            fields,
+        );
+        let published = PUBLISH_DEDUPED.invoke::<String>(client.connection, keys, args, timeout);
+        let new_id = published.map_err(|e| PUBLISH_DEDUPED.with_acl_hint(e, &[&prefix]))?;
+        REPLAY_DEAD_LETTER.invoke(
+            client.connection,
+            self.keys(),
+            (id, new_id.trim_start_matches('=')),
+            timeout,
+        )
+    }
+
     fn replay_one(
         &self,
         client: &mut TopicClient<'_>,
@@ -126,14 +154,16 @@ impl DeadLetters {
             return Ok(ReplayResult::PayloadMissing);
         }
         let keys = client.keys;
+        let is_spread =
+            to == ReplayTo::AllConsumers && letter.existing.is_none() && !client.is_co_located()?;
         let (fields, stream) = match to {
             ReplayTo::AllConsumers => {
                 let existing = letter
                     .existing
                     .as_ref()
                     .and_then(|e| e.keys.get(letter.partition as usize).cloned());
-                let stream =
-                    existing.unwrap_or_else(|| keys.stream(client.topic, letter.partition, true));
+                let stream = existing
+                    .unwrap_or_else(|| keys.stream(client.topic, letter.partition, !is_spread));
                 (fields(letter), stream)
             }
             ReplayTo::ThisConsumer => {
@@ -144,7 +174,8 @@ impl DeadLetters {
         let Some(mut fields) = fields else {
             return Ok(ReplayResult::Malformed);
         };
-        let payload = externalize_body(client, letter, &mut fields);
+        let tag = if is_spread { &stream } else { client.topic };
+        let payload = externalize_body(client, tag, letter, &mut fields);
         let (letters, records) = self.keys();
         let script_keys = (&letters, records, &stream, payload.as_ref().map(|p| &p.key));
         let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
@@ -152,9 +183,12 @@ impl DeadLetters {
             .iter()
             .map(|(name, value)| (*name, &**value))
             .collect();
-        let args = (letter.id.to_string(), body, fields);
-        let reply =
-            REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout());
+        let reply = if is_spread {
+            self.replay_across_slots(client, letter.id, &stream, payload.as_ref(), &fields)
+        } else {
+            let args = (letter.id.to_string(), body, fields);
+            REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout())
+        };
         let reply: Vec<u8> = reply.map_err(|e| {
             let e = REPLAY_DEAD_LETTER.with_acl_hint(e, &[&letters, &keys.payload(client.topic)]);
             e.with_key(&stream)
@@ -203,6 +237,7 @@ struct ReplayPayload<'a> {
 /// Replaces the body with a reference if it was external before or exceeds the inline limit.
 fn externalize_body<'a>(
     client: &TopicClient<'_>,
+    tag: &str,
     letter: &DeadLetter,
     fields: &mut Vec<Field<'a>>,
 ) -> Option<ReplayPayload<'a>> {
@@ -216,7 +251,7 @@ fn externalize_body<'a>(
     }
     let reference = PayloadRef::generate(body.len());
     let payload = ReplayPayload {
-        key: [client.keys.payload(client.topic).as_bytes(), reference.id()].concat(),
+        key: [client.keys.payload(tag).as_bytes(), reference.id()].concat(),
         ttl_ms: clock::ceil_ms(topic.payload_ttl),
         body: std::mem::take(body),
     };

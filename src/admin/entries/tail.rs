@@ -13,12 +13,14 @@ use crate::{
     },
     commands,
     error::Result,
-    net::Connection,
+    net::{Connection, Interrupt},
     runtime::Deadline,
-    wire::{FieldMap, StreamId, check_topic},
+    wire::{FieldMap, StreamId, check_topic, slot_of},
 };
 
 const INITIAL_COUNT: usize = 4;
+/// How often to poll streams that one command cannot read together.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check for new partitions.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -142,9 +144,14 @@ impl Tail {
             self.positions.resize(self.streams.len(), start);
             self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
-        let request = commands::xread(&self.streams, &self.positions, self.count, wait);
+
         let mut entries = Vec::new();
-        for (key, reply) in request.run(connection, wait + DEFAULT_TIMEOUT)? {
+        for (key, reply) in read_streams(
+            connection,
+            (&self.streams, &self.positions),
+            self.count,
+            wait,
+        )? {
             if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
                 let source = (&*self.topic, partition as u32, &*key);
                 let parse =
@@ -174,4 +181,32 @@ impl fmt::Debug for Tail {
             .field("topic", &self.topic)
             .finish_non_exhaustive()
     }
+}
+
+/// Runs one `XREAD`, or polls each stream if they are in different or migrating cluster slots.
+fn read_streams(
+    c: &mut Connection,
+    (streams, after): (&[String], &[StreamId]),
+    count: usize,
+    wait: Duration,
+) -> Result<Vec<(String, Vec<commands::StreamEntry>)>> {
+    let slot = |key: &String| slot_of(key.as_bytes());
+    if !c.is_in_cluster() || streams.iter().all(|key| slot(key) == slot(&streams[0])) {
+        match commands::xread(streams, after, count, wait).run(c, wait + DEFAULT_TIMEOUT) {
+            Err(e) if e.server_code() == Some("TRYAGAIN") => {}
+            entries => return entries,
+        }
+    }
+    let requests = streams
+        .chunks(1)
+        .zip(after.chunks(1))
+        .map(|(key, id)| commands::xread(key, id, count, Duration::ZERO));
+    let entries: Vec<_> = commands::run_all(c, requests, DEFAULT_TIMEOUT)?
+        .into_iter()
+        .flatten()
+        .collect();
+    if entries.is_empty() {
+        Interrupt::default().pause(wait.min(POLL_INTERVAL));
+    }
+    Ok(entries)
 }

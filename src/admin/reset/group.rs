@@ -66,6 +66,6 @@ pub(super) fn reset_group(
     let checkpoint = (checkpoint, GroupCheckpoint::at(id).encode());
     let ordinal = ordinal.map_or("?".into(), |n| n.to_string());
     let count = (count, format!("{id} {ordinal}"));
-    let meta = client.keys.positions_meta(client.topic, group);
+    let meta = client.keys.checkpoints(client.topic, group, key.as_bytes());
     client.run(&commands::hset(meta, (checkpoint, count)))
 }

@@ -287,6 +287,9 @@ impl DeleteTopic {
         let completed = scan_keys(client, layout, |c, ours| {
             let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);
             let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));
+            let ours = ours.filter(|(name, _)| {
+                (name.kind, name.partition) != (KeyKind::SpreadStream, Some(0))
+            });
             let ours: Vec<_> = ours.map(|(_, key)| *key).collect();
             for chunk in ours.chunks(UNLINK_CHUNK) {
                 if !context.report_progress(n) {
@@ -299,6 +302,10 @@ impl DeleteTopic {
         })?;
         if !completed {
             return Ok(n);
+        }
+        if !layout.co_located && layout.field_map.is_none() {
+            // This key identifies the layout for a retry.
+            n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
         }
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
         client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
@@ -324,17 +331,25 @@ fn scan_keys(
     let (prefix, topic) = (escape_glob(keys.prefix()), escape_glob(client.topic));
     let co_located = format!("{prefix}*{{{topic}}}*");
     let spread = format!("{prefix}*s:{topic}:*");
-    let patterns = [Some(co_located), (!layout.co_located).then_some(spread)];
-    for pattern in patterns.into_iter().flatten() {
-        let completed = commands::scan(client.connection, &pattern, timeout, |c, found| {
-            let ours = |key| parse_topic_key(keys, client.topic, key).map(|name| (name, key));
+    commands::require_stable_slot(client.connection, &keys.topic_meta(client.topic), timeout)?;
+    let name = client.topic;
+    let mut scan = |c: &mut Connection, pattern: &str| {
+        commands::scan(c, pattern, timeout, |c, found| {
+            let ours = |key| parse_topic_key(keys, name, key).map(|name| (name, key));
             visit(c, found.iter().filter_map(|key| ours(&**key)).collect())
-        })?;
-        if !completed {
-            return Ok(false);
+        })
+    };
+    if !layout.co_located && layout.field_map.is_none() {
+        for node in client.context.target.nodes() {
+            if !scan(
+                &mut client.context.connect_to(&node, client.deadline())?,
+                &spread,
+            )? {
+                return Ok(false);
+            }
         }
     }
-    Ok(true)
+    scan(client.connection, &co_located)
 }
 
 #[cfg(test)]

@@ -29,6 +29,18 @@ pub(crate) fn partitioner(
         .map(|name| String::from_utf8_lossy(name).into_owned()))
 }
 
+/// Returns whether the topic exists with `CoLocatePartitions: false`.
+pub(crate) fn is_spread(streams: &Streams, topic: &str, timeout: Duration) -> Result<bool> {
+    let (prefix, mut session) = (prefix(streams), streams.admin().session()?);
+    // After an error, the publisher checks the layout itself.
+    let mut exists = |key| {
+        session
+            .call(&Command::new("EXISTS").key(key), timeout)
+            .is_ok_and(|n| n.int() == Some(1))
+    };
+    Ok(!exists(format!("{prefix}s:{{{topic}}}:0")) && exists(format!("{prefix}s:{topic}:0")))
+}
+
 /// Returns the effective key prefix.
 pub(crate) fn prefix(streams: &Streams) -> &str {
     match &*streams.settings().key_prefix {

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     assignment::Lease,
     commands,
-    config::AckDelete,
+    config::{AckDelete, TopicSettings},
     consumer::lane::{GroupIdentity, LaneId},
     error::{Error, Result},
     metrics::{PartitionTrims, TrimCounters},
@@ -29,6 +29,9 @@ use crate::{
     scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
     wire::{Keys, StreamId},
 };
+
+/// The script arguments that skip the lease check.
+const NO_LEASE: (&str, &str, u32) = ("", "s", 0);
 
 /// Configuration and state shared by the lanes of a queue consumer.
 #[derive(Debug)]
@@ -47,6 +50,7 @@ pub(crate) struct GroupContext {
     pub(crate) lanes: GroupLanes,
     pub(crate) state: GroupState,
     pub(crate) topic: Arc<str>,
+    pub(crate) topic_settings: TopicSettings,
     pub(crate) key_names: Keys,
     /// The timeout of one request.
     pub(crate) timeout: Duration,
@@ -243,6 +247,34 @@ impl GroupContext {
         self.ack_interval.as_millis() as u64
     }
 
+    /// Returns whether a lane's stream is outside the slot of the consumer's other keys.
+    pub(super) fn is_spread(&self, lane: LaneId) -> bool {
+        !self.topic_settings.co_locate_partitions && lane != LaneId::Retry
+    }
+
+    pub(super) fn checkpoints_key(&self, stream: &[u8]) -> String {
+        self.key_names
+            .checkpoints(&self.topic, &self.member.group, stream)
+    }
+
+    /// Returns the common keys and lease arguments of a lane script; see `prelude/group.lua`.
+    #[inline]
+    fn script_scope<'a>(
+        &'a self,
+        (lane, stream): (LaneId, &'a [u8]),
+        stores_copy: bool,
+    ) -> ([&'a [u8]; 3], (&'a str, &'static str, u32)) {
+        let (ownership, expiries) = (
+            self.keys.ownership.as_bytes(),
+            self.keys.expiries.as_bytes(),
+        );
+        match (self.is_spread(lane), stores_copy) {
+            (false, _) => ([stream, ownership, expiries], self.lease_args(lane)),
+            (true, true) => ([ownership, ownership, expiries], self.lease_args(lane)),
+            (true, false) => ([stream; 3], NO_LEASE),
+        }
+    }
+
     /// Encodes a lane script call with the common arguments. The caller appends `more_args` more.
     pub(super) fn begin_script(
         &self,
@@ -253,15 +285,16 @@ impl GroupContext {
         more_args: usize,
     ) {
         script.begin(out, eval, 3 + more_keys.len(), 6 + more_args);
-        resp::arg(out, stream);
-        resp::arg(out, self.keys.ownership.as_bytes());
-        resp::arg(out, self.keys.expiries.as_bytes());
+        let (keys, (token, mode, p)) = self.script_scope((lane, stream), !more_keys.is_empty());
+        for key in keys {
+            resp::arg(out, key);
+        }
         for key in more_keys {
             resp::arg(out, key.as_bytes());
         }
         resp::arg(out, self.member.group.as_bytes());
         resp::arg(out, self.member.name.as_bytes());
-        let (token, mode, p) = self.lease_args(lane);
+
         resp::arg(out, token.as_bytes());
         resp::arg(out, mode.as_bytes());
         resp::arg_number(out, u64::from(p));
@@ -275,10 +308,10 @@ impl GroupContext {
         (lane, stream): (LaneId, &[u8]),
         more_args: &[&str],
     ) -> Cmd {
-        let keys = (stream, &self.keys.ownership, &self.keys.expiries);
+        let (keys, lease) = self.script_scope((lane, stream), false);
         let member = (&*self.member.group, &*self.member.name);
-        let args = (member, self.lease_args(lane), self.deletes(lane));
-        script.command(eval, keys, (args, more_args))
+        let args = (member, lease, self.deletes(lane));
+        script.command(eval, &keys[..], (args, more_args))
     }
 
     /// Returns the lease token, expiry mode and partition, as script arguments.
@@ -286,7 +319,7 @@ impl GroupContext {
         match (&self.lease, lane) {
             (Some(lease), LaneId::Partition(p)) => (lease.token().as_str(), lease.expiry_mode(), p),
             // Shared streams are not fenced.
-            _ => ("", "s", 0),
+            _ => NO_LEASE,
         }
     }
 

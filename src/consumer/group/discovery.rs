@@ -32,6 +32,11 @@ impl Discovery {
         connection: &mut Connection,
         group: &GroupContext,
     ) -> Result<bool> {
+        commands::require_stable_slot(
+            connection,
+            &group.key_names.topic_meta(&group.topic),
+            group.timeout,
+        )?;
         let found = self
             .search
             .step(connection, &group.key_names, group.timeout)?;

@@ -106,7 +106,7 @@ pub(super) fn check_group(
         applied
     });
     result.map_err(|e| {
-        let (stream, meta) = (String::from_utf8_lossy(stream), &*group.keys.meta);
+        let (stream, meta) = (String::from_utf8_lossy(stream), in_flight.checkpoints_key());
         CHECKPOINT.with_acl_hint(e.with_operation("check the group"), &[&*stream, meta])
     })
 }
@@ -121,7 +121,7 @@ pub(super) fn encode_check(
     CHECKPOINT.begin(out, eval, 2, 5);
     for word in [
         stream,
-        group.keys.meta.as_bytes(),
+        in_flight.checkpoints_key().as_bytes(),
         group.member.group.as_bytes(),
     ] {
         resp::arg(out, word);

@@ -39,17 +39,19 @@ pub(super) struct LaneIdentity {
     name: Arc<str>,
     interrupt: Arc<Interrupt>,
     stats: Arc<LaneStats>,
+    checkpoints_key: Arc<str>,
     /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
     fields: Arc<[String; 3]>,
 }
 
 impl LaneIdentity {
-    pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
+    pub(super) fn new(spec: &LaneSpec, member: &str, checkpoints_key: &str) -> Self {
         let [checkpoint, ordinal] = checkpoint_fields(spec.id);
         Self {
             name: spec.to_string().into(),
             interrupt: Arc::clone(&spec.interrupt),
             stats: Arc::clone(&spec.stats),
+            checkpoints_key: checkpoints_key.into(),
             fields: [checkpoint, ordinal, missed_field(spec.id, member)].into(),
         }
     }
@@ -88,6 +90,10 @@ impl InFlight {
             missed: Mutex::default(),
             checkpoints_due: AtomicU8::default(),
         }
+    }
+
+    pub(super) fn checkpoints_key(&self) -> &str {
+        &self.identity.checkpoints_key
     }
 
     pub(super) fn fields(&self) -> &[String; 3] {

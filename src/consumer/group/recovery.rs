@@ -58,18 +58,21 @@ pub(crate) fn create_groups(
         group.set_deletes_on_ack(is_alone);
     }
     let known = known_partitions(group, connection)?;
-    // An earlier run of this consumer in this process already reported its losses.
-    let lanes = (0..streams.len() as u32)
-        .map(LaneId::Partition)
-        .chain([LaneId::Retry]);
-    let fields: Vec<_> = lanes
-        .map(|lane| missed_field(lane, &group.member.name))
-        .collect();
-    commands::hdel(&group.keys.meta, fields).run(connection, group.timeout)?;
+
     let all = (0..)
         .map(LaneId::Partition)
         .zip(streams.iter().map(|s| &**s));
     for (lane, stream) in all.chain([(LaneId::Retry, group.keys.retries.as_bytes())]) {
+        // An earlier run of this consumer in this process already reported its losses.
+        let reset = commands::hdel(
+            group.checkpoints_key(stream),
+            missed_field(lane, &group.member.name),
+        );
+        match reset.run(connection, group.timeout) {
+            // The lane restores the group if it is missing when the node is back.
+            Err(e) if e.is_node_failure() && lane.partition() < known => continue,
+            reset => reset?,
+        }
         let info = StreamInfo::without_bodies(connection, stream, group.timeout)?;
         if let Some(RecreatedGroup {
             after,
@@ -160,7 +163,7 @@ fn create_lane_group(
     )?;
     if created && start == GroupStart::Beginning {
         let [_, count] = checkpoint_fields(lane);
-        let meta = group.keys.meta.as_bytes();
+        let meta = &group.checkpoints_key(stream).into_bytes();
         let checkpoint = commands::hset(meta, (count, format!("{} 0", StreamId::MIN)));
         write_despite_oom(connection, meta, &[checkpoint.into_cmd()], group.timeout)?;
     }
@@ -185,7 +188,7 @@ fn recreate_group(
     (lane, stream, info): (LaneId, &[u8], &StreamInfo),
     known: Option<u32>,
 ) -> Result<Option<RecreatedGroup>> {
-    let stored = commands::hget(&group.keys.meta, &checkpoint_fields(lane)[0]);
+    let stored = commands::hget(group.checkpoints_key(stream), &checkpoint_fields(lane)[0]);
     let stored: Option<Vec<u8>> = stored.run(connection, group.timeout)?;
     if stored.is_none() {
         // The whole hash may be gone, including this member's loss counter.

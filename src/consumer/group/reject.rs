@@ -1,15 +1,19 @@
 //! Rejects a failed message: one script acknowledges it and writes a dead letter or a delayed
 //! retry.
+//!
+//! In a spread topic these keys are in different slots. The copy is stored first, so a crash before
+//! the acknowledgement causes a duplicate and no loss.
 
 use std::time::Duration;
 
 use super::{context::GroupContext, deliveries::DeliveryInfo, retry_metadata::RetryMetadata};
 use crate::{
-    commands::is_group_missing,
+    commands::{is_group_missing, xpending},
     consumer::lane::{Control, FailedMessage, Fetcher, LaneId, StoredDeadLetter},
     error::{Error, ErrorKind, Result},
+    producer::DurableWait,
     resp,
-    runtime::clock,
+    runtime::{Deadline, clock},
     scripts::{DEAD_LETTER_AND_ACK, RETRY_AND_ACK, with_eval_fallback},
 };
 
@@ -25,8 +29,57 @@ pub(super) enum RejectResult {
     GroupMissing,
 }
 
-/// Makes one attempt to reject a message.
+/// Makes one attempt to reject a message. In a spread topic, the caller must then acknowledge it.
 pub(super) fn send_reject(
+    group: &GroupContext,
+    fetcher: &mut Fetcher,
+    control: &Control,
+    message: &FailedMessage<'_>,
+    info: &DeliveryInfo,
+) -> Result<RejectResult> {
+    if !group.is_spread(control.spec().id) {
+        return run_script(group, fetcher, control, message, info);
+    }
+    let (member, range) = (&group.member, (info.entry, info.entry));
+    let pending = xpending(control.key(), &member.group, range, 1, Some(&member.name));
+    match pending.run(fetcher.connection(OPERATION)?, group.timeout) {
+        Ok(entries) if entries.is_empty() => return Ok(RejectResult::NotOwner),
+        Err(e) if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
+        entries => drop(entries?),
+    }
+    // Do not store another copy on each attempt while the replicas are missing.
+    if let Err(e) = wait_until_durable(group, fetcher)
+        && (e.kind() == ErrorKind::NotDurable || !e.is_node_failure())
+    {
+        return Err(e);
+    }
+    let result = run_script(group, fetcher, control, message, info)?;
+    // Otherwise a failover could lose the copy and keep the acknowledgement.
+    wait_until_durable(group, fetcher)?;
+    Ok(result)
+}
+
+/// Waits for the lane's latest writes, if the topic requires replicas or fsync.
+fn wait_until_durable(group: &GroupContext, fetcher: &mut Fetcher) -> Result<()> {
+    let settings = &group.topic_settings;
+    if !settings.is_durable() {
+        return Ok(());
+    }
+    let (connection, (out, reader)) = fetcher.connection_with_buffers(OPERATION)?;
+    let mut wait = DurableWait {
+        settings,
+        connection,
+        out,
+        reader,
+    };
+    wait.run(Deadline::after(group.timeout))
+        .map_err(|e| match e.kind() {
+            ErrorKind::NotDurable => e.with_operation(OPERATION).into_node_failure(),
+            _ => e.with_operation(OPERATION),
+        })
+}
+
+fn run_script(
     group: &GroupContext,
     fetcher: &mut Fetcher,
     control: &Control,

@@ -53,7 +53,10 @@ impl AckTracker {
         group: &Arc<GroupContext>,
         spec: &LaneSpec,
     ) -> impl FnMut() -> Option<Self> {
-        let (lane, identity) = (spec.id, LaneIdentity::new(spec, &group.member.name));
+        let (lane, identity) = (
+            spec.id,
+            LaneIdentity::new(spec, &group.member.name, &group.checkpoints_key(&spec.key)),
+        );
         // Survives restarts, so that processed messages are not handled twice.
         let processed = Rc::default();
         move || {
@@ -369,7 +372,12 @@ impl Tracker for AckTracker {
         }
         match result {
             RejectResult::Done(stored) => {
-                self.acks.count_deleted(1);
+                if self.group.is_spread(self.lane) {
+                    self.acks.add(info.entry);
+                    self.acks.try_flush(fetcher, control);
+                } else {
+                    self.acks.count_deleted(1);
+                }
                 control
                     .stats()
                     .add(LaneCounter::Retried, message.retry_after.is_some().into());

@@ -343,6 +343,7 @@ impl Control {
         // The circuit breaker already delays failed connects. A long-lived connection is replaced
         // immediately.
         let at_once = match e.kind() {
+            _ if e.is_node_failure() => false,
             ErrorKind::Connect => true,
             ErrorKind::Io | ErrorKind::Timeout => !(short && self.short_lived.replace(true)),
             _ => false,
@@ -363,7 +364,7 @@ impl Control {
 
     /// Adds `key` and the server's address to an error.
     pub(crate) fn error_at(&self, key: &[u8], e: Error) -> Error {
-        self.config.target.add_context(e.with_key(key))
+        self.config.target.for_key(key).add_context(e.with_key(key))
     }
 }
 

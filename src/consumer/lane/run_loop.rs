@@ -69,7 +69,7 @@ impl<T: Tracker> Lane<T> {
         }
         let fetcher = Fetcher::new(
             Arc::clone(&config.read),
-            Arc::clone(&config.target),
+            config.target.for_key(&spec.key),
             spec.client_name.clone(),
             Arc::clone(&spec.interrupt),
             config.pool.clone(),

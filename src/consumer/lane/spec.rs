@@ -85,7 +85,11 @@ impl LaneSpecFactory {
     /// Builds the spec of a lane that reads `key`. `name` becomes part of its client name.
     pub(crate) fn for_stream(&self, id: LaneId, key: &str, name: &str) -> LaneSpec {
         let (topic, consumer) = (&self.topic, &self.consumer);
-        let tag = if self.co_located { topic } else { key };
+        let tag = if self.co_located || id == LaneId::Retry {
+            topic
+        } else {
+            key
+        };
         LaneSpec {
             topic: Arc::clone(topic),
             consumer: Arc::clone(consumer),

@@ -94,6 +94,7 @@ impl Connector<'_> {
                 demotions,
                 stall_hook: None,
                 login: login.map(Box::new),
+                router: None,
             })
         });
         match result {

@@ -23,7 +23,9 @@ pub(crate) struct Duplex {
 }
 
 impl Duplex {
-    pub(crate) fn new(connection: Connection) -> Self {
+    pub(crate) fn new(mut connection: Connection) -> Self {
+        connection.router = None; // Closes the sockets to other cluster nodes.
+
         Self {
             connection,
             failure: OnceLock::new(),

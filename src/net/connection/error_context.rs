@@ -23,19 +23,26 @@ pub(super) fn add_context(e: Error, cmd: &Cmd) -> Error {
 }
 
 /// Returns a command's first key. Covers only the commands this crate uses.
-pub(super) fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+pub(in crate::net) fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u8]> {
     let at = match name {
         "ACL" | "AUTH" | "CLIENT" | "CLUSTER" | "COMMAND" | "CONFIG" | "DBSIZE" | "DEBUG"
         | "DISCARD" | "ECHO" | "EXEC" | "FLUSHALL" | "FLUSHDB" | "FUNCTION" | "HELLO" | "INFO"
         | "KEYS" | "LATENCY" | "MODULE" | "MULTI" | "PING" | "REPLICAOF" | "ROLE" | "SCAN"
-        | "SCRIPT" | "SELECT" | "SENTINEL" | "TIME" | "UNWATCH" | "WAIT" => return None,
+        | "SCRIPT" | "SELECT" | "SENTINEL" | "TIME" | "UNWATCH" | "WAIT" | "WAITAOF" => {
+            return None;
+        }
         "MEMORY" | "OBJECT" | "XGROUP" | "XINFO" => 2,
         "EVAL" | "EVALSHA" | "FCALL" if *args.get(2)? == b"0" => return None,
         "EVAL" | "EVALSHA" | "FCALL" => 3,
         "XREAD" | "XREADGROUP" => {
-            1 + args
-                .iter()
-                .position(|a| a.eq_ignore_ascii_case(b"STREAMS"))?
+            // Skip the names of the group and the member, which could be `streams`.
+            let skipped = if name == "XREAD" { 1 } else { 4 };
+            skipped
+                + 1
+                + args
+                    .iter()
+                    .skip(skipped)
+                    .position(|a| a.eq_ignore_ascii_case(b"STREAMS"))?
         }
         _ => 1,
     };

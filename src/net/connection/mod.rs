@@ -23,7 +23,7 @@ use std::{
 use redis::{Cmd, Value};
 
 pub(crate) use self::duplex::Duplex;
-pub(super) use self::{connector::Connector, set::ConnectionSet};
+pub(super) use self::{connector::Connector, error_context::key_of, set::ConnectionSet};
 use self::{error_context::add_context, stall::StallHook};
 use super::{
     circuit_breaker::CircuitBreaker,
@@ -48,6 +48,44 @@ pub(super) trait ErrorListener: Send + Sync {
     fn on_error_reply(&self, reply: &Error);
 }
 
+/// Selects the commands that a cluster connection sends to its home node: the node it was opened to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Routing {
+    /// All commands.
+    Home,
+    /// Keyless commands, transactions and commands for the target's slot. This is the default.
+    Pinned,
+    /// Only commands for that node's current slots. The connection survives the loss of any node.
+    Unpinned,
+}
+
+/// Distributes the commands of a connection over the nodes of a cluster. `home` is that connection,
+/// without its router.
+///
+/// A [node failure](Error::is_node_failure) replaces one reply. The caller may read the remaining
+/// replies, or discard them by sending again.
+pub(super) trait CommandRouter: Send + Sync {
+    fn set_routing(&mut self, routing: Routing);
+
+    /// Returns whether the home socket must be open and have no unread data between calls.
+    fn needs_idle_home(&self) -> bool;
+
+    /// Sends complete commands.
+    fn send(&mut self, home: &mut Connection, bytes: &[u8], timeout: Duration) -> Result<()>;
+
+    /// Returns the next complete reply.
+    fn next_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]>;
+
+    /// Reads the next bytes of the replies.
+    fn recv(
+        &mut self,
+        home: &mut Connection,
+        buf: &mut [u8],
+        spin: Duration,
+        by: Deadline,
+    ) -> Result<usize>;
+}
+
 /// An authenticated connection with its database selected.
 ///
 /// Hot paths use raw [`Self::send`] and [`Self::recv`]; other code uses [`Self::call`]. Do not mix
@@ -68,9 +106,31 @@ pub(crate) struct Connection {
     stall_hook: Option<StallHook>,
     /// `None` without a credentials provider.
     login: Option<Box<Login>>,
+    /// Set in a cluster.
+    router: Option<Box<dyn CommandRouter>>,
 }
 
 impl Connection {
+    pub(super) fn set_router(&mut self, router: Box<dyn CommandRouter>) {
+        self.router = Some(router);
+    }
+
+    /// Has no effect outside a cluster.
+    pub(crate) fn set_routing(&mut self, routing: Routing) {
+        if let Some(router) = &mut self.router {
+            router.set_routing(routing);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn with_router<T>(&mut self, f: impl FnOnce(&mut dyn CommandRouter, &mut Self) -> T) -> T {
+        let mut router = self.router.take().expect("the caller checks for a router");
+        let result = f(&mut *router, self);
+        self.router = Some(router);
+        result
+    }
+
     /// Calls `callback` with the server's address at least once per `interval` while `send` or `recv` is
     /// blocked. The wait ends with a timeout if it returns false.
     pub(crate) fn on_stall(&mut self, interval: Duration, callback: stall::Callback) {
@@ -139,6 +199,10 @@ impl Connection {
     ///
     /// A failure closes the connection. Its outcome is `Unknown` if any byte was written.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<()> {
+        if self.router.is_some() {
+            self.process.check()?;
+            return self.with_router(move |router, home| router.send(home, bytes, timeout));
+        }
         self.check_open()?;
         self.process.check()?;
         if self.login.is_some() {
@@ -205,6 +269,9 @@ impl Connection {
         timeout: Duration,
         by: Deadline,
     ) -> Result<usize> {
+        if self.router.is_some() {
+            return self.with_router(move |router, home| router.recv(home, buf, spin, by));
+        }
         self.check_open()?;
         let got = match &self.stall_hook {
             None => self.socket.recv_by(buf, spin, timeout, by),
@@ -218,6 +285,13 @@ impl Connection {
     /// Call this after an idle period, before a non-idempotent command, so that a dropped
     /// connection fails as `NotApplied`.
     pub(crate) fn check_idle(&mut self) -> Result<()> {
+        if self
+            .router
+            .as_ref()
+            .is_some_and(|router| !router.needs_idle_home())
+        {
+            return Ok(());
+        }
         self.check_open()?;
         self.process.check()?;
         if self.is_outdated() {
@@ -286,7 +360,7 @@ impl Connection {
         for cmd in cmds {
             let result = self
                 .read_reply(deadline, timeout)
-                .map_err(|e| add_context(e, cmd))?;
+                .map_err(|e| add_context(e.with_outcome(Outcome::Unknown), cmd))?;
             results.push(result.map_err(|e| add_context(e, cmd)));
         }
         self.check_drained().map_err(|e| add_context(e, first))?;
@@ -311,6 +385,12 @@ impl Connection {
 
     fn send_out(&mut self, timeout: Duration) -> Result<()> {
         self.check_idle()?;
+        if self.router.is_some() {
+            let out = std::mem::take(&mut self.out);
+            let sent = self.send(&out, timeout);
+            self.out = out;
+            return sent;
+        }
         self.reauthenticate(timeout)?;
         let sent = self.socket.send_all(&self.out, timeout);
         sent.map_err(|e| self.fail_send(e, timeout))
@@ -318,13 +398,18 @@ impl Connection {
 
     /// Reads the next reply. The outer error is a connection failure, the inner one an error reply.
     fn read_reply(&mut self, deadline: Instant, timeout: Duration) -> Result<Result<Value>> {
-        let reply = self.replies.next(&self.socket, deadline);
-        let parsed = reply.and_then(|reply| match error_text(reply) {
+        let parse = |reply: &[u8]| match error_text(reply) {
             Some(text) => Ok(Err(Error::server("call", text))),
             None => redis::parse_redis_value(reply)
                 .map(Ok)
                 .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.to_string())),
-        });
+        };
+        let parsed = if self.router.is_some() {
+            let by = Deadline::resumed(timeout, clock::until(deadline));
+            self.with_router(|router, home| router.next_reply(home, by).map(parse))?
+        } else {
+            self.replies.next(&self.socket, deadline).and_then(parse)
+        };
         let result = parsed.map_err(|e| self.fail(e, timeout).with_outcome(Outcome::Unknown))?;
         let result = result.map_err(|e| e.with_endpoint(self.endpoint()));
         Ok(result.inspect_err(|e| self.on_error_reply(e)))

@@ -1,13 +1,13 @@
 //! Redis Cluster: keeps the slot map up to date and connects to the owner of a slot.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 
-use super::slot_map::{SlotMap, parse_moved};
+use super::slot_map::{SlotMap, parse_redirect};
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Result},
@@ -31,6 +31,8 @@ const MAX_ATTEMPTS: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     map: Mutex<SlotMap>,
+    /// Increases after every update of the map.
+    generation: AtomicU64,
     /// Whether a server has turned out to be a cluster node. Never reset.
     detected: AtomicBool,
     /// Whether the slot map may be stale.
@@ -45,8 +47,8 @@ impl ErrorListener for Cluster {
         match reply.server_code() {
             Some("MOVED") => {
                 self.detected.store(true, Relaxed);
-                match parse_moved(reply.message(), reply.endpoint()) {
-                    Some((slot, address)) => self.map.lock().assign(slot, address),
+                match parse_redirect(reply.message(), reply.endpoint()) {
+                    Some((slot, address)) => self.update(|map| map.assign(slot, address)),
                     None => self.mark_stale(),
                 }
             }
@@ -64,6 +66,31 @@ impl Cluster {
 
     pub(super) fn owner(&self, slot: u16) -> Option<Address> {
         self.map.lock().owner(slot).cloned()
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Relaxed)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut SlotMap)) {
+        let mut map = self.map.lock();
+        change(&mut map);
+        self.generation.fetch_add(1, Relaxed);
+    }
+
+    /// Connects to one primary. If that fails, refreshes the slot map within another `timeout`.
+    pub(super) fn connect_node(
+        &self,
+        node: &Address,
+        connector: &Connector<'_>,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        connector
+            .connect(node, RequiredRole::Primary, timeout)
+            .inspect_err(|_| {
+                self.mark_stale();
+                self.refresh_if_stale(connector, Deadline::after(timeout));
+            })
     }
 
     pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {
@@ -186,7 +213,8 @@ impl Cluster {
             })?;
             SlotMap::parse(&slots, c.endpoint())
         };
-        *self.map.lock() = map.ok_or_else(invalid)?;
+        let map = map.ok_or_else(invalid)?;
+        self.update(|current| *current = map);
         self.detected.store(true, Relaxed);
         Ok(())
     }

@@ -7,9 +7,12 @@
 //! - `monitor`: polls the configured hosts with `sentinel` or `replication` to select the primary.
 //! - `primary`: keeps all connections on the selected primary.
 //! - `cluster`: finds the Redis Cluster node that owns a hash slot.
+//! - `key_router`: routes each command of a cluster connection by its key, over one `link` per node.
 //! - `slot_map`: parses `CLUSTER SLOTS` and `MOVED`.
 
 mod cluster;
+mod key_router;
+mod link;
 mod monitor;
 mod primary;
 mod redirect;

@@ -67,14 +67,16 @@ impl RedirectState {
             // Prefer the redirect error, which is more informative than a timeout.
             return Some(self.last_redirect.take().unwrap_or(e));
         }
-        if !is_redirect(&e) {
+        if !is_redirect(&e) && !e.is_node_failure() {
             return Some(e);
         }
         if let Some(delay) = self.next_delay(&e) {
-            let remaining = deadline.remaining();
+            let remaining = deadline
+                .remaining()
+                .saturating_sub(deadline.reply_reserve());
             Interrupt::default().pause(delay.min(remaining));
             if delay >= remaining {
-                // A command sent now would time out with an unknown outcome.
+                // A command sent now could time out with an unknown outcome.
                 return Some(e);
             }
         }

@@ -78,13 +78,7 @@ impl Router {
         interrupt: &Arc<Interrupt>,
         timeout: Duration,
     ) -> Result<Connection> {
-        let connector = Connector {
-            options: &self.options,
-            credentials: self.credentials.as_ref(),
-            client_name,
-            interrupt,
-            listener: Arc::<Cluster>::clone(&self.cluster),
-        };
+        let connector = self.connector(client_name, interrupt);
         let deadline = Deadline::after(timeout);
         if let Some(service) = &self.options.sentinel.service {
             let start =
@@ -118,6 +112,36 @@ impl Router {
             }
         }
         self.cluster.connect(slot, &connector, deadline)
+    }
+
+    /// See [`Cluster::connect_node`].
+    pub(super) fn connect_node(
+        &self,
+        node: &Address,
+        client_name: &str,
+        interrupt: &Arc<Interrupt>,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        self.cluster
+            .connect_node(node, &self.connector(client_name, interrupt), timeout)
+    }
+
+    fn connector<'a>(
+        &'a self,
+        client_name: &'a str,
+        interrupt: &'a Arc<Interrupt>,
+    ) -> Connector<'a> {
+        Connector {
+            options: &self.options,
+            credentials: self.credentials.as_ref(),
+            client_name,
+            interrupt,
+            listener: Arc::<Cluster>::clone(&self.cluster),
+        }
+    }
+
+    pub(super) fn is_down(&self, node: &Address) -> bool {
+        CircuitBreaker::of(node, &self.options).outage().is_some()
     }
 
     /// Describes the current outage of the server for `slot`, if any.

@@ -117,9 +117,12 @@ fn parse_address(host: &str, port: u16, queried: &str) -> Option<Address> {
     })
 }
 
-/// Parses an error such as `MOVED 3999 127.0.0.1:6381`.
-pub(super) fn parse_moved(text: &str, queried: Option<&str>) -> Option<(u16, Address)> {
-    let mut words = text.strip_prefix("MOVED ")?.split(' ');
+/// Parses a `MOVED` or `ASK` error, such as `MOVED 3999 127.0.0.1:6381`.
+pub(super) fn parse_redirect(text: &str, queried: Option<&str>) -> Option<(u16, Address)> {
+    let mut words = text
+        .strip_prefix("MOVED ")
+        .or(text.strip_prefix("ASK "))?
+        .split(' ');
     let slot = words.next()?.parse().ok()?;
     let (host, port) = words.next()?.rsplit_once(':')?;
     // This crate may have appended context to the message.

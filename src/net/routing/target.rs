@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{monitor::TopologyProblem, router::Router};
+use super::{key_router::KeyRouter, monitor::TopologyProblem, router::Router};
 use crate::{
     config::{AclRole, AclRules, Address, ConnectOptions},
     error::{Error, Result},
@@ -11,6 +11,7 @@ use crate::{
         interrupt::Interrupt,
     },
     runtime::fork::Process,
+    wire::slot_of,
 };
 
 /// The server that currently serves one hash slot. Outside a cluster, that is the primary.
@@ -43,6 +44,22 @@ impl Target {
         let mut target = self.clone();
         target.slot = slot;
         Arc::new(target)
+    }
+
+    /// Returns the target for the slot of `key`.
+    #[must_use]
+    pub(crate) fn for_key(&self, key: &[u8]) -> Arc<Self> {
+        self.for_slot(slot_of(key))
+    }
+
+    /// Returns whether this is a cluster and `key` is in another slot.
+    pub(crate) fn is_cross_slot(&self, key: &[u8]) -> bool {
+        self.is_in_cluster() && slot_of(key) != self.slot
+    }
+
+    /// Returns a number that changes whenever a slot may have changed its owner.
+    pub(crate) fn slot_map_generation(&self) -> u64 {
+        self.router.cluster().generation()
     }
 
     /// Returns one target per primary, or just this target outside a cluster.
@@ -111,7 +128,7 @@ impl Target {
         }
     }
 
-    /// Opens a connection.
+    /// Opens a connection. In a cluster, it routes each command by its key.
     ///
     /// `timeout` covers the circuit breaker, DNS, connecting, the handshake and cluster discovery.
     /// `interrupt` can abort each step and stays attached to the socket.
@@ -128,8 +145,15 @@ impl Target {
     ) -> Result<Connection> {
         self.process.check()?;
         let interrupt = interrupt.cloned().unwrap_or_default();
-        self.router
-            .connect(self.slot, client_name, &interrupt, timeout)
+        let mut connection = self
+            .router
+            .connect(self.slot, client_name, &interrupt, timeout)?;
+        if connection.is_in_cluster() {
+            let home = (self.slot, connection.address().clone());
+            let router = KeyRouter::new(Arc::clone(&self.router), home, client_name, interrupt);
+            connection.set_router(Box::new(router));
+        }
+        Ok(connection)
     }
 
     /// Adds the endpoint to an error if it has none, and updates the slot map from the error.

@@ -4,6 +4,7 @@
 //! which records each outcome in `accounting` and in the message's `receipt`.
 
 mod accounting;
+mod deferred;
 mod notifier;
 mod queue;
 mod queued_message;

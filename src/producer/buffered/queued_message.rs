@@ -103,6 +103,10 @@ impl QueuedMessage {
         encoder.route(&keyed, || encoder.next_partition())
     }
 
+    pub(super) fn is_keyless(&self) -> bool {
+        matches!(self.route, Route::RoundRobin)
+    }
+
     /// Encodes the command that appends this message to `partition`.
     pub(super) fn write(&self, out: &mut Vec<u8>, encoder: &Encoder, partition: u32) {
         if encoder.claim_check().is_external(self.body_len) {

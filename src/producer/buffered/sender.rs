@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 
 use super::{
     accounting::Totals,
+    deferred::DeferredMessages,
     queue::SharedQueue,
     queued_message::{BoxedMessage, Undelivered},
 };
@@ -19,7 +20,7 @@ use crate::{
         durability::not_durable,
         encoder::Encoder,
         exclusive_connection::{
-            CHUNK_BYTES, ExclusiveConnection, is_chunk_full, requires_reconnect,
+            CHUNK_BYTES, ExclusiveConnection, deadline_after, is_chunk_full, requires_reconnect,
         },
     },
     runtime::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
@@ -28,6 +29,9 @@ use crate::{
 };
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How often an idle sender checks the queue while a cluster node is unreachable.
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// After this many connection failures, a large message is assumed to exceed the server's size
 /// limit.
@@ -64,6 +68,7 @@ pub(super) struct BatchSender {
     exclusive: ExclusiveConnection,
     /// The incomplete messages of the current batch, in queue order.
     batch: Vec<BoxedMessage>,
+    deferred: DeferredMessages,
     /// Results for the prefix of the batch that is being sent.
     results: Vec<SendResult>,
     partitions: Vec<u32>,
@@ -81,6 +86,7 @@ impl BatchSender {
         Self {
             exclusive: ExclusiveConnection::background(config, interrupt, report_stalls),
             batch: Vec::with_capacity(shared.settings.max_batch as usize),
+            deferred: DeferredMessages::default(),
             results: Vec::new(),
             partitions: Vec::new(),
             retries: Vec::new(),
@@ -114,6 +120,7 @@ impl BatchSender {
             self.results = self.batch.iter().map(fail).collect();
             self.complete();
         }
+        self.deferred.return_to(&mut self.batch);
         self.shared
             .on_sender_exit(self.batch.drain(..).map(Undelivered));
     }
@@ -139,13 +146,23 @@ impl BatchSender {
         let shared = Arc::clone(&self.shared);
         let max = shared.settings.max_batch as usize;
         while !self.is_stopped() {
+            if self.deferred.is_retry_due() {
+                self.deferred.return_to(&mut self.batch);
+                return true;
+            }
             let closing = shared.is_closing();
             let flush_now = {
                 let mut accounting = shared.accounting.lock();
-                accounting.take_into(&mut self.batch, max);
+                if self.deferred.len() < shared.settings.max_queue as usize {
+                    accounting.take_into(&mut self.batch, max);
+                }
                 accounting.has_pending_flush() || closing
             };
             let (more, wait) = match self.batch.first() {
+                None if self.deferred.is_active() => {
+                    shared.interrupt.sleep(OUTAGE_POLL_INTERVAL, STOP);
+                    continue;
+                }
                 None if closing => return false,
                 None => (1, Duration::MAX),
                 Some(oldest) => {
@@ -169,6 +186,12 @@ impl BatchSender {
         self.partitions.clear();
         match self.exclusive.ensure_ready(deadline) {
             Ok(encoder) => {
+                if self.deferred.is_active() {
+                    self.deferred.take_from(&mut self.batch, &encoder);
+                    if self.batch.is_empty() {
+                        return;
+                    }
+                }
                 self.write(&encoder);
                 let deadline = self.reply_deadline();
                 if self.shared.config.trace.has_spans() {
@@ -218,7 +241,12 @@ impl BatchSender {
             if is_chunk_full(out, self.partitions.len(), message.len()) {
                 break;
             }
-            let (result, partition) = match message.partition(encoder) {
+            let routed = if self.deferred.is_active() {
+                self.deferred.route(message, encoder)
+            } else {
+                message.partition(encoder)
+            };
+            let (result, partition) = match routed {
                 Ok(p) => {
                     message.write(out, encoder, p);
                     (SendResult::Sent, p)
@@ -259,7 +287,13 @@ impl BatchSender {
         if self.exclusive.out().is_empty() {
             return;
         }
-        if let Err(e) = self.exclusive.send(deadline) {
+        // Waiting longer for a paused cluster node would stall the partitions on the other nodes.
+        let mut by = if encoder.is_spread() {
+            Deadline::after(self.shared.config.timeout)
+        } else {
+            deadline
+        };
+        if let Err(e) = self.exclusive.send(by) {
             self.exclusive.disconnect();
             return self.fail_unsent(&self.shared.config.add_context(e));
         }
@@ -268,11 +302,13 @@ impl BatchSender {
             if !matches!(self.results[i], SendResult::Sent) {
                 continue;
             }
-            self.results[i] = match self
-                .exclusive
-                .receive_id(encoder, self.partitions[i], deadline)
-            {
+            self.results[i] = match self.exclusive.receive_id(encoder, self.partitions[i], by) {
                 Ok(id) => SendResult::Stored(id),
+                Err(e) if e.is_node_failure() => {
+                    by = deadline_after(&e, by);
+                    self.deferred.add_partition(self.partitions[i]);
+                    SendResult::from_error(e)
+                }
                 Err(e) if e.kind() == ErrorKind::Server => {
                     should_disconnect |= requires_reconnect(&e);
                     SendResult::from_error(e)
@@ -426,6 +462,9 @@ impl BatchSender {
              (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
             self.shared.config.topic
         );
+        if e.is_node_failure() {
+            return; // Only the deferred partitions wait.
+        }
         let delay = jittered(self.backoff.next_delay());
         self.shared.interrupt.sleep(delay, STOP);
     }

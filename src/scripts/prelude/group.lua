@@ -3,6 +3,9 @@
 -- The scripts also check an entry's owner. Otherwise a member presumed dead could acknowledge an
 -- entry that another member is processing.
 --
+-- A spread topic has the stream in another slot. A script then gets either the stream as all three
+-- keys and no lease token, or the ownership hash in place of the stream.
+--
 -- KEYS: 1 stream, 2 ownership hash, 3 expiry set.
 -- ARGV: 1 group, 2 member, 3 lease token (or empty), 4 expiry mode, 5 partition,
 --   6 `x` to delete acknowledged entries, else `k`.

@@ -312,21 +312,7 @@ fn invalid_replays_are_rejected() {
         .unwrap();
     let done = all.replay_all(TO_ALL, 1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (1, 1));
-    // Non-colocated partitions are in a different slot than the dead letters.
-    let spread = TopicSettings::default()
-        .partitions(1)
-        .co_locate_partitions(false);
-    let settings = Settings::default().connection_string(server.url());
-    let streams = Streams::open(settings.with_topic("apart", spread)).unwrap();
-    let e = streams
-        .admin()
-        .dead_letters("apart", "c")
-        .replay_all(TO_ALL, 1)
-        .unwrap_err();
-    assert!(
-        e.kind() == ErrorKind::Config && e.to_string().contains("CoLocatePartitions"),
-        "{e}"
-    );
+
     // An entry that is not a valid dead letter.
     server
         .command(&["XADD", "re:d:{cannot}:x", "*", "b", "body"])

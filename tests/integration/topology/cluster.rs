@@ -169,14 +169,9 @@ fn cross_slot_settings_and_transactions_are_rejected() {
     let settings = Settings::default().connection_string(server.url());
     let streams = Streams::open(settings.with_topic("apart", not_colocated)).unwrap();
     let refused = [
-        streams
-            .publisher("apart")
-            .unwrap()
-            .publish("k", "T", "x")
-            .unwrap_err(),
-        recording(streams.consumer("apart"), &Seen::default())
-            .start()
-            .unwrap_err(),
+        streams.outbox("apart").unwrap_err(),
+        streams.state_store("apart").unwrap_err(),
+        streams.forwarder("apart").unwrap_err(),
     ];
     for e in refused {
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");

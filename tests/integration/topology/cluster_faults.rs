@@ -14,13 +14,6 @@ use streamlane::{
 
 use crate::support::{cluster::*, retention::*, *};
 
-/// Migrates the slot of `key`, calling `halfway` when half of its keys have moved.
-fn move_slowly(cluster: &PrivateCluster, key: &str, halfway: impl FnOnce()) {
-    let from = cluster.owner(key).unwrap().port();
-    let to = cluster.nodes().iter().find(|n| n.port() != from);
-    cluster.move_slot_while(key, to.unwrap(), halfway).unwrap();
-}
-
 /// Returns `total_connections_received`.
 fn accepted(server: &PrivateServer) -> u64 {
     let stats = server.command(&["INFO", "stats"]).unwrap().text();
@@ -308,4 +301,59 @@ fn lost_reply_on_cluster_reports_unknown() {
     assert_eq!(lost.outcome(), Outcome::Unknown, "{lost}");
     let length = server.command(&["XLEN", "re:s:{unsure}:0"]).unwrap();
     assert!(length.int() >= Some(3), "the message was stored");
+}
+
+#[test]
+fn half_migrated_slot_serves_single_key_commands() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let streams =
+        Streams::open(settings(&cluster.url(), "half", 8).publish_timeout(2 * SECOND)).unwrap();
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("half").name("c").block(SHORT), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let seconds = number_from_env("STREAMLANE_MIGRATION_SECONDS").unwrap_or(1) as u32;
+    let bodies = numbers(0..200 * seconds);
+    let is_single_key = |name: &str| ["shared", "dedicated", "batch", "buffered"].contains(&name);
+    move_slowly(&cluster, "{half}", || {
+        thread::scope(|s| {
+            let (mut apis, streams) = (publish_apis(&streams, "half"), &streams);
+            for api in (0..apis.len()).filter(|i| ["once", "forwarder"].contains(&apis[*i].0)) {
+                s.spawn(move || {
+                    let started = Instant::now();
+                    let e =
+                        publish_apis(streams, "half")[api].1(TestMessage::default()).unwrap_err();
+                    assert_eq!(
+                        (e.outcome(), e.is_retryable()),
+                        (Outcome::NotApplied, true),
+                        "{e}"
+                    );
+                    assert!(started.elapsed() > SECOND, "not retried: {e}");
+                });
+            }
+            apis.retain(|(name, _)| is_single_key(name));
+            for (body, (name, send)) in bodies.iter().zip(apis.iter().cycle()) {
+                send(TestMessage {
+                    key: body,
+                    body,
+                    partition: None,
+                })
+                .unwrap_or_else(|e| panic!("{name}: {e}"));
+                thread::sleep(Duration::from_millis(5));
+            }
+            assert_eq!(sort_numeric(seen.wait_for(bodies.len())), bodies);
+            let has_asked = |n| {
+                run_command(n, &["INFO", "commandstats"])
+                    .text()
+                    .contains("cmdstat_asking")
+            };
+            assert!(cluster.nodes().iter().any(has_asked));
+            assert!(streams.admin().describe("half").unwrap().is_some());
+            // A scan would miss the consumers whose keys have moved.
+            let e = streams.admin().delete("half").preview().unwrap_err();
+            assert_eq!(e.server_code(), Some("TRYAGAIN"), "{e}");
+        })
+    });
+    consumer.drain(LONG).unwrap();
 }

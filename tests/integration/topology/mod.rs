@@ -5,4 +5,5 @@ mod cluster_faults;
 mod failover;
 mod lost_history;
 mod primary_switch;
+mod spread;
 mod unclean_failover;

@@ -99,7 +99,15 @@ impl Publish {
             topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
             topic.wait_for_fsync |= self.wait_for_fsync;
         }
-        let streams = Streams::open(settings)?;
+        let mut streams = Streams::open(settings.clone())?;
+        if topic_keys::is_spread(&streams, &self.topic, global.timeout)? {
+            settings
+                .topics
+                .entry(self.topic.clone())
+                .or_default()
+                .co_locate_partitions = false;
+            streams = Streams::open(settings)?;
+        }
         if !self.create && topic_keys::partitions(&streams, &self.topic, global.timeout)?.is_none()
         {
             let error = CliError::no_topic(&self.topic);

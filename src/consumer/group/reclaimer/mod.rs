@@ -103,20 +103,26 @@ impl Reclaimer {
     fn run_once(&mut self) -> Result<()> {
         let lanes = self.client.group().lanes.all();
         for (_, stream, in_flight) in &lanes {
-            keep_alive(&mut self.client, stream, in_flight)?;
+            skip_node_failure(keep_alive(&mut self.client, stream, in_flight))?;
         }
         let now = clock::now();
         let is_check_due = now >= self.next_check;
         if is_check_due {
             self.next_check = now + CHECK_INTERVAL;
-            lanes.iter().try_for_each(|lane| self.checkpoint(lane))?;
+            lanes
+                .iter()
+                .try_for_each(|lane| skip_node_failure(self.checkpoint(lane)))?;
             self.deleter.start_discovery(self.client.group(), &lanes);
         }
-        self.deleter.continue_discovery(&mut self.client)?;
+        // A failed deletion must not prevent claiming.
+        let deleted = self.deleter.continue_discovery(&mut self.client);
+        if deleted.as_ref().is_err_and(|e| !e.is_node_failure()) {
+            return deleted;
+        }
         if is_check_due {
             self.orphans.check_members(&mut self.client, &lanes, now)?;
         }
-        self.orphans.scan_pending(&mut self.client)
+        self.orphans.scan_pending(&mut self.client).and(deleted)
     }
 
     /// Writes a checkpoint if the lane has made progress, and checks for gaps unless it is idle.
@@ -160,4 +166,9 @@ fn keep_alive(client: &mut ReclaimerClient, stream: &[u8], in_flight: &InFlight)
     }
     in_flight.mark_refreshed(at_ms);
     Ok(())
+}
+
+/// Lets the work continue for the partitions on other cluster nodes. The lane reports the outage.
+fn skip_node_failure(result: Result<()>) -> Result<()> {
+    result.or_else(|e| if e.is_node_failure() { Ok(()) } else { Err(e) })
 }

@@ -155,7 +155,7 @@ impl OrphanClaimer {
                 if confirmed_dead {
                     let missed = missed_field(lane, &name);
                     let args = [&*group.member.group, &name, &missed];
-                    let keys = [stream, group.keys.meta.as_bytes()];
+                    let keys = [stream, in_flight.checkpoints_key().as_bytes()];
                     client.run_script(&REMOVE_MEMBER, &keys, &args)?;
                     log::debug!(
                         "removed dead group member ({} partition={} member={name:?})",

@@ -110,6 +110,9 @@ pub(crate) struct Create {
     /// Name of the publishers' custom partitioner (default: xxh3)
     #[arg(long, value_name = "NAME")]
     partitioner: Option<String>,
+    /// Spread the partitions over the nodes of a cluster (CoLocatePartitions: false)
+    #[arg(long, conflicts_with = "streams")]
+    spread: bool,
 }
 
 /// Add partitions to a topic
@@ -222,6 +225,7 @@ impl Describe {
 impl Create {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let settings = TopicSettings::default()
+            .co_locate_partitions(!self.spread)
             .option(self.partitions, TopicSettings::partitions)
             .option(self.max_len, TopicSettings::max_len)
             .option(self.partitioner.as_ref(), TopicSettings::partitioner)

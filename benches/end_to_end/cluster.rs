@@ -1,0 +1,91 @@
+//! Measures the server CPU time per node for a topic that is spread over a cluster.
+
+use std::time::Duration;
+
+use streamlane::{
+    Message, Settings, Streams,
+    config::{Delivery, TopicSettings},
+    producer::Record,
+    testing::PrivateCluster,
+};
+
+use crate::{
+    Bench, BenchResult, TYPE, drain,
+    machine::ClockSample,
+    report::{Case, compare},
+    setup,
+};
+
+const TOPIC: &str = "orders";
+const PARTITIONS: u32 = 48;
+const BODY: usize = 100;
+const BATCH: u32 = 480;
+
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
+    if !bench.options.wants("cluster", "") {
+        return Ok(());
+    }
+    let (one, three) = (PrivateCluster::start(1, 0)?, PrivateCluster::start(3, 0)?);
+    for mode in [Delivery::Ordered, Delivery::WorkQueue] {
+        let title = format!(
+            "cluster: server CPU to publish and consume, {mode:?}, {PARTITIONS} partitions, {BODY} B"
+        );
+        let columns = [
+            "busiest node ns/msg",
+            "lease node ns/msg",
+            "all nodes ns/msg",
+        ];
+        let cases = vec![
+            Case::baseline("1 primary", || run(bench, &one, mode)),
+            Case::new("3 primaries", || run(bench, &three, mode)),
+        ];
+        compare(&bench.options, &title, &columns, cases)?;
+    }
+    Ok(())
+}
+
+fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<Vec<f64>> {
+    let topic = TopicSettings::default()
+        .partitions(PARTITIONS)
+        .co_locate_partitions(false)
+        .max_len(100_000_000);
+    let streams = Streams::open(
+        Settings::default()
+            .connection_string(cluster.url())
+            .with_topic(TOPIC, topic),
+    )?;
+    let (publisher, body) = (streams.publisher(TOPIC)?, drain::body(BODY));
+    let batch: Vec<_> = (0..BATCH)
+        .map(|n| Record::new(TYPE, &body).partition(n % PARTITIONS))
+        .collect();
+    let batches = bench.options.entries.div_ceil(BATCH.into());
+    let pids = cluster
+        .nodes()
+        .iter()
+        .filter_map(|node| Some((node.port(), node.pid()?)));
+    let before: Vec<_> = pids
+        .map(|(port, pid)| (port, pid, ClockSample::now(pid).server))
+        .collect();
+
+    for _ in 0..batches {
+        publisher
+            .publish_batch(&batch)
+            .into_iter()
+            .try_for_each(|id| id.map(drop))?;
+    }
+    let consumer = streams.consumer(TOPIC).name(setup::group()).delivery(mode);
+    let consumer = consumer.shared(|_: &Message<'_>| Ok(())).start()?;
+    consumer.drain(Duration::from_mins(5))?;
+
+    let (lease_port, mut results) = (cluster.owner(TOPIC)?.port(), vec![0.0; 3]);
+    for (port, pid, before) in before {
+        let cpu =
+            (ClockSample::now(pid).server - before) as f64 / (batches * u64::from(BATCH)) as f64;
+        results[0] = cpu.max(results[0]);
+        results[1] += if port == lease_port { cpu } else { 0.0 };
+        results[2] += cpu;
+    }
+    drop((consumer, publisher));
+    streams.admin().delete(TOPIC).force().apply()?;
+    Ok(results)
+}

@@ -1,0 +1,445 @@
+//! Sends each command of a cluster connection to the node that serves its key, follows redirects,
+//! and returns the replies in the order of the commands.
+//!
+//! The node that the connection was opened to is its *home*. `MOVED` is not followed for the slot
+//! that it was opened for, because the caller must notice that this data has a new server.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use smallvec::SmallVec;
+
+use super::{
+    link::{Link, MAX_RETAINED_BYTES},
+    router::Router,
+    slot_map::parse_redirect,
+};
+use crate::{
+    config::Address,
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{
+        connection::{CommandRouter, Connection, ErrorListener, Routing, key_of},
+        interrupt::Interrupt,
+        reply_reader::error_text,
+    },
+    resp::{Cursor, Head},
+    runtime::Deadline,
+    wire::slot_of,
+};
+
+/// The index of the link to the home node.
+const HOME: usize = 0;
+const MAX_REDIRECTS: u32 = 3;
+/// The first key of every command in this crate is among this many arguments.
+const MAX_ROUTING_ARGS: usize = 12;
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connect timeout for a node that is known to be down.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
+
+/// The redirects that are followed for a command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Follow {
+    /// The command is part of a transaction.
+    Nothing,
+    /// The command is pinned to the home node.
+    Ask,
+    All,
+}
+
+/// A command whose reply has not been returned.
+struct RoutedCommand {
+    bytes: Range<usize>,
+    /// `None` for `WAIT` and `WAITAOF`. They are sent once the earlier commands have completed.
+    link: Option<usize>,
+    follow: Follow,
+    is_write: bool,
+}
+
+pub(super) struct KeyRouter {
+    router: Arc<Router>,
+    client_name: Box<str>,
+    interrupt: Arc<Interrupt>,
+    home_slot: u16,
+    routing: Routing,
+    links: Vec<Link>,
+    /// The link of each slot in use, as of `generation` of the slot map.
+    routes: BTreeMap<u16, usize>,
+    generation: u64,
+    commands: Vec<u8>,
+    pending: VecDeque<RoutedCommand>,
+    /// The current reply, of which `returned` bytes were passed to the caller.
+    reply: Vec<u8>,
+    returned: usize,
+    /// The last reply is read from this link without a copy.
+    last: (usize, Follow),
+    in_transaction: bool,
+    /// `WAIT` can be repeated, so its links are kept until the next write.
+    has_waited: bool,
+    /// A redirect was returned. Following later ones could reorder the commands for a key.
+    has_returned_redirect: bool,
+    /// A failure was returned, so the caller may not read the remaining replies.
+    has_failed: bool,
+}
+
+impl KeyRouter {
+    pub(super) fn new(
+        router: Arc<Router>,
+        (home_slot, home): (u16, Address),
+        client_name: &str,
+        interrupt: Arc<Interrupt>,
+    ) -> Self {
+        Self {
+            router,
+            client_name: client_name.into(),
+            interrupt,
+            home_slot,
+            routing: Routing::Pinned,
+            links: vec![Link::home(home)],
+            routes: BTreeMap::new(),
+            generation: 0,
+            commands: Vec::new(),
+            pending: VecDeque::new(),
+            reply: Vec::new(),
+            returned: 0,
+            last: (HOME, Follow::Ask),
+            in_transaction: false,
+            has_waited: false,
+            has_returned_redirect: false,
+            has_failed: false,
+        }
+    }
+
+    /// Chooses the link of a command and opens it.
+    fn route(
+        &mut self,
+        home: &mut Connection,
+        args: &[&[u8]],
+        by: Deadline,
+    ) -> (Option<usize>, Follow) {
+        let name = str::from_utf8(args[0]).unwrap_or_default();
+        if self.in_transaction || matches!(name, "WATCH" | "MULTI") {
+            self.in_transaction = !matches!(name, "EXEC" | "DISCARD" | "UNWATCH");
+            return (Some(HOME), Follow::Nothing);
+        }
+        let slot = match (self.routing, key_of(name, args).map(slot_of)) {
+            (Routing::Home, _) => return (Some(HOME), Follow::Ask),
+            _ if matches!(name, "WAIT" | "WAITAOF") => return (None, Follow::All),
+            (Routing::Unpinned, slot) => slot.unwrap_or(self.home_slot),
+            (Routing::Pinned, Some(slot)) if slot != self.home_slot => slot,
+            (Routing::Pinned, _) => return (Some(HOME), Follow::Ask),
+        };
+        let link = self.link_of(slot);
+        self.open(home, link, by);
+        // A failed attempt refreshes the slot map, which may name a successor.
+        let current = self.link_of(slot);
+        if current != link {
+            self.open(home, current, by);
+        }
+        (Some(current), Follow::All)
+    }
+
+    fn link_of(&mut self, slot: u16) -> usize {
+        let generation = self.router.cluster().generation();
+        // Commands of one pipeline for the same key must use the same link to stay in order.
+        if self.generation != generation && self.pending.is_empty() {
+            self.generation = generation;
+            self.routes.clear();
+        }
+        if let Some(link) = self.routes.get(&slot) {
+            return *link;
+        }
+        let owner = self.router.cluster().owner(slot);
+        let link = owner.map_or(HOME, |node| self.link_to(node, |_| true));
+        self.routes.insert(slot, link);
+        link
+    }
+
+    fn link_to(&mut self, node: Address, is_usable: fn(&Link) -> bool) -> usize {
+        let found = self
+            .links
+            .iter()
+            .position(|link| *link.address() == node && is_usable(link));
+        found.unwrap_or_else(|| {
+            self.links.push(Link::new(node));
+            self.links.len() - 1
+        })
+    }
+
+    /// Connects a link if necessary. The link returns a failure in place of each reply.
+    fn open(&mut self, home: &mut Connection, link: usize, by: Deadline) {
+        let (is_pinned, link) = (self.is_pinned(link), &mut self.links[link]);
+        if is_pinned || !link.is_idle() || link.check_open(home) {
+            return;
+        }
+        let limit = match self.router.is_down(link.address()) {
+            true if link.is_backing_off() => return,
+            true => PROBE_TIMEOUT,
+            false => MAX_CONNECT_TIMEOUT,
+        };
+        let timeout = limit.min(by.remaining() / 3);
+        link.reconnect(|node| {
+            self.router
+                .connect_node(node, &self.client_name, &self.interrupt, timeout)
+        });
+    }
+
+    /// Returns whether the connection is unusable without this link.
+    fn is_pinned(&self, link: usize) -> bool {
+        link == HOME && self.routing != Routing::Unpinned
+    }
+
+    #[cold]
+    fn fail(&mut self, e: Error, (link, follow): (usize, Follow)) -> Error {
+        self.has_failed = true;
+        if follow == Follow::All && !self.is_pinned(link) {
+            e.into_node_failure()
+        } else {
+            e
+        }
+    }
+
+    /// Reads the link's next reply into `self.reply`.
+    fn read(
+        &mut self,
+        home: &mut Connection,
+        link: usize,
+        follow: Follow,
+        by: Deadline,
+    ) -> Result<()> {
+        self.reply.clear();
+        let read = self.links[link]
+            .reply(home, by)
+            .map(|reply| self.reply.extend_from_slice(reply));
+        self.returned = self.reply.len();
+        read.map_err(|e| self.fail(e, (link, follow)))
+    }
+
+    /// Follows the redirect in `self.reply`, if there is one. Returns the link of the final reply.
+    #[cold]
+    fn follow(
+        &mut self,
+        home: &mut Connection,
+        command: &RoutedCommand,
+        mut link: usize,
+        by: Deadline,
+    ) -> Result<usize> {
+        let mut redirects = 0;
+        while let Some(text) = error_text(&self.reply) {
+            let e =
+                Error::server("call", text).with_endpoint(self.links[link].address().to_string());
+            let Some((_, node)) = parse_redirect(e.message(), e.endpoint()) else {
+                break;
+            };
+            self.router.cluster().on_error_reply(&e);
+            let is_ask = e.server_code() == Some("ASK");
+            let is_allowed =
+                command.follow == Follow::All || is_ask && command.follow == Follow::Ask;
+            self.has_returned_redirect |=
+                !is_allowed || redirects == MAX_REDIRECTS || by.remaining() < by.reply_reserve();
+            if self.has_returned_redirect {
+                break;
+            }
+            redirects += 1;
+            link = self.link_to(node, Link::is_idle);
+            self.open(home, link, by);
+            let target = &mut self.links[link];
+            if is_ask {
+                target.push(ASKING);
+            }
+            target.push(&self.commands[command.bytes.clone()]);
+            // `read` returns the failures. If `ASKING` is denied, the command is redirected again.
+            let _ = target.flush(home, by.io_timeout());
+            let asking = is_ask.then(|| target.reply(home, by).ok()).flatten();
+            let is_denied = asking.is_some_and(|reply| reply.starts_with(b"-NOPERM"));
+            self.read(home, link, command.follow, by)?;
+            if is_denied && self.reply.starts_with(b"-MOVED") {
+                self.reply =
+                    b"-TRYAGAIN the slot is migrating; grant the ACL permission +asking\r\n".into();
+            }
+        }
+        Ok(link)
+    }
+
+    /// Runs `WAIT` or `WAITAOF` on every link with new writes. The reply has the lowest counts.
+    fn wait(&mut self, home: &mut Connection, command: Range<usize>, by: Deadline) -> Result<()> {
+        self.has_waited = true;
+        let (mut waiting, mut result) = (SmallVec::<[usize; 32]>::new(), Ok(()));
+        for link in 0..self.links.len() {
+            match self.links[link].needs_wait() {
+                Ok(has_writes) => waiting.extend(has_writes.then_some(link)),
+                Err(e) => result = Err(self.fail(e, (link, Follow::All))),
+            }
+        }
+        result?;
+        if waiting.is_empty() {
+            waiting.push(HOME);
+        }
+        for link in &waiting {
+            let link = &mut self.links[*link];
+            debug_assert!(link.is_idle(), "WAIT must end its pipeline");
+            link.push(&self.commands[command.clone()]);
+            let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
+        }
+        let (mut lowest, mut result) = (SmallVec::<[u8; 32]>::new(), Ok(()));
+        for link in waiting {
+            result = result.and(self.read(home, link, Follow::All, by));
+            if lowest.is_empty() || counts(&self.reply) < counts(&lowest) {
+                lowest = self.reply[..].into();
+            }
+        }
+        result?;
+        self.reply.clear();
+        self.reply.extend_from_slice(&lowest);
+        Ok(())
+    }
+
+    /// Reads the replies that the caller left after a failure, if the connection depends on their
+    /// link. Closes the other links that have some.
+    #[cold]
+    fn discard_pending(&mut self, home: &mut Connection, by: Deadline) {
+        while self.is_pinned(HOME) && !self.links[HOME].is_idle() {
+            let _ = self.links[HOME].reply(home, by); // The next write returns the failure.
+        }
+        self.links.iter_mut().for_each(Link::abandon);
+        self.pending.clear();
+    }
+}
+
+impl CommandRouter for KeyRouter {
+    fn set_routing(&mut self, routing: Routing) {
+        self.routing = routing;
+    }
+
+    fn needs_idle_home(&self) -> bool {
+        self.is_pinned(HOME) && !self.links[HOME].has_unread_replies()
+    }
+
+    fn send(&mut self, home: &mut Connection, bytes: &[u8], timeout: Duration) -> Result<()> {
+        let by = Deadline::after(timeout);
+        if mem::take(&mut self.has_failed) {
+            self.discard_pending(home, by);
+        }
+        if self.pending.is_empty() {
+            (self.has_returned_redirect, self.returned) = (false, 0);
+            for buffer in [&mut self.commands, &mut self.reply] {
+                buffer.clear();
+                buffer.shrink_to(MAX_RETAINED_BYTES);
+            }
+        }
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let mut args = SmallVec::new();
+            let len = parse_command(rest, &mut args).ok_or_else(|| {
+                Error::new(ErrorKind::Protocol, "call", "the command cannot be routed")
+            })?;
+            let is_write = matches!(args[0], b"XADD" | b"EVAL" | b"EVALSHA" | b"EXEC" | b"SET");
+            if is_write && mem::take(&mut self.has_waited) {
+                self.links.iter_mut().for_each(Link::clear_writes);
+            }
+            let (link, follow) = self.route(home, &args, by);
+            if let Some(link) = link {
+                self.links[link].push(&rest[..len]);
+            }
+            self.pending.push_back(RoutedCommand {
+                bytes: self.commands.len()..self.commands.len() + len,
+                link,
+                follow,
+                is_write,
+            });
+            self.commands.extend_from_slice(&rest[..len]);
+            rest = &rest[len..];
+        }
+        // The home node is first, so that its failure has the outcome of the whole call.
+        for link in 0..self.links.len() {
+            if let Err(e) = self.links[link].flush(home, by.io_timeout())
+                && self.is_pinned(link)
+            {
+                return Err(self.fail(e, (link, Follow::Nothing)));
+            }
+        }
+        Ok(())
+    }
+
+    fn next_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]> {
+        let Some(command) = self.pending.pop_front() else {
+            let e = Error::new(ErrorKind::Protocol, "call", "no reply is outstanding");
+            return Err(e.with_outcome(Outcome::Unknown));
+        };
+        if let Some(mut link) = command.link {
+            self.read(home, link, command.follow, by)?;
+            if self.reply.starts_with(b"-") {
+                link = self.follow(home, &command, link, by)?;
+            }
+            if command.is_write && !self.reply.starts_with(b"-") {
+                self.links[link].record_write();
+            }
+        } else {
+            self.wait(home, command.bytes, by)?;
+        }
+        self.returned = self.reply.len();
+        Ok(&self.reply)
+    }
+
+    fn recv(
+        &mut self,
+        home: &mut Connection,
+        buf: &mut [u8],
+        spin: Duration,
+        by: Deadline,
+    ) -> Result<usize> {
+        if self.returned == self.reply.len() {
+            let Some(command) = self.pending.front() else {
+                let received = self.links[self.last.0].recv(home, buf, spin, by);
+                return received.map_err(|e| self.fail(e, self.last));
+            };
+            if let (1, Some(link)) = (self.pending.len(), command.link)
+                && let Some(n) = self.links[link].start_last_reply(home, buf, spin, by)
+            {
+                if command.is_write {
+                    self.links[link].record_write();
+                }
+                self.last = (link, command.follow);
+                self.pending.clear();
+                return Ok(n);
+            }
+            self.next_reply(home, by)?;
+            self.returned = 0;
+        }
+        let n = buf.len().min(self.reply.len() - self.returned);
+        buf[..n].copy_from_slice(&self.reply[self.returned..][..n]);
+        self.returned += n;
+        Ok(n)
+    }
+}
+
+/// Returns the length of the first command in `bytes`, and collects its first arguments.
+fn parse_command<'a>(
+    bytes: &'a [u8],
+    args: &mut SmallVec<[&'a [u8]; MAX_ROUTING_ARGS]>,
+) -> Option<usize> {
+    let mut cursor = Cursor::new(bytes, 0);
+    let Head::Array(count @ 1..) = cursor.aggregate().ok()? else {
+        return None;
+    };
+    for i in 0..count {
+        let arg = cursor.text().ok()??;
+        if i < MAX_ROUTING_ARGS {
+            args.push(arg.of(bytes));
+        }
+    }
+    Some(cursor.at())
+}
+
+/// Returns the integers in a reply. An error reply has none, so it sorts first.
+fn counts(reply: &[u8]) -> SmallVec<[u64; 2]> {
+    let lines = str::from_utf8(reply).unwrap_or_default().lines();
+    lines
+        .filter_map(|line| line.strip_prefix(':')?.parse().ok())
+        .collect()
+}

@@ -1,0 +1,257 @@
+//! A cluster connection's socket to one node.
+
+use std::{mem, time::Duration};
+
+use crate::{
+    config::Address,
+    error::{Error, ErrorKind, Outcome, Result},
+    net::connection::Connection,
+    resp::{Cursor, ParseError, ReadBuffer},
+    runtime::{Deadline, clock},
+};
+
+const MIN_BUFFER_BYTES: usize = 8 * 1024;
+/// Larger buffers are freed once empty.
+pub(super) const MAX_RETAINED_BYTES: usize = 1 << 20;
+/// A socket idle for longer is checked before writing.
+const IDLE_CHECK_MS: u64 = 5;
+/// After a failed connection attempt, commands fail immediately for this multiple of its duration.
+/// That leaves most of the caller's time for the other nodes.
+const BACKOFF_FACTOR: u64 = 4;
+const MIN_BACKOFF_MS: u64 = 250;
+const MAX_BACKOFF_MS: u64 = 2000;
+
+enum LinkState {
+    /// Uses the socket of the connection that owns the router, which is passed as `home`.
+    Home,
+    Open(Box<Connection>),
+    /// Outstanding commands fail with this error.
+    Closed(Error),
+}
+
+pub(super) struct Link {
+    address: Address,
+    state: LinkState,
+    unsent: Vec<u8>,
+    received: ReadBuffer,
+    /// Commands whose reply or failure has not been returned.
+    outstanding: usize,
+    used_ms: u64,
+    retry_ms: u64,
+    /// Whether a write has succeeded that `WAIT` must cover.
+    has_writes: bool,
+    /// Set if the socket of such a write was closed. `WAIT` on a new socket would not cover it.
+    wait_error: Option<Error>,
+}
+
+impl Link {
+    pub(super) fn new(address: Address) -> Self {
+        Self {
+            address,
+            state: LinkState::Closed(Error::new(ErrorKind::Io, "call", "not connected")),
+            unsent: Vec::new(),
+            received: ReadBuffer::default(),
+            outstanding: 0,
+            used_ms: 0,
+            retry_ms: 0,
+            has_writes: false,
+            wait_error: None,
+        }
+    }
+
+    pub(super) fn home(address: Address) -> Self {
+        Self {
+            state: LinkState::Home,
+            ..Self::new(address)
+        }
+    }
+
+    pub(super) fn address(&self) -> &Address {
+        &self.address
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.outstanding == 0
+    }
+
+    pub(super) fn has_unread_replies(&self) -> bool {
+        !self.is_idle() && !matches!(self.state, LinkState::Closed(_))
+    }
+
+    pub(super) fn is_backing_off(&self) -> bool {
+        clock::coarse_ms() < self.retry_ms
+    }
+
+    /// Returns whether the idle link can be written to.
+    pub(super) fn check_open(&mut self, home: &mut Connection) -> bool {
+        let now = clock::coarse_ms();
+        if now.saturating_sub(mem::replace(&mut self.used_ms, now)) > IDLE_CHECK_MS
+            && let Err(e) = self.state.connection(home).and_then(Connection::check_idle)
+        {
+            self.close(&e);
+        }
+        !matches!(self.state, LinkState::Closed(_))
+    }
+
+    /// Replaces the socket. After a failure, commands fail as `NotApplied`.
+    pub(super) fn reconnect(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
+        let started_ms = clock::coarse_ms();
+        (self.state, self.retry_ms) = match connect(&self.address) {
+            Ok(connection) => (LinkState::Open(Box::new(connection)), 0),
+            Err(e) => {
+                let now = clock::coarse_ms();
+                let backoff = now.saturating_sub(started_ms) * BACKOFF_FACTOR;
+                let retry_ms = now + backoff.clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
+                (
+                    LinkState::Closed(e.with_outcome(Outcome::NotApplied)),
+                    retry_ms,
+                )
+            }
+        };
+    }
+
+    pub(super) fn push(&mut self, command: &[u8]) {
+        self.unsent.extend_from_slice(command);
+        self.outstanding += 1;
+    }
+
+    /// Writes the pushed commands. A failure is also returned in place of each reply.
+    pub(super) fn flush(&mut self, home: &mut Connection, timeout: Duration) -> Result<()> {
+        if self.unsent.is_empty() {
+            return Ok(());
+        }
+        let sent = match self.state.connection(home) {
+            Ok(connection) => connection.send(&self.unsent, timeout),
+            Err(e) => Err(e.with_outcome(Outcome::NotApplied)),
+        };
+        self.unsent.clear();
+        self.unsent.shrink_to(MAX_RETAINED_BYTES);
+        sent.inspect_err(|e| self.close(e))
+    }
+
+    /// Discards the outstanding commands, which closes the socket if there are any.
+    pub(super) fn abandon(&mut self) {
+        self.unsent.clear();
+        if self.has_unread_replies() {
+            self.close(&Error::new(
+                ErrorKind::Io,
+                "call",
+                "closed with replies outstanding",
+            ));
+        }
+        self.outstanding = 0;
+    }
+
+    /// Reads the next complete reply.
+    pub(super) fn reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]> {
+        self.outstanding -= 1;
+        let len = self
+            .receive_reply(home, by)
+            .inspect_err(|e| self.close(e))?;
+        Ok(self.received.consume(len))
+    }
+
+    fn receive_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<usize> {
+        let (connection, buffer) = (self.state.connection(home)?, &mut self.received);
+        if buffer.is_empty() && buffer.capacity() > MAX_RETAINED_BYTES {
+            *buffer = ReadBuffer::default();
+        }
+        loop {
+            let mut cursor = Cursor::new(buffer.unread(), 0);
+            let needed = match cursor.skip() {
+                Ok(()) => return Ok(cursor.at()),
+                Err(ParseError::Incomplete(len)) => len,
+                Err(ParseError::Invalid(reason)) => {
+                    let e = Error::new(ErrorKind::Protocol, "call", reason);
+                    return Err(e.with_outcome(Outcome::Unknown));
+                }
+            };
+            while buffer.unread().len() < needed {
+                if buffer.spare().is_empty() {
+                    buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
+                }
+                let n = connection.recv_by(buffer.spare(), Duration::ZERO, by.io_timeout(), by)?;
+                buffer.advance(n);
+            }
+        }
+    }
+
+    /// Reads the first bytes of the last outstanding reply into `buf`. Read the rest with
+    /// [`recv`](Self::recv).
+    ///
+    /// Returns `None` for an error reply or a failure, which [`reply`](Self::reply) then returns.
+    pub(super) fn start_last_reply(
+        &mut self,
+        home: &mut Connection,
+        buf: &mut [u8],
+        spin: Duration,
+        by: Deadline,
+    ) -> Option<usize> {
+        if self.received.unread().starts_with(b"-") {
+            return None;
+        }
+        let n = self.recv(home, buf, spin, by).ok()?;
+        if buf[0] == b'-' {
+            self.received.grow_to(n.max(MIN_BUFFER_BYTES));
+            self.received.spare()[..n].copy_from_slice(&buf[..n]);
+            self.received.advance(n);
+            return None;
+        }
+        self.outstanding -= 1;
+        Some(n)
+    }
+
+    /// Reads available bytes without parsing them.
+    pub(super) fn recv(
+        &mut self,
+        home: &mut Connection,
+        buf: &mut [u8],
+        spin: Duration,
+        by: Deadline,
+    ) -> Result<usize> {
+        let n = self.received.unread().len().min(buf.len());
+        if n > 0 {
+            buf[..n].copy_from_slice(self.received.consume(n));
+            return Ok(n);
+        }
+        let received = self
+            .state
+            .connection(home)?
+            .recv_by(buf, spin, by.io_timeout(), by);
+        received.inspect_err(|e| self.close(e))
+    }
+
+    pub(super) fn record_write(&mut self) {
+        self.has_writes = true;
+    }
+
+    /// Returns whether the next `WAIT` must include this link. Fails if it cannot cover all writes.
+    pub(super) fn needs_wait(&self) -> Result<bool> {
+        self.wait_error
+            .as_ref()
+            .map_or(Ok(self.has_writes), |e| Err(e.duplicate()))
+    }
+
+    pub(super) fn clear_writes(&mut self) {
+        (self.has_writes, self.wait_error) = (false, None);
+    }
+
+    #[cold]
+    fn close(&mut self, e: &Error) {
+        if mem::take(&mut self.has_writes) {
+            self.wait_error = Some(e.duplicate());
+        }
+        self.state = LinkState::Closed(e.duplicate());
+        self.received.clear();
+    }
+}
+
+impl LinkState {
+    fn connection<'a>(&'a mut self, home: &'a mut Connection) -> Result<&'a mut Connection> {
+        match self {
+            Self::Home => Ok(home),
+            Self::Open(connection) => Ok(connection),
+            Self::Closed(e) => Err(e.duplicate()),
+        }
+    }
+}

@@ -1,0 +1,410 @@
+//! Topics whose partitions are spread over the nodes of a cluster.
+
+use streamlane::{
+    ErrorKind, Message, Outcome, Settings, Streams,
+    admin::reset::{PendingPolicy, ResetTo},
+    config::{Delivery, Persist, TopicSettings},
+    health::Status,
+    producer::Record,
+    testing::{PrivateCluster, PrivateServer, eventually},
+};
+
+use crate::support::{cluster::*, retention::*, *};
+
+const PARTITIONS: u32 = 4;
+
+fn spread() -> TopicSettings {
+    capture_logs();
+    claim_check_settings()
+        .partitions(PARTITIONS)
+        .co_locate_partitions(false)
+}
+
+fn stream(topic: &str, partition: u32) -> String {
+    format!("re:s:{topic}:{partition}")
+}
+
+/// Returns a node that does not have the topic's leases, its partitions, and the other partitions.
+fn partition_node<'a>(
+    cluster: &'a PrivateCluster,
+    topic: &str,
+) -> (&'a PrivateServer, Vec<u32>, Vec<u32>) {
+    let owner = |p| cluster.owner(&stream(topic, p)).unwrap();
+    let leases = cluster.owner(topic).unwrap().port();
+    let node = (0..PARTITIONS)
+        .map(owner)
+        .find(|n| n.port() != leases)
+        .unwrap();
+    let (own, others): (_, Vec<_>) = (0..PARTITIONS).partition(|p| owner(*p).port() == node.port());
+    assert!(!others.is_empty());
+    (node, own, others)
+}
+
+fn to_each_partition(body: &str) -> Vec<Record<'_>> {
+    (0..PARTITIONS)
+        .map(|p| Record::new("T", body).partition(p))
+        .collect()
+}
+
+#[test]
+fn every_publisher_and_mode_works_across_nodes() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    for_modes("wide", ALL_MODES, |mode, topic| {
+        partition_node(&cluster, topic);
+        let streams = open_with_topic(&cluster.url(), topic, spread());
+        let (seen, is_fixed) = (Seen::default(), Switch::default());
+        let builder = streams
+            .consumer(topic)
+            .name("c")
+            .delivery(mode)
+            .block(SHORT);
+        let builder = match mode {
+            Delivery::Ordered => builder.persist(Persist::SyncBatch).dead_letter_after(0),
+            Delivery::LeasedQueue => builder.dead_letter_after(0),
+            _ => builder.retry(1).retry_delays(SHORT, SHORT),
+        };
+        let (log, fixed) = (seen.clone(), is_fixed.clone());
+        let consumer = builder.shared(move |m: &Message<'_>| {
+            if m.body().starts_with(b"bad") && !fixed.is_on() {
+                return Err("not fixed".into());
+            }
+            log.push(format!("{} {}", m.partition(), body_text(m).trim_end()));
+            Ok(())
+        });
+        let consumer = consumer.start().unwrap();
+
+        let (publisher, mut expected) = (streams.publisher(topic).unwrap(), Vec::new());
+        let batch = to_each_partition("deduped")
+            .into_iter()
+            .map(|m| m.dedupe("id", DAY));
+        let batch: Vec<_> = batch.collect();
+        let ids = || {
+            publisher
+                .publish_batch(&batch)
+                .into_iter()
+                .map(Result::unwrap)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(ids(), ids());
+        let (apis, external) = (
+            publish_apis(&streams, topic),
+            "bad".to_owned() + &" ".repeat(INLINE),
+        );
+        for p in 0..PARTITIONS {
+            for (body, send) in &apis {
+                send(TestMessage {
+                    key: "k",
+                    body,
+                    partition: Some(p),
+                })
+                .unwrap();
+                expected.push(format!("{p} {body}"));
+            }
+            let message = |body| publisher.message::<str, str>("T", body).partition(p);
+            message(&external).publish().unwrap();
+            message("delayed").deliver_after(SHORT).publish().unwrap();
+            assert!(
+                publisher
+                    .cancel(&message("never").deliver_after(DAY).publish().unwrap())
+                    .unwrap()
+            );
+            expected.extend(["deduped", "bad", "delayed"].map(|body| format!("{p} {body}")));
+        }
+        wait_for_dead_letters(&streams, topic, 4);
+        let retried: u64 = consumer.partitions().iter().map(|p| p.retried).sum();
+        assert_eq!(retried > 0, mode == Delivery::WorkQueue);
+        is_fixed.turn_on();
+        for count in [4, 0] {
+            assert_eq!(
+                dead_letter_admin(&streams, topic)
+                    .replay_all(TO_ALL, 1000)
+                    .unwrap()
+                    .replayed,
+                count
+            );
+        }
+        seen.wait_for(expected.len());
+        wait_until("lag samples", || {
+            streams.partitions().iter().all(|p| p.sample_age.is_some())
+        });
+        consumer.drain(LONG).unwrap();
+        assert_eq!(sorted(seen.all()), sorted(expected.clone()));
+        drop((consumer, apis, publisher, streams));
+
+        // This client has no settings for the topic.
+        let streams = Streams::connect(cluster.url()).unwrap();
+        let e = streams
+            .publisher(topic)
+            .unwrap()
+            .publish("k", "T", "x")
+            .unwrap_err();
+        assert!(
+            e.kind() == ErrorKind::Config && e.to_string().contains("CoLocatePartitions"),
+            "{e}"
+        );
+        let admin = streams.admin();
+        assert!(!admin.describe(topic).unwrap().unwrap().co_located);
+        let (mut tail, mut entries) = (admin.tail(topic, ResetTo::Start).unwrap(), 0);
+        wait_until("the tail", || {
+            entries += tail.next(SHORT).unwrap().len();
+            entries == expected.len() + 4
+        });
+        let reset = admin.reset(topic, "c", ResetTo::Start).force();
+        let reset = if mode == Delivery::Ordered {
+            reset
+        } else {
+            reset.pending(PendingPolicy::Keep)
+        };
+        assert_eq!(reset.apply().unwrap().len(), 4);
+        assert_eq!(admin.grow(topic, 6).unwrap(), 4);
+        let count_keys = |pattern: String| -> usize {
+            cluster
+                .nodes()
+                .iter()
+                .map(|n| run_command(n, &["KEYS", &pattern]).items().len())
+                .sum()
+        };
+        admin.delete_consumer(topic, "c").force().apply().unwrap();
+        assert_eq!(count_keys(format!("re:p:*{topic}*")), 0);
+        admin.delete(topic).dead_letters().force().apply().unwrap();
+        assert_eq!(count_keys(format!("*{topic}*")), 0);
+    });
+
+    let aged = retention_settings(HOUR)
+        .partitions(PARTITIONS)
+        .co_locate_partitions(false);
+    let (streams, _publisher) = open_trimmer(&cluster.url(), "aged", aged.clone(), "pod");
+    streams.admin().create("aged", aged).unwrap();
+    let keys: Vec<_> = (0..PARTITIONS).map(|p| stream("aged", p)).collect();
+    for key in &keys {
+        for id in [&old_id(0), "*"] {
+            cluster.command(key, &["XADD", key, id, "b", "x"]).unwrap();
+        }
+    }
+    wait_for_trim("expired entries", || {
+        keys.iter()
+            .all(|key| cluster.command(key, &["XLEN", key]).unwrap().int() == Some(1))
+    });
+}
+
+/// Takes one node out with `fail`, and checks that only its partitions wait for `restore`.
+fn check_isolation(
+    restarts_consumers: bool,
+    fail: fn(&PrivateServer),
+    restore: fn(&PrivateServer),
+) {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    for node in cluster.nodes() {
+        run_command(
+            node,
+            &[
+                "CONFIG",
+                "SET",
+                "cluster-require-full-coverage",
+                "no",
+                "cluster-node-timeout",
+                "60000",
+            ],
+        );
+    }
+    let (node, down, up) = partition_node(&cluster, "orders");
+    let settings = Settings::default()
+        .connection_string(cluster.url())
+        .with_topic("orders", spread());
+    let streams = Streams::open(
+        settings
+            .publish_timeout(2 * SECOND)
+            .connect_timeout(2 * SECOND),
+    )
+    .unwrap();
+    let start = |mode: &Delivery| {
+        let (builder, seen) = (
+            streams.consumer("orders").name(format!("{mode:?}")),
+            Seen::default(),
+        );
+        (
+            recording(builder.delivery(*mode).block(SHORT), &seen)
+                .start()
+                .unwrap(),
+            seen,
+        )
+    };
+    let mut consumers: Vec<_> = ALL_MODES.iter().map(start).collect();
+    let wait_for = |consumers: &[(_, Seen<String>)], body: &str, count: usize| {
+        for (_, seen) in consumers {
+            wait_until(body, || {
+                seen.all().iter().filter(|b| *b == body).count() >= count
+            });
+        }
+    };
+    let publisher = streams.publisher("orders").unwrap();
+    assert!(
+        publisher
+            .publish_batch(&to_each_partition("before"))
+            .iter()
+            .all(Result::is_ok)
+    );
+    wait_for(&consumers, "before", 4);
+    run_command(node, &["SAVE"]);
+    fail(node);
+
+    for is_known_down in [false, true] {
+        for (p, result) in (0..).zip(publisher.publish_batch(&to_each_partition("batch"))) {
+            assert_eq!(result.is_ok(), up.contains(&p), "{p}: {result:?}");
+            if let Err(e) = result {
+                assert!(
+                    e.endpoint().unwrap().ends_with(&node.port().to_string()),
+                    "{e}"
+                );
+                assert!(!is_known_down || e.outcome() == Outcome::NotApplied, "{e}");
+            }
+        }
+    }
+    assert_ne!(streams.health().status, Status::Healthy);
+    if restarts_consumers {
+        consumers.clear();
+        consumers.extend(ALL_MODES.iter().map(start));
+    }
+    let (buffered, waiting) = (streams.buffered("orders").unwrap(), numbers(0..1200));
+    for body in &waiting {
+        buffered
+            .enqueue(&Record::new("T", body).partition(down[0]))
+            .unwrap();
+    }
+    for p in &up {
+        buffered
+            .enqueue(&Record::new("T", "during").partition(*p))
+            .unwrap();
+        buffered.enqueue(&Record::new("T", "during")).unwrap();
+        let message = || publisher.message("T", "during").partition(*p);
+        message().publish().unwrap();
+        message().deliver_after(SHORT).publish().unwrap();
+    }
+    wait_for(&consumers, "during", 4 * up.len());
+
+    restore(node);
+    buffered.flush(LONG).into_result().unwrap();
+    wait_for(&consumers, "1199", 1);
+    let mut ordered = consumers[0].1.all();
+    ordered.retain(|body| body.parse::<u32>().is_ok());
+    assert_eq!(ordered, waiting);
+
+    drop(consumers);
+    // Publishing does not depend on the lease node.
+    cluster.owner("orders").unwrap().kill();
+    let message = Record::new("T", "x").partition(down[0]);
+    publisher
+        .message("T", "x")
+        .partition(down[0])
+        .publish()
+        .unwrap();
+    buffered.enqueue(&message).unwrap();
+    buffered.flush(LONG).into_result().unwrap();
+    publisher.publish_batch(&[message]).remove(0).unwrap();
+}
+
+#[test]
+fn killed_node_stalls_only_its_partitions() {
+    check_isolation(true, PrivateServer::kill, |node| node.restart().unwrap());
+}
+
+#[test]
+fn paused_node_stalls_only_its_partitions() {
+    check_isolation(
+        false,
+        |node| node.pause().unwrap(),
+        |node| node.resume().unwrap(),
+    );
+}
+
+#[test]
+fn durable_publish_waits_on_the_node_of_each_partition() {
+    let cluster = PrivateCluster::start(2, 1).unwrap();
+    let (node, down, up) = partition_node(&cluster, "orders");
+    let settings = Settings::default()
+        .connection_string(cluster.url())
+        .publish_timeout(2 * SECOND);
+    let streams =
+        Streams::open(settings.with_topic("orders", spread().wait_for_replicas(1))).unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+    let consumer = worker(&streams, "orders").dead_letter_after(0);
+    let consumer = consumer
+        .shared(|_: &Message<'_>| Err("bad".into()))
+        .start()
+        .unwrap();
+    for result in publisher.publish_batch(&to_each_partition("x")) {
+        result.unwrap();
+    }
+    wait_for_dead_letters(&streams, "orders", 4);
+    consumer.drain(LONG).unwrap();
+    let primary = cluster
+        .nodes()
+        .iter()
+        .position(|n| n.port() == node.port())
+        .unwrap();
+    cluster.nodes()[2 + primary].kill();
+    let result = publisher
+        .publish_batch(&to_each_partition("x"))
+        .remove(down[0] as usize);
+    assert_publish_fails(result, ErrorKind::NotDurable, Outcome::Unknown);
+    publisher
+        .message("T", "x")
+        .partition(up[0])
+        .publish()
+        .unwrap();
+}
+
+#[test]
+fn migrating_partitions_loses_no_messages() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let settings = Settings::default()
+        .connection_string(cluster.url())
+        .publish_timeout(LONG);
+    publish_with(
+        &Streams::open(settings.with_topic("orders", spread())).unwrap(),
+        || {
+            for key in (0..PARTITIONS)
+                .map(|p| stream("orders", p))
+                .chain(["orders".into()])
+            {
+                move_slowly(&cluster, &key, || {});
+            }
+        },
+    );
+}
+
+#[test]
+fn partitions_follow_the_failover_of_their_node() {
+    let cluster = PrivateCluster::start(3, 1).unwrap();
+    let (node, down, _) = partition_node(&cluster, "orders");
+    let (streams, seen) = (
+        open_with_topic(&cluster.url(), "orders", spread()),
+        Seen::default(),
+    );
+    let _consumer = recording(streams.consumer("orders").name("c"), &seen)
+        .start()
+        .unwrap();
+    let apis = publish_apis(&streams, "orders");
+    let message = |body| TestMessage {
+        key: "k",
+        body,
+        partition: Some(down[0]),
+    };
+    for (_, send) in &apis {
+        send(message("before")).unwrap();
+    }
+    let (mut client, key) = (
+        node.client().unwrap(),
+        format!("{{{}}}", stream("orders", down[0])),
+    );
+    client.command(&["SET", &key, ""]).unwrap();
+    assert_eq!(
+        client.command(&["WAIT", "1", "10000"]).unwrap().int(),
+        Some(1)
+    );
+    node.kill();
+    for (name, send) in &apis {
+        assert!(eventually(LONG, || send(message(name)).is_ok()), "{name}");
+        wait_until(name, || seen.all().iter().any(|body| body == name));
+    }
+}
