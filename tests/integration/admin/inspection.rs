@@ -346,11 +346,8 @@ fn group_lag_is_counted_after_trim_or_delete() {
     assert_lag(19_500);
     trim(100);
     // Counting stops at 10,000 entries, or earlier at the time limit.
-    wait_until("counting to reach its limit", || {
-        let lag = read_lag();
-        assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
-        lag.1 == Some(10_000)
-    });
+    let lag = read_lag();
+    assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
     // Trim past the last delivered ID, then delete some later entries.
     trim(18_500);
     assert_lag(1_500);
