@@ -138,12 +138,13 @@ fn destroyed_group_is_recreated_at_checkpoint() {
     publish(&streams, "lost-group", 0..20);
     seen.wait_for(20);
     let key = stream_key("lost-group", 0);
+    let (last, _) = entries(&server, "lost-group", 0).remove(19);
     let is_checkpointed = || {
         let mark = server
             .command(&["HGET", "re:p:{lost-group}:c:meta", "0:group"])
             .unwrap()
             .text();
-        mark.starts_with(' ') && !mark.ends_with(" 0-0")
+        mark.starts_with(' ') && mark.ends_with(&format!(" {last}"))
     };
     wait_until("a checkpoint with no pending entries", is_checkpointed);
     server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
