@@ -2,7 +2,7 @@
 //!
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
-//! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
+//! - **Features:** [publishing], [work queues](work_queues), [polling], [outbox and idempotency](outbox),
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
 //!   [Redis Cluster](cluster), [operations], [performance], [guarantees and limits](guarantees).
@@ -55,6 +55,7 @@ pages! {
     testing: "testing.md",
     publishing: "publishing.md",
     work_queues: "work-queues.md",
+    polling: "polling.md",
     outbox: "outbox.md",
     existing_streams: "existing-streams.md",
     configuration: "configuration.md",

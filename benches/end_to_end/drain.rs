@@ -109,6 +109,12 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
                 Case::new("message handler", || lane.group_messages()),
             ];
             compare(&bench.options, &title, &COLUMNS, cases)?;
+            let title = format!("polling: {body} B, batches of {count}");
+            let cases = vec![
+                Case::baseline("batch handler", || lane.batches()),
+                Case::new("poll", || lane.polled()),
+            ];
+            compare(&bench.options, &title, &COLUMNS, cases)?;
             if body == bench.options.bodies[0] {
                 lane.work()?;
             }
@@ -309,6 +315,21 @@ impl DrainBench<'_> {
                 }
             })
         })
+    }
+
+    fn polled(&self) -> BenchResult<Vec<f64>> {
+        let meter = self.meter()?;
+        let builder = setup::reader(self.bench, self.topic).batch_size(self.count);
+        let (mut consumer, mut lane_meter) = (builder.start_polling()?, meter.lane(0));
+        while lane_meter.is_running() {
+            let batch = consumer
+                .poll(Duration::from_secs(10))?
+                .ok_or("the stream ended early")?;
+            lane_meter.add(batch.len(), batch.messages().map(|m| sum(m.body())).sum());
+            batch.commit();
+        }
+        consumer.stop();
+        self.results(&meter)
     }
 
     fn batches(&self) -> BenchResult<Vec<f64>> {

@@ -25,6 +25,7 @@ mod overhead;
 mod publish;
 mod report;
 mod setup;
+mod slow_jobs;
 #[allow(unreachable_pub, clippy::unwrap_used)]
 #[path = "../../tests/support/tls.rs"]
 mod tls;
@@ -142,6 +143,7 @@ fn run() -> BenchResult<()> {
     cluster::measure(&bench)?;
     large_messages::measure(&bench)?;
     overhead::measure(&bench)?;
+    slow_jobs::measure(&bench)?;
     if bench.options.tls {
         return Ok(()); // The paced publisher reads replies from the raw socket.
     }

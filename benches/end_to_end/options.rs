@@ -38,6 +38,8 @@ pub(crate) struct Options {
     pub(crate) window: Duration,
     /// Messages per round of the latency benchmark.
     pub(crate) paced: u64,
+    /// The duration of the slowest job in the work queue benchmark.
+    pub(crate) slow_job: Duration,
 }
 
 impl Default for Options {
@@ -55,6 +57,7 @@ impl Default for Options {
             entries: 300_000,
             window: Duration::from_millis(300),
             paced: 15_000,
+            slow_job: Duration::from_secs(1),
         }
     }
 }
@@ -62,6 +65,7 @@ impl Default for Options {
 impl Options {
     fn smoke() -> Self {
         Self {
+            slow_job: Duration::from_millis(10),
             rounds: 1,
             entries: 4000,
             window: Duration::from_millis(5),

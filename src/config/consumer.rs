@@ -85,6 +85,10 @@ section! {
         /// Queue modes only. How often to check for idle pending messages to claim.
         claim_interval: Duration = Duration::from_secs(30), "Claim:IntervalMs",
             millis(50, 3_600_000);
+        /// `WorkQueue` only. Number of worker threads that run the handler for all partitions and
+        /// retries. Each has its own connection. If unset, each partition runs one call at a time.
+        concurrency: Option<u32> = None, "Concurrency", Opt(Integer("workers", 1, 1024)),
+            set(workers: u32) Some(workers);
         /// Maximum number of concurrent handler calls for this consumer in this process. Defaults
         /// to one per partition, plus one for retries in the queue modes.
         max_in_flight: Option<u32> = None, "MaxInFlight", Opt(Integer("calls", 1, 65_536)),

@@ -431,6 +431,13 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
         let text = "under Delivery WorkQueue, where every instance reads every partition; \
                     remove it, or use LeasedQueue";
         v.no_effect(&LEASE_KEYS, "Delivery", text);
+    } else {
+        let text = "unless Delivery is WorkQueue; remove it and add partitions, or change Delivery";
+        v.no_effect(&["Concurrency"], "Delivery", text);
+    }
+    if c.concurrency.is_some() {
+        let text = "with Concurrency, which already limits handler calls; remove one of them";
+        v.no_effect(&["MaxInFlight"], "Concurrency", text);
     }
     if c.on_error == OnError::Retry && !c.delivery.is_queue() {
         v.conflict(

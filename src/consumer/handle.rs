@@ -3,8 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    drain::await_drained, lane::LaneId, lane::PAUSE, lane_set::LaneHandle, state::ConsumerState,
-    supervisor::Supervisor,
+    drain::await_drained, lane::LaneId, lane::PAUSE, state::ConsumerState, supervisor::Supervisor,
 };
 use crate::{
     assignment::Ownership,
@@ -145,10 +144,13 @@ impl Consumer {
         lane.map(|l| l.spec.interrupt.clear(PAUSE)).is_some()
     }
 
-    /// Returns the number of handler calls currently running. `MaxInFlight` limits it.
+    /// Returns the number of handler calls currently running. `Concurrency` or `MaxInFlight` limits it.
     pub fn in_flight(&self) -> usize {
-        let in_call = |lane: &Arc<LaneHandle>| lane.spec.stats.in_call_ms().is_some();
-        self.state().lanes.partitions_where(in_call).len()
+        let lanes = self.state().lanes.all();
+        lanes
+            .iter()
+            .map(|lane| lane.spec.stats.running_calls())
+            .sum()
     }
 
     /// Returns a partition's in-memory position, or `None` if this instance has no lane for it.

@@ -99,8 +99,8 @@ impl LaneTotals {
             skipped: self.skipped + m.get(LaneCounter::Skipped),
             dead_lettered: self.dead_lettered + m.get(LaneCounter::DeadLettered),
             filtered: self.filtered + m.get(LaneCounter::Filtered),
-            durations: self.durations.plus(m.durations.snapshot()),
-            sizes: self.sizes.plus(m.sizes.snapshot()),
+            durations: m.fold(self.durations, |sum, m| sum.plus(m.durations.snapshot())),
+            sizes: m.fold(self.sizes, |sum, m| sum.plus(m.sizes.snapshot())),
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! [`Streams::consumer`](crate::Streams::consumer) returns a [`ConsumerBuilder`], which starts a
 //! [`Consumer`](crate::Consumer). Each assigned partition is read by its own thread, called a lane.
+//! A [`PollingConsumer`] delivers to the application's own loop instead of a handler.
 //!
 //! [`Ownership`] shows which instance reads each partition, and [`Position`] how far it has read. A
 //! [`Gap`] reports messages that were deleted before they were read. See
@@ -20,6 +21,7 @@ pub(crate) mod lane;
 mod lane_set;
 mod name_guard;
 mod ordered;
+mod polling;
 mod startup;
 mod state;
 mod supervisor;
@@ -27,7 +29,8 @@ mod supervisor;
 pub use self::{
     builder::{ConsumerBuilder, HasHandler, NoHandler},
     handle::ShutdownReport,
-    lane::{Gap, GapCause},
+    lane::{Gap, GapCause, RevokeCause},
+    polling::{PolledBatch, PollingConsumer},
 };
 pub(crate) use self::{
     group::{

@@ -9,7 +9,7 @@ use super::{
     handle::Consumer,
     lane::{
         BackoffFn, Classify, GapHook, GroupIdentity, HandlerFactory, LaneConfig, LaneSpecFactory,
-        ReadConfig, ReadHistories, RetryConfig, Semaphore, traced,
+        ReadConfig, ReadHistories, RebalanceHooks, RetryConfig, Semaphore, traced,
     },
     lane_set::{FailHook, LaneResources, LaneSet},
     name_guard::NameGuard,
@@ -47,6 +47,7 @@ pub(super) struct Hooks {
     pub(super) on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
     pub(super) on_gap: Option<GapHook>,
     pub(super) on_fail: Option<FailHook>,
+    pub(super) rebalance: RebalanceHooks,
 }
 
 /// Starts a consumer. Steps that need Redis are retried while the server is not ready.
@@ -60,6 +61,13 @@ pub(super) fn start(
     let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(&settings));
     check_topic(topic)?;
     check_consumer(consumer)?;
+    if settings.delivery == Delivery::WorkQueue
+        && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())
+    {
+        let message = "on_assigned and on_revoked have no effect under Delivery WorkQueue, where every \
+                       instance reads every partition; remove them, or use LeasedQueue";
+        return Err(Error::new(ErrorKind::Config, "start", message));
+    }
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
     let startup = Startup {
         context,
@@ -174,7 +182,8 @@ pub(super) fn describe_lanes(
         pod: context.pod.clone(),
     };
     let fence = Arc::new(Fence::never_expiring());
-    let config = lane_config(context, &settings, user_code, member, fence);
+    let mut config = lane_config(context, &settings, user_code, member, fence);
+    config.has_workers = false; // The caller runs the handler on its own thread.
     Ok((config, specs))
 }
 
@@ -221,6 +230,8 @@ fn lane_config(
         factory: traced(handler, context.trace.clone()),
         on_start: hooks.on_lane_start.clone(),
         on_gap: hooks.on_gap.clone(),
+        rebalance: hooks.rebalance.clone(),
+        has_workers: settings.concurrency.is_some(),
         target: context.topic_target(&settings.topic),
     }
 }

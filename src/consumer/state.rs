@@ -68,17 +68,19 @@ impl ConsumerState {
     pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
         let spec = &lane.spec;
         let (stats, epoch) = (&spec.stats, self.assignor.epoch());
+        let failing_worker = stats.failing_worker();
+        let reported = failing_worker.as_ref().unwrap_or(stats);
         // A lane in a blocking read only sees the pause when the read returns.
-        let paused = spec.interrupt.bits() & PAUSE != 0 && stats.state() == LaneState::Running;
+        let paused = spec.interrupt.bits() & PAUSE != 0 && reported.state() == LaneState::Running;
         let mut status = PartitionStatus {
             partition: spec.id.number(),
             state: if paused {
                 LaneState::Paused
             } else {
-                stats.state()
+                reported.state()
             },
-            reason: stats.reason(),
-            in_state: Duration::from_millis(stats.in_state_ms()),
+            reason: reported.reason(),
+            in_state: Duration::from_millis(reported.in_state_ms()),
             stopped_by_conflict: stats.state() == LaneState::Stopped
                 && lane.yield_reason().is_some(),
             position: self.position(spec.id),
@@ -153,6 +155,7 @@ impl ConsumerStatus for ConsumerState {
                     status: self.status(lane),
                     acked: lane.spec.stats.get(LaneCounter::Acked),
                     payload_missing: lane.spec.stats.get(LaneCounter::PayloadMissing),
+                    running_calls: lane.spec.stats.running_calls() as u64,
                 })
                 .collect(),
             owned: ownership.owned.len(),
@@ -160,7 +163,7 @@ impl ConsumerStatus for ConsumerState {
             contested: ownership.contested.len(),
             eligible: eligible.count() as u64,
             max_partitions: self.settings.max_partitions,
-            max_in_flight: self.settings.max_in_flight,
+            max_in_flight: self.settings.max_in_flight.or(self.settings.concurrency),
             filtered: totals.filtered,
             durations: totals.durations,
             sizes: totals.sizes,

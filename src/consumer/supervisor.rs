@@ -14,7 +14,10 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    group::{AckTracker, GroupContext, ReclaimConfig, Reclaimer, create_groups_for_added},
+    group::{
+        AckTracker, GroupContext, ReclaimConfig, Reclaimer, WorkerPool, create_groups_for_added,
+        run_worker,
+    },
     lane::{LOST, Lane, LaneExit, LaneId, LaneSpec, PAUSE},
     lane_set::{ExitGuard, ExitSignal, LaneHandle, LaneResources, exit_signal},
     name_guard::NameGuard,
@@ -34,6 +37,7 @@ use crate::{
     net::{Connection, Interrupt, STOP, supervise},
     position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
+    wire,
 };
 
 /// Signals the flusher that the lanes are shutting down.
@@ -51,6 +55,8 @@ const GRACE: Duration = Duration::from_millis(500);
 pub(super) struct Supervisor {
     state: ConsumerState,
     resets: Arc<Resets>,
+    /// Set under `Concurrency`.
+    pool: Option<Arc<WorkerPool>>,
     shutdown_timeout: Duration,
     /// The time of the first stop request, from which the shutdown timeout counts.
     stop_requested_at: OnceLock<Instant>,
@@ -87,6 +93,7 @@ impl Supervisor {
     ) -> Arc<Self> {
         Arc::new(Self {
             shutdown_timeout: state.settings.shutdown_timeout,
+            pool: state.settings.concurrency.map(|_| WorkerPool::new()),
             state,
             resets,
             stop_requested_at: OnceLock::new(),
@@ -123,6 +130,7 @@ impl Supervisor {
         let (state, timeout) = (&self.state, context.settings.connect_timeout);
         if let Some(group) = &state.group {
             self.spawn_reclaimer(group, client_name)?;
+            self.spawn_workers(group)?;
         } else if state.settings.persist != Persist::None {
             self.spawn_flusher(store, client_name, timeout.min(self.shutdown_timeout))?;
         }
@@ -240,9 +248,12 @@ impl Supervisor {
             LaneId::Retry => format!("retries-{}", self.state.topic),
             LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.topic),
         };
-        let group = Arc::clone(group);
+        let (group, pool) = (Arc::clone(group), self.pool.clone());
         self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
-            Lane::run(&resources.config, spec, AckTracker::factory(&group, spec))
+            let factory = AckTracker::factory(&group, spec, pool.as_ref());
+            let exit = Lane::run(&resources.config, spec, factory);
+            pool.and_then(|pool| pool.take_exit(spec.id))
+                .unwrap_or(exit)
         })
     }
 
@@ -262,6 +273,25 @@ impl Supervisor {
             this.release_or_restart(&lane);
         });
         started.inspect_err(|_| self.state.lanes.remove(&handle))
+    }
+
+    /// Spawns the threads of the worker pool, if there is one.
+    fn spawn_workers(&self, group: &Arc<GroupContext>) -> Result<()> {
+        let (Some(pool), Some(resources)) = (&self.pool, self.state.lanes.resources()) else {
+            return Ok(());
+        };
+        let (topic, consumer) = (&self.state.topic, &self.state.name);
+        (0..self.state.settings.concurrency.unwrap_or(0)).try_for_each(|index| {
+            let name = wire::client_name(&["streams-worker", topic, consumer, &group.member.name]);
+            let (pool, config, group) = (
+                Arc::clone(pool),
+                Arc::clone(&resources.config),
+                Arc::clone(group),
+            );
+            self.spawn(format!("worker{index}-{topic}"), move || {
+                run_worker(&pool, index, &config, &group, name);
+            })
+        })
     }
 
     /// Spawns the thread that manages pending entries.
@@ -605,6 +635,9 @@ impl RunningConsumer for Supervisor {
         }
         self.stop_requested_at.get_or_init(clock::now);
         self.state.lanes.stop_all();
+        if let Some(pool) = &self.pool {
+            pool.close();
+        }
         self.flush_interrupt.set(CLOSING);
         self.state.assignor.mailbox().close();
     }

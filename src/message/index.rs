@@ -166,6 +166,15 @@ impl Index {
         &self.records
     }
 
+    /// Replaces the messages with some from another index of the same reply.
+    pub(crate) fn set_records(&mut self, records: &[IndexEntry]) {
+        records.clone_into(&mut self.records);
+        let external = records
+            .iter()
+            .filter(|r| r.location != BodyLocation::InArena);
+        self.external = external.count() as u32;
+    }
+
     pub(crate) fn records_mut(&mut self) -> &mut Vec<IndexEntry> {
         &mut self.records
     }

@@ -36,6 +36,19 @@ pub(crate) struct MessageContext {
     pub(crate) in_order: bool,
 }
 
+impl Clone for MessageContext {
+    fn clone(&self) -> Self {
+        Self {
+            topic: Arc::clone(&self.topic),
+            consumer: Arc::clone(&self.consumer),
+            interrupt: Arc::clone(&self.interrupt),
+            fence: Arc::clone(&self.fence),
+            attempt: self.attempt.load(Ordering::Relaxed).into(),
+            ..*self
+        }
+    }
+}
+
 impl MessageContext {
     fn is_cancelled(&self) -> bool {
         self.interrupt.bits() & STOP != 0 || !self.fence.is_valid()

@@ -225,14 +225,11 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         (Gauge, "streams.in_flight", "calls"),
         "Handler calls in progress.",
-        Consumer(|c| {
-            let calls = c.lanes.iter().filter_map(|l| l.status.handler_elapsed);
-            Some(calls.count() as u64)
-        }),
+        Consumer(|c| Some(c.lanes.iter().map(|l| l.running_calls).sum())),
     ),
     Metric::new(
         (Gauge, "streams.in_flight.max", "calls"),
-        "Maximum concurrent handler calls: MaxInFlight, or the number of lanes.",
+        "Maximum concurrent handler calls: Concurrency, MaxInFlight, or the number of lanes.",
         Consumer(|c| Some(c.max_in_flight.map_or(c.live().count() as u64, u64::from))),
     ),
     Metric::new(

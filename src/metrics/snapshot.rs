@@ -53,6 +53,7 @@ pub(crate) struct LaneSnapshot {
     pub(crate) status: PartitionStatus,
     pub(crate) acked: u64,
     pub(crate) payload_missing: u64,
+    pub(crate) running_calls: u64,
 }
 
 impl ConsumerSnapshot {

@@ -99,6 +99,7 @@ fn full() -> MetricsSnapshot {
         status: status(SPECIAL_CHARS, "c", partition),
         acked: 3,
         payload_missing: 1,
+        running_calls: 1,
     };
     let topic: Arc<str> = SPECIAL_CHARS.into();
     MetricsSnapshot {

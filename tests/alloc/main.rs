@@ -65,7 +65,7 @@ struct Fixture {
 
 type Case = (&'static str, fn(&Fixture) -> Vec<AllocCount>);
 
-const CASES: [Case; 22] = [
+const CASES: [Case; 23] = [
     ("dedicated publish", dedicated_publish),
     ("dedicated batches", dedicated_batches),
     ("publish under a dedupe id", publish_deduplicated),
@@ -77,6 +77,7 @@ const CASES: [Case; 22] = [
     ("dedicated JSON batches", dedicated_json_batches),
     ("JSON publish with options", json_with_options),
     ("batch read", batch_read),
+    ("polled batches", polled_batches),
     ("message handler", message_handler),
     ("JSON handler", json_handler),
     ("JSON batch handler", json_batch_handler),
@@ -469,6 +470,39 @@ fn batch_read(fixture: &Fixture) -> Vec<AllocCount> {
                 Ok(())
             }
         })
+    })
+}
+
+/// Measures the polling thread and the lanes, with empty polls, partial commits and dropped batches.
+fn polled_batches(fixture: &Fixture) -> Vec<AllocCount> {
+    let mut consumer = fixture.reader("polled").start_polling().unwrap();
+    let window = Arc::new(Window::new(1));
+    let run = || {
+        let mut pacer = Pacer::new(&window, PARTITIONS * WARM_UP, *MESSAGES);
+        let (mut turn, mut seen) = (0, 0);
+        while seen < PARTITIONS * WARM_UP + *MESSAGES + BATCH {
+            turn += 1;
+            let polled = if turn % 2 == 0 {
+                consumer.try_poll()
+            } else {
+                consumer.poll(Duration::from_secs(1))
+            };
+            let Some(batch) = polled.unwrap() else {
+                continue;
+            };
+            assert!(batch.messages().all(|m| check_message(&m).is_ok()));
+            let processed = [0, 1, batch.len()][turn % 3];
+            batch.commit_first(processed);
+            seen += processed;
+            pacer.advance(processed);
+        }
+    };
+    thread::scope(|s| {
+        thread::Builder::new()
+            .name("poller".into())
+            .spawn_scoped(s, run)
+            .unwrap();
+        window.measure(&["poller", "lane"])
     })
 }
 

@@ -197,8 +197,8 @@ fn pending_matches_xpending() {
         .name("sender")
         .delivery(Delivery::WorkQueue)
         .batch_size(3);
-    let blocked = |_: &Message<'_>| -> HandlerResult { Err("the ledger is down").or_block() };
-    let consumer = consumer.messages(move |_| blocked).start().unwrap();
+    let blocked = consumer.batch_handler(|_| Err("the ledger is down").or_block());
+    let consumer = blocked.start().unwrap();
     let pending = || query(&server, "XPENDING re:s:{hands}:0 sender - + 100");
     assert!(eventually(TIMEOUT, || pending().items().len() >= 3));
     let lines = run(&server, &["pending", "hands", "sender", "--json"]).objects(0);

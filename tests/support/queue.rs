@@ -229,3 +229,10 @@ pub fn make_idle(server: &PrivateServer, key: &str, ids: &[String]) {
     claim.extend(["IDLE", "3600000", "JUSTID"]);
     run_command(server, &claim);
 }
+
+/// Turns a message handler into a batch handler, whose first read takes up to 16 entries instead of one.
+pub fn batched(
+    handle: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync,
+) -> impl Fn(&Batch<'_>) -> HandlerResult + Send + Sync {
+    move |batch| batch.each(&handle)
+}

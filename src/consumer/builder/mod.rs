@@ -26,13 +26,14 @@ use serde::{Deserialize, de::DeserializeOwned};
 use super::{
     Gap,
     handle::Consumer,
-    lane::{Handler, HandlerFactory},
+    lane::{Handler, HandlerFactory, RevokeCause},
+    polling::PollingConsumer,
     startup::{self, Hooks},
 };
 use crate::{
     config::{ConsumerSettings, Instances, OnError, Persist, PositionAhead, ReadMode, StartFrom},
     context::Context,
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     handler::{
         Action, BatchHandler, Codec, DecodedBy, Failure, HandlerResult, MessageHandler,
         SharedClosure, TypedBatchHandler, TypedHandler,
@@ -293,6 +294,25 @@ impl ConsumerBuilder {
         self.batch_handler(handle)
     }
 
+    /// Starts a consumer without a handler, which the application [polls](crate::guide::polling) from its own loop.
+    ///
+    /// Blocks like [`start`](ConsumerBuilder::start). The partitions are not read until the first poll.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `start`, and if `Concurrency` is set.
+    pub fn start_polling(mut self) -> Result<PollingConsumer> {
+        let settings = self.take_settings()?;
+        if settings.concurrency.is_some() {
+            let message =
+                "Concurrency has no effect on a polling consumer; remove it, or set a handler";
+            return Err(Error::new(ErrorKind::Config, "start", message));
+        }
+        PollingConsumer::start(|handler| {
+            startup::start(&self.context, &settings, handler, self.hooks)
+        })
+    }
+
     fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
         ConsumerBuilder {
             context: self.context,
@@ -467,6 +487,26 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
+    /// Sets a hook that is called with a partition's number before this instance starts reading it. Use it to load
+    /// the partition's state.
+    ///
+    /// It runs on the partition's lane, also for a polling consumer. If it panics, nothing is delivered and it is
+    /// called again after one second. A `WorkQueue` has no assignments and refuses to start with this hook.
+    pub fn on_assigned(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
+        self.hooks.rebalance.on_assigned = Some(Arc::new(f));
+        self
+    }
+
+    /// Sets a hook that is called when this instance stops reading a partition, including at shutdown.
+    ///
+    /// It runs on the partition's lane, once for each assignment, after the last handler call or polled batch. With
+    /// [`RevokeCause::Released`], the next owner waits for it as it does for a handler. A panic is logged. A
+    /// `WorkQueue` refuses to start with this hook.
+    pub fn on_revoked(mut self, f: impl Fn(u32, RevokeCause) + Send + Sync + 'static) -> Self {
+        self.hooks.rebalance.on_revoked = Some(Arc::new(f));
+        self
+    }
+
     /// Sets a hook that is called for each [`Gap`], for example to raise an alert or recover the
     /// missing messages.
     ///
@@ -505,6 +545,21 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
+    /// Applies the builder options to the base settings.
+    fn take_settings(&mut self) -> Result<ConsumerSettings> {
+        let all = &self.context.settings;
+        let mut settings = match (self.source.clone(), self.name.take()) {
+            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
+            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
+            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
+            (SettingsSource::Entry(entry), None) => *entry,
+        };
+        for change in self.overrides.drain(..) {
+            settings = change(settings);
+        }
+        Ok(settings)
+    }
+
     fn with(
         mut self,
         change: impl FnOnce(ConsumerSettings) -> ConsumerSettings + Send + 'static,
@@ -527,7 +582,7 @@ impl ConsumerBuilder<HasHandler> {
     ///
     /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
     /// topic and name is already running in this process, or the server is unreachable. Returns
-    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`](crate::Streams::stop) is called while
+    /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called while
     /// waiting for the server.
     pub fn start(mut self) -> Result<Consumer> {
         let settings = self.take_settings()?;
@@ -541,20 +596,5 @@ impl ConsumerBuilder<HasHandler> {
     ) -> Result<(super::lane::LaneConfig, super::lane::LaneSpecFactory)> {
         let settings = self.take_settings()?;
         startup::describe_lanes(&self.context, &settings, (self.handler.0, &self.hooks))
-    }
-
-    /// Applies the builder's options to the loaded settings.
-    fn take_settings(&mut self) -> Result<ConsumerSettings> {
-        let all = &self.context.settings;
-        let mut settings = match (self.source.clone(), self.name.take()) {
-            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
-            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
-            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
-            (SettingsSource::Entry(entry), None) => *entry,
-        };
-        for change in self.overrides.drain(..) {
-            settings = change(settings);
-        }
-        Ok(settings)
     }
 }

@@ -22,6 +22,13 @@ impl<H> ConsumerBuilder<H> {
         /// Sets how often to check for idle pending messages (queue modes). Default: 30 s.
         pub fn claim_interval(interval: Duration);
 
+        /// Runs the handler on a pool of `workers` threads (1 to 1024), which all partitions and retries share.
+        /// Requires [`Delivery::WorkQueue`]. Default: no pool, and one handler call at a time per partition.
+        ///
+        /// Each worker has its own Redis connection, and calls a handler factory for each partition that it
+        /// serves. See the [guide](crate::guide::work_queues#worker-pool).
+        pub fn concurrency(workers: u32);
+
         /// Limits the consumer's concurrent handler calls in this process. Default: one per partition,
         /// plus one for retries in the queue modes.
         pub fn max_in_flight(calls: u32);

@@ -5,7 +5,7 @@
 //! handler returns and the entry stays pending, the increment is undone. All state is in Redis, so this also holds
 //! across restarts. The first read of an entry always counts and needs no extra command.
 
-use std::{mem, ops::Range, sync::Arc};
+use std::{collections::BTreeSet, mem, ops::Range, sync::Arc};
 
 use super::{context::GroupContext, retry_metadata::RetryMetadata, xclaim::format_ids};
 use crate::{
@@ -136,6 +136,25 @@ impl Deliveries {
         }
     }
 
+    /// Returns the history of the current batch, which is empty for first deliveries.
+    pub(super) fn history(&self) -> &[DeliveryInfo] {
+        &self.info
+    }
+
+    /// Starts a worker's batch with a part of its lane's [`history`](Self::history).
+    pub(super) fn load(&mut self, history: &[DeliveryInfo], is_reread: bool) {
+        self.redelivery = is_reread.then_some(Redelivery::Uncounted);
+        self.acked_end = 0;
+        history.clone_into(&mut self.info);
+    }
+
+    /// Returns `true` if the current batch may have crashed the process repeatedly.
+    pub(super) fn is_suspect(&self, config: &LaneConfig) -> bool {
+        self.info
+            .iter()
+            .any(|info| info.prior_deliveries >= isolation_threshold(config))
+    }
+
     pub(super) fn end_batch(&mut self) {
         self.info.clear();
     }
@@ -187,19 +206,28 @@ impl Deliveries {
 
     /// Loads the delivery counts of the next pending entries and limits the read to isolate suspected poison messages.
     /// Then cancels out the increment that the read will cause. Ends the reread if no entries remain.
+    ///
+    /// The read excludes the entries that workers have `checked_out`.
     pub(super) fn prepare_reread(
         &mut self,
         fetcher: &mut Fetcher,
         control: &Control,
+        checked_out: &BTreeSet<StreamId>,
     ) -> Result<()> {
         let (read, member) = (&control.config().read, &self.group.member);
         let (range, max) = (
             (fetcher.cursor().next(), StreamId::MAX),
-            read.batch_size as usize,
+            read.batch_size as usize + checked_out.len(),
         );
         let pending =
             commands::xpending(control.key(), &member.group, range, max, Some(&member.name))
                 .run(fetcher.connection("list pending entries")?, read.slack)?;
+        let is_taken = |entry: &commands::PendingEntry| checked_out.contains(&entry.id);
+        let (taken, rest) = pending.split_at(pending.iter().take_while(|e| is_taken(e)).count());
+        if let Some(last) = taken.last() {
+            fetcher.move_to(last.id);
+        }
+        let pending = rest.split(is_taken).next().unwrap_or_default();
         // Read no more than these entries: the reclaimer may claim others meanwhile, whose counts are unknown.
         if pending.is_empty() {
             fetcher.end_reread();

@@ -1,9 +1,12 @@
 //! In-flight entries of a lane. The reclaimer resets their idle time so that other members do not
 //! claim them.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
+    },
 };
 
 use parking_lot::Mutex;
@@ -71,12 +74,21 @@ const CHECKPOINTS_PER_CHANGE: u8 = 2;
 
 #[derive(Debug, Default)]
 struct InFlightEntries {
-    /// Ascending.
     ids: Vec<StreamId>,
+    /// Entries that workers have taken and not acknowledged yet, in any order.
+    checked_out: Vec<StreamId>,
+    /// Whether the lane waits for an idle worker.
+    is_waiting: bool,
     /// When the entries were fetched, on the coarse clock. `refreshed_ms` is when their idle time was
     /// last reset.
     since_ms: u64,
     refreshed_ms: u64,
+}
+
+impl InFlightEntries {
+    fn is_busy(&self) -> bool {
+        self.is_waiting || !self.ids.is_empty()
+    }
 }
 
 impl InFlight {
@@ -106,7 +118,7 @@ impl InFlight {
             return false;
         }
         let entries = self.entries.lock();
-        entries.ids.is_empty() || clock::coarse_ms().saturating_sub(entries.since_ms) < BUSY_MS
+        !entries.is_busy() || clock::coarse_ms().saturating_sub(entries.since_ms) < BUSY_MS
     }
 
     /// Replaces the in-flight set with newly fetched entries.
@@ -114,10 +126,33 @@ impl InFlight {
         let mut entries = self.entries.lock();
         entries.ids.clear();
         entries.ids.extend(ids);
-        entries.ids.sort_unstable(); // The keep-alive script requires ascending IDs.
         entries.since_ms = clock::coarse_ms();
-        entries.refreshed_ms = entries.since_ms;
+        if entries.checked_out.is_empty() {
+            entries.refreshed_ms = entries.since_ms;
+        }
         self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+    }
+
+    pub(super) fn set_waiting(&self, is_waiting: bool) {
+        self.entries.lock().is_waiting = is_waiting;
+    }
+
+    pub(super) fn add_checked_out(&self, ids: &[StreamId]) {
+        self.entries.lock().checked_out.extend_from_slice(ids);
+    }
+
+    /// `ids` must be ascending.
+    pub(super) fn remove_checked_out(&self, ids: &[StreamId]) {
+        let mut entries = self.entries.lock();
+        entries
+            .checked_out
+            .retain(|id| ids.binary_search(id).is_err());
+        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+    }
+
+    /// Returns the entries that workers are processing.
+    pub(super) fn checked_out(&self) -> BTreeSet<StreamId> {
+        self.entries.lock().checked_out.iter().copied().collect()
     }
 
     pub(super) fn clear(&self) {
@@ -127,14 +162,19 @@ impl InFlight {
 
     /// Returns `true` if the lane is waiting for new entries, and so cannot miss any.
     pub(super) fn is_idle(&self) -> bool {
-        self.identity.stats.state() == LaneState::Running && self.entries.lock().ids.is_empty()
+        self.identity.stats.state() == LaneState::Running && !self.entries.lock().is_busy()
     }
 
     /// Returns the in-flight IDs if their idle time has not been reset for `ms`.
     pub(super) fn older_than(&self, ms: u64) -> Vec<StreamId> {
         let entries = self.entries.lock();
         match clock::coarse_ms().saturating_sub(entries.refreshed_ms) {
-            age if age >= ms => entries.ids.clone(),
+            age if age >= ms => {
+                let mut ids = [&entries.ids[..], &entries.checked_out].concat();
+                ids.sort_unstable(); // The keep-alive script requires ascending IDs.
+                ids.dedup();
+                ids
+            }
             _ => Vec::new(),
         }
     }

@@ -12,6 +12,7 @@
 //! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their history.
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
+//! - `pool`, `worker`: run handlers on worker threads. `read_limit` sizes reads by the speed of the handler.
 //! - `gap_check`: detects entries trimmed before delivery.
 //! - `discovery`: finds the topic's other consumers for `AckDelete`.
 
@@ -23,21 +24,26 @@ mod discovery;
 mod gap_check;
 mod in_flight;
 mod member;
+mod pool;
 mod processed_ids;
+mod read_limit;
 mod reclaimer;
 mod recovery;
 mod reject;
 mod retry_metadata;
 mod retry_stream;
 mod tracker;
+mod worker;
 mod xclaim;
 
 pub(crate) use self::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
     context::{GroupContext, GroupKeys, GroupLanes, GroupState},
     member::{is_streamlane_member, member_name},
+    pool::WorkerPool,
     reclaimer::{ReclaimConfig, Reclaimer},
     recovery::{create_group, create_groups, create_groups_for_added},
     retry_metadata::RetryMetadata,
     tracker::AckTracker,
+    worker::run_worker,
 };

@@ -1,6 +1,11 @@
 //! Progress tracking for queue consumers, using consumer group acknowledgements.
 
-use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::RefCell,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use super::{
     acks::{AckBuffer, AckResult},
@@ -8,7 +13,9 @@ use super::{
     deliveries::{Deliveries, Redelivery},
     gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
     in_flight::{InFlight, LaneIdentity},
+    pool::{PoolSender, WorkerPool},
     processed_ids::ProcessedIds,
+    read_limit::ReadLimit,
     recovery::recover_group,
     reject::{RejectResult, send_reject},
     retry_stream::move_due_retries,
@@ -16,20 +23,26 @@ use super::{
 };
 use crate::{
     commands::is_group_missing,
+    config::OnError,
     consumer::lane::{
         Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, INTERRUPTS, LaneConfig,
-        LaneEvent, LaneId, LaneSpec, PAUSE, RESET, Step, StoredDeadLetter, Tracker, retry,
+        LaneEvent, LaneId, LaneSpec, PAUSE, RESET, Step, StoredDeadLetter, Tracker, poll_signals,
+        retry,
     },
     error::{Error, Outcome, Result, ServerErrorKind},
     message::{IndexEntry, SkipReason},
     metrics::{LaneCounter, LaneState},
-    runtime::{LogThrottle, log},
+    net::STOP,
+    runtime::{LogThrottle, clock, log},
     scripts::{ACK, EvalMode},
     wire::StreamId,
 };
 
 /// Delay between acknowledgement retries while paused.
 const ACK_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Limits how often an idle retry lane checks for retries that were scheduled during its read.
+const MIN_RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks the in-flight entries and acknowledgements of one lane.
 pub(crate) struct AckTracker {
@@ -45,6 +58,10 @@ pub(crate) struct AckTracker {
     /// Under leases: whether the previous owners' pending entries have been claimed.
     has_claimed: bool,
     retry_move_throttle: LogThrottle,
+    read_limit: Arc<ReadLimit>,
+    batch_started: Instant,
+    /// Set for a lane whose messages are processed by workers.
+    pool: Option<PoolSender>,
 }
 
 impl AckTracker {
@@ -52,26 +69,87 @@ impl AckTracker {
     pub(crate) fn factory(
         group: &Arc<GroupContext>,
         spec: &LaneSpec,
+        pool: Option<&Arc<WorkerPool>>,
     ) -> impl FnMut() -> Option<Self> {
-        let (lane, identity) = (
-            spec.id,
-            LaneIdentity::new(spec, &group.member.name, &group.checkpoints_key(&spec.key)),
-        );
+        let identity =
+            LaneIdentity::new(spec, &group.member.name, &group.checkpoints_key(&spec.key));
         // Survives restarts, so that processed messages are not handled twice.
         let processed = Rc::default();
         move || {
-            Some(Self {
-                group: Arc::clone(group),
-                lane,
-                in_flight: group.lanes.join(lane, &spec.key, &identity),
-                acks: AckBuffer::new(Arc::clone(group), lane),
-                deliveries: Deliveries::new(Arc::clone(group)),
-                gap_checks: GapCheckSchedule::default(),
-                processed: Rc::clone(&processed),
-                must_read_pending: true,
-                has_claimed: false,
-                retry_move_throttle: LogThrottle::default(),
-            })
+            let in_flight = group.lanes.join(spec.id, &spec.key, &identity);
+            let mut tracker = Self::new(group, spec.id, in_flight, Rc::clone(&processed));
+            tracker.pool = pool
+                .map(|pool| PoolSender::new(pool, spec, &tracker.in_flight, &tracker.read_limit));
+            Some(tracker)
+        }
+    }
+
+    /// Creates a tracker that only acknowledges. The lane's own tracker reads and registers the in-flight entries.
+    pub(super) fn for_worker(group: &Arc<GroupContext>, spec: &LaneSpec) -> Self {
+        let in_flight = InFlight::new(LaneIdentity::new(
+            spec,
+            &group.member.name,
+            &group.checkpoints_key(&spec.key),
+        ));
+        Self::new(group, spec.id, Arc::new(in_flight), Rc::default())
+    }
+
+    fn new(
+        group: &Arc<GroupContext>,
+        lane: LaneId,
+        in_flight: Arc<InFlight>,
+        processed: Rc<RefCell<ProcessedIds>>,
+    ) -> Self {
+        Self {
+            group: Arc::clone(group),
+            lane,
+            in_flight,
+            acks: AckBuffer::new(Arc::clone(group), lane),
+            deliveries: Deliveries::new(Arc::clone(group)),
+            gap_checks: GapCheckSchedule::default(),
+            processed,
+            must_read_pending: true,
+            has_claimed: false,
+            retry_move_throttle: LogThrottle::default(),
+            read_limit: Arc::default(),
+            batch_started: clock::now(),
+            pool: None,
+        }
+    }
+
+    pub(super) fn deliveries_mut(&mut self) -> &mut Deliveries {
+        &mut self.deliveries
+    }
+
+    /// Sends a worker's acknowledgements, and retries until that succeeds. Returns `false` if the lane stops first,
+    /// or if they were discarded after a failover.
+    pub(super) fn flush_until_stopped(&mut self, fetcher: &mut Fetcher, control: &Control) -> bool {
+        if !control.has_stale_ids() {
+            // The server may have closed the connection while the worker was idle, which is not an outage.
+            self.acks.try_flush(fetcher, control);
+        }
+        while !self.acks.is_empty() {
+            if control.has_stale_ids() {
+                self.acks.take_all();
+                return false;
+            }
+            if control.has_signal(STOP) {
+                return false;
+            }
+            let connected = self.connect(fetcher, control);
+            match connected.and_then(|()| self.acks.flush(fetcher, control)) {
+                Ok(()) => {}
+                // The lane recreates the group, which redelivers the entries.
+                Err(e) if is_group_missing(&e) => drop(self.acks.take_all()),
+                Err(e) => control.back_off(fetcher, &e, None),
+            }
+        }
+        !control.has_stale_ids()
+    }
+
+    fn release_worker(&mut self) {
+        if let Some(pool) = &mut self.pool {
+            pool.release_reservation();
         }
     }
 
@@ -118,13 +196,23 @@ impl AckTracker {
     /// Makes the requests that need their own round trip before a read. Usually there are none.
     fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         self.has_claimed &= !self.in_flight.take_strays();
+        let mut max_block = Duration::MAX;
         if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
             let next_due = move_due_retries(&self.group.keys, fetcher, control, throttle)?;
-            fetcher.set_max_block(next_due.unwrap_or(Duration::MAX));
+            max_block = next_due.unwrap_or(max_block).max(Duration::from_millis(1));
+            if control.config().on_error == OnError::Retry {
+                // A retry that is scheduled during the read is then not due before the read ends.
+                max_block =
+                    max_block.min(control.config().retry.base.max(MIN_RETRY_CHECK_INTERVAL));
+            }
         } else if !self.has_claimed && self.group.lease.is_some() {
             self.claim_partition_pending(fetcher, control)?;
         }
+        if self.pool.as_ref().is_some_and(PoolSender::has_reservation) {
+            max_block = Duration::ZERO;
+        }
+        fetcher.set_max_block(max_block);
         self.must_read_pending |= self.in_flight.take_claimed();
         if self.gap_checks.allowed.is_none() {
             self.initial_check(fetcher, control)?;
@@ -138,9 +226,12 @@ impl AckTracker {
             fetcher.reread_pending();
         }
         if fetcher.is_reading_pending() {
-            return self.deliveries.prepare_reread(fetcher, control);
+            return self
+                .deliveries
+                .prepare_reread(fetcher, control, &self.in_flight.checked_out());
         }
-        fetcher.set_max_count(u32::MAX);
+        let idle_workers = self.pool.as_ref().map_or(0, PoolSender::share);
+        fetcher.set_max_count(self.read_limit.get().max(idle_workers));
         Ok(())
     }
 
@@ -233,6 +324,7 @@ impl AckTracker {
         self.in_flight
             .set((0..records.len()).map(|i| self.deliveries.entry_id(records, i)));
         self.deliveries.report_deleted(control, &deleted);
+        self.batch_started = clock::now();
     }
 
     fn end_batch(&mut self) {
@@ -304,8 +396,51 @@ impl Tracker for AckTracker {
         Ok(())
     }
 
+    fn wait_for_capacity(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        takes_batches: bool,
+    ) -> Step {
+        // No other member can read a leased partition.
+        if takes_batches || self.group.lease.is_some() {
+            self.read_limit.disable();
+        }
+        // A starting or failing lane reads at once, because only a read can update its state.
+        while let Some(pool) = &mut self.pool
+            && control.stats().state() == LaneState::Running
+        {
+            self.acks.try_flush(fetcher, control); // Filtered entries must not stay pending during the wait.
+            if pool.wait_for_worker(control) {
+                break;
+            }
+            poll_signals(self, fetcher, control)?;
+        }
+        Ok(())
+    }
+
+    fn offer_to_workers(&mut self, fetcher: &mut Fetcher, control: &Control) -> Step<bool> {
+        let Some(pool) = &self.pool else {
+            return Ok(false);
+        };
+        pool.load(fetcher, &self.deliveries, control);
+        while self.pool.as_mut().is_some_and(|pool| !pool.offer(control)) {
+            poll_signals(self, fetcher, control)?;
+        }
+        Ok(true)
+    }
+
     fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched> {
-        match self.read(fetcher, control) {
+        let result = self.read(fetcher, control);
+        let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));
+        self.read_limit.record_read(fetcher.index().read(), is_full);
+        if let Some(pool) = &mut self.pool {
+            pool.set_backlog(is_full);
+        }
+        if !matches!(result, Ok(FetchResult::Entries { .. })) {
+            self.release_worker();
+        }
+        match result {
             // Prefetched entries would accumulate idle time and could be claimed.
             Ok(FetchResult::Entries { .. }) => return Ok(Fetched::Batch { prefetch: false }),
             Ok(FetchResult::Empty) => {}
@@ -395,10 +530,20 @@ impl Tracker for AckTracker {
 
     #[inline]
     fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: LaneEvent) {
+        if !matches!(event, LaneEvent::BatchStarted) {
+            self.release_worker();
+        }
         match event {
             LaneEvent::Started => {}
             LaneEvent::BatchStarted => self.start_batch(fetcher, control),
-            LaneEvent::BatchDone => self.end_batch(),
+            LaneEvent::BatchDone => {
+                // Workers record their own time.
+                if self.pool.is_none() || fetcher.records().is_empty() {
+                    self.read_limit
+                        .record_work(fetcher.index().read(), self.batch_started.elapsed());
+                }
+                self.end_batch();
+            }
             LaneEvent::LongDelay => self.set_redelivery(fetcher, control, Redelivery::Uncounted),
             LaneEvent::Paused => self.on_pause(fetcher, control),
             // Reset markers do not apply to consumer groups.
@@ -430,6 +575,8 @@ impl Tracker for AckTracker {
 
 impl Drop for AckTracker {
     fn drop(&mut self) {
+        // Waits for the workers, whose entries the reclaimer must keep refreshing.
+        drop(self.pool.take());
         self.processed.borrow_mut().extend(self.acks.take_all());
         self.group.lanes.leave(&self.in_flight);
     }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     backoff::RetryConfig, fetcher::ReadConfig, gap::GapHook, handlers::HandlerFactory,
-    semaphore::Semaphore,
+    rebalance_hooks::RebalanceHooks, semaphore::Semaphore,
 };
 use crate::{
     config::{OnError, Persist},
@@ -37,6 +37,9 @@ pub(crate) struct LaneConfig {
     pub(crate) factory: HandlerFactory,
     pub(crate) on_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
     pub(crate) on_gap: Option<GapHook>,
+    pub(crate) rebalance: RebalanceHooks,
+    /// Whether a worker pool calls the handlers instead of the lanes.
+    pub(crate) has_workers: bool,
     pub(crate) pool: ArenaPool,
     pub(crate) target: Arc<Target>,
     /// Messages are delivered only while the fence is valid.

@@ -34,7 +34,7 @@ pub(crate) const LOST: u32 = 1 << 4;
 pub(crate) const INTERRUPTS: u32 = STOP | RESET;
 
 /// Delay before retrying a failed request.
-pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// If connections keep failing within this time, the lane backs off before reconnecting.
 const SHORT_LIVED_MS: u64 = 1000;
@@ -77,6 +77,8 @@ pub(crate) struct Control {
     connected_ms: Cell<u64>,
     /// Whether a connection has failed soon after connecting, with no successful read since.
     short_lived: Cell<bool>,
+    /// For a pool worker: the history generation in which its messages were read.
+    worker_generation: Cell<Option<u64>>,
 }
 
 /// An ongoing failure that prevents the lane from reading.
@@ -88,7 +90,7 @@ struct Outage {
 }
 
 impl Control {
-    pub(super) fn new(config: Arc<LaneConfig>, spec: LaneSpec) -> Self {
+    pub(crate) fn new(config: Arc<LaneConfig>, spec: LaneSpec) -> Self {
         Self {
             idle: IdleBackoff::new(config.read.block.map_or(config.idle_cap, |_| POLL_CAP)),
             config,
@@ -97,6 +99,7 @@ impl Control {
             outage_throttle: RefCell::default(),
             connected_ms: Cell::default(),
             short_lived: Cell::default(),
+            worker_generation: Cell::default(),
         }
     }
 
@@ -127,6 +130,23 @@ impl Control {
         self.spec.interrupt.bits() & signals != 0
     }
 
+    /// Returns `true` if the lane is not signalled and its lease is valid.
+    pub(crate) fn may_deliver(&self) -> bool {
+        !self.has_signal(INTERRUPTS | PAUSE) && self.config.fence.is_valid_strict()
+    }
+
+    /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.
+    pub(crate) fn set_worker_generation(&self, generation: u64) {
+        self.worker_generation.set(Some(generation));
+    }
+
+    /// Returns `true` if a failover may have assigned the IDs of a worker's messages to other messages.
+    pub(crate) fn has_stale_ids(&self) -> bool {
+        self.worker_generation
+            .get()
+            .is_some_and(|g| g != self.spec.history.generation())
+    }
+
     /// Sleeps for `delay`, or until a stop or reset.
     pub(crate) fn sleep(&self, delay: Duration) {
         self.spec.interrupt.sleep(delay, INTERRUPTS);
@@ -143,7 +163,7 @@ impl Control {
             if !self.config.fence.is_valid_strict() {
                 return Err(Interruption::LeaseExpired);
             }
-            if bits & RESET != 0 {
+            if bits & RESET != 0 || self.has_stale_ids() {
                 return Err(Interruption::Reset);
             }
             if bits & PAUSE == 0 {
@@ -203,14 +223,20 @@ impl Control {
     /// Fails and interrupts the current batch if the lane's progress is invalid on this server.
     #[cold]
     fn verify_history(&self, connection: &mut Connection, timeout: Duration) -> Result<()> {
-        if self
-            .spec
-            .history
-            .verify(connection, &self.config.read, timeout)?
-        {
+        let is_worker = self.worker_generation.get().is_some();
+        let is_valid = if is_worker {
+            !self.has_stale_ids()
+        } else {
+            self.spec
+                .history
+                .verify(connection, &self.config.read, timeout)?
+        };
+        if is_valid {
             return Ok(());
         }
-        self.spec.interrupt.set(RESET);
+        if !is_worker {
+            self.spec.interrupt.set(RESET);
+        }
         let e = Error::new(
             ErrorKind::Connect,
             "connect",
@@ -226,6 +252,7 @@ impl Control {
         let Some(divergence) = spec.history.resolve(discard) else {
             return;
         };
+        spec.history.start_generation();
         // A lost retry is not a lost message, because its acknowledgement was lost with it.
         let (Some(position), Some(partition)) = (divergence.lost, spec.id.partition()) else {
             log::info!(
@@ -259,14 +286,14 @@ impl Control {
     }
 
     /// Records an empty read, and sleeps unless the server has blocked.
-    pub(super) fn on_empty_read(&mut self, requested_ms: u64, caught_up: bool) {
+    pub(super) fn on_empty_read(&mut self, fetcher: &Fetcher, requested_ms: u64, caught_up: bool) {
         self.mark_recovered();
         self.stats().add(LaneCounter::EmptyReads, 1);
         if caught_up {
             self.stats().mark_caught_up();
         }
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
-        let blocked = self.config.read.block.is_some_and(|block| {
+        let blocked = fetcher.block_timeout().is_some_and(|block| {
             clock::coarse_ms().saturating_sub(requested_ms) >= block.as_millis() as u64 / 2
         });
         if blocked {

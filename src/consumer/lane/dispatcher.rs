@@ -14,7 +14,7 @@ use super::{
     config::LaneConfig,
     control::{Control, INTERRUPTS, Interruption, LOST, LaneExit, PAUSE, RESET, Step},
     dead_letter::{FailedMessage, FailureHistory, payload_reference},
-    failure_log::{FailureLog, Ids},
+    failure_log::{Ids, SharedFailureLog},
     fetcher::Fetcher,
     handler_timer::HandlerTimer,
     handlers::{Handler, Handlers},
@@ -90,17 +90,30 @@ impl CallRange {
 }
 
 /// Calls a lane's handler and acts on the results.
-pub(super) struct Dispatcher {
+pub(crate) struct Dispatcher {
     handlers: Handlers,
     context: MessageContext,
     timer: HandlerTimer,
     attempts: RetryState,
-    log: FailureLog,
+    log: SharedFailureLog,
 }
 
 impl Dispatcher {
     pub(super) fn new(config: &LaneConfig, spec: &LaneSpec) -> Self {
-        let partition = spec.id.partition();
+        let partition = spec.id.partition().filter(|_| !config.has_workers);
+        Self::with_handler_for(partition, config, spec, SharedFailureLog::default())
+    }
+
+    pub(crate) fn for_worker(config: &LaneConfig, spec: &LaneSpec, log: SharedFailureLog) -> Self {
+        Self::with_handler_for(spec.id.partition(), config, spec, log)
+    }
+
+    fn with_handler_for(
+        partition: Option<u32>,
+        config: &LaneConfig,
+        spec: &LaneSpec,
+        log: SharedFailureLog,
+    ) -> Self {
         Self {
             handlers: Handlers::new(Arc::clone(&config.factory), partition),
             context: MessageContext {
@@ -114,12 +127,26 @@ impl Dispatcher {
             },
             timer: HandlerTimer::default(),
             attempts: RetryState::default(),
-            log: FailureLog::default(),
+            log,
+        }
+    }
+
+    /// Returns `true` if one handler call can cover several messages.
+    pub(crate) fn takes_batches(&mut self) -> bool {
+        !matches!(self.handlers.active(), Handler::Messages(_))
+    }
+
+    /// Blocks a polled lane until the application starts polling. A long wait is reported as a stalled handler.
+    pub(super) fn wait_for_first_poll(&mut self, control: &Control) {
+        if let Handler::Polled(lender) = self.handlers.active() {
+            control.stats().start_call(clock::coarse_ms());
+            lender.wait_for_first_poll(&self.context);
+            control.stats().end_call();
         }
     }
 
     /// Delivers the fetched messages until all are processed or the lane is interrupted.
-    pub(super) fn deliver(
+    pub(crate) fn deliver(
         &mut self,
         tracker: &mut impl Tracker,
         fetcher: &mut Fetcher,
@@ -133,8 +160,7 @@ impl Dispatcher {
         self.attempts = RetryState::default();
         self.timer = HandlerTimer::default();
         // The commit round trip after each message must not count as handler time.
-        let times_each_call = matches!(self.handlers.active(), Handler::Batches(_))
-            || config.persist == Persist::SyncMessage;
+        let times_each_call = self.takes_batches() || config.persist == Persist::SyncMessage;
         let mut start = 0;
         while start < total {
             let now_ms = self.prepare(tracker, fetcher, control, start)?;
@@ -176,6 +202,10 @@ impl Dispatcher {
             }
             stats.add(LaneCounter::Handled, call.delivered as u64);
             if self.attempts.calls > 1 {
+                if call.delivered == 0 {
+                    self.attempts.calls -= 1; // A polled batch was returned unprocessed.
+                    continue;
+                }
                 self.on_retry_succeeded(control);
             }
             self.attempts.calls = 0;
@@ -185,8 +215,8 @@ impl Dispatcher {
     }
 
     /// Logs the failures that were suppressed so far. Call when the lane exits.
-    pub(super) fn close(&self, control: &Control) {
-        self.log.flush(control);
+    pub(crate) fn close(&self, control: &Control) {
+        mem::take(&mut *self.log.lock()).flush(control);
     }
 
     /// Fetches the payload of the message at `start` and counts its delivery, where needed. Checks the signals and the
@@ -257,7 +287,7 @@ impl Dispatcher {
     fn call(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &Fetcher,
+        fetcher: &mut Fetcher,
         control: &Control,
         start: usize,
         max_messages: usize,
@@ -295,6 +325,14 @@ impl Dispatcher {
                     None => unwind::catch(|| h.handle(&message)),
                 };
                 (result, 1, None)
+            }
+            Handler::Polled(lender) => {
+                let len = records.len().min(max_messages);
+                let batch = fetcher.arena_with_records(start..start + len);
+                match lender.lend(batch, context, INTERRUPTS | PAUSE) {
+                    (processed, None) => (Ok(Ok(())), processed, None),
+                    (processed, Some(failure)) => (Ok(Err(failure)), len, Some(processed)),
+                }
             }
         };
         let result = result.unwrap_or_else(|panic_message| {
@@ -357,6 +395,7 @@ impl Dispatcher {
         stats.add(LaneCounter::Skipped, (finished - done) as u64);
         let attempt = self.context.attempt.load(Relaxed);
         self.log
+            .lock()
             .report_failure(control, &failure, failed, next, attempt);
 
         let start = call.start + finished;
@@ -397,8 +436,13 @@ impl Dispatcher {
         for index in start..start + messages {
             let message = FailedMessage::new(fetcher, &self.context, index, &failures, retry_after);
             if let Some(stored) = tracker.reject(fetcher, control, &message)? {
-                self.log
-                    .report_dead_letter(control, fetcher.bytes(), &message, stored, attempt);
+                self.log.lock().report_dead_letter(
+                    control,
+                    fetcher.bytes(),
+                    &message,
+                    stored,
+                    attempt,
+                );
             }
         }
         self.reset_attempts(control);
@@ -466,7 +510,9 @@ impl Dispatcher {
         let attempts = self.reset_attempts(control);
         control.stats().set_state(LaneState::Running, "");
         if let Some(since) = attempts.blocked_since {
-            self.log.report_unblocked(control, attempts.calls, since);
+            self.log
+                .lock()
+                .report_unblocked(control, attempts.calls, since);
         }
     }
 

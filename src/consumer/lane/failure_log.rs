@@ -1,6 +1,8 @@
 //! Logs handler failures and dead letters, with one throttle per kind of record.
 
-use std::{fmt, time::Instant};
+use std::{fmt, sync::Arc, time::Instant};
+
+use parking_lot::Mutex;
 
 use super::{
     control::Control,
@@ -13,8 +15,11 @@ use crate::{
     runtime::{LogThrottle, Suppressed, log, unwind},
 };
 
+/// The workers of a lane share its throttles.
+pub(crate) type SharedFailureLog = Arc<Mutex<FailureLog>>;
+
 #[derive(Default)]
-pub(super) struct FailureLog {
+pub(crate) struct FailureLog {
     failure: LogThrottle,
     skip: LogThrottle,
     dead_letter: LogThrottle,

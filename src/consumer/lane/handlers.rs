@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
-use super::spec::LaneSpec;
+use super::{loan::Lender, spec::LaneSpec};
 use crate::{
     handler::{BatchHandler, HandlerResult, MessageHandler},
     message::Message,
@@ -13,6 +13,8 @@ use crate::{
 pub(crate) enum Handler {
     Batches(Box<dyn BatchHandler>),
     Messages(Box<dyn MessageHandler>),
+    /// The application polls for batches.
+    Polled(Lender),
 }
 
 impl Handler {

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -55,6 +55,7 @@ impl ReadHistories {
                 key: key.into(),
                 tails: Arc::clone(&self.tails),
                 must_reconnect: AtomicBool::new(false),
+                generation: AtomicU64::new(0),
                 state: Mutex::new(HistoryState {
                     older: Vec::with_capacity(MAX_ANCHORS),
                     ..HistoryState::default()
@@ -76,6 +77,7 @@ pub(crate) struct ReadHistory {
     tails: Arc<TopicTails>,
     /// The flusher has reached a different server.
     must_reconnect: AtomicBool,
+    generation: AtomicU64,
     /// Never held across a round trip.
     state: Mutex<HistoryState>,
 }
@@ -165,6 +167,15 @@ impl ReadHistory {
 
     pub(super) fn tails(&self) -> &TopicTails {
         &self.tails
+    }
+
+    /// Returns how often the lane has discarded its progress.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Relaxed)
+    }
+
+    pub(super) fn start_generation(&self) {
+        self.generation.fetch_add(1, Relaxed);
     }
 
     /// Records the last entry of a read.

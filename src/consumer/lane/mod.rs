@@ -8,7 +8,8 @@
 //! - `control`: signals, the fence, reconnect backoff and the reported state. Uses `history` after a failover.
 //!
 //! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters, `gap`
-//! describes lost messages and `span` adds tracing to handlers.
+//! describes lost messages and `span` adds tracing to handlers. `loan` replaces the handler call when the application
+//! polls, and `rebalance_hooks` reports assignments.
 
 mod backoff;
 mod config;
@@ -22,25 +23,34 @@ mod gap;
 mod handler_timer;
 mod handlers;
 mod history;
+mod loan;
+mod rebalance_hooks;
 mod run_loop;
 mod semaphore;
 mod span;
 mod spec;
 mod tracker;
 
-pub use self::gap::{Gap, GapCause};
 pub(crate) use self::{
     backoff::{BackoffFn, RetryConfig},
     config::{Classify, LaneConfig},
-    control::{Control, INTERRUPTS, LOST, LaneExit, PAUSE, RESET, Step},
+    control::{Control, INTERRUPTS, Interruption, LOST, LaneExit, PAUSE, RESET, RETRY_DELAY, Step},
     dead_letter::{FailedMessage, FailureHistory, PendingDeadLetter, StoredDeadLetter},
+    dispatcher::Dispatcher,
+    failure_log::SharedFailureLog,
     fetcher::{Buffers, FetchResult, Fetcher, GroupIdentity, ReadConfig},
     gap::GapHook,
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
+    loan::{Lender, Loan, LoanQueue},
+    rebalance_hooks::RebalanceHooks,
     run_loop::Lane,
-    semaphore::Semaphore,
+    semaphore::{Permit, Semaphore},
     span::traced,
     spec::{LaneId, LaneSpec, LaneSpecFactory},
     tracker::{Delivery, Fetched, LaneEvent, Tracker, poll_signals, retry},
+};
+pub use self::{
+    gap::{Gap, GapCause},
+    rebalance_hooks::RevokeCause,
 };

@@ -7,6 +7,7 @@ use super::{
     control::{Control, Interruption, LOST, LaneExit, RETRY_DELAY, Step},
     dispatcher::{Dispatcher, fetch_payloads},
     fetcher::Fetcher,
+    rebalance_hooks::{RebalanceNotifier, RevokeCause},
     spec::{LaneId, LaneSpec},
     tracker::{Fetched, LaneEvent, Tracker, poll_signals},
 };
@@ -22,6 +23,7 @@ pub(crate) struct Lane<T> {
     fetcher: Fetcher,
     dispatcher: Dispatcher,
     tracker: T,
+    rebalance: RebalanceNotifier,
 }
 
 impl<T: Tracker> Lane<T> {
@@ -41,6 +43,13 @@ impl<T: Tracker> Lane<T> {
                 return Ok(LaneExit::Stopped);
             };
             let end = unwind::catch(|| lane.run_loop());
+            let is_lost = lane.control.has_signal(LOST) || !config.fence.is_valid_strict();
+            let cause = if is_lost {
+                RevokeCause::Lost
+            } else {
+                RevokeCause::Released
+            };
+            lane.rebalance.revoke(spec, cause);
             // Dropping the handler runs user code. A panic there must not restart the lane.
             let _ = unwind::catch(|| drop(lane));
             end
@@ -79,6 +88,7 @@ impl<T: Tracker> Lane<T> {
             control: Control::new(Arc::clone(config), spec.clone()),
             fetcher: fetcher.with_payload_prefix(spec.payload_prefix.clone()),
             dispatcher: Dispatcher::new(config, spec),
+            rebalance: RebalanceNotifier::new(config.rebalance.clone()),
             tracker,
         }
     }
@@ -86,6 +96,7 @@ impl<T: Tracker> Lane<T> {
     fn run_loop(&mut self) -> LaneExit {
         self.control.spec().history.on_lane_start();
         self.notify(LaneEvent::Started);
+        self.dispatcher.wait_for_first_poll(&self.control);
         let exit = loop {
             match self.fetch_and_deliver() {
                 Ok(()) => {}
@@ -99,7 +110,8 @@ impl<T: Tracker> Lane<T> {
                         (&mut self.tracker, &mut self.fetcher, &self.control);
                     control.stats().reset_in_flight();
                     control.wait_for_lease(|| {
-                        tracker.on_event(fetcher, control, LaneEvent::LeaseExpired)
+                        tracker.on_event(fetcher, control, LaneEvent::LeaseExpired);
+                        self.rebalance.revoke(control.spec(), RevokeCause::Lost);
                     });
                 }
                 Err(Interruption::Exit(exit)) => break exit,
@@ -125,6 +137,11 @@ impl<T: Tracker> Lane<T> {
     fn fetch_and_deliver(&mut self) -> Step {
         let (tracker, fetcher, control) = (&mut self.tracker, &mut self.fetcher, &mut self.control);
         poll_signals(tracker, fetcher, control)?;
+        if !self.rebalance.is_assigned() {
+            self.rebalance.assign(control.spec());
+            poll_signals(tracker, fetcher, control)?;
+        }
+        tracker.wait_for_capacity(fetcher, control, self.dispatcher.takes_batches())?;
         let requested_ms = clock::coarse_ms();
         match tracker.fetch(fetcher, control) {
             Ok(Fetched::Batch { prefetch }) => {
@@ -138,10 +155,14 @@ impl<T: Tracker> Lane<T> {
                     .stats()
                     .add(LaneCounter::Filtered, fetcher.index().filtered().into());
                 tracker.on_event(fetcher, control, LaneEvent::BatchStarted);
-                self.dispatcher.deliver(tracker, fetcher, control)?;
+                if !tracker.offer_to_workers(fetcher, control)? {
+                    self.dispatcher.deliver(tracker, fetcher, control)?;
+                }
                 tracker.on_event(fetcher, control, LaneEvent::BatchDone);
             }
-            Ok(Fetched::Empty { caught_up }) => control.on_empty_read(requested_ms, caught_up),
+            Ok(Fetched::Empty { caught_up }) => {
+                control.on_empty_read(fetcher, requested_ms, caught_up);
+            }
             Err(e) => control.back_off(fetcher, &e, tracker.error_state()),
         }
         Ok(())

@@ -21,6 +21,7 @@ pub(crate) fn traced(factory: HandlerFactory, trace: Tracing) -> HandlerFactory 
         match handler {
             Handler::Batches(handler) => Handler::Batches(Box::new(Traced { handler, trace })),
             Handler::Messages(handler) => Handler::Messages(Box::new(Traced { handler, trace })),
+            Handler::Polled(_) => handler,
         }
     })
 }

@@ -22,6 +22,16 @@ pub(crate) trait Tracker {
     /// Connects if needed, and then discards state that belongs to the previous connection.
     fn connect(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()>;
 
+    /// Blocks until more messages can be processed. `takes_batches` describes the lane's handler.
+    fn wait_for_capacity(&mut self, _: &mut Fetcher, _: &Control, _takes_batches: bool) -> Step {
+        Ok(())
+    }
+
+    /// Passes the fetched messages to the worker pool. Returns `false` if the lane must deliver them itself.
+    fn offer_to_workers(&mut self, _: &mut Fetcher, _: &Control) -> Step<bool> {
+        Ok(false)
+    }
+
     /// Sends pending commits and the next read, in one write where possible. Blocks for the duration of the read.
     fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched>;
 

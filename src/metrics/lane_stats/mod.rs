@@ -5,7 +5,13 @@ mod dead_letters;
 mod errors;
 mod histogram;
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use parking_lot::Mutex;
 
@@ -151,6 +157,8 @@ pub(crate) struct LaneStats {
     pub(crate) durations: Histogram,
     /// Number of messages in each uninterrupted run of deliveries.
     pub(crate) sizes: Histogram,
+    /// The state and counters of each pool worker that has processed this lane's messages.
+    workers: Mutex<BTreeMap<u32, Arc<Self>>>,
 }
 
 impl LaneStats {
@@ -160,8 +168,42 @@ impl LaneStats {
         count(&self.counters[counter as usize], n);
     }
 
+    /// Returns a counter, summed over the lane and its workers.
     pub(crate) fn get(&self, counter: LaneCounter) -> u64 {
-        self.counters[counter as usize].load(Relaxed)
+        self.fold(0, |sum, s| sum + s.counters[counter as usize].load(Relaxed))
+    }
+
+    /// Returns the stats that pool worker `index` writes for this lane.
+    pub(crate) fn for_worker(&self, index: u32) -> Arc<Self> {
+        Arc::clone(self.workers.lock().entry(index).or_default())
+    }
+
+    /// Folds over the lane's own stats and those of its workers.
+    pub(crate) fn fold<T>(&self, init: T, f: impl Fn(T, &Self) -> T) -> T {
+        self.workers
+            .lock()
+            .values()
+            .fold(f(init, self), |acc, worker| f(acc, worker))
+    }
+
+    /// Returns the worker that has been blocked or failing for the longest time, if the lane itself is running.
+    pub(crate) fn failing_worker(&self) -> Option<Arc<Self>> {
+        use LaneState::{Blocked, Disconnected, Refused, Running};
+        let workers = self.workers.lock();
+        let failing = workers
+            .values()
+            .filter(|w| matches!(w.state(), Blocked | Disconnected | Refused));
+        failing
+            .max_by_key(|w| w.in_state_ms())
+            .filter(|_| self.state() == Running)
+            .cloned()
+    }
+
+    /// Returns the number of running handler calls.
+    pub(crate) fn running_calls(&self) -> usize {
+        self.fold(0, |n, s| {
+            n + usize::from(s.call_since_ms.load(Relaxed) != 0)
+        })
     }
 
     pub(crate) fn set_connecting(&self, is_connecting: bool) {
@@ -213,12 +255,12 @@ impl LaneStats {
         self.call_since_ms.store(0, Relaxed);
     }
 
-    /// Returns the elapsed milliseconds of the current handler call, if any.
+    /// Returns the elapsed milliseconds of the oldest running handler call, if any.
     pub(crate) fn in_call_ms(&self) -> Option<u64> {
-        match self.call_since_ms.load(Relaxed) {
-            0 => None,
-            since => Some(clock::coarse_ms().saturating_sub(since)),
-        }
+        self.fold(None, |max, s| match s.call_since_ms.load(Relaxed) {
+            0 => max,
+            since => max.max(Some(clock::coarse_ms().saturating_sub(since))),
+        })
     }
 
     /// Records an empty read.
@@ -257,9 +299,11 @@ impl LaneStats {
 
     /// Returns the current or latest attempt number, or 0 if no message is in flight.
     pub(crate) fn attempt(&self) -> u32 {
-        let runs = self.call_since_ms.load(Relaxed) != 0;
-        let failed = self.failed_calls.load(Relaxed);
-        failed.saturating_add(u32::from(runs))
+        self.fold(0, |max, s| {
+            let runs = s.call_since_ms.load(Relaxed) != 0;
+            let failed = s.failed_calls.load(Relaxed);
+            max.max(failed.saturating_add(u32::from(runs)))
+        })
     }
 
     /// Records the number of entries ever added up to the cursor.

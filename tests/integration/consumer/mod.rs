@@ -7,4 +7,6 @@ mod lifecycle;
 mod liveness;
 mod memory;
 mod ordered;
+mod polling;
 mod reading;
+mod rebalance_hooks;

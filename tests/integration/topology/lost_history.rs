@@ -307,3 +307,38 @@ fn publisher_reports_a_lost_tail() {
         assert!(reports_loss(&streams));
     });
 }
+
+#[test]
+fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
+    let pool: Configure = |b| b.delivery(Delivery::WorkQueue).concurrency(4);
+    for_each("reused", &[("pool", pool)], |d| {
+        let (gate, seen) = (HandlerGate::default(), d.seen.clone());
+        let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
+        let builder = builder.handler(move |m| {
+            if m.body() == b"5" {
+                entry.enter(m)?;
+            }
+            if m.body() == b"100" {
+                return Err("not now").or_block();
+            }
+            seen.push(body_text(m));
+            Ok(())
+        });
+        let consumer = builder.start().unwrap();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.stall();
+        d.add(&d.pair.primary, 5..6, 5);
+        gate.wait_for(0);
+        d.pair.primary.kill();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..102, 5);
+        d.switch_address();
+        d.wait_for(101..102);
+        d.assert_reported(&streams);
+        gate.open();
+        wait_until("the old job to end", || consumer.in_flight() == 0);
+        consumer.stop();
+        assert_eq!(pending_count(&d.pair.replica, &stream_key(&d.topic, 0)), 1);
+    });
+}

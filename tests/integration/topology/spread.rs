@@ -49,7 +49,7 @@ fn to_each_partition(body: &str) -> Vec<Record<'_>> {
 #[test]
 fn every_publisher_and_mode_works_across_nodes() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
-    for_modes("wide", ALL_MODES, |mode, topic| {
+    let test = |mode, topic: &str| {
         partition_node(&cluster, topic);
         let streams = open_with_topic(&cluster.url(), topic, spread());
         let (seen, is_fixed) = (Seen::default(), Switch::default());
@@ -62,6 +62,11 @@ fn every_publisher_and_mode_works_across_nodes() {
             Delivery::Ordered => builder.persist(Persist::SyncBatch).dead_letter_after(0),
             Delivery::LeasedQueue => builder.dead_letter_after(0),
             _ => builder.retry(1).retry_delays(SHORT, SHORT),
+        };
+        let builder = if topic.starts_with("pooled") {
+            builder.concurrency(3)
+        } else {
+            builder
         };
         let (log, fixed) = (seen.clone(), is_fixed.clone());
         let consumer = builder.shared(move |m: &Message<'_>| {
@@ -168,7 +173,9 @@ fn every_publisher_and_mode_works_across_nodes() {
         assert_eq!(count_keys(format!("re:p:*{topic}*")), 0);
         admin.delete(topic).dead_letters().force().apply().unwrap();
         assert_eq!(count_keys(format!("*{topic}*")), 0);
-    });
+    };
+    for_modes("wide", ALL_MODES, test);
+    for_modes("pooled", &[Delivery::WorkQueue], test);
 
     let aged = retention_settings(HOUR)
         .partitions(PARTITIONS)

@@ -234,8 +234,8 @@ fn in_flight_entries_are_refreshed_before_a_foreign_member_would_claim_them() {
             let streams = open(&server.url(), topic, 1);
             fill(server, topic);
             let builder = streams.consumer(topic).name("c").delivery(delivery);
-            let slow = builder.shared(|m: &Message<'_>| {
-                while !m.is_cancelled() {
+            let slow = builder.batch_handler(|batch| {
+                while !batch.is_cancelled() {
                     thread::sleep(SHORT);
                 }
                 Ok(())

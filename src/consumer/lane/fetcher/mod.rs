@@ -6,6 +6,7 @@ mod receive;
 mod request;
 
 use std::{
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -60,7 +61,7 @@ pub(crate) struct Fetcher {
     arena: Arena,
     index: Index,
     payloads: Payloads,
-    key: Box<[u8]>,
+    key: Vec<u8>,
     prefix: RequestPrefix,
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
     reading_pending: bool,
@@ -113,7 +114,7 @@ impl Fetcher {
             interrupt,
             connection: None,
             pool,
-            key,
+            key: key.into(),
             prefix: RequestPrefix::default(),
             reading_pending: false,
             max_count: u32::MAX,
@@ -253,7 +254,12 @@ impl Fetcher {
         self.fetch_size.count().min(self.max_count)
     }
 
-    /// Limits `BLOCK` for all following reads.
+    /// Returns the `BLOCK` timeout for new entries, or `None` under `ReadMode::Poll`.
+    pub(super) fn block_timeout(&self) -> Option<Duration> {
+        self.config.block.map(|block| block.min(self.max_block))
+    }
+
+    /// Limits `BLOCK` for all following reads. With zero, they do not block.
     pub(crate) fn set_max_block(&mut self, max_block: Duration) {
         self.max_block = max_block;
     }
@@ -265,10 +271,12 @@ impl Fetcher {
     pub(crate) fn request(&mut self, brief: bool, before: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
         debug_assert!(self.requested.is_none());
         let count = self.next_count();
-        let block = self.config.block.filter(|_| !self.reading_pending);
+        let block = self
+            .block_timeout()
+            .filter(|_| !self.reading_pending && !self.max_block.is_zero());
         let block = block.map(|block| {
             // BLOCK 0 would wait forever.
-            let block = clock::ceil_ms(block.min(self.max_block)).max(1);
+            let block = clock::ceil_ms(block).max(1);
             if brief { block.min(BRIEF_MS) } else { block }
         });
         let prefix = self.prefix.get(&self.config, &self.key, count, block);
@@ -373,10 +381,7 @@ impl Fetcher {
     /// Indexes a complete reply that did not come from the connection.
     #[cfg(feature = "testing")]
     pub(crate) fn load_reply(&mut self, reply: &[u8]) {
-        self.clear();
-        assert!(self.arena.grow_to(reply.len()), "the batch is too large");
-        self.arena.unfilled()[..reply.len()].copy_from_slice(reply);
-        self.arena.advance(reply.len());
+        self.replace_bytes(reply);
         self.index
             .advance(reply, &self.key, StreamId::MIN, &self.config.filter)
             .expect("the caller encodes a valid reply");
@@ -386,6 +391,32 @@ impl Fetcher {
     /// Returns the reply bytes and the records, for filtering in place.
     pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<IndexEntry>) {
         (self.arena.received(), self.index.records_mut())
+    }
+
+    /// Returns the arena and a range of its messages. The caller must restore the arena if it moves it.
+    pub(super) fn arena_with_records(
+        &mut self,
+        range: Range<usize>,
+    ) -> (&mut Arena, &[IndexEntry]) {
+        (&mut self.arena, &self.index.records()[range])
+    }
+
+    /// Replaces the last read with a copy of a reply from the stream `key`. It has no messages until
+    /// [`load_records`](Self::load_records).
+    pub(crate) fn copy_reply(&mut self, reply: &[u8], key: &[u8], payload_prefix: &[u8]) {
+        self.replace_bytes(reply);
+        self.track_reply_size(reply.len());
+        self.key.clear();
+        self.key.extend_from_slice(key);
+        self.payloads.set_prefix(payload_prefix);
+        self.payloads.reset(&self.index, &self.arena);
+    }
+
+    /// Selects messages of the [loaded](Self::copy_reply) reply for delivery.
+    pub(crate) fn load_records(&mut self, records: &[IndexEntry]) {
+        self.arena.truncate(self.payloads.reply_end());
+        self.index.set_records(records);
+        self.payloads.reset(&self.index, &self.arena);
     }
 
     pub(crate) fn index(&self) -> &Index {
@@ -521,6 +552,13 @@ impl Fetcher {
                 Err(self.target.add_context(e))
             }
         }
+    }
+
+    fn replace_bytes(&mut self, reply: &[u8]) {
+        self.clear();
+        assert!(self.arena.grow_to(reply.len()), "the batch is too large");
+        self.arena.unfilled()[..reply.len()].copy_from_slice(reply);
+        self.arena.advance(reply.len());
     }
 
     /// Discards the last read and its records.

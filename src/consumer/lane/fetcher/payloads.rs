@@ -27,7 +27,7 @@ const REPLY_OVERHEAD: usize = 512;
 pub(super) struct Payloads {
     config: Arc<ReadConfig>,
     /// The prefix of payload keys, to which the payload ID is appended.
-    prefix: Box<[u8]>,
+    prefix: Vec<u8>,
     /// Messages before this index can be delivered. May exceed the number of messages.
     ready: usize,
     /// The arena offset where the read reply ends and payloads start.
@@ -47,7 +47,7 @@ impl Payloads {
     pub(super) fn new(config: Arc<ReadConfig>, prefix: Box<[u8]>) -> Self {
         Self {
             config,
-            prefix,
+            prefix: prefix.into(),
             ready: 0,
             reply_end: 0,
             requested: Vec::new(),
@@ -58,6 +58,14 @@ impl Payloads {
     #[inline]
     pub(super) fn ready(&self) -> usize {
         self.ready
+    }
+
+    pub(super) fn reply_end(&self) -> usize {
+        self.reply_end
+    }
+
+    pub(super) fn set_prefix(&mut self, prefix: &[u8]) {
+        prefix.clone_into(&mut self.prefix);
     }
 
     /// Resets the payload state after a read.

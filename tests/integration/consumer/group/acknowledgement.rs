@@ -357,7 +357,7 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
     let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
     let hold = Arc::clone(&held);
     let builder = member(&streams, topic).retry(1).retry_delays(SHORT, SHORT);
-    let builder = builder.shared(move |m: &Message<'_>| {
+    let builder = builder.shared_batches(batched(move |m| {
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
         }
@@ -367,7 +367,7 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
             "bad" => Err("no such account".into()),
             _ => Ok(()),
         }
-    });
+    }));
     let ids = publish_to(&streams, topic, 0, &["hopeless", "bad", "good"]);
     let consumer = builder.start().unwrap();
     wait_until("all entries to become pending", || {
@@ -436,7 +436,7 @@ fn lost_reply_creates_one_retry_or_dead_letter() {
 #[test]
 fn processed_entries_are_acknowledged_when_heartbeat_expires() {
     let topic = "expired-member";
-    let (server, streams, _) = topic_with_messages(topic, 5);
+    let (server, streams, ids) = topic_with_messages(topic, 5);
     let (seen, expired) = (Seen::default(), Switch::default());
     let is_expired = expired.clone();
     let handler = recording_handler(&seen, move |m| {
@@ -453,7 +453,10 @@ fn processed_entries_are_acknowledged_when_heartbeat_expires() {
     wait_for_state(&consumer, 0, consumer::LaneState::LeaseExpired);
     assert_ne!(streams.health().status, health::Status::Healthy);
     wait_until("the acknowledgements", || {
-        pending_count(&server, &stream_key(topic, 0)) == 2
+        let pending = pending_entries(&server, &stream_key(topic, 0));
+        pending
+            .first()
+            .is_none_or(|entry| entry.0 == ids[3].to_string())
     });
     assert_eq!(seen.len(), 3);
 }

@@ -34,6 +34,8 @@ pub(crate) struct ChildConfig {
     /// Overrides the claim idle time and the claim interval.
     pub(crate) claims: Option<(Duration, Duration)>,
     pub(crate) retries: Option<u32>,
+    pub(crate) concurrency: Option<u32>,
+    pub(crate) batched: bool,
     /// Processing time per message. With [`None`], the handler hangs.
     pub(crate) work: Option<Duration>,
     pub(crate) log: PathBuf,
@@ -51,6 +53,8 @@ impl ChildConfig {
             ttl: None,
             claims: None,
             retries: None,
+            concurrency: None,
+            batched: false,
             work: None,
             log: server.dir().join(format!("{topic}.members")),
         }
@@ -138,6 +142,9 @@ fn entry() {
     if let Some(attempts) = job.retries {
         builder = builder.retry(attempts).retry_delays(SHORT, SHORT);
     }
+    if let Some(workers) = job.concurrency {
+        builder = builder.concurrency(workers);
+    }
     let log = append(&job.log);
     let work = job.work;
     let handle = move |m: &Message<'_>| -> HandlerResult {
@@ -152,7 +159,12 @@ fn entry() {
         note(format!("finished {}\n", body_text(m)));
         Ok(())
     };
-    let _consumer = builder.shared(handle).start().unwrap();
+    let builder = if job.batched {
+        builder.shared_batches(queue::batched(handle))
+    } else {
+        builder.shared(handle)
+    };
+    let _consumer = builder.start().unwrap();
     io::stdin().lock().lines().for_each(drop);
     process::exit(2); // The parent has exited.
 }

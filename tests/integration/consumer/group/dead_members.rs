@@ -113,6 +113,7 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
         let streams = open_as_pod(&server, topic, PARTITIONS, "other");
         let job = ChildConfig {
             ttl: Some(TTL),
+            batched: true,
             partitions: PARTITIONS,
             ..ChildConfig::new(&server, topic, "victim")
         };
@@ -210,6 +211,7 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
             ttl: Some(TTL),
             url: url.clone(),
             leased: *leased,
+            batched: true,
             ..ChildConfig::new(&server, topic, "victim")
         };
         (job.start(), job)

@@ -12,6 +12,7 @@ mod gaps;
 mod leased;
 mod members;
 mod pending;
+mod pool;
 mod recovery;
 mod replay;
 mod resets;

@@ -253,7 +253,10 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
         let streams = open_as_pod(&server, topic, 1, pod);
         let builder = member(&streams, topic).claim_idle(ms(300));
         let builder = builder.claim_interval(ms(60));
-        builder.shared(calls.handler(ms(150))).start().unwrap()
+        builder
+            .shared_batches(batched(calls.handler(ms(150))))
+            .start()
+            .unwrap()
     };
     let busy = start("busy");
     wait_until("the whole batch to become pending", || {
@@ -342,7 +345,7 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
     let claims = |b: ConsumerBuilder| b.claim_idle(idle).claim_interval(SHORT / 2);
     publish(&pods[0], "kept-alive", 0..3); // Publish first so that one read returns all three.
     let slow = claims(worker(&pods[0], "kept-alive"))
-        .shared(handle)
+        .shared_batches(batched(handle))
         .start()
         .unwrap();
     begun.wait_for(1);

@@ -316,7 +316,7 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     let server = server();
     let topic = "recovery-restarted";
     let streams = open_as_pod(&server, topic, 1, "fixed");
-    let refuses = worker(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
+    let refuses = worker(&streams, topic).shared_batches(|_| Err("not now").or_block());
     publish(&streams, topic, 0..3);
     let refuses = refuses.start().unwrap();
     wait_until("three pending entries", || {

@@ -1,0 +1,68 @@
+//! Calls the `on_assigned` and `on_revoked` hooks.
+
+use std::sync::Arc;
+
+use super::spec::LaneSpec;
+use crate::runtime::{clock, log, unwind};
+
+/// Why an instance stopped reading a partition. See
+/// [`on_revoked`](crate::consumer::ConsumerBuilder::on_revoked).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum RevokeCause {
+    /// A rebalance, a shutdown or the error policy ended the reading. The instance still owns the partition.
+    Released,
+    /// The lease expired or was taken over. Another instance may already be reading the partition.
+    Lost,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct RebalanceHooks {
+    pub(crate) on_assigned: Option<Arc<dyn Fn(u32) + Send + Sync>>,
+    pub(crate) on_revoked: Option<Arc<dyn Fn(u32, RevokeCause) + Send + Sync>>,
+}
+
+/// Calls a lane's hooks alternately, starting with `on_assigned`. A running hook counts as a handler call, so that
+/// health checks report a hook that hangs.
+pub(super) struct RebalanceNotifier {
+    hooks: RebalanceHooks,
+    is_assigned: bool,
+}
+
+impl RebalanceNotifier {
+    pub(super) fn new(hooks: RebalanceHooks) -> Self {
+        Self {
+            hooks,
+            is_assigned: false,
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_assigned(&self) -> bool {
+        self.is_assigned
+    }
+
+    /// A panic restarts the lane, so that no message is delivered without the state that the hook loads.
+    pub(super) fn assign(&mut self, spec: &LaneSpec) {
+        if let (Some(hook), Some(partition)) = (&self.hooks.on_assigned, spec.id.partition()) {
+            spec.stats.start_call(clock::coarse_ms());
+            hook(partition);
+            spec.stats.end_call();
+        }
+        self.is_assigned = true;
+    }
+
+    pub(super) fn revoke(&mut self, spec: &LaneSpec, cause: RevokeCause) {
+        if std::mem::take(&mut self.is_assigned)
+            && let (Some(hook), Some(partition)) = (&self.hooks.on_revoked, spec.id.partition())
+        {
+            spec.stats.start_call(clock::coarse_ms());
+            if let Err(reason) = unwind::catch(|| hook(partition, cause)) {
+                log::error!(
+                    "on_revoked hook panicked: {reason} (event=on_revoked_panicked {spec})"
+                );
+            }
+        }
+        spec.stats.end_call(); // Also after a panic in `assign`.
+    }
+}

@@ -1,0 +1,244 @@
+//! A consumer that the application polls from its own loop.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use super::{
+    handle::{Consumer, ShutdownReport},
+    lane::{Handler, HandlerFactory, Lender, Loan, LoanQueue},
+};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    handler::Failure,
+    message::{Batch, Message, Messages},
+    runtime::{Deadline, fork::Process},
+};
+
+/// A consumer without a handler. The application polls it for batches and commits them.
+///
+/// Created by [`start_polling`](crate::consumer::ConsumerBuilder::start_polling); see the
+/// [guide](crate::guide::polling). Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+#[must_use = "dropping it stops the consumer"]
+pub struct PollingConsumer {
+    consumer: Consumer,
+    queue: Arc<LoanQueue>,
+    process: Process,
+}
+
+/// Closes the queue when the handler factory is dropped, which follows the exit of a stopped consumer's last lane.
+struct CloseOnDrop(Arc<LoanQueue>);
+
+impl CloseOnDrop {
+    fn handler(&self) -> Handler {
+        Handler::Polled(Lender::new(Arc::clone(&self.0)))
+    }
+}
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl PollingConsumer {
+    pub(super) fn start(start: impl FnOnce(HandlerFactory) -> Result<Consumer>) -> Result<Self> {
+        let queue = Arc::<LoanQueue>::default();
+        let guard = CloseOnDrop(Arc::clone(&queue));
+        let consumer = start(Arc::new(move |_| guard.handler()))?;
+        Ok(Self {
+            consumer,
+            queue,
+            process: Process::default(),
+        })
+    }
+
+    /// Returns the next batch, or `None` if none is ready. Partitions take turns.
+    ///
+    /// Never waits for Redis and does not allocate. When no batch is ready, it takes no lock and makes no system
+    /// call. The first call is an exception, because it wakes the lanes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Stopped`] after the consumer has stopped, and in a forked child. An outage is not an
+    /// error here: the lanes reconnect, and [`Streams::health`](crate::Streams::health) reports it.
+    #[inline]
+    pub fn try_poll(&mut self) -> Result<Option<PolledBatch<'_>>> {
+        self.next_batch()
+    }
+
+    /// Like [`try_poll`](Self::try_poll), but blocks for up to `timeout` until a batch is ready.
+    ///
+    /// # Errors
+    ///
+    /// See [`try_poll`](Self::try_poll). A stop ends the wait early.
+    pub fn poll(&mut self, timeout: Duration) -> Result<Option<PolledBatch<'_>>> {
+        let deadline = Deadline::after(timeout);
+        loop {
+            let batch = self.next_batch()?;
+            if batch.is_some() || deadline.remaining().is_zero() {
+                return Ok(batch);
+            }
+            self.queue.wait(deadline);
+        }
+    }
+
+    /// Returns the underlying consumer, for pausing and status.
+    ///
+    /// [`Consumer::drain`] times out if there is a backlog, because the application cannot poll during the call.
+    pub fn consumer(&self) -> &Consumer {
+        &self.consumer
+    }
+
+    /// Stops the consumer and stores its commits in Redis. See [`Consumer::stop`].
+    pub fn stop(&self) -> ShutdownReport {
+        self.consumer.stop()
+    }
+
+    #[inline]
+    fn next_batch(&self) -> Result<Option<PolledBatch<'_>>> {
+        self.process.check()?;
+        match self.queue.try_take() {
+            None if self.queue.is_closed() => Err(self.stopped()),
+            None => Ok(None),
+            loan => Ok(Some(PolledBatch {
+                loan,
+                process: &self.process,
+            })),
+        }
+    }
+
+    #[cold]
+    fn stopped(&self) -> Error {
+        let (topic, name) = (self.consumer.topic(), self.consumer.name());
+        let mut reasons = self.consumer.partitions().into_iter().map(|p| p.reason);
+        let reason = reasons.find(|r| !r.is_empty()).map(|r| format!(": {r}"));
+        let description = format!(
+            "consumer {topic}/{name} has stopped{}",
+            reason.unwrap_or_default()
+        );
+        Error::new(ErrorKind::Stopped, "poll", description)
+    }
+}
+
+impl fmt::Debug for PollingConsumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PollingConsumer")
+            .field(&self.consumer)
+            .finish()
+    }
+}
+
+/// Messages of one partition, in stream order, borrowed from the lane's receive buffer.
+///
+/// The partition delivers nothing else until the batch is committed, failed or dropped. After a drop, a later poll
+/// returns the same messages. That does not count as a failed attempt.
+#[must_use = "a batch that is dropped without `commit` is redelivered"]
+pub struct PolledBatch<'a> {
+    /// `None` only while the batch is being consumed.
+    loan: Option<Box<Loan>>,
+    process: &'a Process,
+}
+
+impl PolledBatch<'_> {
+    /// Returns the number of messages, which is at least 1.
+    pub fn len(&self) -> usize {
+        self.batch().len()
+    }
+
+    /// Returns `true` if the batch has no messages. A poll never returns such a batch.
+    pub fn is_empty(&self) -> bool {
+        self.batch().is_empty()
+    }
+
+    /// Returns the partition number.
+    pub fn partition(&self) -> u32 {
+        self.batch().partition()
+    }
+
+    /// Returns an iterator over the messages, including [malformed](Message::malformed) ones.
+    pub fn messages(&self) -> Messages<'_> {
+        self.batch().messages()
+    }
+
+    /// Equivalent to [`messages`](Self::messages).
+    pub fn iter(&self) -> Messages<'_> {
+        self.messages()
+    }
+
+    /// Returns the message at `index`, or `None` if it is out of range.
+    pub fn get(&self, index: usize) -> Option<Message<'_>> {
+        self.batch().get(index)
+    }
+
+    /// Returns `true` if the consumer is stopping or no longer holds the partition. Commit the processed messages
+    /// promptly in that case.
+    pub fn is_cancelled(&self) -> bool {
+        self.batch().is_cancelled()
+    }
+
+    /// Marks all messages as processed. Does not block.
+    ///
+    /// The commit reaches Redis as it does after a handler call: by default within `PersistIntervalMs`, and at
+    /// shutdown. It is discarded if the partition was lost or reset in the meantime.
+    pub fn commit(self) {
+        self.commit_first(usize::MAX);
+    }
+
+    /// Like [`commit`](Self::commit), but only for messages `0..n`. A later poll returns the rest. `n` is clamped to
+    /// the batch length.
+    pub fn commit_first(mut self, n: usize) {
+        self.give_back(n, None);
+    }
+
+    /// Commits messages `0..index` and applies the error policy to the message at `index`, as if a handler had
+    /// returned `failure`. A later poll returns the rest. Does not block.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `index` is out of range. The whole batch is then redelivered.
+    #[track_caller]
+    pub fn fail(mut self, index: usize, failure: impl Into<Failure>) {
+        let len = self.len();
+        assert!(
+            index < len,
+            "index {index} is out of range for a batch of {len}"
+        );
+        self.give_back(index, Some(failure.into()));
+    }
+
+    #[inline]
+    fn batch(&self) -> Batch<'_> {
+        let Some(loan) = &self.loan else {
+            unreachable!("only methods that consume the batch return the loan");
+        };
+        loan.batch()
+    }
+
+    fn give_back(&mut self, processed: usize, failure: Option<Failure>) {
+        // A forked child has no lane to return the loan to.
+        if let Some(loan) = self.loan.take().filter(|_| !self.process.is_forked()) {
+            loan.give_back(processed, failure);
+        }
+    }
+}
+
+impl Drop for PolledBatch<'_> {
+    fn drop(&mut self) {
+        self.give_back(0, None);
+    }
+}
+
+/// Equivalent to [`PolledBatch::messages`].
+impl<'a> IntoIterator for &'a PolledBatch<'_> {
+    type Item = Message<'a>;
+    type IntoIter = Messages<'a>;
+
+    fn into_iter(self) -> Messages<'a> {
+        self.messages()
+    }
+}
+
+impl fmt::Debug for PolledBatch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PolledBatch").field(&self.batch()).finish()
+    }
+}

@@ -1,0 +1,301 @@
+//! The worker pool, and the distribution of slow jobs.
+
+use std::{collections::BTreeSet, thread};
+
+use streamlane::{
+    config::{Delivery, OnError},
+    consumer::{ConsumerBuilder, LaneState},
+    handler::Action,
+    *,
+};
+
+use super::child::ChildConfig;
+use crate::support::{queue::*, *};
+
+/// Starts a consumer whose handler passes `gate` and then records the body.
+fn start_gated(builder: ConsumerBuilder, gate: &HandlerGate, done: &Seen<String>) -> Consumer {
+    let (gate, done) = (gate.clone(), done.clone());
+    let builder = builder.shared(move |m| gate.enter(m).map(|()| done.push(body_text(m))));
+    builder.start().unwrap()
+}
+
+#[test]
+fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
+    let server = server();
+    for (topic, partitions, attempts) in
+        [("pool-1", 1, 1), ("pool-12", 12, 1), ("pool-retry", 2, 2)]
+    {
+        let streams = open(&server.url(), topic, partitions);
+        let (gate, done) = (HandlerGate::default(), Seen::default());
+        let (entry, record) = (gate.clone(), done.clone());
+        let builder = retrying(&streams, topic).concurrency(8).shared(move |m| {
+            if m.attempt() < attempts {
+                return Err("first attempt".into());
+            }
+            entry.enter(m).map(|()| record.push(body_text(m)))
+        });
+        // Due retries must not wait for a blocking read to end.
+        let consumer = builder.block(LONG_BLOCK).start().unwrap();
+        wait_until_running(&consumer);
+        for n in 0..60 {
+            publish_to(&streams, topic, n % partitions, &[&n.to_string()]);
+        }
+        gate.wait_for(7);
+        thread::sleep(SHORT);
+        assert_eq!(consumer.in_flight(), 8, "{topic}");
+        gate.open();
+        done.wait_for(60);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(sort_numeric(done.all()), numbers(0..60));
+        assert_eq!(
+            consumer.partitions().iter().map(|p| p.handled).sum::<u64>(),
+            60
+        );
+        assert_drained(&server, topic, partitions);
+    }
+}
+
+#[test]
+fn slow_members_read_only_the_jobs_that_they_can_start() {
+    let server = server();
+    for (topic, workers) in [("hoard-lane", 1), ("hoard-pool", 2)] {
+        let pods = ["a", "b", "c"].map(|pod| open_as_pod(&server, topic, 1, pod));
+        publish(&pods[0], topic, 0..32);
+        let (gate, done) = (HandlerGate::default(), Seen::default());
+        let _members = pods.each_ref().map(|streams| match workers {
+            1 => start_gated(worker(streams, topic), &gate, &done),
+            n => start_gated(worker(streams, topic).concurrency(n), &gate, &done),
+        });
+        let running = 3 * workers as usize;
+        for round in 1..=3 {
+            gate.wait_for(round * running - 1);
+            thread::sleep(SHORT);
+            assert_eq!(
+                pending_entries(&server, &stream_key(topic, 0)).len(),
+                running,
+                "{topic}"
+            );
+            gate.release(running);
+        }
+    }
+}
+
+#[test]
+fn fast_handlers_keep_large_reads() {
+    for kind in ["lane", "pool", "batches"] {
+        let (server, streams, _) = topic_with_messages("fast-jobs", 0);
+        add_many(&server, &stream_key("fast-jobs", 0), 0..5000);
+        let builder = worker(&streams, "fast-jobs").block(LONG_BLOCK);
+        let builder = match kind {
+            "lane" => builder.shared(|_| Ok(())),
+            "pool" => builder.concurrency(4).shared(|_| Ok(())),
+            _ => builder.concurrency(4).shared_batches(|_| Ok(())),
+        };
+        let consumer = builder.start().unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(consumer.partitions()[0].handled, 5000);
+        let reads = call_count(&server, "xreadgroup");
+        assert!(reads < 250, "{kind}: {reads} reads");
+    }
+}
+
+#[test]
+fn running_jobs_are_not_redelivered_by_reconnects_or_claims() {
+    let (server, streams, _) = topic_with_messages("pool-reread", 3);
+    let key = stream_key("pool-reread", 0);
+    let (gate, done) = (HandlerGate::default(), Seen::default());
+    let builder = worker(&streams, "pool-reread")
+        .concurrency(8)
+        .claim_idle(SECOND);
+    let consumer = start_gated(builder, &gate, &done);
+    gate.wait_for(2);
+    // Entries of a lost reply, between entries that are running.
+    add_pending_for(&server, &key, &member_names(&server, &key)[0], 3..5);
+    publish(&streams, "pool-reread", 5..6);
+    gate.wait_for(3);
+    wait_until("a refresh of the running jobs", || {
+        call_count(&server, "xclaim") > 0
+    });
+    run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+    gate.wait_for(5);
+    gate.open();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(sort_numeric(done.all()), numbers(0..6));
+}
+
+#[test]
+fn pause_and_shutdown_lose_and_repeat_nothing() {
+    let (server, streams, _) = topic_with_messages("pool-stop", 200);
+    let done = Seen::default();
+    for round in 1..=4 {
+        let gate = HandlerGate::default();
+        let consumer = start_gated(
+            worker(&streams, "pool-stop")
+                .concurrency(4)
+                .max_deliveries(0),
+            &gate,
+            &done,
+        );
+        gate.release(20);
+        gate.wait_for(23);
+        consumer.pause();
+        gate.release(30);
+        wait_until("the running calls to end", || consumer.in_flight() == 0);
+        thread::sleep(SOON);
+        assert_eq!(done.len(), round * 50 - 26);
+        consumer.resume();
+        done.wait_for(round * 50);
+        assert_eq!(
+            assert_prompt("stop", || consumer.stop()).still_running,
+            [0; 0]
+        );
+    }
+    assert_eq!(sort_numeric(done.all()), numbers(0..200));
+    assert_drained(&server, "pool-stop", 1);
+}
+
+#[test]
+fn killed_pools_lose_nothing() {
+    let (server, _streams, _) = topic_with_messages("pool-kill", 400);
+    let job = ChildConfig {
+        concurrency: Some(8),
+        work: Some(SOON),
+        ttl: Some(TTL),
+        ..ChildConfig::new(&server, "pool-kill", "pod")
+    };
+    for calls in [40, 120, 200] {
+        let child = job.start();
+        job.wait_for_calls(calls);
+        child.kill();
+    }
+    let _child = job.start();
+    wait_until("every job to finish", || {
+        BTreeSet::from_iter(job.finished()).len() == 400
+    });
+    assert_drained(&server, "pool-kill", 1);
+}
+
+#[test]
+fn suspected_poison_messages_run_one_at_a_time() {
+    let (server, streams, ids) = topic_with_messages("pool-poison", 3);
+    let key = stream_key("pool-poison", 0);
+    leave_pending(&server, "pool-poison", "dead#00000000");
+    for id in ids {
+        run_command(
+            &server,
+            &[
+                "XCLAIM",
+                &key,
+                "c",
+                "dead#00000000",
+                "0",
+                &id.to_string(),
+                "RETRYCOUNT",
+                "3",
+            ],
+        );
+    }
+    let (gate, done) = (HandlerGate::default(), Seen::default());
+    let consumer = start_gated(
+        retrying(&streams, "pool-poison").concurrency(4),
+        &gate,
+        &done,
+    );
+    gate.wait_for(0);
+    thread::sleep(SHORT);
+    assert_eq!(consumer.in_flight(), 1);
+    assert_eq!(
+        pending_entries(&server, &key)
+            .iter()
+            .map(|e| e.2)
+            .sum::<i64>(),
+        10
+    );
+    gate.open();
+    done.wait_for(3);
+}
+
+#[test]
+fn workers_apply_the_error_policy() {
+    let server = server();
+    for topic in ["pool-block", "pool-halt", "pool-fail", "pool-dead"] {
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &["bad", "good", "good"]);
+        let builder = worker(&streams, topic).concurrency(2);
+        let (builder, state) = match topic {
+            "pool-block" => (
+                builder.classify(|_| Some(Action::Block)),
+                LaneState::Blocked,
+            ),
+            "pool-halt" => (builder.on_error(OnError::StopPartition), LaneState::Stopped),
+            "pool-fail" => (builder.on_error(OnError::Fail), LaneState::Stopped),
+            _ => (
+                builder.retry(1).retry_delays(TICK, TICK),
+                LaneState::Running,
+            ),
+        };
+        let handler = recording_handler(&Seen::default(), |m| m.body() == b"bad");
+        let consumer = builder.shared(handler).start().unwrap();
+        wait_for_state(&consumer, 0, state);
+        if state == LaneState::Running {
+            wait_until("a dead letter", || {
+                consumer.partitions()[1].dead_lettered == 1
+            });
+            assert_drained(&server, topic, 1);
+            continue;
+        }
+        let id = ids[0].to_string();
+        wait_until("the reason", || {
+            consumer.partitions()[0].reason.contains(&id)
+        });
+        match topic {
+            "pool-block" => wait_until("the other jobs", || consumer.partitions()[0].handled == 2),
+            "pool-fail" => assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler),
+            _ => {}
+        }
+        consumer.stop();
+        assert_eq!(pending_entries(&server, &stream_key(topic, 0))[0].0, id);
+    }
+}
+
+#[test]
+fn workers_fetch_external_payloads() {
+    let server = server();
+    let topic = claim_check_settings().payload_inline_max(1024);
+    let streams = open_with_topic(&server.url(), "pool-payload", topic);
+    let bodies: Vec<_> = (0..40).map(|n| json_document(n, 100 * (n + 1))).collect();
+    publish_to(
+        &streams,
+        "pool-payload",
+        0,
+        &bodies.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
+    let seen = Seen::default();
+    let _consumer = recording(worker(&streams, "pool-payload").concurrency(3), &seen)
+        .start()
+        .unwrap();
+    assert_eq!(sorted(seen.wait_for(40)), sorted(bodies));
+}
+
+#[test]
+fn invalid_combinations_are_refused_with_the_fix() {
+    let (_server, streams, _) = topic_with_messages("pool-invalid", 0);
+    let pool = || worker(&streams, "pool-invalid").concurrency(2);
+    let start = |builder: ConsumerBuilder| builder.shared(|_| Ok(())).start().unwrap_err();
+    for (e, fix) in [
+        (start(pool().delivery(Delivery::Ordered)), "change Delivery"),
+        (
+            start(pool().delivery(Delivery::LeasedQueue)),
+            "change Delivery",
+        ),
+        (start(pool().concurrency(0)), "1 to 1024"),
+        (start(pool().max_in_flight(1)), "remove one"),
+        (start(pool().on_assigned(|_| {})), "use LeasedQueue"),
+        (pool().start_polling().unwrap_err(), "set a handler"),
+    ] {
+        assert!(
+            e.kind() == ErrorKind::Config && e.to_string().contains(fix),
+            "{e}"
+        );
+    }
+}

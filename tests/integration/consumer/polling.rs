@@ -1,0 +1,151 @@
+//! Polling from the application's own loop.
+
+use std::{thread, time::Duration};
+
+use streamlane::{
+    config::{Delivery, OnError},
+    consumer::{LaneState, PolledBatch, PollingConsumer},
+    *,
+};
+
+use crate::support::*;
+
+#[track_caller]
+fn next(consumer: &mut PollingConsumer) -> PolledBatch<'_> {
+    consumer.poll(WAIT_TIMEOUT).unwrap().expect("a batch")
+}
+
+/// Commits exactly `n` messages, a few at a time, and drops every other batch.
+fn process(consumer: &mut PollingConsumer, n: usize) -> Vec<String> {
+    let mut bodies = Vec::new();
+    while bodies.len() < n {
+        drop(next(consumer));
+        let (batch, max) = (next(consumer), (n - bodies.len()).min(30));
+        bodies.extend(batch.messages().take(max).map(|m| body_text(&m)));
+        batch.commit_first(max);
+    }
+    bodies
+}
+
+#[test]
+fn only_committed_messages_are_stored_as_processed() {
+    for_modes("poll", ALL_MODES, |mode, topic| {
+        let (server, streams, ids) = topic_with_messages(topic, 300);
+        let start = || {
+            streams
+                .consumer(topic)
+                .name("c")
+                .delivery(mode)
+                .start_polling()
+                .unwrap()
+        };
+        let mut consumer = start();
+        assert_eq!(process(&mut consumer, 100), numbers(0..100));
+        assert_eq!(next(&mut consumer).get(0).unwrap().attempt(), 1);
+        assert_prompt("stop", || consumer.stop());
+        assert_eq!(consumer.try_poll().unwrap_err().kind(), ErrorKind::Stopped);
+        assert!(mode != Delivery::Ordered || is_committed(&server, mode, topic, 0, ids[99]));
+
+        let mut consumer = start();
+        assert_eq!(sort_numeric(process(&mut consumer, 200)), numbers(100..300));
+        assert!(consumer.try_poll().unwrap().is_none());
+        assert!(consumer.poll(SOON).unwrap().is_none());
+        drop(consumer);
+        assert!(is_committed(&server, mode, topic, 0, ids[299]));
+    });
+}
+
+#[test]
+fn failed_message_is_retried_then_dead_lettered() {
+    for_modes("poll-fail", ALL_MODES, |mode, topic| {
+        let server = server();
+        let streams = open(&server.url(), topic, 2);
+        publish_to(&streams, topic, 1, &["a", "bad", "b"]);
+        let builder = streams.consumer(topic).name("c").delivery(mode);
+        let builder = match mode {
+            Delivery::Ordered => builder.dead_letter_after(2).dead_letter_backoff(|_| SOON),
+            _ => builder.retry(2).retry_delays(SOON, SOON),
+        };
+        let (mut consumer, mut calls) = (builder.start_polling().unwrap(), Vec::new());
+        for _ in 0..5 {
+            drop(next(&mut consumer));
+            let batch = next(&mut consumer);
+            let m = batch.get(0).unwrap();
+            calls.push(format!("{}{}", body_text(&m), m.attempt()));
+            assert_eq!(batch.partition(), 1);
+            if m.body() == b"bad" {
+                batch.fail(0, "no such account");
+            } else {
+                batch.commit_first(1);
+            }
+        }
+        assert_eq!(sorted(calls), ["a1", "b1", "bad1", "bad2", "bad3"]);
+        wait_until("a dead letter", || {
+            streams.partitions().iter().any(|p| p.dead_lettered == 1)
+        });
+    });
+}
+
+#[test]
+fn poll_returns_the_failure_that_stopped_the_consumer() {
+    let (server, streams, ids) = topic_with_messages("poll-stop", 3);
+    let builder = streams
+        .consumer("poll-stop")
+        .name("c")
+        .on_error(OnError::Fail);
+    let mut consumer = builder.start_polling().unwrap();
+    next(&mut consumer).fail(1, "no such account");
+    let e = assert_prompt("poll", || consumer.poll(Duration::MAX).unwrap_err());
+    assert!(
+        e.kind() == ErrorKind::Stopped && e.to_string().contains(&ids[1].to_string()),
+        "{e}"
+    );
+    consumer.stop();
+    assert_eq!(stored_position(&server, "poll-stop", "c", 0), Some(ids[0]));
+}
+
+#[test]
+fn waiting_batch_is_withheld_while_paused_or_fenced() {
+    let (server, streams, _) = topic_with_messages("poll-fence", 3);
+    let builder = streams
+        .consumer("poll-fence")
+        .name("c")
+        .lease_ttl(SECOND)
+        .lease_renew(SHORT);
+    let mut consumer = builder.start_polling().unwrap();
+    drop(next(&mut consumer));
+    consumer.consumer().pause();
+    assert!(consumer.poll(SHORT).unwrap().is_none());
+    consumer.consumer().resume();
+
+    let held = next(&mut consumer);
+    run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
+    wait_until("the lease to expire", || held.is_cancelled());
+    drop(held);
+    assert!(consumer.poll(SHORT).unwrap().is_none());
+    run_command(&server, &["CLIENT", "UNPAUSE"]);
+    assert_eq!(process(&mut consumer, 3), numbers(0..3));
+}
+
+#[test]
+fn loop_that_stops_polling_is_reported_as_stalled() {
+    let (server, streams, _) = topic_with_messages("poll-stall", 1);
+    let mut consumer = streams
+        .consumer("poll-stall")
+        .name("c")
+        .stalled(SECOND)
+        .start_polling()
+        .unwrap();
+    thread::sleep(SHORT);
+    assert_eq!(
+        call_count(&server, "xread"),
+        0,
+        "read before the first poll"
+    );
+    drop(next(&mut consumer));
+    wait_for_state(consumer.consumer(), 0, LaneState::Running);
+    let is_stalled = || format!("{:?}", streams.health()).contains("StalledSeconds");
+    wait_until("the stall to be reported", is_stalled);
+    next(&mut consumer).commit();
+    wait_until("recovery", || !is_stalled());
+}
