@@ -25,3 +25,8 @@ pub(crate) fn getrange(key: impl AsRef<[u8]>, first: usize, last: usize) -> Requ
 pub(crate) fn memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
     request("MEMORY", ("USAGE", key.as_ref()))
 }
+
+/// `TYPE`. The reply is `none` for a missing key.
+pub(crate) fn key_type(key: impl ToRedisArgs) -> Request<String> {
+    request("TYPE", key)
+}

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    wire::{Keys, XXH3},
+    wire::{Keys, XXH3, hash_tag},
 };
 
 /// Settings that apply only where partitions are leased.
@@ -186,6 +186,8 @@ fn check_existing_streams(
     for key in &topic.stream_keys {
         let problem = if key.is_empty() || !seen.insert(key) {
             "is empty or repeated; list each stream once"
+        } else if hash_tag(key.as_bytes()).contains(&b'}') {
+            "has a closing brace but no hash tag, so no other key can share its tag; rename the stream"
         } else if own.read(key.as_bytes()).is_some() {
             "belongs to streamlane, which may trim or delete it; consume its topic instead"
         } else {

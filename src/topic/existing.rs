@@ -27,23 +27,20 @@ pub(super) fn check_streams(
     deadline: Deadline,
 ) -> Result<()> {
     let (name, keys) = (topic.name, &topic.settings.stream_keys);
-    let exists = commands::run_all(connection, keys.iter().map(commands::exists), deadline)?;
-    let groups = commands::run_each(
-        connection,
-        keys.iter().map(commands::xinfo_groups),
-        deadline,
-    )?;
-    for ((key, exists), groups) in keys.iter().zip(exists).zip(groups) {
-        if groups.is_err_and(|e| e.server_code() == Some("WRONGTYPE")) {
-            return Err(Error::config(format!(
-                "Streams:Topics:{name}:StreamKeys: {key:?} is not a stream; correct the key"
-            )));
-        }
-        if !exists {
-            log::warn!(
+    let types = commands::run_each(connection, keys.iter().map(commands::key_type), deadline)?;
+    for (key, found) in keys.iter().zip(types) {
+        match found.as_deref() {
+            // The lane reports a stream that it cannot read.
+            Ok("stream") | Err(_) => {}
+            Ok("none") => log::warn!(
                 "the stream does not exist and is created empty (event=stream_key_missing topic={name} \
                  key={key:?}); check StreamKeys and the database number"
-            );
+            ),
+            Ok(other) => {
+                return Err(Error::config(format!(
+                    "Streams:Topics:{name}:StreamKeys: {key:?} is a {other}, not a stream; correct the key"
+                )));
+            }
         }
     }
     Ok(())

@@ -13,6 +13,7 @@ pub(crate) enum KeyKind {
     Consumers,
     Positions,
     PositionsMeta,
+    Checkpoints,
     Leases,
     Expiries,
     Retries,
@@ -56,7 +57,7 @@ pub(crate) enum KeyOwner {
 pub(crate) struct KeyRow {
     pub(crate) kind: KeyKind,
     /// The name after the prefix. Placeholders: `T` (topic), `T*` (topic or whole stream key),
-    /// `p` (partition), `C` (consumer), and `SCOPE`, `ID` and `NAME`.
+    /// `p` (partition), `C` (consumer), and `TAG`, `SCOPE`, `ID` and `NAME`.
     pattern: &'static str,
     /// The Redis `TYPE`, or `any` if the application chooses it.
     pub(crate) redis_type: &'static str,
@@ -138,6 +139,14 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
             (Persistent, KeyOwner::Consumer),
             "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
              group checkpoints. Written with positions, and by queues.",
+        ),
+        row(
+            KeyKind::Checkpoints,
+            "g:{TAG}:{T}:C",
+            "hash",
+            (Persistent, KeyOwner::Consumer),
+            "Consumer group checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
+             is not the topic name. Written by queues.",
         ),
         row(
             KeyKind::Leases,
@@ -288,9 +297,15 @@ impl KeyRow {
             partition: None,
         };
         let (mut pattern, mut rest) = (self.pattern, key);
+        if let Some(after_tag) = pattern.strip_prefix("g:{TAG}:") {
+            (pattern, rest) = (after_tag, key.strip_prefix("g:{")?.split_once("}:")?.1);
+        }
         if let Some((head, tagged)) = pattern.split_once('{') {
             pattern = tagged.split_once('}')?.1;
-            (name.topic, rest) = key.strip_prefix(head)?.strip_prefix('{')?.split_once('}')?;
+            (name.topic, rest) = rest
+                .strip_prefix(head)?
+                .strip_prefix('{')?
+                .split_once('}')?;
             if tagged.starts_with("T*")
                 && let Some(stream) = name.topic.strip_prefix(prefix)
                 && let Some(parts) = stream.strip_prefix("s:").and_then(topic_and_partition)
@@ -414,6 +429,12 @@ mod tests {
                 keys.positions_meta("a:b", "c:d"),
                 KeyKind::PositionsMeta,
                 "c:d",
+                None,
+            ),
+            (
+                keys.checkpoints("a:b", "c", b"x{y}"),
+                KeyKind::Checkpoints,
+                "c",
                 None,
             ),
             (keys.ownership("a:b", "c"), KeyKind::Leases, "c", None),

@@ -94,9 +94,11 @@ impl Keys {
 
     /// The hash of a consumer group's checkpoints for `stream`, in the slot of that stream.
     pub(crate) fn checkpoints(&self, topic: &str, consumer: &str, stream: &[u8]) -> String {
+        let tag = String::from_utf8_lossy(hash_tag(stream));
         match self.read(stream) {
+            None if tag != topic => format!("{}g:{{{tag}}}:{{{topic}}}:{consumer}", self.prefix),
             Some(name) if name.kind == KeyKind::SpreadStream && name.topic == topic => {
-                self.positions_meta(&String::from_utf8_lossy(stream), consumer)
+                self.positions_meta(&tag, consumer)
             }
             _ => self.positions_meta(topic, consumer),
         }

@@ -212,7 +212,11 @@ impl DeleteConsumer {
         let checkpoints = streams
             .iter()
             .map(|stream| keys.checkpoints(topic, name, stream.as_bytes()));
-        own.extend(checkpoints.filter(|key| *key != keys.positions_meta(topic, name)));
+        for key in checkpoints {
+            if !own.contains(&key) {
+                own.push(key);
+            }
+        }
         if self.dead_letters {
             own.push(keys.dead_letters(topic, name));
             own.push(keys.dead_letters_meta(topic, name));

@@ -13,7 +13,7 @@ use crate::{
     scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
-        pack_one,
+        hash_tag, pack_one, slot_of,
     },
 };
 
@@ -122,9 +122,12 @@ impl DeadLetters {
         if state != b"n" || !client.run(&commands::exists(stream))? {
             return Ok(state);
         }
-        let prefix = client.keys.dedupe_marker_prefix(stream);
+        let prefix = client
+            .keys
+            .dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(stream.as_bytes())));
         let marker = format!(
-            "{prefix}streamlane-replay:{}:{id}",
+            "{prefix}streamlane-replay:{{{}}}:{}:{id}",
+            client.topic,
             self.operation.consumer()
         );
         let keys = (stream, marker, payload.map(|p| &p.key));
@@ -154,14 +157,20 @@ impl DeadLetters {
             return Ok(ReplayResult::PayloadMissing);
         }
         let keys = client.keys;
-        let is_spread =
-            to == ReplayTo::AllConsumers && letter.existing.is_none() && !client.is_co_located()?;
+        let existing = letter
+            .existing
+            .as_ref()
+            .and_then(|e| e.keys.get(letter.partition as usize).cloned());
+        let is_spread = match (to, &existing) {
+            (ReplayTo::ThisConsumer, _) => false,
+            (_, Some(key)) => {
+                client.connection.is_in_cluster()
+                    && slot_of(key.as_bytes()) != keys.slot(client.topic)
+            }
+            (_, None) => !client.is_co_located()?,
+        };
         let (fields, stream) = match to {
             ReplayTo::AllConsumers => {
-                let existing = letter
-                    .existing
-                    .as_ref()
-                    .and_then(|e| e.keys.get(letter.partition as usize).cloned());
                 let stream = existing
                     .unwrap_or_else(|| keys.stream(client.topic, letter.partition, !is_spread));
                 (fields(letter), stream)

@@ -339,14 +339,20 @@ fn scan_keys(
             visit(c, found.iter().filter_map(|key| ours(&**key)).collect())
         })
     };
-    if !layout.co_located && layout.field_map.is_none() {
+    if !layout.co_located {
+        // The checkpoints of existing streams are on the nodes of those streams.
+        let is_existing = layout.field_map.is_some();
+        let pattern = if is_existing { &co_located } else { &spread };
         for node in client.context.target.nodes() {
             if !scan(
                 &mut client.context.connect_to(&node, client.deadline())?,
-                &spread,
+                pattern,
             )? {
                 return Ok(false);
             }
+        }
+        if is_existing {
+            return Ok(true);
         }
     }
     scan(client.connection, &co_located)

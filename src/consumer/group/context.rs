@@ -27,7 +27,7 @@ use crate::{
     net::Connection,
     resp,
     scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
-    wire::{Keys, StreamId},
+    wire::{Keys, StreamId, slot_of},
 };
 
 /// The script arguments that skip the lease check.
@@ -62,6 +62,8 @@ pub(crate) struct GroupContext {
 pub(crate) struct GroupState {
     /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
     deletes_on_ack: AtomicBool,
+    /// Set if a stream is outside the topic's slot in a cluster.
+    crosses_slots: AtomicBool,
     /// The latest checkpoint of each lane.
     checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
     /// The number of lost messages already reported for each lane.
@@ -249,7 +251,15 @@ impl GroupContext {
 
     /// Returns whether a lane's stream is outside the slot of the consumer's other keys.
     pub(super) fn is_spread(&self, lane: LaneId) -> bool {
-        !self.topic_settings.co_locate_partitions && lane != LaneId::Retry
+        (!self.topic_settings.co_locate_partitions || self.state.crosses_slots.load(Relaxed))
+            && lane != LaneId::Retry
+    }
+
+    /// Checks the slots of the streams in a cluster. Existing streams can be in any slot.
+    pub(super) fn detect_spread(&self, streams: &[Box<[u8]>]) {
+        let slot = self.key_names.slot(&self.topic);
+        let crosses_slots = streams.iter().any(|key| slot_of(key) != slot);
+        self.state.crosses_slots.store(crosses_slots, Relaxed);
     }
 
     pub(super) fn checkpoints_key(&self, stream: &[u8]) -> String {

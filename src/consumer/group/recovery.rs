@@ -47,6 +47,9 @@ pub(crate) fn create_groups(
     connection: &mut Connection,
     streams: &[Box<[u8]>],
 ) -> Result<Vec<CommittedPosition>> {
+    if connection.is_in_cluster() {
+        group.detect_spread(streams);
+    }
     if group.ack_delete == AckDelete::Immediate {
         reject_other_groups(group, connection, streams)?;
         // If one step is not enough or SCAN is denied, the reclaimer continues and reports it.

@@ -7,7 +7,7 @@ use streamlane::{
         trim::TrimTo,
     },
     config::{AckDelete, Delivery, TopicSettings},
-    testing::PrivateServer,
+    testing::{PrivateCluster, PrivateServer},
     *,
 };
 
@@ -42,7 +42,7 @@ fn drain(builder: consumer::ConsumerBuilder) -> Result<Vec<String>> {
     Ok(sorted(seen.all()))
 }
 
-/// Checks delivery, retries, dead letters, replay, stored progress and resets.
+/// Checks delivery, retries, dead letters, replay, stored progress, resets and deletion.
 fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&str, &str)) {
     // The standard field names have no special meaning here.
     const FAILING: &str = "key 2 value fail op u b  t T x 1 h 9: c 7";
@@ -119,6 +119,13 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         .apply()
         .unwrap();
     assert_eq!(drain(builder().filter(["c"])).unwrap(), ["new"]);
+    operator
+        .admin()
+        .delete(topic)
+        .dead_letters()
+        .force()
+        .apply()
+        .unwrap();
 }
 
 #[test]
@@ -129,6 +136,32 @@ fn every_mode_consumes_retries_and_replays() {
             xadd(&server, key, fields)
         });
     });
+}
+
+#[test]
+fn streams_may_be_on_different_cluster_nodes() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    for_modes("existing", ALL_MODES, |mode, topic| {
+        let is_elsewhere = |key: &String| {
+            cluster.owner(key).unwrap().port() != cluster.owner(topic).unwrap().port()
+        };
+        let other = (0..100)
+            .map(|n| format!("{{{n}}}{topic}"))
+            .find(is_elsewhere)
+            .unwrap();
+        check_consuming(&cluster.url(), mode, [topic, &other], |key, fields| {
+            xadd(cluster.owner(key).unwrap(), key, fields);
+        });
+    });
+    let keys = cluster
+        .nodes()
+        .iter()
+        .map(|node| command_int(node, &["DBSIZE"]));
+    assert_eq!(
+        keys.sum::<i64>(),
+        6 + 2,
+        "only the streams and two replay markers remain"
+    );
 }
 
 #[test]
@@ -212,6 +245,7 @@ fn invalid_layouts_are_refused_with_the_fix() {
         ("new", mapped(&["text"]), "not a stream"),
         ("new", mapped(&["a", "a"]), "each stream once"),
         ("new", mapped(&["re:s:{new}:0"]), "belongs to streamlane"),
+        ("new", mapped(&["a}"]), "no hash tag"),
         ("new", mapped(&[]), "without StreamKeys"),
         ("new", mapped(&["a"]).partitions(2), "with StreamKeys"),
         ("new", mapped(&["a"]).max_len(5), "topics alter"),

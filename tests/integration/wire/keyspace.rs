@@ -24,6 +24,8 @@ use streamlane::{
 use crate::support::*;
 
 const PREFIX: &str = "keys:";
+/// A stream of another application.
+const EXISTING: &str = "cdc";
 
 /// Maps each matched table row to an example key.
 type Found = BTreeMap<String, String>;
@@ -39,6 +41,9 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
             let left = server.command(&["PTTL", &key]).unwrap().int().unwrap();
             if key_type == "none" || left == -2 {
                 continue; // Deleted since the scan.
+            }
+            if key == EXISTING {
+                continue;
             }
             let rows = keys_of(PREFIX, key.as_bytes());
             let [(row, documented_type, expires)] = &rows[..] else {
@@ -95,6 +100,22 @@ fn publish_with_each_api(streams: &Streams, topic: &str) {
         .dedicated()
         .publish("k", "T", "d")
         .unwrap();
+}
+
+fn consume_existing_stream(server: &PrivateServer) {
+    add_many(server, EXISTING, 1..2);
+    let settings = Settings::default()
+        .connection_string(server.url())
+        .key_prefix(PREFIX);
+    let topic = TopicSettings::default().stream_keys([EXISTING]);
+    let streams = Streams::open(settings.with_topic("existing", topic)).unwrap();
+    let _consumer = worker(&streams, "existing")
+        .handler(|_| Ok(()))
+        .start()
+        .unwrap();
+    wait_until("a checkpoint", || {
+        exists(server, "keys:g:{cdc}:{existing}:c")
+    });
 }
 
 /// Uses every feature that creates keys.
@@ -222,6 +243,7 @@ fn documented_keys_match_created_keys() {
             scan_keys(&server, &mut found, &mut wrong);
             found.contains_key(row)
         });
+        consume_existing_stream(&server);
         drop(ended);
         let scanned = scanner.join().unwrap();
         found.extend(scanned.0);
