@@ -8,7 +8,9 @@ use super::{control::Control, fetcher::Fetcher};
 use crate::{
     message::{BodyLocation, IndexEntry, Message, MessageContext},
     runtime::clock,
-    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId},
+    wire::{
+        DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId, hash_tag,
+    },
 };
 
 /// The result of writing a dead letter.
@@ -78,8 +80,11 @@ impl<'a> FailedMessage<'a> {
         let retry_after = retry_after.filter(|_| can_retry);
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
         let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
-        let payload = match (retry_after, record.location) {
-            (None, BodyLocation::InArena) if !record.is_mapped => {
+        // The retry lane can only fetch payloads in the topic's own slot.
+        let keeps_reference =
+            retry_after.is_some() && hash_tag(fetcher.payload_prefix()) == context.topic.as_bytes();
+        let payload = match (keeps_reference, record.location) {
+            (false, BodyLocation::InArena) if !record.is_mapped => {
                 inline_payload(&message, &mut fields)
             }
             _ => None,

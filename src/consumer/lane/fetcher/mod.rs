@@ -596,6 +596,10 @@ impl Fetcher {
         self.target.add_context(e.with_key(&self.key))
     }
 
+    pub(super) fn payload_prefix(&self) -> &[u8] {
+        self.payloads.prefix()
+    }
+
     /// Sets the prefix of payload keys.
     pub(super) fn with_payload_prefix(mut self, prefix: Box<[u8]>) -> Self {
         self.payloads = Payloads::new(Arc::clone(&self.config), prefix);

@@ -54,6 +54,10 @@ impl Payloads {
         }
     }
 
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
     /// Returns the index of the first message that cannot be delivered yet.
     #[inline]
     pub(super) fn ready(&self) -> usize {
