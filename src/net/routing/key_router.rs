@@ -81,7 +81,7 @@ pub(super) struct KeyRouter {
     in_transaction: bool,
     /// `WAIT` can be repeated, so its links are kept until the next write.
     has_waited: bool,
-    /// A redirect was returned. Following later ones could reorder the commands for a key.
+    /// The caller must retry a command. Following the redirects of later ones could reorder them.
     has_returned_redirect: bool,
     /// A failure was returned, so the caller may not read the remaining replies.
     has_failed: bool,
@@ -234,6 +234,8 @@ impl KeyRouter {
             let e =
                 Error::server("call", text).with_endpoint(self.links[link].address().to_string());
             let Some((_, node)) = parse_redirect(e.message(), e.endpoint()) else {
+                self.has_returned_redirect |=
+                    matches!(e.server_code(), Some("TRYAGAIN" | "CLUSTERDOWN"));
                 break;
             };
             self.router.cluster().on_error_reply(&e);

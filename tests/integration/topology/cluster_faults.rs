@@ -309,9 +309,16 @@ fn half_migrated_slot_serves_single_key_commands() {
     let streams =
         Streams::open(settings(&cluster.url(), "half", 8).publish_timeout(2 * SECOND)).unwrap();
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("half").name("c").block(SHORT), &seen)
-        .start()
-        .unwrap();
+    let consumer = recording(
+        streams
+            .consumer("half")
+            .name("c")
+            .lease_ttl(2 * LONG)
+            .block(SHORT),
+        &seen,
+    )
+    .start()
+    .unwrap();
     wait_until_running(&consumer);
     let seconds = number_from_env("STREAMLANE_MIGRATION_SECONDS").unwrap_or(1) as u32;
     let bodies = numbers(0..200 * seconds);
@@ -332,6 +339,7 @@ fn half_migrated_slot_serves_single_key_commands() {
                     assert!(started.elapsed() > SECOND, "not retried: {e}");
                 });
             }
+            let mut due = Instant::now();
             apis.retain(|(name, _)| is_single_key(name));
             for (body, (name, send)) in bodies.iter().zip(apis.iter().cycle()) {
                 send(TestMessage {
@@ -340,7 +348,8 @@ fn half_migrated_slot_serves_single_key_commands() {
                     partition: None,
                 })
                 .unwrap_or_else(|e| panic!("{name}: {e}"));
-                thread::sleep(Duration::from_millis(5));
+                due += Duration::from_millis(5);
+                thread::sleep(due.saturating_duration_since(Instant::now()));
             }
             assert_eq!(sort_numeric(seen.wait_for(bodies.len())), bodies);
             let has_asked = |n| {
