@@ -89,6 +89,11 @@ impl AclRules {
     pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
         self.with(AclRole::Publisher, true)
             .with(AclRole::Markers, topic.claim_check)
+            .with(AclRole::WaitForFsync, topic.wait_for_fsync)
+            .with(
+                AclRole::WaitForReplicas,
+                topic.is_durable() && !topic.wait_for_fsync,
+            )
     }
 
     pub(crate) fn consumer(self, consumer: &ConsumerSettings) -> Self {

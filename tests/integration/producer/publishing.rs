@@ -234,14 +234,14 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         .unwrap();
     let repeated = foreground().split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
-    let harmless = ["HMGET", "EXISTS", "XLEN", "ZADD re:topics "];
+    let harmless = ["HMGET", "EXISTS", "XLEN", "INFO", "ZADD re:topics "];
     assert!(
         reads
             .clone()
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 11, "{repeated:?}");
+    assert!(reads.count() == 12, "{repeated:?}");
 }
 
 #[test]

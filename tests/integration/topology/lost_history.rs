@@ -342,3 +342,44 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
         assert_eq!(pending_count(&d.pair.replica, &stream_key(&d.topic, 0)), 1);
     });
 }
+
+/// The node that stores the position is not rolled back with the stream.
+#[test]
+fn position_on_another_cluster_node_is_moved_back() {
+    let cluster = testing::PrivateCluster::start(2, 0).unwrap();
+    let positions = cluster.owner(&positions_key("split")).unwrap();
+    let key = |p| format!("re:s:split:{p}");
+    let owner = |p| cluster.owner(&key(p)).unwrap();
+    let p = (0..4)
+        .find(|p| owner(*p).port() != positions.port())
+        .unwrap();
+    let (key, node) = (key(p), owner(p));
+    let topic = config::TopicSettings::default()
+        .partitions(4)
+        .co_locate_partitions(false);
+    let (streams, seen) = (
+        open_with_topic(&cluster.url(), "split", topic),
+        Seen::default(),
+    );
+    let builder = streams.consumer("split").name("c").block(SHORT);
+    let consumer = recording(builder.persist_interval(SHORT), &seen)
+        .start()
+        .unwrap();
+    let add = |id| run_command(node, &["XADD", &key, id, "b", id, "t", "T", "k", ""]);
+    add("1000-0");
+    seen.wait_for(1);
+    run_command(node, &["SAVE"]);
+    add("3000-0");
+    wait_until("the commit", || {
+        stored_position(positions, "split", "c", p) == Some(StreamId::new(3000, 0))
+    });
+    consumer.pause();
+    node.kill();
+    node.restart().unwrap();
+    cluster.wait_healthy().unwrap();
+    add("2000-0");
+    add("4000-0");
+    consumer.resume();
+    assert_eq!(seen.wait_for(4), ["1000-0", "3000-0", "2000-0", "4000-0"]);
+    assert!(reports_loss(&streams));
+}
