@@ -174,7 +174,7 @@ fn publish_reports_the_id_if_no_replica_confirms() {
     let server = server();
     topic(&server, "output", 1);
     let args = "publish output --type T --wait-for-replicas 1 --timeout 2s body";
-    let error = run(&server, &args.split(' ').collect::<Vec<_>>()).stderr(1);
+    let error = run(&server, &args.split(' ').collect::<Vec<_>>()).stderr(2);
     let expected = format!("stored as {} on the primary", ids(&server, STREAM)[0]);
     assert!(error.contains(&expected), "{error}");
 }
