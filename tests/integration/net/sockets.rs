@@ -466,7 +466,7 @@ fn has_blocked_client(server: &PrivateServer, command: &str) -> bool {
     let command = format!(" cmd={command} ");
     command_text(server, &["CLIENT", "LIST"])
         .lines()
-        .any(|client| client.contains(" flags=b ") && client.contains(&command))
+        .any(|client| client.contains(" flags=b") && client.contains(&command))
 }
 
 /// Only writes can have an unknown outcome.
