@@ -41,6 +41,9 @@ pub enum ErrorKind {
     /// The primary executed the write, but the wait for replicas (`WaitForReplicas`) or disk
     /// (`WaitForFsync`) failed. [`Unconfirmed::of`](crate::producer::Unconfirmed::of) returns the IDs.
     NotDurable,
+    /// Other writers kept changing the state that [`Outbox::update`](crate::outbox::Outbox::update)
+    /// read. Nothing was applied.
+    Conflict,
 }
 
 impl ErrorKind {
@@ -62,6 +65,7 @@ impl ErrorKind {
             Self::Stopped => "Stopped",
             Self::Handler => "Handler",
             Self::NotDurable => "NotDurable",
+            Self::Conflict => "Conflict",
         }
     }
 }
@@ -213,6 +217,7 @@ impl Error {
             | ErrorKind::Timeout
             | ErrorKind::Protocol
             | ErrorKind::Full
+            | ErrorKind::Conflict
             | ErrorKind::NotDurable => true,
             ErrorKind::Config
             | ErrorKind::Argument

@@ -3,6 +3,7 @@
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
 //! - **Features:** [publishing], [work queues](work_queues), [polling], [outbox and idempotency](outbox),
+//!   [codecs], [event sourcing](event_sourcing), [tracing](self::tracing),
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
 //!   [Redis Cluster](cluster), [operations], [performance], [guarantees and limits](guarantees).
@@ -19,10 +20,12 @@ macro_rules! pages {
         #[doc = "
 [architecture]: crate::guide::architecture
 [cluster]: crate::guide::cluster
+[codecs]: crate::guide::codecs
 [concepts]: crate::guide::concepts
 [configuration]: crate::guide::configuration
 [deployment]: crate::guide::deployment
 [error handling]: crate::guide::error_handling
+[event sourcing]: crate::guide::event_sourcing
 [failover]: crate::guide::failover
 [getting started]: crate::guide::getting_started
 [guarantees]: crate::guide::guarantees
@@ -57,6 +60,12 @@ pages! {
     work_queues: "work-queues.md",
     polling: "polling.md",
     outbox: "outbox.md",
+    #[cfg(any(not(doctest), feature = "msgpack"))]
+    codecs: "codecs.md",
+    #[cfg(any(not(doctest), feature = "event-sourcing"))]
+    event_sourcing: "event-sourcing.md",
+    #[cfg(any(not(doctest), feature = "tracing"))]
+    tracing: "tracing.md",
     existing_streams: "existing-streams.md",
     configuration: "configuration.md",
     retention: "retention.md",

@@ -53,6 +53,9 @@
 //! | `tls` | [TLS connections](guide::security) (`rediss://`), with rustls |
 //! | `prometheus` | Metrics as Prometheus text, or as a collector for your `prometheus-client` registry |
 //! | `http` | `Streams::serve_http`, for Prometheus metrics and health probes |
+//! | `msgpack` | The MessagePack [codec](guide::codecs), with LZ4 compression |
+//! | `event-sourcing` | [Aggregates, projections and views](guide::event_sourcing) |
+//! | `tracing` | [Spans](guide::tracing) for the `tracing` crate |
 //! | `testing` | The `testing` module: [unit tests without Redis](guide::testing), temporary servers, fault injection and a delivery checker |
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
 
@@ -64,6 +67,8 @@ pub mod consumer;
 mod context;
 mod delay;
 mod error;
+#[cfg(feature = "event-sourcing")]
+pub mod event_sourcing;
 #[cfg(fuzzing)]
 mod fuzzing;
 #[cfg(any(doc, doctest))]

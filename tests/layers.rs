@@ -34,6 +34,7 @@ const LAYERS: &[&str] = &[
     "context",
     "producer",
     "outbox",
+    "event_sourcing",
     "idempotency",
     "consumer",
     "admin",

@@ -4,6 +4,8 @@ use serde::Deserialize;
 
 use super::failure::HandlerResult;
 use crate::message::Json;
+#[cfg(feature = "msgpack")]
+use crate::message::MessagePack;
 
 /// Decodes message bodies into values of type `V`, which may borrow from the body for `'a`.
 ///
@@ -31,8 +33,8 @@ use crate::message::Json;
 /// }
 /// ```
 ///
-/// For a serde format, use the bound `V: Deserialize<'a>`. There is no encoding trait, because
-/// publishers accept plain bytes.
+/// For a serde format, use the bound `V: Deserialize<'a>`. To publish in the same format, also
+/// implement [`Encode`](crate::producer::Encode).
 pub trait Codec<'a, V> {
     /// Decodes one body. Each lane has its own clone of the codec, so `self` can hold reusable
     /// state.
@@ -58,6 +60,13 @@ pub trait Codec<'a, V> {
 impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
     fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V> {
         Ok(self.parse(body, scratch, || body)?)
+    }
+}
+
+#[cfg(feature = "msgpack")]
+impl<'a, V: Deserialize<'a>> Codec<'a, V> for MessagePack {
+    fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V> {
+        Ok(self.parse(body, scratch)?)
     }
 }
 

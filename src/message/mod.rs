@@ -8,13 +8,20 @@
 // The `arena` holds the raw reply, the `index` holds message offsets, and a `view` borrows from both.
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
+// Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
 
 mod arena;
+pub(crate) mod encode;
+mod finite;
 mod index;
+#[cfg(feature = "msgpack")]
+mod msgpack;
 mod scratch;
 mod tape;
 pub(crate) mod view;
 
+#[cfg(feature = "msgpack")]
+pub use self::msgpack::MessagePack;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason},

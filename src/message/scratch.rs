@@ -3,13 +3,16 @@
 //! Bodies are copied before decoding, because in-place parsing would corrupt the arena for
 //! redelivery. The copy costs about 1% of the parse.
 
-use std::{any::type_name, cell::Cell, fmt, mem};
+use std::{any::type_name, cell::Cell, error::Error as StdError, fmt, mem};
 
 use serde::{Deserialize, Serialize};
 use simd_json::{Buffers, Tape, fill_tape_padded};
 
-use super::tape::TapeValue;
-use crate::error::{Error, ErrorKind, Result};
+use super::{
+    encode::{Encode, JsonEncoder, append_body},
+    tape::TapeValue,
+};
+use crate::error::Result;
 
 /// The JSON [`Codec`](crate::handler::Codec), for any type that implements [`Deserialize`].
 ///
@@ -89,22 +92,16 @@ impl Json {
             value => fall_back(original(), value),
         }
     }
+}
 
-    /// Appends `value` as JSON, leaving `out` unchanged on error.
-    ///
-    /// Uses `serde_json`, which takes about two thirds of the time of `simd_json` for numbers and
-    /// short strings.
-    pub(crate) fn write<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<()> {
-        let start = out.len();
-        serde_json::to_writer(&mut *out, value).map_err(|e| {
-            out.truncate(start);
-            let description = "cannot serialize the value as JSON";
-            Error::new(ErrorKind::Argument, "encode", description).with_source(e)
-        })
+/// Fails if the value contains NaN or infinity.
+impl<V: Serialize + ?Sized> Encode<V> for Json {
+    fn encode(&self, value: &V, out: &mut Vec<u8>) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        JsonEncoder.encode(value, out)
     }
 }
 
-/// Reusable buffers for JSON encoding and decoding. See
+/// Reusable buffers for encoding bodies and decoding JSON. See
 /// [`Message::decode_json`](crate::Message::decode_json).
 #[derive(Default)]
 pub struct Scratch {
@@ -152,15 +149,22 @@ impl Scratch {
     ///
     /// Does not allocate once the buffer is large enough.
     ///
-    /// NaN and infinity are written as `null`; see
-    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if serialization fails or the value
+    /// contains NaN or infinity.
+    pub fn encode_json<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<&[u8]> {
+        self.encode(&JsonEncoder, value)
+    }
+
+    /// Like [`encode_json`](Self::encode_json), with another [codec](crate::guide::codecs).
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Argument`] if serialization fails.
-    pub fn encode_json<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<&[u8]> {
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the codec fails.
+    pub fn encode<T: ?Sized>(&mut self, codec: &impl Encode<T>, value: &T) -> Result<&[u8]> {
         self.text.clear();
-        Json::write(value, &mut self.text)?;
+        append_body(codec, value, &mut self.text)?;
         Ok(&self.text)
     }
 }
@@ -176,18 +180,20 @@ pub(crate) fn recycle_vec<A, B>(mut values: Vec<A>) -> Vec<B> {
 /// Decodes with `serde_json`. `inexact` is the result of the fast path, which alone can borrow escaped strings.
 #[cold]
 fn fall_back<'t, T: Deserialize<'t>>(json: &'t [u8], inexact: Option<T>) -> serde_json::Result<T> {
-    serde_json::from_slice(json).or_else(|e| inexact.ok_or_else(|| describe(&e, type_name::<T>())))
+    serde_json::from_slice(json).or_else(|e| {
+        inexact.ok_or_else(|| serde::de::Error::custom(describe(&e, type_name::<T>())))
+    })
 }
 
 /// Adds the target type to an error and removes the quoted string value, which may be large or confidential.
-fn describe(error: &serde_json::Error, target: &str) -> serde_json::Error {
+pub(super) fn describe(error: &dyn fmt::Display, target: &str) -> String {
     let mut text = error.to_string();
     if let (Some(start), Some(end)) = (text.find(" \""), text.rfind("\", expected "))
         && start < end
     {
         text.replace_range(start..=end, "");
     }
-    serde::de::Error::custom(format_args!("decoding {target}: {text}"))
+    format!("decoding {target}: {text}")
 }
 
 #[cfg(test)]

@@ -10,6 +10,11 @@ use crate::{
     wire::{MAX_ID_BYTES, StreamId},
 };
 
+const READ_COMMANDS: &str = "EXISTS TYPE EXPIRETIME PEXPIRETIME GET MGET GETRANGE STRLEN GETBIT BITCOUNT \
+    HGET HMGET HGETALL HEXISTS HKEYS HVALS HLEN HSTRLEN HSCAN LINDEX LLEN LPOS LRANGE \
+    SCARD SISMEMBER SMISMEMBER SMEMBERS SSCAN ZCARD ZCOUNT ZRANGE ZRANK ZREVRANK ZSCORE ZMSCORE ZSCAN \
+    XLEN XRANGE XREVRANGE GEOPOS GEODIST JSON.GET EVAL_RO FCALL_RO";
+
 /// A Redis command to run in an outbox transaction or a [session](crate::admin::Admin::session).
 ///
 /// Add keys with [`key`](Self::key). In a transaction they must hash to the topic's slot, which is
@@ -101,6 +106,17 @@ impl Command {
             _ => return Ok(()),
         };
         let description = format!("command {name:?} cannot be part of a transaction: {reason}");
+        Err(Error::new(ErrorKind::Argument, "outbox", description))
+    }
+
+    /// Rejects commands that may write, or whose reply can change while their keys do not.
+    pub(super) fn check_read_only(&self) -> Result<(), Error> {
+        let name = self.name();
+        if READ_COMMANDS.split(' ').any(|read| read == name) {
+            return Ok(());
+        }
+        let description =
+            format!("command {name:?} is not a repeatable read; use one of: {READ_COMMANDS}");
         Err(Error::new(ErrorKind::Argument, "outbox", description))
     }
 

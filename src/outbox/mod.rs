@@ -5,15 +5,16 @@
 //! it. See [outbox and idempotency](crate::guide::outbox).
 
 // `transaction` sends the `command`s and `condition`s, and `exec_reply` interprets the replies.
-// `state_store` builds an event store on top.
+// `update` (read, decide, commit) and `state_store` (an event store) build on top.
 
 mod command;
 mod condition;
 mod exec_reply;
 mod state_store;
 mod transaction;
+mod update;
 
-use std::{error, fmt, sync::Arc};
+use std::{error, fmt, sync::Arc, thread, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -22,15 +23,19 @@ pub use self::{
     command::{Command, Reply, ToArg},
     condition::Condition,
     state_store::{AppendResult, StateEvent, StateStore},
+    update::Update,
 };
 use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCounts},
     net::Connection,
     producer::{PublishConfig, Record, error_of, lock_until},
-    runtime::Deadline,
+    runtime::{Deadline, exponential},
     wire::StreamId,
 };
+
+const MIN_CONFLICT_BACKOFF: Duration = Duration::from_micros(250);
+const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
 
 /// Updates state in Redis and publishes messages in one `MULTI`/`EXEC` transaction.
 ///
@@ -104,6 +109,89 @@ impl Outbox {
         Ok(self.config.keys.state(&self.config.topic, name))
     }
 
+    /// Returns the key of a hash of views (read models) that belongs to the service `owner`, such as
+    /// `re:{orders}:view:billing:totals`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `owner` or `name` is blank, or `owner` contains a colon.
+    pub fn view_key(&self, owner: &str, name: &str) -> Result<String> {
+        if owner.trim().is_empty() || owner.contains(':') || name.trim().is_empty() {
+            let reason = "a view needs a name, and an owner without a colon";
+            return Err(Error::new(ErrorKind::Argument, "outbox", reason).with_key(self.topic()));
+        }
+        Ok(self.config.keys.view(self.topic(), owner, name))
+    }
+
+    /// Runs a read-only command, such as `GET`, `HGETALL` or `ZRANGE`, and returns its reply.
+    ///
+    /// Blocks for one round trip, at most `PublishTimeoutMs` (default 5 s).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Redis request fails. Returns [`ErrorKind::Argument`] if the command has no key, a
+    /// key is in another slot, or the command is not a known repeatable read. For example, `INCR`
+    /// and `TTL` are rejected with a list of the supported commands.
+    pub fn read(&self, command: &Command) -> Result<Reply> {
+        command.check_read_only()?;
+        let condition = Condition::check(command.clone(), |_| true);
+        self.transaction()
+            .when(condition)
+            .parts
+            .check(&self.config)?;
+        let mut request = Vec::new();
+        command.encode(&mut request);
+        let reply = self.with_connection(|c, deadline| {
+            c.send(&request, deadline.io_timeout())?;
+            c.read_replies(1, deadline.io_timeout())?.remove(0)
+        });
+        let key = command.keys().next().unwrap_or_default();
+        reply
+            .map(Reply::from_value)
+            .map_err(|e| e.with_operation("read state").with_key(key))
+    }
+
+    /// Calls `decide`, commits its commands and messages, and returns its result.
+    ///
+    /// If a value read with [`Update::read`] has changed, nothing is applied and `decide` runs again
+    /// after a short backoff. It should therefore have no side effects. See the
+    /// [guide](crate::guide::outbox) for an example.
+    ///
+    /// An attempt blocks for one round trip per read and two for the commit. Retries end after
+    /// `PublishTimeoutMs` (default 5 s), which also limits each read and commit.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error from `decide` at once, without checking its reads or applying anything.
+    /// Returns [`ErrorKind::Conflict`] if every attempt conflicts. Errors from
+    /// [`Transaction::commit`] are not retried.
+    pub fn update<T, E: From<Error>>(
+        &self,
+        mut decide: impl FnMut(&mut Update) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let deadline = Deadline::after(self.config.timeout);
+        let mut attempts = 0;
+        loop {
+            let mut update = Update::new(self.clone());
+            let output = decide(&mut update)?;
+            if update.commit()? {
+                return Ok(output);
+            }
+            attempts += 1;
+            let backoff = exponential(attempts, MIN_CONFLICT_BACKOFF, MAX_CONFLICT_BACKOFF, 100);
+            if backoff >= deadline.remaining() {
+                let reason = format!("other writers changed the state in all {attempts} attempts");
+                let error = Error::new(ErrorKind::Conflict, "outbox", reason);
+                return Err(error.with_key(self.topic()).into());
+            }
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "a short wait on the caller's thread"
+            )]
+            thread::sleep(backoff);
+        }
+    }
+
     /// Begins a transaction. Nothing is sent before [`commit`](Transaction::commit).
     pub fn transaction<'a>(&self) -> Transaction<'a> {
         Transaction {
@@ -117,7 +205,7 @@ impl Outbox {
     }
 
     /// Runs read-only commands on the outbox connection.
-    pub(crate) fn read<T>(
+    fn with_connection<T>(
         &self,
         mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
@@ -185,7 +273,7 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// - Before sending: [`ErrorKind::Argument`] if there are no messages, a command is not allowed
+    /// - Before sending: [`ErrorKind::Argument`] if the transaction is empty, a command is not allowed
     ///   or a key is in another slot; [`ErrorKind::TooLarge`] for an oversized message.
     /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
@@ -198,7 +286,11 @@ impl<'a> Transaction<'a> {
     pub fn commit(self) -> Result<CommitResult> {
         let Self { outbox, parts } = self;
         let config = &outbox.config;
-        let commit = config.with_span(&parts.messages, || outbox.commit(&parts), error_of);
+        let commit = if parts.messages.is_empty() {
+            outbox.commit(&parts)
+        } else {
+            config.with_span(&parts.messages, || outbox.commit(&parts), error_of)
+        };
         let commit = commit.map_err(|e| {
             let e = match e.key() {
                 Some(_) => e,

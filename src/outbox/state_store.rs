@@ -217,7 +217,7 @@ impl StateStore {
         let cmd = commands::xrange(&key, after.next(), StreamId::MAX, max);
         let page = self
             .outbox
-            .read(|c, deadline| c.call(&cmd, deadline.io_timeout()));
+            .with_connection(|c, deadline| c.call(&cmd, deadline.io_timeout()));
         let page = page.and_then(|page| match page {
             Value::Array(entries) => entries.into_iter().map(StateEvent::parse).collect(),
             Value::Nil => Ok(Vec::new()),
@@ -237,7 +237,7 @@ impl StateStore {
         let key = self.outbox.state_key(name)?;
         let version = self
             .outbox
-            .read(|c, deadline| commands::xlen(&key).run(c, deadline.io_timeout()));
+            .with_connection(|c, deadline| commands::xlen(&key).run(c, deadline.io_timeout()));
         version.map_err(|e| e.with_operation("version").with_key(&key))
     }
 }

@@ -34,12 +34,16 @@ pub(super) struct TransactionParts<'a> {
 }
 
 impl TransactionParts<'_> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.conditions.is_empty() && self.commands.is_empty() && self.messages.is_empty()
+    }
+
     /// Runs the checks that need no server.
     pub(super) fn check(&self, config: &PublishConfig) -> Result<()> {
-        if self.messages.is_empty() {
-            let reason = "an outbox transaction must publish at least one message; use a regular Redis \
-             client to run only commands";
-            return Err(invalid_argument(reason));
+        if self.is_empty() {
+            return Err(invalid_argument(
+                "the transaction is empty; add a command or at least one message",
+            ));
         }
         self.conditions.iter().try_for_each(Condition::check_read)?;
         self.commands.iter().try_for_each(Command::check)?;
@@ -132,7 +136,13 @@ impl TransactionConnection {
         let target = Arc::clone(&self.config.target);
         follow_redirects(&target, deadline, || {
             let mut c = self.exclusive.take_connection(deadline)?;
-            let reply = f(&mut c).map_err(|e| e.with_outcome(Outcome::NotApplied));
+            let mut reply = f(&mut c);
+            // The connection may have been closed while idle.
+            if reply.as_ref().is_err_and(|e| e.kind() == ErrorKind::Io) {
+                c = self.exclusive.take_connection(deadline)?;
+                reply = f(&mut c);
+            }
+            let reply = reply.map_err(|e| e.with_outcome(Outcome::NotApplied));
             if !reply.as_ref().is_err_and(requires_reconnect) {
                 self.exclusive.return_connection(c);
             }
@@ -160,10 +170,11 @@ impl TransactionConnection {
         self.config.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
         let result = self.execute(parts, &routes, deadline);
-        // A condition may have failed because of an earlier attempt that is not durable yet.
+        // Unless it published, the result may depend on an earlier attempt that is not durable yet.
+        let partition = routes.partitions.first().copied().unwrap_or(0);
         let (ids, repeated_in) = match &result {
-            Ok(CommitResult::Committed(done)) => (&done.ids[..], None),
-            Ok(CommitResult::ConditionFailed) => (&[][..], Some(routes.partitions[0])),
+            Ok(CommitResult::Committed(done)) if !done.ids.is_empty() => (&done.ids[..], None),
+            Ok(_) => (&[][..], Some(partition)),
             Err(_) => return result,
         };
         self.exclusive
@@ -241,8 +252,7 @@ impl TransactionConnection {
             encoder,
             partitions,
         };
-        if spread {
-            let first = routes.partitions[0];
+        if spread && let Some(&first) = routes.partitions.first() {
             if let Some(other) = routes.partitions.iter().find(|p| **p != first) {
                 let reason = format!(
                     "the messages go to partitions {first} and {other}, which CoLocatePartitions=false \

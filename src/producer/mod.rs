@@ -14,7 +14,7 @@
 
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
 // are not multiplexed use an `exclusive_connection`.
-// Input: `record`, `builder` and `json`, validated by `config` and `marker`. `routing` selects the
+// Input: `record`, `builder` and `typed`, validated by `config` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed` and `durability`.
 
@@ -28,7 +28,6 @@ mod delayed;
 mod durability;
 mod encoder;
 mod exclusive_connection;
-mod json;
 mod marker;
 mod multiplexer;
 mod node_table;
@@ -36,6 +35,7 @@ pub(crate) mod publisher;
 mod record;
 pub(crate) mod routing;
 mod traits;
+mod typed;
 
 pub(crate) use self::{
     buffered::SenderHandle,
@@ -54,8 +54,8 @@ pub use self::{
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     durability::Unconfirmed,
-    json::{MessageType, WithType},
     record::Record,
     traits::{Enqueue, Publish},
+    typed::{MessageType, TypedMessage, WithType},
 };
-pub use crate::wire::Partitioner;
+pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -1,10 +1,11 @@
 //! Traits that let tests replace a publisher.
-#![expect(private_bounds, reason = "users implement `MessageType` instead")]
 
 use std::{
     sync::{Arc, PoisonError},
     time::Duration,
 };
+
+use serde::Serialize;
 
 use super::{
     buffered::{BufferedPublisher, FlushReport},
@@ -12,11 +13,15 @@ use super::{
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
-    json::{JsonMessage, with_json_record},
     publisher::Publisher,
     record::Record,
+    typed::{TypedMessage, with_record},
 };
-use crate::{error::Result, wire::StreamId};
+use crate::{
+    error::Result,
+    message::encode::{Encode, JsonEncoder},
+    wire::StreamId,
+};
 
 /// A blocking publisher for one topic.
 ///
@@ -75,9 +80,27 @@ pub trait Publish: Send + Sync {
     fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
         Self: Sized,
-        V: JsonMessage + ?Sized,
+        V: TypedMessage<Value: Serialize> + ?Sized,
     {
-        with_json_record(key.as_ref(), value, |m| Ok(self.send(m)?.id))
+        self.publish_with(&JsonEncoder, key, value)
+    }
+
+    /// Like [`publish_json`](Self::publish_json), with another [codec](crate::guide::codecs).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_json`](Self::publish_json).
+    fn publish_with<V>(
+        &self,
+        codec: &impl Encode<V::Value>,
+        key: impl AsRef<[u8]>,
+        value: &V,
+    ) -> Result<StreamId>
+    where
+        Self: Sized,
+        V: TypedMessage + ?Sized,
+    {
+        with_record(codec, key.as_ref(), value, |m| Ok(self.send(m)?.id))
     }
 
     /// Returns a builder for a message with headers or other options. See [`Publisher::message`].
@@ -128,9 +151,27 @@ pub trait Enqueue: Send + Sync {
     fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
     where
         Self: Sized,
-        V: JsonMessage + ?Sized,
+        V: TypedMessage<Value: Serialize> + ?Sized,
     {
-        with_json_record(key.as_ref(), value, |m| self.enqueue(m))
+        self.enqueue_with(&JsonEncoder, key, value)
+    }
+
+    /// Like [`enqueue_json`](Self::enqueue_json), with another [codec](crate::guide::codecs).
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue_json`](Self::enqueue_json).
+    fn enqueue_with<V>(
+        &self,
+        codec: &impl Encode<V::Value>,
+        key: impl AsRef<[u8]>,
+        value: &V,
+    ) -> Result<()>
+    where
+        Self: Sized,
+        V: TypedMessage + ?Sized,
+    {
+        with_record(codec, key.as_ref(), value, |m| self.enqueue(m))
     }
 }
 

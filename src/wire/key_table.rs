@@ -28,6 +28,7 @@ pub(crate) enum KeyKind {
     DelayLease,
     TrimLease,
     State,
+    View,
     Dedupe,
 }
 
@@ -256,6 +257,13 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
              ends in `:high-water`).",
         ),
         row(
+            KeyKind::View,
+            "{T}:view:NAME",
+            "hash",
+            (Persistent, KeyOwner::User),
+            "The views of a view store, by ID. `NAME` is `<owner>:<view name>`.",
+        ),
+        row(
             KeyKind::Dedupe,
             "dedupe:{SCOPE}:ID",
             "string",
@@ -480,6 +488,7 @@ mod tests {
             (keys.delay_lock(&spread), KeyKind::DelayLease, "", Some(3)),
             (keys.trim_lock("a:b"), KeyKind::TrimLease, "", None),
             (keys.state("a:b", "x:{y}"), KeyKind::State, "", None),
+            (keys.view("a:b", "o", "v"), KeyKind::View, "", None),
             (
                 keys.idempotency_prefix("a:b") + "1",
                 KeyKind::Dedupe,
@@ -521,7 +530,7 @@ mod tests {
             "re:x:{a}",
             "re:x:{a}:",
             "re:dl:{a}:other",
-            "re:{a}:view:o:v",
+            "re:{a}:view:",
             "re:{a}:state:",
             "re:q:{a}",
         ] {

@@ -186,6 +186,11 @@ impl Keys {
         format!("{}{{{topic}}}:state:{name}", self.prefix)
     }
 
+    /// A hash of views in the topic's slot.
+    pub(crate) fn view(&self, topic: &str, owner: &str, name: &str) -> String {
+        format!("{}{{{topic}}}:view:{owner}:{name}", self.prefix)
+    }
+
     /// The sorted set of all topic names, each with score 0.
     pub(crate) fn topics(&self) -> String {
         format!("{}topics", self.prefix)

@@ -74,6 +74,8 @@ const CASES: [Case; 23] = [
     ("buffered publish", buffered_publish),
     ("buffered JSON publish", buffered_json_publish),
     ("shared JSON publish", shared_json_publish),
+    #[cfg(feature = "msgpack")]
+    ("compressed MessagePack publish", msgpack_publish),
     ("dedicated JSON batches", dedicated_json_batches),
     ("JSON publish with options", json_with_options),
     ("batch read", batch_read),
@@ -402,6 +404,16 @@ fn shared_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
         })
     };
     on_publisher_threads(vec![call(), call()], 1)
+}
+
+#[cfg(feature = "msgpack")]
+fn msgpack_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    let publisher = fixture.streams.publisher("published").unwrap();
+    let codec = streamlane::message::MessagePack::new().compress_above(Some(0));
+    let call = move |_| {
+        publisher.publish_with(&codec, "k", &PLACED).unwrap();
+    };
+    on_publisher_threads(vec![Box::new(call)], 1)
 }
 
 fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {

@@ -12,6 +12,8 @@ mod assignment;
 mod config;
 mod consumer;
 mod delay;
+#[cfg(feature = "event-sourcing")]
+mod event_sourcing;
 mod handler;
 mod health;
 mod idempotency;

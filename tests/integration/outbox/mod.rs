@@ -2,3 +2,4 @@
 
 mod state_store;
 mod transactions;
+mod update;

@@ -174,7 +174,7 @@ fn serialization_error_sends_nothing() {
         let e = assert_publish_fails(result, ErrorKind::Argument, Outcome::NotApplied);
         assert!(!e.is_retryable());
         let error_text = e.to_string();
-        for part in ["publish on refusing at ", "JSON", "not this one"] {
+        for part in ["publish on refusing at ", "serialize", "not this one"] {
             assert!(error_text.contains(part), "{part}: {error_text}");
         }
     }

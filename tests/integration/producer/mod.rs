@@ -2,11 +2,14 @@
 
 mod buffered;
 mod claim_check;
+mod codecs;
 mod dedupe;
 mod durability;
 mod entry_ids;
 mod faults;
 mod json;
+#[cfg(feature = "msgpack")]
+mod msgpack;
 mod outcomes;
 mod partitioning;
 mod publisher_contract;

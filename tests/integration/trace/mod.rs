@@ -1,3 +1,5 @@
 //! Tests of the `trace` module.
 
 mod spans;
+#[cfg(feature = "tracing")]
+mod tracing_hooks;

@@ -177,7 +177,11 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let outbox = streams.outbox("used").unwrap();
     let state = format!("{PREFIX}{{used}}:state:mine");
     let set = Command::new("HSET").key(&state).arg("version").arg(1);
-    let draft = outbox.transaction().command(set);
+    let view = Command::new("HSET").key(outbox.view_key("svc", "totals").unwrap());
+    let draft = outbox
+        .transaction()
+        .command(set)
+        .command(view.arg("o1").arg("{}"));
     let done = draft.publish(Record::new("T", "B").key("o1")).commit();
     assert!(done.unwrap().committed().is_some());
     let store = streams.state_store("used").unwrap();

@@ -1,4 +1,4 @@
-//! Publishes values as JSON, using thread-local serialization buffers.
+//! Publishes values as JSON or with another codec, using thread-local serialization buffers.
 
 use std::{cell::Cell, mem, ops::Range};
 
@@ -10,7 +10,10 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    message::{Json, recycle_vec},
+    message::{
+        encode::{Encode, JsonEncoder, append_body},
+        recycle_vec,
+    },
     wire::StreamId,
 };
 
@@ -74,37 +77,42 @@ impl<T: Serialize + ?Sized> Serialize for WithType<'_, T> {
     }
 }
 
-/// A serializable value that implements [`MessageType`] or is wrapped in [`WithType`].
+/// A value and its message type. Implemented for [`WithType`] and all [`MessageType`]s.
+///
+/// Implement it directly if the type depends on the value, as for the variants of an enum.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be published as JSON",
-    note = "implement `Serialize` and `MessageType` for it, or wrap it in `WithType`"
+    message = "`{Self}` has no message type",
+    note = "implement `MessageType` for it, or wrap it in `WithType`"
 )]
-pub(crate) trait JsonMessage: Serialize {
-    fn message_type(&self) -> &str;
+pub trait TypedMessage {
+    /// The type that the codec encodes.
+    type Value: ?Sized;
+
+    /// Returns the message type and the value to encode.
+    fn type_and_value(&self) -> (&str, &Self::Value);
 }
 
-impl<T: MessageType + Serialize + ?Sized> JsonMessage for T {
-    fn message_type(&self) -> &str {
-        T::MESSAGE_TYPE
+impl<T: MessageType + ?Sized> TypedMessage for T {
+    type Value = T;
+
+    fn type_and_value(&self) -> (&str, &T) {
+        (T::MESSAGE_TYPE, self)
     }
 }
 
-impl<T: Serialize + ?Sized> JsonMessage for WithType<'_, T> {
-    fn message_type(&self) -> &str {
-        self.0
+impl<T: ?Sized> TypedMessage for WithType<'_, T> {
+    type Value = T;
+
+    fn type_and_value(&self) -> (&str, &T) {
+        (self.0, self.1)
     }
 }
 
-#[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl Publisher {
     /// Serializes a value as JSON, publishes it and returns its stream ID.
     ///
     /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Blocks like
     /// [`publish`](Self::publish) and does not allocate in steady state.
-    ///
-    /// **NaN and infinity are written as `null`**, as in `serde_json`, and the call succeeds. A
-    /// consumer cannot decode `null` as a float, so by default it logs and **skips the message**.
-    /// Check `is_finite` before publishing, or decode the field as `Option<f64>`.
     ///
     /// To set headers or other options, use [`Scratch::encode_json`](crate::message::Scratch::encode_json)
     /// with [`message`](Self::message).
@@ -122,7 +130,7 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// Fails like [`publish`](Self::publish). If serialization fails, returns
+    /// Fails like [`publish`](Self::publish). If serialization fails, as for NaN or infinity, returns
     /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and sends nothing.
     ///
     /// # Panics
@@ -131,11 +139,28 @@ impl Publisher {
     /// are unaffected.
     pub fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
-        V: JsonMessage + ?Sized,
+        V: TypedMessage<Value: Serialize> + ?Sized,
     {
-        JsonBuffers::with_local(|buffers| {
-            let body = buffers.encode(value, self.config())?;
-            self.publish(key, value.message_type(), body)
+        self.publish_with(&JsonEncoder, key, value)
+    }
+
+    /// Like [`publish_json`](Self::publish_json), with another [codec](crate::guide::codecs).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_json`](Self::publish_json).
+    pub fn publish_with<V>(
+        &self,
+        codec: &impl Encode<V::Value>,
+        key: impl AsRef<[u8]>,
+        value: &V,
+    ) -> Result<StreamId>
+    where
+        V: TypedMessage + ?Sized,
+    {
+        BodyBuffers::with_local(|buffers| {
+            let (message_type, body) = buffers.encode(codec, value, self.config())?;
+            self.publish(key, message_type, body)
         })
     }
 
@@ -143,8 +168,7 @@ impl Publisher {
     /// JSON.
     ///
     /// All values are serialized before sending starts. A serialization error fails only that
-    /// value. NaN and infinity are written as `null`; see
-    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
+    /// value.
     ///
     /// # Panics
     ///
@@ -153,24 +177,40 @@ impl Publisher {
     pub fn publish_json_batch<K, V>(&self, values: &[(K, V)]) -> Vec<Result<StreamId>>
     where
         K: AsRef<[u8]>,
-        V: JsonMessage,
+        V: TypedMessage<Value: Serialize>,
+    {
+        self.publish_batch_with(&JsonEncoder, values)
+    }
+
+    /// Like [`publish_json_batch`](Self::publish_json_batch), with another [codec](crate::guide::codecs).
+    #[must_use = "individual values may have failed"]
+    pub fn publish_batch_with<K, V>(
+        &self,
+        codec: &impl Encode<V::Value>,
+        values: &[(K, V)],
+    ) -> Vec<Result<StreamId>>
+    where
+        K: AsRef<[u8]>,
+        V: TypedMessage,
     {
         let mut results = Vec::new();
-        JsonBuffers::with_local(|buffers| {
-            buffers.publish_all(values, self.config(), &mut results, |messages, results| {
-                *results = self.publish_batch(messages);
-            });
+        BodyBuffers::with_local(|buffers| {
+            buffers.publish_all(
+                codec,
+                values,
+                self.config(),
+                &mut results,
+                |messages, results| {
+                    *results = self.publish_batch(messages);
+                },
+            );
         });
         results
     }
 }
 
-#[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl DedicatedPublisher {
     /// Serializes a value as JSON, publishes it and returns its stream ID.
-    ///
-    /// NaN and infinity are written as `null`; see
-    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
     ///
     /// # Errors
     ///
@@ -181,11 +221,28 @@ impl DedicatedPublisher {
     /// Panics if the value's `Serialize` implementation panics. Nothing is sent.
     pub fn publish_json<V>(&mut self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
-        V: JsonMessage + ?Sized,
+        V: TypedMessage<Value: Serialize> + ?Sized,
     {
-        JsonBuffers::with_local(|buffers| {
-            let body = buffers.encode(value, self.config())?;
-            self.publish(key, value.message_type(), body)
+        self.publish_with(&JsonEncoder, key, value)
+    }
+
+    /// Like [`publish_json`](Self::publish_json), with another [codec](crate::guide::codecs).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_json`](Self::publish_json).
+    pub fn publish_with<V>(
+        &mut self,
+        codec: &impl Encode<V::Value>,
+        key: impl AsRef<[u8]>,
+        value: &V,
+    ) -> Result<StreamId>
+    where
+        V: TypedMessage + ?Sized,
+    {
+        BodyBuffers::with_local(|buffers| {
+            let (message_type, body) = buffers.encode(codec, value, self.config())?;
+            self.publish(key, message_type, body)
         })
     }
 
@@ -199,10 +256,24 @@ impl DedicatedPublisher {
     pub fn publish_json_batch<K, V>(&mut self, values: &[(K, V)]) -> Vec<Result<StreamId>>
     where
         K: AsRef<[u8]>,
-        V: JsonMessage,
+        V: TypedMessage<Value: Serialize>,
+    {
+        self.publish_batch_with(&JsonEncoder, values)
+    }
+
+    /// Like [`publish_json_batch`](Self::publish_json_batch), with another [codec](crate::guide::codecs).
+    #[must_use = "individual values may have failed"]
+    pub fn publish_batch_with<K, V>(
+        &mut self,
+        codec: &impl Encode<V::Value>,
+        values: &[(K, V)],
+    ) -> Vec<Result<StreamId>>
+    where
+        K: AsRef<[u8]>,
+        V: TypedMessage,
     {
         let mut results = Vec::with_capacity(values.len());
-        self.publish_json_batch_into(values, &mut results);
+        self.publish_batch_into_with(codec, values, &mut results);
         results
     }
 
@@ -218,18 +289,30 @@ impl DedicatedPublisher {
         results: &mut Vec<Result<StreamId>>,
     ) where
         K: AsRef<[u8]>,
-        V: JsonMessage,
+        V: TypedMessage<Value: Serialize>,
+    {
+        self.publish_batch_into_with(&JsonEncoder, values, results);
+    }
+
+    /// Like [`publish_json_batch_into`](Self::publish_json_batch_into), with another [codec](crate::guide::codecs).
+    pub fn publish_batch_into_with<K, V>(
+        &mut self,
+        codec: &impl Encode<V::Value>,
+        values: &[(K, V)],
+        results: &mut Vec<Result<StreamId>>,
+    ) where
+        K: AsRef<[u8]>,
+        V: TypedMessage,
     {
         let config = self.config().clone();
-        JsonBuffers::with_local(|buffers| {
-            buffers.publish_all(values, &config, results, |messages, results| {
+        BodyBuffers::with_local(|buffers| {
+            buffers.publish_all(codec, values, &config, results, |messages, results| {
                 self.publish_batch_into(messages, results);
             });
         });
     }
 }
 
-#[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl BufferedPublisher {
     /// Serializes a value as JSON on the calling thread and [enqueues](Self::enqueue) it.
     ///
@@ -237,12 +320,9 @@ impl BufferedPublisher {
     /// steady state. To set headers or use another enqueue method, serialize with
     /// [`Scratch::encode_json`](crate::message::Scratch::encode_json).
     ///
-    /// NaN and infinity are written as `null`; see
-    /// [`Publisher::publish_json`](crate::Publisher::publish_json).
-    ///
     /// # Errors
     ///
-    /// Fails like [`enqueue`](Self::enqueue). If serialization fails, returns
+    /// Fails like [`enqueue`](Self::enqueue). If serialization fails, as for NaN or infinity, returns
     /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and queues nothing.
     ///
     /// # Panics
@@ -250,25 +330,44 @@ impl BufferedPublisher {
     /// Panics if the value's `Serialize` implementation panics. Nothing is queued.
     pub fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
     where
-        V: JsonMessage + ?Sized,
+        V: TypedMessage<Value: Serialize> + ?Sized,
     {
-        JsonBuffers::with_local(|buffers| {
-            let body = buffers.encode(value, self.config())?;
-            self.enqueue(&Record::new(value.message_type(), body).key(key.as_ref()))
+        self.enqueue_with(&JsonEncoder, key, value)
+    }
+
+    /// Like [`enqueue_json`](Self::enqueue_json), with another [codec](crate::guide::codecs).
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue_json`](Self::enqueue_json).
+    pub fn enqueue_with<V>(
+        &self,
+        codec: &impl Encode<V::Value>,
+        key: impl AsRef<[u8]>,
+        value: &V,
+    ) -> Result<()>
+    where
+        V: TypedMessage + ?Sized,
+    {
+        BodyBuffers::with_local(|buffers| {
+            let (message_type, body) = buffers.encode(codec, value, self.config())?;
+            self.enqueue(&Record::new(message_type, body).key(key.as_ref()))
         })
     }
 }
 
 /// Calls `send` with a record of the serialized value, for publishers without failure counters.
-pub(super) fn with_json_record<V: JsonMessage + ?Sized, R>(
+pub(super) fn with_record<V: TypedMessage + ?Sized, R>(
+    codec: &impl Encode<V::Value>,
     key: &[u8],
     value: &V,
     send: impl FnOnce(&Record<'_>) -> Result<R>,
 ) -> Result<R> {
-    JsonBuffers::with_local(|buffers| {
+    BodyBuffers::with_local(|buffers| {
         buffers.bodies.clear();
-        Json::write(value, &mut buffers.bodies)?;
-        send(&Record::new(value.message_type(), &buffers.bodies).key(key))
+        let (message_type, value) = value.type_and_value();
+        append_body(codec, value, &mut buffers.bodies)?;
+        send(&Record::new(message_type, &buffers.bodies).key(key))
     })
 }
 
@@ -276,12 +375,12 @@ pub(super) fn with_json_record<V: JsonMessage + ?Sized, R>(
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 thread_local! {
-    static JSON_BUFFERS: Cell<JsonBuffers> = const { Cell::new(JsonBuffers::new()) };
+    static BODY_BUFFERS: Cell<BodyBuffers> = const { Cell::new(BodyBuffers::new()) };
 }
 
 /// Reusable per-thread serialization buffers.
 #[derive(Default)]
-struct JsonBuffers {
+struct BodyBuffers {
     bodies: Vec<u8>,
     /// The range of each body, or `None` if serialization failed.
     spans: Vec<Option<Range<usize>>>,
@@ -289,7 +388,7 @@ struct JsonBuffers {
     messages: Vec<Record<'static>>,
 }
 
-impl JsonBuffers {
+impl BodyBuffers {
     const fn new() -> Self {
         Self {
             bodies: Vec::new(),
@@ -302,10 +401,10 @@ impl JsonBuffers {
     /// publish or panic.
     fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
         // Thread-locals may be unavailable during thread exit.
-        let mut buffers = JSON_BUFFERS.try_with(Cell::take).unwrap_or_default();
+        let mut buffers = BODY_BUFFERS.try_with(Cell::take).unwrap_or_default();
         let result = call(&mut buffers);
         if buffers.capacity() <= MAX_RETAINED_BYTES {
-            let _ = JSON_BUFFERS.try_with(|b| b.set(buffers));
+            let _ = BODY_BUFFERS.try_with(|b| b.set(buffers));
         }
         result
     }
@@ -316,20 +415,24 @@ impl JsonBuffers {
             + self.messages.capacity() * size_of::<Record<'_>>()
     }
 
-    fn encode<V: Serialize + ?Sized>(
-        &mut self,
-        value: &V,
+    /// Returns the message type and the body.
+    fn encode<'a, V: TypedMessage + ?Sized>(
+        &'a mut self,
+        codec: &impl Encode<V::Value>,
+        value: &'a V,
         config: &PublishConfig,
-    ) -> Result<&[u8]> {
+    ) -> Result<(&'a str, &'a [u8])> {
         self.bodies.clear();
-        Json::write(value, &mut self.bodies).map_err(|e| record_rejection(e, config))?;
-        Ok(&self.bodies)
+        let (message_type, value) = value.type_and_value();
+        append_body(codec, value, &mut self.bodies).map_err(|e| record_rejection(e, config))?;
+        Ok((message_type, &self.bodies))
     }
 
     /// Serializes and publishes `values`, merging serialization errors into `results` in input
     /// order.
-    fn publish_all<K: AsRef<[u8]>, V: JsonMessage>(
+    fn publish_all<K: AsRef<[u8]>, V: TypedMessage>(
         &mut self,
+        codec: &impl Encode<V::Value>,
         values: &[(K, V)],
         config: &PublishConfig,
         results: &mut Vec<Result<StreamId>>,
@@ -340,7 +443,7 @@ impl JsonBuffers {
         let (mut errors, first) = (Vec::new(), results.len());
         for (_, value) in values {
             let start = self.bodies.len();
-            let written = Json::write(value, &mut self.bodies);
+            let written = append_body(codec, value.type_and_value().1, &mut self.bodies);
             self.spans.push(match written {
                 Ok(()) => Some(start..self.bodies.len()),
                 Err(e) => {
@@ -353,7 +456,7 @@ impl JsonBuffers {
         for ((key, value), span) in values.iter().zip(&self.spans) {
             if let Some(span) = span.clone() {
                 let body = &self.bodies[span];
-                messages.push(Record::new(value.message_type(), body).key(key));
+                messages.push(Record::new(value.type_and_value().0, body).key(key));
             }
         }
         publish(&messages, results);
@@ -384,19 +487,19 @@ mod tests {
     #[test]
     fn buffers_are_reused_unless_oversized() {
         let grown = |additional: usize| {
-            JsonBuffers::with_local(|b| b.bodies.reserve(additional));
-            JsonBuffers::with_local(|b| b.capacity())
+            BodyBuffers::with_local(|b| b.bodies.reserve(additional));
+            BodyBuffers::with_local(|b| b.capacity())
         };
         assert!(grown(1000) >= 1000);
         assert_eq!(grown(MAX_RETAINED_BYTES + 1), 0);
-        let within = JsonBuffers::with_local(|outer| {
+        let within = BodyBuffers::with_local(|outer| {
             outer.bodies.extend_from_slice(b"half a bo");
-            JsonBuffers::with_local(|inner| inner.bodies.len())
+            BodyBuffers::with_local(|inner| inner.bodies.len())
         });
         assert_eq!(within, 0, "a nested call should get separate buffers");
-        JsonBuffers::with_local(|b| b.bodies.reserve(1000));
-        let fails = || JsonBuffers::with_local(|_| panic!("serializing"));
+        BodyBuffers::with_local(|b| b.bodies.reserve(1000));
+        let fails = || BodyBuffers::with_local(|_| panic!("serializing"));
         crate::runtime::unwind::catch(fails).unwrap_err();
-        assert_eq!(JsonBuffers::with_local(|b| b.capacity()), 0);
+        assert_eq!(BodyBuffers::with_local(|b| b.capacity()), 0);
     }
 }

@@ -2,7 +2,10 @@
 //!
 //! [`Streams::trace_with`](crate::Streams::trace_with) attaches the current [`Traceparent`] to
 //! published messages. [`SpanHooks`] receive a [`Span`] for each publish and handler call. Without
-//! hooks, no span data is collected and no clock is read.
+//! hooks, no span data is collected and no clock is read. See [tracing](crate::guide::tracing).
+
+#[cfg(feature = "tracing")]
+mod tracing_hooks;
 
 use std::{
     cell::Cell,
@@ -14,6 +17,8 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+#[cfg(feature = "tracing")]
+pub use self::tracing_hooks::TracingHooks;
 pub use crate::wire::Traceparent;
 use crate::{
     message::{Message, Text},

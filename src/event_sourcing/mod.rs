@@ -1,0 +1,21 @@
+//! Aggregates, projections and views. Requires the `event-sourcing` feature.
+//!
+//! A [`Repository`] rebuilds an [`Aggregate`] from its [`Event`]s, and stores and publishes new
+//! ones. A [`Projector`] consumes the published events and updates a [`ViewStore`]. See
+//! [event sourcing](crate::guide::event_sourcing).
+
+// This module uses only the public API of the crate.
+
+mod error;
+mod event;
+mod projector;
+mod repository;
+mod view_store;
+
+pub use self::{
+    error::StoreError,
+    event::Event,
+    projector::Projector,
+    repository::{Aggregate, Entity, Repository},
+    view_store::{MemoryViewStore, RedisViewStore, ViewStore},
+};

@@ -1,0 +1,85 @@
+//! Dispatches published events to projections.
+
+use std::fmt;
+
+use super::{error::StoreError, event::Event, view_store::ViewStore};
+use crate::{
+    handler::failure::{HandlerResult, OrAction},
+    message::Message,
+};
+
+type Projection<E> = dyn Fn(&E, &Message<'_>) -> HandlerResult + Send + Sync;
+
+/// Decodes events of type `E` and passes each to a list of projections.
+///
+/// Call [`handle`](Self::handle) from the handler of an ordered consumer. Events can be redelivered,
+/// so projections must be idempotent.
+#[must_use]
+pub struct Projector<E> {
+    projections: Vec<Box<Projection<E>>>,
+}
+
+impl<E: Event> Projector<E> {
+    /// Creates a projector without projections.
+    pub fn new() -> Self {
+        Self {
+            projections: Vec::new(),
+        }
+    }
+
+    /// Adds a projection. The key of the message is the ID of the entity.
+    pub fn projection(
+        mut self,
+        project: impl Fn(&E, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    ) -> Self {
+        self.projections.push(Box::new(project));
+        self
+    }
+
+    /// Adds a projection that replaces the entity's view whenever `map` returns one.
+    ///
+    /// A failed request to the store blocks the partition until a retry succeeds.
+    pub fn view<V>(
+        self,
+        store: impl ViewStore<V> + 'static,
+        map: impl Fn(&E) -> Option<V> + Send + Sync + 'static,
+    ) -> Self {
+        self.projection(move |event, message| {
+            let Some(view) = map(event) else {
+                return Ok(());
+            };
+            match store.set(message.key().as_str()?, &view) {
+                failed @ Err(StoreError::Request(_)) => failed.or_block(),
+                result => Ok(result?),
+            }
+        })
+    }
+
+    /// Runs the projections in the order they were added. Ignores message types that are not in `E`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is invalid or a projection fails. Later projections then do not run.
+    pub fn handle(&self, message: &Message<'_>) -> HandlerResult {
+        if let Some(event) = E::from_parts(message.message_type().as_bytes(), message.body())? {
+            for project in &self.projections {
+                project(&event, message)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<E: Event> Default for Projector<E> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<E> fmt::Debug for Projector<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Projector")
+            .field("projections", &self.projections.len())
+            .finish()
+    }
+}

@@ -1,0 +1,154 @@
+//! Stores the read models that projections build.
+
+use std::{collections::BTreeMap, error::Error as StdError, marker::PhantomData, sync::Arc};
+
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::error::{StoreError, check_id};
+use crate::{
+    message::Scratch,
+    outbox::{Command, Outbox},
+};
+
+/// A collection of views (read models) by ID.
+///
+/// # Errors
+///
+/// Each method fails if the ID is blank, a request fails, or a view cannot be encoded or decoded.
+#[expect(clippy::missing_errors_doc, reason = "documented on the trait")]
+pub trait ViewStore<V>: Send + Sync {
+    /// Returns a view, or `None` if it does not exist.
+    fn get(&self, id: &str) -> Result<Option<V>, StoreError>;
+
+    /// Creates or replaces a view.
+    fn set(&self, id: &str, view: &V) -> Result<(), StoreError>;
+
+    /// Deletes a view, if it exists.
+    fn delete(&self, id: &str) -> Result<(), StoreError>;
+
+    /// Loads all views into memory. The result may or may not reflect concurrent writes.
+    fn list(&self) -> Result<BTreeMap<String, V>, StoreError>;
+}
+
+/// Stores views as JSON in one Redis hash.
+///
+/// A read takes one round trip and a write takes two. Each request blocks for at most
+/// `PublishTimeoutMs` (default 5 s). Clones share the connection of the [`Outbox`].
+#[derive(Debug)]
+pub struct RedisViewStore<V> {
+    outbox: Outbox,
+    key: String,
+    view: PhantomData<fn() -> V>,
+}
+
+impl<V> RedisViewStore<V> {
+    /// Opens the views called `name` of the service `owner`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Outbox::view_key`].
+    pub fn new(outbox: Outbox, owner: &str, name: &str) -> Result<Self, StoreError> {
+        Ok(Self {
+            key: outbox.view_key(owner, name)?,
+            outbox,
+            view: PhantomData,
+        })
+    }
+
+    fn command(&self, name: &str) -> Command {
+        Command::new(name).key(&self.key)
+    }
+
+    fn write(&self, command: Command) -> Result<(), StoreError> {
+        // There is no condition that could fail.
+        let _ = self.outbox.transaction().command(command).commit()?;
+        Ok(())
+    }
+
+    fn invalid(&self, id: &str, source: impl Into<Box<dyn StdError + Send + Sync>>) -> StoreError {
+        StoreError::Codec {
+            subject: format!("view {id:?} in {}", self.key),
+            source: source.into(),
+        }
+    }
+}
+
+impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
+    fn get(&self, id: &str) -> Result<Option<V>, StoreError> {
+        let reply = self.outbox.read(&self.command("HGET").arg(check_id(id)?))?;
+        let view = reply.text().map(serde_json::from_slice);
+        view.transpose().map_err(|e| self.invalid(id, e))
+    }
+
+    fn set(&self, id: &str, view: &V) -> Result<(), StoreError> {
+        let mut scratch = Scratch::default();
+        let json = scratch.encode_json(view).map_err(|e| self.invalid(id, e))?;
+        self.write(self.command("HSET").arg(check_id(id)?).arg(json))
+    }
+
+    fn delete(&self, id: &str) -> Result<(), StoreError> {
+        self.write(self.command("HDEL").arg(check_id(id)?))
+    }
+
+    fn list(&self) -> Result<BTreeMap<String, V>, StoreError> {
+        let (mut views, mut cursor) = (BTreeMap::new(), b"0".to_vec());
+        loop {
+            let scan = self.command("HSCAN").arg(&cursor).arg("COUNT").arg(500);
+            let page = self.outbox.read(&scan)?;
+            let [next, pairs] = page.items() else {
+                return Err(self.invalid("*", "unexpected HSCAN reply"));
+            };
+            for [id, json] in pairs.items().as_chunks().0 {
+                let id = String::from_utf8_lossy(id.text().unwrap_or_default());
+                let view = serde_json::from_slice(json.text().unwrap_or_default());
+                let view = view.map_err(|e| self.invalid(&id, e))?;
+                views.insert(id.into_owned(), view);
+            }
+            match next.text() {
+                Some(b"0") | None => return Ok(views),
+                Some(next) => cursor = next.into(),
+            }
+        }
+    }
+}
+
+impl<V> Clone for RedisViewStore<V> {
+    fn clone(&self) -> Self {
+        Self {
+            outbox: self.outbox.clone(),
+            key: self.key.clone(),
+            view: PhantomData,
+        }
+    }
+}
+
+/// Stores views in memory, for unit tests. Clones share the same views.
+#[derive(Clone, Debug)]
+pub struct MemoryViewStore<V>(Arc<Mutex<BTreeMap<String, V>>>);
+
+impl<V> Default for MemoryViewStore<V> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<V: Clone + Send> ViewStore<V> for MemoryViewStore<V> {
+    fn get(&self, id: &str) -> Result<Option<V>, StoreError> {
+        Ok(self.0.lock().get(check_id(id)?).cloned())
+    }
+
+    fn set(&self, id: &str, view: &V) -> Result<(), StoreError> {
+        self.0.lock().insert(check_id(id)?.into(), view.clone());
+        Ok(())
+    }
+
+    fn delete(&self, id: &str) -> Result<(), StoreError> {
+        self.0.lock().remove(check_id(id)?);
+        Ok(())
+    }
+
+    fn list(&self) -> Result<BTreeMap<String, V>, StoreError> {
+        Ok(self.0.lock().clone())
+    }
+}

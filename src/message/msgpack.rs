@@ -1,0 +1,270 @@
+//! The MessagePack codec, with the LZ4 framing of MessagePack-CSharp.
+
+use std::{any::type_name, cell::Cell, error::Error as StdError};
+
+use lz4_flex::block::{self, CompressTable};
+use serde::{Deserialize, Serialize};
+
+use super::{encode::Encode, scratch::describe};
+
+type CodecResult<T> = Result<T, Box<dyn StdError + Send + Sync>>;
+
+/// The extension that starts an array of LZ4 blocks. It holds their decompressed lengths.
+const LZ4_BLOCK_ARRAY: u8 = 98;
+/// The extension that holds a decompressed length and one LZ4 block.
+const LZ4_BLOCK: u8 = 99;
+/// No valid LZ4 block expands by more than this factor.
+const MAX_LZ4_RATIO: usize = 255;
+const MAX_DEPTH: usize = 128;
+
+thread_local! {
+    static COMPRESS_TABLE: Cell<Option<CompressTable>> = const { Cell::new(None) };
+}
+
+/// The MessagePack [codec](crate::guide::codecs) for serde types. Requires the `msgpack` feature.
+///
+/// Decodes structs from maps or arrays, and detects the `Lz4BlockArray` and `Lz4Block` compression
+/// of MessagePack-CSharp. Strings can be borrowed, also from a compressed body. A body must hold
+/// exactly one value, nested at most 128 levels deep.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct MessagePack {
+    structs_as_arrays: bool,
+    compress_above: Option<usize>,
+    max_decompressed_bytes: usize,
+}
+
+impl Default for MessagePack {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl MessagePack {
+    /// Creates a codec with the default options.
+    pub const fn new() -> Self {
+        Self {
+            structs_as_arrays: false,
+            compress_above: Some(1024),
+            max_decompressed_bytes: 16 << 20,
+        }
+    }
+
+    /// Encodes structs as arrays instead of maps with field names. Default: `false`.
+    ///
+    /// Arrays are smaller and match C# types with integer keys. Fields are then identified by
+    /// position, so do not reorder them or use `skip_serializing_if`.
+    pub const fn structs_as_arrays(mut self, enabled: bool) -> Self {
+        self.structs_as_arrays = enabled;
+        self
+    }
+
+    /// Compresses bodies longer than `bytes` as `Lz4BlockArray`. Default: `Some(1024)`.
+    ///
+    /// Pass `None` if a consumer supports only standard MessagePack.
+    pub const fn compress_above(mut self, bytes: Option<usize>) -> Self {
+        self.compress_above = bytes;
+        self
+    }
+
+    /// Limits the size of one body after decompression. Default: 16 MiB.
+    ///
+    /// The limit also applies when compressing, so that a publisher fails instead of its consumers.
+    pub const fn max_decompressed_bytes(mut self, bytes: usize) -> Self {
+        self.max_decompressed_bytes = bytes;
+        self
+    }
+
+    pub(crate) fn parse<'a, V: Deserialize<'a>>(
+        &self,
+        body: &'a [u8],
+        scratch: &'a mut Vec<u8>,
+    ) -> CodecResult<V> {
+        let plain = self.decompress(body, scratch)?;
+        // rmp-serde ignores trailing bytes, and a recursive enum bypasses its depth limit.
+        let mut tokens = PackReader(plain);
+        tokens.skip(1, MAX_DEPTH)?;
+        tokens.finish()?;
+        rmp_serde::from_slice(plain).map_err(|e| describe(&e, type_name::<V>()).into())
+    }
+
+    /// Returns `body` itself if it is not compressed.
+    fn decompress<'a>(&self, body: &'a [u8], out: &'a mut Vec<u8>) -> CodecResult<&'a [u8]> {
+        out.clear();
+        let mut tokens = PackReader(body);
+        match tokens.read()? {
+            PackToken::Extension([LZ4_BLOCK, data @ ..]) => {
+                let mut data = PackReader(data);
+                let len = data.length()?;
+                self.append_block(data.0, len, out)?;
+            }
+            PackToken::Array(items @ 1..) => {
+                let PackToken::Extension([LZ4_BLOCK_ARRAY, lengths @ ..]) = tokens.read()? else {
+                    return Ok(body);
+                };
+                let mut lengths = PackReader(lengths);
+                for _ in 1..items {
+                    let PackToken::Binary(data) = tokens.read()? else {
+                        return Err("an LZ4 block is not a binary value".into());
+                    };
+                    self.append_block(data, lengths.length()?, out)?;
+                }
+                lengths.finish()?;
+            }
+            _ => return Ok(body),
+        }
+        tokens.finish()?;
+        Ok(out)
+    }
+
+    fn append_block(&self, data: &[u8], len: usize, out: &mut Vec<u8>) -> CodecResult<()> {
+        let start = out.len();
+        self.check_size(start.saturating_add(len))?;
+        if len / MAX_LZ4_RATIO <= data.len() {
+            out.resize(start + len, 0);
+            if block::decompress_into(data, &mut out[start..])? == len {
+                return Ok(());
+            }
+        }
+        Err("an LZ4 block is shorter than its declared length".into())
+    }
+
+    fn check_size(&self, bytes: usize) -> CodecResult<()> {
+        let limit = self.max_decompressed_bytes;
+        if bytes <= limit {
+            return Ok(());
+        }
+        Err(format!(
+            "the uncompressed body exceeds {limit} bytes; raise MessagePack::max_decompressed_bytes \
+             in publishers and consumers"
+        ).into())
+    }
+}
+
+impl<V: Serialize + ?Sized> Encode<V> for MessagePack {
+    fn encode(&self, value: &V, out: &mut Vec<u8>) -> CodecResult<()> {
+        let start = out.len();
+        if self.structs_as_arrays {
+            rmp_serde::encode::write(out, value)?;
+        } else {
+            rmp_serde::encode::write_named(out, value)?;
+        }
+        let len = out.len() - start;
+        if self.compress_above.is_some_and(|threshold| len > threshold) {
+            self.check_size(len)?;
+            compress(out, start)?;
+        }
+        Ok(())
+    }
+}
+
+/// Replaces `out[start..]` with an `Lz4BlockArray` of one block.
+fn compress(out: &mut Vec<u8>, start: usize) -> CodecResult<()> {
+    let end = out.len();
+    // An array of two items: an extension that holds a uint32, and a bin32.
+    out.extend([0x92, 0xc7, 5, LZ4_BLOCK_ARRAY, 0xce]);
+    out.extend(u32::try_from(end - start)?.to_be_bytes());
+    out.extend([0xc6, 0, 0, 0, 0]);
+    let block_start = out.len();
+    out.resize(block_start + block::get_maximum_output_size(end - start), 0);
+    let (head, tail) = out.split_at_mut(block_start);
+    // Thread-locals may be unavailable during thread exit.
+    let mut table = COMPRESS_TABLE
+        .try_with(Cell::take)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
+    let len = block::compress_into_with_table(&head[start..end], tail, &mut table)?;
+    let _ = COMPRESS_TABLE.try_with(|slot| slot.set(Some(table)));
+    head[block_start - 4..].copy_from_slice(&u32::try_from(len)?.to_be_bytes());
+    out.truncate(block_start + len);
+    out.drain(start..end);
+    Ok(())
+}
+
+/// A scalar, or the header of a collection.
+enum PackToken<'a> {
+    /// The big-endian bytes of an integer.
+    Integer(&'a [u8]),
+    Binary(&'a [u8]),
+    /// The type byte, followed by the data.
+    Extension(&'a [u8]),
+    Array(usize),
+    Map(usize),
+    Other,
+}
+
+/// Splits MessagePack into tokens. Holds the unread bytes.
+struct PackReader<'a>(&'a [u8]);
+
+impl<'a> PackReader<'a> {
+    fn read(&mut self) -> Result<PackToken<'a>, &'static str> {
+        use PackToken::{Array, Binary, Extension, Integer, Map, Other};
+        let first = self.take(1)?;
+        let marker = usize::from(first[0]);
+        // Within each range of markers, the width doubles from one marker to the next.
+        Ok(match marker {
+            0x00..=0x7f => Integer(first),
+            0x80..=0x8f => Map(marker - 0x80),
+            0x90..=0x9f => Array(marker - 0x90),
+            0xa0..=0xbf => self.take(marker - 0xa0).map(|_| Other)?,
+            0xc4..=0xc6 => Binary(self.take_prefixed(1 << (marker - 0xc4), 0)?),
+            0xc7..=0xc9 => Extension(self.take_prefixed(1 << (marker - 0xc7), 1)?),
+            0xca..=0xcb => self.take(4 << (marker - 0xca)).map(|_| Other)?,
+            0xcc..=0xd3 => Integer(self.take(1 << (marker % 4))?),
+            0xd4..=0xd8 => Extension(self.take(1 + (1 << (marker - 0xd4)))?),
+            0xd9..=0xdb => self.take_prefixed(1 << (marker - 0xd9), 0).map(|_| Other)?,
+            0xdc..=0xdd => Array(big_endian(self.take(2 << (marker - 0xdc))?)),
+            0xde..=0xdf => Map(big_endian(self.take(2 << (marker - 0xde))?)),
+            _ => Other,
+        })
+    }
+
+    fn length(&mut self) -> Result<usize, &'static str> {
+        match self.read()? {
+            PackToken::Integer(bytes) => Ok(big_endian(bytes)),
+            _ => Err("an LZ4 block has an invalid length"),
+        }
+    }
+
+    /// Skips `values` values that contain at most `depth` levels of collections.
+    fn skip(&mut self, values: usize, depth: usize) -> Result<(), &'static str> {
+        for _ in 0..values {
+            let nested = match self.read()? {
+                PackToken::Array(items) => items,
+                PackToken::Map(pairs) => pairs.saturating_mul(2),
+                _ => continue,
+            };
+            let depth = depth
+                .checked_sub(1)
+                .ok_or("the value is nested too deeply")?;
+            self.skip(nested, depth)?;
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<(), &'static str> {
+        self.0
+            .is_empty()
+            .then_some(())
+            .ok_or("trailing bytes after the MessagePack value")
+    }
+
+    /// Reads a length of `width` bytes, and takes that many bytes plus `extra`.
+    fn take_prefixed(&mut self, width: usize, extra: usize) -> Result<&'a [u8], &'static str> {
+        let len = big_endian(self.take(width)?);
+        self.take(len.saturating_add(extra))
+    }
+
+    fn take(&mut self, len: usize) -> Result<&'a [u8], &'static str> {
+        self.0
+            .split_off(..len)
+            .ok_or("the MessagePack value is truncated")
+    }
+}
+
+fn big_endian(bytes: &[u8]) -> usize {
+    bytes
+        .iter()
+        .fold(0, |n, byte| (n << 8) | usize::from(*byte))
+}

@@ -1,0 +1,148 @@
+//! Exports spans to the `tracing` crate.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+};
+
+use tracing::{
+    field::{Empty, display},
+    span::EnteredSpan,
+};
+
+use super::{Span, SpanEnd, SpanHooks, SpanKind, SpanValue, Traceparent};
+
+thread_local! {
+    static CONTEXT: Cell<Option<Traceparent>> = const { Cell::new(None) };
+    /// The open spans of this thread, in order of their tokens.
+    static ENTERED: RefCell<Vec<(u64, EnteredSpan, ContextGuard)>> = const { RefCell::new(Vec::new()) };
+}
+
+type StartCallback = dyn Fn(&tracing::Span, &Span<'_>) + Send + Sync;
+
+/// [`SpanHooks`] that enter a [`tracing::Span`] for each publish and handler call. Requires the
+/// `tracing` feature.
+///
+/// See [tracing](crate::guide::tracing) for an example and the fields.
+#[derive(Default)]
+pub struct TracingHooks {
+    on_start: Option<Box<StartCallback>>,
+}
+
+impl TracingHooks {
+    /// Creates hooks for [`Streams::trace_spans`](crate::Streams::trace_spans).
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Calls `callback` before an enabled span is entered, for example to set its OpenTelemetry
+    /// parent and links.
+    #[must_use]
+    pub fn on_start(
+        mut self,
+        callback: impl Fn(&tracing::Span, &Span<'_>) + Send + Sync + 'static,
+    ) -> Self {
+        self.on_start = Some(Box::new(callback));
+        self
+    }
+
+    /// Returns the context of the message that this thread is handling, or the one passed to
+    /// [`with_context`](Self::with_context).
+    ///
+    /// Pass this function to [`Streams::trace_with`](crate::Streams::trace_with) to propagate it.
+    pub fn current_context() -> Option<Traceparent> {
+        CONTEXT.get()
+    }
+
+    /// Runs `f` with `context` as this thread's [current context](Self::current_context).
+    pub fn with_context<R>(context: Traceparent, f: impl FnOnce() -> R) -> R {
+        let _guard = ContextGuard::set(Some(context));
+        f()
+    }
+}
+
+impl SpanHooks for TracingHooks {
+    fn start(&self, span: &Span<'_>) -> u64 {
+        // `tracing` requires static span names and field lists.
+        macro_rules! create {
+            ($name:literal, $kind:literal) => {
+                tracing::info_span!(
+                    target: "streamlane",
+                    $name,
+                    otel.name = %span.name(),
+                    otel.kind = $kind,
+                    traceparent = span.parent.as_ref().map(Traceparent::as_str),
+                    "messaging.system" = Empty,
+                    "messaging.destination" = Empty,
+                    "messaging.partition" = Empty,
+                    "messaging.batch.message_count" = Empty,
+                    "messaging.message.type" = Empty,
+                    "messaging.message_id" = Empty,
+                    "streams.consumer" = Empty,
+                    "streams.lag_ms" = Empty,
+                    "otel.status_code" = Empty,
+                    "error" = Empty,
+                )
+            };
+        }
+        let created = match span.kind {
+            SpanKind::Publish => create!("streams.publish", "producer"),
+            SpanKind::Process => create!("streams.process", "consumer"),
+        };
+        if !created.is_disabled() {
+            span.attributes(&mut |name, value| record(&created, name, value));
+            if let Some(callback) = &self.on_start {
+                callback(&created, span);
+            }
+        }
+        let (entered, context) = (created.entered(), ContextGuard::set(span.parent));
+        ENTERED.with_borrow_mut(|open| {
+            let token = open.last().map_or(0, |(token, ..)| token + 1);
+            open.push((token, entered, context));
+            token
+        })
+    }
+
+    fn end(&self, span: u64, end: &SpanEnd<'_>) {
+        // A subscriber may publish, so it must not be called during the borrow.
+        let removed = ENTERED.with_borrow_mut(|open| {
+            let index = open.iter().rposition(|(token, ..)| *token == span)?;
+            Some(open.remove(index))
+        });
+        if let Some((_, span, _)) = &removed {
+            end.attributes(&mut |name, value| record(span, name, value));
+            if let Some(error) = end.error {
+                span.record("otel.status_code", "ERROR");
+                span.record("error", display(error));
+            }
+        }
+    }
+}
+
+impl fmt::Debug for TracingHooks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TracingHooks").finish_non_exhaustive()
+    }
+}
+
+fn record(span: &tracing::Span, name: &str, value: SpanValue<'_>) {
+    match value {
+        SpanValue::Number(n) => span.record(name, n),
+        _ => span.record(name, display(value)),
+    };
+}
+
+/// Restores the thread's previous context when dropped.
+struct ContextGuard(Option<Traceparent>);
+
+impl ContextGuard {
+    fn set(context: Option<Traceparent>) -> Self {
+        Self(CONTEXT.replace(context))
+    }
+}
+
+impl Drop for ContextGuard {
+    fn drop(&mut self) {
+        CONTEXT.set(self.0);
+    }
+}

@@ -1,0 +1,257 @@
+//! Repositories, projectors and view stores.
+
+use std::{sync::mpsc, thread, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use streamlane::{
+    Streams,
+    config::TopicSettings,
+    event_sourcing::*,
+    handler::Action,
+    testing::{PrivateServer, Reply, TestMessage},
+};
+
+use crate::support::*;
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+#[serde(rename_all = "PascalCase")]
+struct Item {
+    id: usize,
+    name: String,
+}
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+enum CartEvent {
+    #[serde(rename = "Shop.Ordered")]
+    Ordered(Item),
+    Discounted {
+        rate: f64,
+    },
+    Swapped(u8, u8),
+    Closed,
+    #[serde(skip_deserializing)]
+    Unreadable,
+}
+
+#[derive(Default)]
+struct Cart(Vec<CartEvent>);
+
+impl Aggregate for Cart {
+    const NAME: &'static str = "Cart";
+    type Event = CartEvent;
+
+    fn apply(&mut self, event: &CartEvent) {
+        self.0.push(event.clone());
+    }
+}
+
+fn item(id: usize) -> Item {
+    Item {
+        id,
+        name: "seven".into(),
+    }
+}
+
+fn ordered(id: usize) -> CartEvent {
+    CartEvent::Ordered(item(id))
+}
+
+fn cart(events: impl IntoIterator<Item = CartEvent>) -> Entity<Cart> {
+    let mut cart = Entity::<Cart>::new("42");
+    for event in events {
+        cart.raise(event);
+    }
+    cart
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "a decision returns a Result")]
+fn order_next(cart: &mut Entity<Cart>) -> Result<usize, StoreError> {
+    let id = cart.0.len();
+    cart.raise(ordered(id));
+    Ok(id)
+}
+
+fn setup() -> (PrivateServer, Streams, Repository<Cart>) {
+    let server = server();
+    let streams = open(&server.url(), "plain", 1);
+    let carts = Repository::new(streams.state_store("plain").unwrap());
+    (server, streams, carts)
+}
+
+fn views(streams: &Streams, name: &str) -> RedisViewStore<Item> {
+    RedisViewStore::new(streams.outbox("plain").unwrap(), "svc", name).unwrap()
+}
+
+#[test]
+fn stored_events_and_views_match_redisevents_vectors() {
+    let (server, streams, _) = setup();
+    for topic in ["plain", "meta"] {
+        let settings = TopicSettings::default()
+            .partitions(1)
+            .state_metadata(topic == "meta");
+        let store = open_with_topic(&server.url(), topic, settings)
+            .state_store(topic)
+            .unwrap();
+        let mut cart = cart([ordered(7)]);
+        cart.set_correlation_id("c1");
+        cart.add_header("a", "b");
+        Repository::new(store).save(&mut cart).unwrap();
+    }
+    let projector = Projector::new().view(views(&streams, "orders"), |event| match event {
+        CartEvent::Ordered(item) => Some(item.clone()),
+        _ => None,
+    });
+    let consumer = worker(&streams, "plain").handler(move |m| projector.handle(m));
+    consumer
+        .start()
+        .unwrap()
+        .drain(Duration::from_secs(30))
+        .unwrap();
+
+    let file: Value = include_str!("../../../src/wire/vectors/msgpack.json")
+        .parse()
+        .unwrap();
+    let strings = |reply: &Reply| reply.items().iter().map(Reply::text).collect::<Value>();
+    for vector in file["event_sourcing"].as_array().unwrap() {
+        let stored = run_command(
+            &server,
+            &["XRANGE", vector["key"].as_str().unwrap(), "-", "+"],
+        );
+        assert_eq!(strings(&stored.items()[0].items()[1]), vector["fields"]);
+    }
+    let hash = run_command(&server, &["HGETALL", file["view"]["key"].as_str().unwrap()]);
+    assert_eq!(strings(&hash), file["view"]["hash"]);
+}
+
+#[test]
+fn long_history_round_trips_and_stale_save_conflicts() {
+    let (server, _, carts) = setup();
+    assert!(carts.load("42").unwrap().is_none());
+    assert!(matches!(carts.load(" "), Err(StoreError::BlankId)));
+    let mut saved = cart((0..1498).map(ordered));
+    assert_eq!(carts.save(&mut saved).unwrap(), 1498);
+    let mut stale = carts.load("42").unwrap().unwrap();
+    saved.raise(CartEvent::Discounted { rate: 0.1 });
+    saved.raise(CartEvent::Swapped(1, 2));
+    saved.raise(CartEvent::Closed);
+    for _ in 0..2 {
+        assert_eq!(carts.save(&mut saved).unwrap(), 1501);
+    }
+    stale.raise(CartEvent::Closed);
+    assert!(matches!(
+        carts.save(&mut stale),
+        Err(StoreError::Conflict { expected: 1498, .. })
+    ));
+    assert_eq!(carts.load("42").unwrap().unwrap().0, saved.0);
+    carts.save_always(stale).unwrap();
+    assert_eq!(stream_len(&server, "plain", 0), 1502);
+}
+
+#[test]
+fn unreadable_events_fail_the_save_and_the_load() {
+    const KEY: &str = "re:{plain}:state:es:Cart:42";
+    let (server, _, carts) = setup();
+    for event in [
+        CartEvent::Unreadable,
+        CartEvent::Discounted { rate: f64::NAN },
+    ] {
+        assert!(matches!(
+            carts.save(&mut cart([ordered(0), event])),
+            Err(StoreError::Codec { .. })
+        ));
+    }
+    assert!(!exists(&server, KEY));
+    run_command(&server, &["XADD", KEY, "5-1", "b", "{}", "t", "Future"]);
+    assert_eq!(
+        carts.load("42").unwrap_err().to_string(),
+        r#"invalid event 5-1 (Future) of Cart "42": unknown event type"#
+    );
+    assert!(
+        Item::from_parts(b"Id", b"7")
+            .unwrap_err()
+            .to_string()
+            .contains("must be an enum")
+    );
+}
+
+#[test]
+fn concurrent_commands_each_see_all_earlier_events() {
+    let (_server, streams, carts) = setup();
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            let carts = Repository::new(streams.state_store("plain").unwrap());
+            scope.spawn(move || (0..10).for_each(|_| _ = carts.execute("42", order_next).unwrap()));
+        }
+    });
+    assert_eq!(
+        carts.load("42").unwrap().unwrap().0,
+        cart((0..40).map(ordered)).0
+    );
+}
+
+#[test]
+fn cache_follows_other_writers_and_is_emptied_by_errors() {
+    let (_server, _, carts) = setup();
+    let (carts, mut cache) = (carts.max_retries(2), None);
+    carts
+        .execute_cached("other", &mut cache, order_next)
+        .unwrap();
+    assert_eq!(
+        carts.execute_cached("42", &mut cache, order_next).unwrap(),
+        0
+    );
+    carts.execute("42", order_next).unwrap();
+    let mut versions = Vec::new();
+    let result = carts.execute_cached("42", &mut cache, |cart| {
+        versions.push(cart.version());
+        carts.execute("42", order_next)?;
+        order_next(cart)
+    });
+    assert!(matches!(result, Err(StoreError::Conflict { .. })) && cache.is_none());
+    assert_eq!(versions, [2, 3, 4]);
+    let refused: anyhow::Result<()> =
+        carts.execute("42", |cart| anyhow::bail!("{}", order_next(cart)?));
+    assert!(refused.is_err());
+    assert_eq!(carts.load("42").unwrap().unwrap().version(), 5);
+}
+
+#[test]
+fn view_stores_behave_alike() {
+    let (_server, streams, _) = setup();
+    views(&streams, "other").set("0", &item(9)).unwrap();
+    let stores: [&dyn ViewStore<Item>; 2] =
+        [&views(&streams, "orders"), &MemoryViewStore::default()];
+    for store in stores {
+        assert_eq!(store.get("0").unwrap(), None);
+        assert!(matches!(store.set("", &item(0)), Err(StoreError::BlankId)));
+        // More than one page of HSCAN.
+        for id in 0..600 {
+            store.set(&format!("{id:03}"), &item(id)).unwrap();
+        }
+        store.delete("000").unwrap();
+        assert_eq!(store.get("007").unwrap(), Some(item(7)));
+        assert!(store.list().unwrap().into_values().eq((1..600).map(item)));
+    }
+}
+
+#[test]
+fn projector_ignores_unknown_types_and_blocks_when_the_store_fails() {
+    let (server, streams, _) = setup();
+    let (first, calls) = mpsc::channel();
+    let last = first.clone();
+    let projector = Projector::<CartEvent>::new()
+        .projection(move |_, _| Ok(first.send(1)?))
+        .view(views(&streams, "orders"), |_| Some(item(1)))
+        .projection(move |_, _| Ok(last.send(2)?));
+    let handle = |name| projector.handle(&TestMessage::json("42", name, &json!({})).message());
+    handle("Future").unwrap();
+    handle("Discounted").unwrap_err();
+    handle("Closed").unwrap();
+    run_command(
+        &server,
+        &["SET", "re:{plain}:view:svc:orders", "not a hash"],
+    );
+    assert_eq!(handle("Closed").unwrap_err().action(), Some(Action::Block));
+    assert_eq!(calls.try_iter().collect::<Vec<_>>(), [1, 2, 1]);
+}

@@ -1,0 +1,159 @@
+//! The MessagePack codec: RedisEvents vectors, limits and round trips.
+
+use std::{fmt::Debug, sync::mpsc, time::Duration};
+
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::{Value, json};
+use streamlane::{
+    handler::Codec,
+    message::{MessagePack, Scratch},
+    producer::WithType,
+};
+
+use crate::support::*;
+
+const CODEC: MessagePack = MessagePack::new();
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+#[serde(rename_all = "PascalCase")]
+struct Item {
+    id: u32,
+    name: String,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+struct Mixed {
+    min: i64,
+    max: u64,
+    price: f64,
+    ok: bool,
+    none: Option<u8>,
+    list: Vec<i32>,
+    inner: Item,
+}
+
+fn decode<T: DeserializeOwned>(mut codec: MessagePack, body: &[u8]) -> Result<T, String> {
+    codec
+        .decode(body, &mut Vec::new())
+        .map_err(|e| e.to_string())
+}
+
+fn check_vector<T: Serialize + DeserializeOwned + PartialEq + Debug>(vector: &Value) {
+    let body = hex::decode(vector["hex"].as_str().unwrap()).unwrap();
+    let value: T = serde_json::from_str(vector["value_json"].as_str().unwrap()).unwrap();
+    let size = usize::deserialize(&vector["plain_bytes"]).unwrap();
+    let codec = CODEC
+        .structs_as_arrays(vector["layout"] == "Array")
+        .max_decompressed_bytes(size);
+    assert_eq!(decode::<T>(codec.clone(), &body).unwrap(), value);
+    assert!((0..body.len()).all(|len| decode::<T>(CODEC, &body[..len]).is_err()));
+
+    let mut scratch = Scratch::default();
+    let encoded = scratch.encode(&codec, &value).unwrap();
+    if vector["lz4"] == false {
+        assert_eq!(encoded, body);
+        return;
+    }
+    assert!(encoded.len() < 100);
+    assert_eq!(decode::<T>(CODEC, encoded).unwrap(), value);
+    let limited = codec.max_decompressed_bytes(size - 1);
+    assert!(
+        decode::<T>(limited.clone(), &body)
+            .unwrap_err()
+            .contains("exceeds")
+    );
+    scratch.encode(&limited, &value).unwrap_err();
+    assert_eq!(
+        scratch
+            .encode(&limited.compress_above(None), &value)
+            .unwrap()
+            .len(),
+        size
+    );
+}
+
+#[test]
+fn redisevents_vectors_decode_and_encode() {
+    let file: Value = include_str!("../../../src/wire/vectors/msgpack.json")
+        .parse()
+        .unwrap();
+    let vectors = file["messagepack"].as_array().unwrap();
+    assert_eq!(vectors.len(), 9);
+    for vector in vectors {
+        if vector["name"] == "mixed" {
+            check_vector::<Mixed>(vector);
+        } else {
+            check_vector::<Item>(vector);
+        }
+    }
+}
+
+#[test]
+fn hostile_bodies_fail_without_large_allocations() {
+    #[derive(Deserialize, PartialEq, Debug)]
+    enum Chain {
+        N(Box<Self>),
+    }
+    for (body, expected) in [
+        ("c70663ceffffffff00", "exceeds"),
+        ("c70663ce00ffffff00", "declared length"),
+        ("c70363051001", "declared length"),
+        ("92d462ffc40100", "invalid length"),
+        ("92d46201c0", "not a binary"),
+        ("92d5620101c4021001", "trailing"),
+        ("ddffffffff00", "truncated"),
+        ("7b7d", "trailing"), // JSON
+        (&"81a14e".repeat(100_000), "nested"),
+    ] {
+        let (body, mut scratch) = (hex::decode(body).unwrap(), Vec::new());
+        let result: Result<Chain, _> = MessagePack::new().decode(&body, &mut scratch);
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{expected}: {error}");
+        assert!(scratch.capacity() < 100);
+    }
+}
+
+#[test]
+fn every_marker_has_the_same_length_as_in_rmp_serde() {
+    for marker in 0..=u8::MAX {
+        let mut body = vec![marker];
+        while body.len() < 40 && rmp_serde::from_slice::<IgnoredAny>(&body).is_err() {
+            body.push(0);
+        }
+        assert_eq!(
+            decode::<IgnoredAny>(CODEC, &body).is_ok(),
+            marker != 0xc1,
+            "{marker:x}"
+        );
+    }
+}
+
+#[test]
+fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let values = [1, 100_000, 2, 2000].map(|n| json!({ "text": "x".repeat(n) }));
+    let batch = values.each_ref().map(|value| ("k", WithType("T", value)));
+    let results = streams
+        .publisher("t")
+        .unwrap()
+        .publish_batch_with(&CODEC, &batch);
+    assert!(results.iter().all(Result::is_ok));
+    let (sender, received) = mpsc::channel();
+    let consumer = worker(&streams, "t").codec_handler(CODEC, move |value: Value, m| {
+        Ok(sender.send((value, m.body()[0] == 0x92))?)
+    });
+    consumer
+        .start()
+        .unwrap()
+        .drain(Duration::from_secs(30))
+        .unwrap();
+    assert!(
+        received
+            .try_iter()
+            .eq(values.into_iter().zip([false, true, false, true]))
+    );
+}
