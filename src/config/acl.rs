@@ -7,7 +7,10 @@ use super::{
     consumer::{AckDelete, ConsumerSettings, Instances},
     topic::TopicSettings,
 };
-use crate::error::{Error, ServerErrorKind};
+use crate::{
+    error::{Error, ServerErrorKind},
+    wire::{escape_glob, hash_tag},
+};
 
 /// Declares each role as `Variant, description: commands;`.
 macro_rules! roles {
@@ -60,7 +63,7 @@ roles! {
     StaticAssignment, "Static assignment": "exec multi unwatch watch";
     WaitForReplicas, "`WaitForReplicas`": "set wait";
     WaitForFsync, "`WaitForFsync`, on Redis 7.2 or later and Valkey": "set waitaof";
-    ExistingStreams, "Existing streams": "type";
+    ExistingStreams, "Existing streams": "type xinfo|groups";
     ServerCheck, "Optional checks of persistence and eviction. Also reveals passwords in the server's configuration":
         "config|get";
 }
@@ -113,13 +116,18 @@ impl AclRules {
         let (prefix, name) = (escape(prefix), escape(name));
         self.patterns.push(format!("{prefix}topics"));
         self.patterns.push(format!("{prefix}*{{{name}}}*"));
-        if !topic.co_locate_partitions {
+        if topic.co_locate_partitions {
+            // Startup checks that the topic does not exist with the other layout.
+            self.patterns.push(format!("{prefix}s:{name}:0"));
+        } else {
             self.patterns.push(format!("{prefix}s:{name}:*"));
             self.patterns
                 .push(format!("{prefix}*{{{prefix}s:{name}:*}}*"));
         }
-        for key in topic.stream_keys.iter().map(|key| escape(key)) {
-            self.patterns.push(key);
+        for key in &topic.stream_keys {
+            let tag = escape(&String::from_utf8_lossy(hash_tag(key.as_bytes())));
+            self.patterns
+                .extend([escape(key), format!("{prefix}*{{{tag}}}*")]);
         }
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
             .with(AclRole::Trimming, !topic.background_trim_interval.is_zero())
@@ -158,12 +166,7 @@ pub(crate) fn with_acl_rules(e: Error, purpose: &str, rules: impl FnOnce() -> Ac
 
 /// Escapes glob characters. An ACL pattern cannot contain a space, so `?` matches it.
 fn escape(text: &str) -> String {
-    let mut pattern = String::new();
-    for c in text.chars() {
-        pattern.extend("*?[]\\".contains(c).then_some('\\'));
-        pattern.push(if c == ' ' { '?' } else { c });
-    }
-    pattern
+    escape_glob(text).replace("\\-", "-").replace(' ', "?")
 }
 
 /// Returns the rules of all roles as a Markdown list.

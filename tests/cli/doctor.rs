@@ -185,7 +185,8 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
     for (i, role) in roles.into_iter().enumerate() {
         query(&server, "ACL SETUSER one reset on >pw ~re:topics ~re:*{t}*");
         for command in role.commands().chain(AclRole::FieldExpiry.commands()) {
-            query(&server, &format!("ACL SETUSER one +{command}"));
+            // Older servers reject the rules for field expiry.
+            let _ = server.command(&["ACL", "SETUSER", "one", &format!("+{command}")]);
         }
         let url = format!("{}?user=one&pass=pw", server.url());
         let out = program(&["doctor", "t", "--json", "--url", &url]).output();

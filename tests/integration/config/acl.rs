@@ -1,6 +1,6 @@
 //! The documented ACL rules, and the rules in startup errors.
 
-use std::{env, fs, time::Duration};
+use std::{env, fs};
 
 use streamlane::{
     __private::acl_table,
@@ -33,7 +33,11 @@ fn knows(server: &PrivateServer, command: &str) -> bool {
 /// Creates a user with only the rules of `roles`, and returns its settings.
 fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings {
     let user = format!("{roles:?}").replace(' ', "");
-    set_user(server, &user, &format!("~re:topics ~re:*{{{topic}}}*"));
+    set_user(
+        server,
+        &user,
+        &format!("~re:topics ~re:*{{{topic}}}* ~re:s:{topic}:0"),
+    );
     let is_supported = |r: &&AclRole| **r != AclRole::FieldExpiry || knows(server, "hpexpire");
     for command in roles.iter().filter(is_supported).flat_map(|r| r.commands()) {
         set_user(server, &user, &format!("+{command}"));
@@ -108,9 +112,16 @@ fn documented_rules_suffice_for_each_kind_of_client() {
                 .name("c")
                 .delivery(mode)
                 .block(SHORT);
-            let builder = builder.retry(2).retry_delays(SHORT, SHORT);
-            let handler = |m: &Message<'_>| -> HandlerResult {
+            let builder = if is_ordered {
+                builder
+            } else {
+                builder.retry(2).retry_delays(SHORT, SHORT)
+            };
+            let handler = move |m: &Message<'_>| -> HandlerResult {
                 if m.body() == b"1" {
+                    if is_ordered {
+                        Err("no").or_dead_letter()?;
+                    }
                     Err("no")?;
                 }
                 Ok(())
@@ -122,6 +133,7 @@ fn documented_rules_suffice_for_each_kind_of_client() {
         publish(&publishing, topic, 0..3);
 
         let admin = open(&[AclRole::Admin]).admin();
+        set_user(&server, "[Admin]", "~re:*");
         let letters = admin.dead_letters(topic, "c");
         wait_until("a dead letter", || letters.count().unwrap() == 1);
         run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
@@ -147,7 +159,6 @@ fn documented_rules_suffice_for_each_kind_of_client() {
             .unwrap();
         start().drain(WAIT_TIMEOUT).unwrap();
 
-        set_user(&server, "[Admin]", "~re:*");
         admin.topics(None, 10).unwrap();
         admin.describe(topic).unwrap();
         admin.recent(topic, 10).unwrap();
@@ -203,12 +214,21 @@ fn documented_rules_suffice_for_each_publishing_feature() {
     wait_until("the delivery", || stream_len(&server, "later", 0) == 1);
 
     let aging = TopicSettings::default().partitions(1).retention(SECOND);
-    let aging = aging.background_trim_interval(Duration::from_secs(1));
+    let aging = aging.max_len(100).background_trim_interval(SECOND);
     let streams =
         Streams::open(user("aging", AclRole::Trimming).with_topic("aging", aging)).unwrap();
     let publisher = streams.publisher("aging").unwrap();
     publisher.publish("k", "T", "x").unwrap();
     wait_until("the trim", || stream_len(&server, "aging", 0) == 0);
+
+    // Without a replica, the wait is permitted but times out.
+    let durable = TopicSettings::default().wait_for_replicas(1);
+    let settings = user("safe", AclRole::WaitForReplicas).with_topic("safe", durable);
+    let streams = Streams::open(settings.publish_timeout(SECOND)).unwrap();
+    let publisher = streams.publisher("safe").unwrap();
+    wait_until("WAIT", || {
+        publisher.publish("k", "T", "x").unwrap_err().kind() == ErrorKind::NotDurable
+    });
     assert_nothing_denied(&server);
 }
 
@@ -236,7 +256,7 @@ fn one_failed_start_lists_everything_to_grant() {
             (&standalone, 0, "", &plain),
             (&standalone, 1, "", &plain),
             (&standalone, 2, "+select", &spread),
-            (&cluster, 0, "", &plain),
+            (&cluster, 0, "", &spread),
         ] {
             let settings = Settings::default().connection_string(server.tcp_url());
             let settings = settings.database(database).username("app").password("pw");
@@ -261,5 +281,28 @@ fn one_failed_start_lists_everything_to_grant() {
                 Ok(())
             });
         }
+    });
+}
+
+#[test]
+fn failed_start_lists_the_keys_of_existing_streams() {
+    for_modes("acl-old", ALL_MODES, |mode, topic| {
+        let server = server();
+        run_command(&server, &["XADD", "events", "*", "a", "1"]);
+        let existing = TopicSettings::default().stream_keys(["events"]);
+        let settings = Settings::default().connection_string(server.url());
+        let settings = settings
+            .username("app")
+            .password("pw")
+            .with_topic(topic, existing);
+        start_twice(&server, "", || {
+            let builder = Streams::open(settings.clone())?
+                .consumer(topic)
+                .delivery(mode);
+            recording(builder.block(SHORT), &Seen::default())
+                .start()?
+                .drain(WAIT_TIMEOUT)
+                .map(drop)
+        });
     });
 }

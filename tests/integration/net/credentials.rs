@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{ErrorKind, Settings, Streams, config::Credentials};
+use streamlane::{
+    ErrorKind, Settings, Streams,
+    config::{Credentials, Delivery},
+};
 
 use crate::support::*;
 
@@ -57,7 +60,12 @@ fn everything_resumes_after_rotating_the_password_and_killing_all_connections() 
 fn live_connections_authenticate_again_before_the_token_expires() {
     for_modes("token", ALL_MODES, |mode, topic| {
         // Each token is a user, so that the server shows which one a connection has.
-        let (server, version) = (server(), Arc::new(AtomicU32::new(0)));
+        let version = Arc::new(AtomicU32::new(0));
+        let server = if mode == Delivery::LeasedQueue {
+            cluster::single_node_cluster()
+        } else {
+            server()
+        };
         for user in ["token0", "token1"] {
             run_command(
                 &server,
@@ -120,7 +128,11 @@ fn failing_provider_is_reported_and_its_last_result_is_used() {
     let server = server();
     let failures: [(fn(), _); 3] = [
         (|| (), "provider failed: vault is sealed"),
-        (|| panic!("no token"), "provider panicked: no token"),
+        // Skips the panic hook, whose backtrace can take longer than the timeout.
+        (
+            || std::panic::resume_unwind(Box::new("no token")),
+            "provider panicked: no token",
+        ),
         (
             || thread::sleep(WAIT_TIMEOUT),
             "provider did not return in time",

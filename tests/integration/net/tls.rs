@@ -31,7 +31,7 @@ fn every_publisher_and_consumer_works_with_mutual_tls() {
             let mut sent = Vec::new();
             for (api, publish) in publish_apis(&streams, topic) {
                 // Within one record, and across several.
-                for body in [api.to_owned(), api.repeat(10_000)] {
+                for body in [api.to_owned(), api.repeat(20_000 / api.len())] {
                     publish(TestMessage {
                         body: &body,
                         ..TestMessage::default()
