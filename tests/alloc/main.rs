@@ -65,7 +65,7 @@ struct Fixture {
 
 type Case = (&'static str, fn(&Fixture) -> Vec<AllocCount>);
 
-const CASES: [Case; 23] = [
+const CASES: &[Case] = &[
     ("dedicated publish", dedicated_publish),
     ("dedicated batches", dedicated_batches),
     ("publish under a dedupe id", publish_deduplicated),
