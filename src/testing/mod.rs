@@ -15,8 +15,8 @@
 //! - [`Relay`]: a TCP proxy that injects network faults.
 //! - [`Stub`]: a server with scripted replies.
 //! - [`Recorder`] logs published and handled messages. [`Checker`] then reports losses, duplicates,
-//!   reordering and overlapping owners. The `streamlane-check` binary runs it from the command
-//!   line.
+//!   reordering and overlapping owners. The `streamlane-check` binary (feature `cli`) runs it from
+//!   the command line.
 //!
 //! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
 //! These tools have their own protocol code, so a bug in the library cannot hide itself.
