@@ -68,7 +68,6 @@ impl PrivateCluster {
                 run(node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
         }
-        let port = self.nodes[0].port().to_string();
         let all_known = format!("cluster_known_nodes:{}\r", self.nodes.len());
         let knows_all = |node: &PrivateServer| {
             let info = node.command(&["CLUSTER", "INFO"]);
@@ -76,8 +75,13 @@ impl PrivateCluster {
         };
         // On a busy machine, a handshake can exceed the node timeout. Redis does not retry it.
         wait("waiting for the nodes to meet", || {
-            let meet = |node| run(node, &["CLUSTER", "MEET", "127.0.0.1", &port]).is_ok();
-            self.nodes.iter().all(meet)
+            let meet_others = |node: &PrivateServer| {
+                let ports = self.nodes.iter().map(PrivateServer::port);
+                ports.filter(|&port| port != node.port()).all(|port| {
+                    run(node, &["CLUSTER", "MEET", "127.0.0.1", &port.to_string()]).is_ok()
+                })
+            };
+            self.nodes.iter().all(meet_others)
                 && eventually(TIMEOUT / 10, || self.nodes.iter().all(knows_all))
         })?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {

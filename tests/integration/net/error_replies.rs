@@ -494,7 +494,17 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit() {
             publisher.publish("k", "T", body).unwrap();
         }
         let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
+        let recorded = seen.clone();
+        // A work queue would size its reads by the speed of a message handler.
+        let handler = queue::batched(move |m| {
+            recorded.push(String::from_utf8_lossy(m.body()).into_owned());
+            Ok(())
+        });
+        let consumer = streams
+            .consumer(topic)
+            .delivery(mode)
+            .name("c")
+            .batch_handler(handler)
             .start()
             .unwrap();
         seen.wait_for(40);

@@ -126,10 +126,12 @@ impl Deployment {
         let causes: Vec<_> = self.gaps.wait_for(1).iter().map(|g| g.cause).collect();
         assert_eq!(causes, [GapCause::Failover]);
         assert!(reports_loss(streams));
-        assert_eq!(
-            logged(&["ERROR", "failover", "event=tail_lost", &self.topic]).len(),
-            1
+        // If the lease expired, the topic watcher can report the same loss without a consumer name.
+        let event = format!(
+            "event=tail_lost topic={} partition=0 consumer=c",
+            self.topic
         );
+        assert_eq!(logged(&["ERROR", "failover", &event]).len(), 1);
     }
 }
 
