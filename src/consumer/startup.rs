@@ -267,6 +267,7 @@ impl Startup<'_> {
         }
         let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
         let count = streams.len() as u32;
+        partitions.note_consumer();
         partitions.limits.refresh(c, count, buffers, deadline())?;
         partitions.register(c, name, deadline())?;
         let commit_mode =

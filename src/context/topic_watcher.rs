@@ -17,7 +17,7 @@ use super::{
 use crate::{
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Result},
-    net::{Connection, ConnectionPool, Interrupt, ShortReplyReader, Target, Worker},
+    net::{Connection, ConnectionPool, Interrupt, SharedPool, ShortReplyReader, Target, Worker},
     resp,
     runtime::{Deadline, LogThrottle, log},
     topic::{
@@ -29,6 +29,16 @@ use crate::{
         topic::{TopicRecord, field},
     },
 };
+
+/// With more topics, the streams of idle topics are not checked. That can add a round trip to the next
+/// publish, which is not worth the few commands that a small process would save.
+const MAX_ALWAYS_CHECKED_TOPICS: usize = 16;
+
+/// A probe looks up 64 keys, so a long pipeline of them would delay other clients.
+const MAX_PIPELINED_PROBES: usize = 4;
+
+/// How long a surplus publisher connection stays unused before it is closed.
+const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
 
 /// The topics in use, and the thread that watches them.
 pub(crate) struct TopicWatcher {
@@ -51,6 +61,7 @@ struct WatcherState {
     topics: Mutex<BTreeMap<String, Arc<WatchedTopic>>>,
     /// Configured limits outlive a topic's handles, so that a new handle does not undo `Admin::alter`.
     limits: Mutex<BTreeMap<String, Arc<LimitsCache>>>,
+    publisher_pool: Mutex<Weak<SharedPool>>,
 }
 
 struct WatchedTopic {
@@ -89,6 +100,7 @@ impl TopicWatcher {
                 interrupt,
                 topics: Mutex::default(),
                 limits: Mutex::default(),
+                publisher_pool: Mutex::default(),
             }),
         }
     }
@@ -138,17 +150,34 @@ impl TopicWatcher {
             .collect()
     }
 
+    /// Creates a pool whose surplus connections are closed at each refresh.
+    pub(crate) fn new_publisher_pool(&self) -> Arc<SharedPool> {
+        let pool = Arc::default();
+        *self.shared.publisher_pool.lock() = Arc::downgrade(&pool);
+        pool
+    }
+
     /// Returns a handle that keeps the thread running after the client is dropped.
     pub(crate) fn worker(&self) -> Arc<Worker> {
         Arc::clone(&self.thread)
     }
 }
 
+/// A topic in the current round.
+struct PolledTopic {
+    topic: Arc<WatchedTopic>,
+    partitions: Arc<PartitionCount>,
+    /// Whether to read only the metadata.
+    is_idle: bool,
+    /// Whether the metadata had the known partition count.
+    is_unchanged: bool,
+}
+
 struct WatchLoop {
     shared: Arc<WatcherState>,
     pool: ConnectionPool,
     /// The topics to query in this round.
-    topics: Vec<(Arc<WatchedTopic>, Arc<PartitionCount>)>,
+    topics: Vec<PolledTopic>,
     /// Unused topics that still have counters.
     unused: Vec<(Arc<Target>, String)>,
     /// The consumers to notify in this round.
@@ -183,6 +212,10 @@ impl WatchLoop {
             let notified = self.notify_consumers().and(self.remove_deleted());
             self.topics.clear();
             self.consumers.clear();
+            let publisher_pool = self.shared.publisher_pool.lock().upgrade();
+            if let Some(pool) = publisher_pool {
+                pool.shrink(self.shared.interval.max(MIN_SURPLUS_AGE));
+            }
             if let Err(e) = counted.and(notified).and(refreshed) {
                 self.log_failure(&e);
             }
@@ -195,7 +228,17 @@ impl WatchLoop {
         topics.retain(|_, t| t.partitions.strong_count() > 0);
         let in_use = topics.values().filter_map(|t| {
             let partitions = t.partitions.upgrade()?;
-            (partitions.count() > 0).then(|| (Arc::clone(t), partitions))
+            // A deferred check of a spread topic would make one publish depend on all its nodes.
+            let is_idle = !partitions.limits.take_activity()
+                && !partitions.has_consumer()
+                && topics.len() > MAX_ALWAYS_CHECKED_TOPICS
+                && (t.settings.co_locate_partitions || !t.topic_target.is_in_cluster());
+            (partitions.count() > 0).then(|| PolledTopic {
+                topic: Arc::clone(t),
+                partitions,
+                is_idle,
+                is_unchanged: false,
+            })
         });
         self.topics.extend(in_use);
         let counters = self.shared.counters.idle_topics().into_iter();
@@ -204,25 +247,29 @@ impl WatchLoop {
         self.unused = unused.map(|name| (topic_target(&name), name)).collect();
     }
 
-    /// Reads each topic's partition count. Restores the metadata if the count is missing or has
-    /// decreased.
+    /// Reads the partition counts that may have changed. Restores the metadata if a count is missing
+    /// or has decreased.
     fn refresh(&mut self) -> Result<()> {
         let (shared, commands, reader) = (&*self.shared, &mut self.commands, &mut self.reader);
 
         self.pool.for_each_server(
             &mut self.topics,
-            |(topic, _)| &topic.topic_target,
+            |t| &t.topic.topic_target,
             |connection, topics| {
                 let deadline = Deadline::after(shared.timeout);
                 commands.clear();
-                for (topic, _) in &*topics {
+                let changed = topics.iter().filter(|t| !t.is_unchanged);
+                for PolledTopic { topic, .. } in changed.clone() {
                     let field = field::PARTITIONS.as_bytes();
                     resp::encode_command(commands, &[b"HGET", topic.meta.as_bytes(), field]);
                 }
                 reader.clear();
                 connection.send(commands, deadline.io_timeout())?;
                 let (mut rejected, mut damaged) = (None, Vec::new());
-                for (topic, partitions) in &*topics {
+                for PolledTopic {
+                    topic, partitions, ..
+                } in changed
+                {
                     let head = reader.next(connection, deadline)?;
                     let text = reader.bytes_of(head);
                     if let resp::Head::Error(_) = head {
@@ -244,7 +291,12 @@ impl WatchLoop {
                     update_count(topic, partitions, n);
                     partitions.register_again(connection, &topic.name, deadline)?;
                 }
-                find_unrecorded(connection, shared, topics, commands, reader)?;
+                for topics in topics.chunks(MAX_PIPELINED_PROBES) {
+                    match find_unrecorded(connection, shared, topics, commands, reader) {
+                        Err(e) if !e.is_connection_reusable() => return Err(e),
+                        probed => rejected = probed.err().or(rejected),
+                    }
+                }
                 rejected.map_or(Ok(()), Err)
             },
         )
@@ -253,7 +305,10 @@ impl WatchLoop {
     /// Checks whether a failover lost messages that this process published.
     fn check_tails(&mut self) -> Result<()> {
         let mut result = Ok(());
-        for (topic, partitions) in &self.topics {
+        for PolledTopic {
+            topic, partitions, ..
+        } in &self.topics
+        {
             result = result.and(partitions.tails.check(
                 &mut self.pool,
                 &topic.name,
@@ -270,20 +325,21 @@ impl WatchLoop {
         drop(limits);
         self.pool.for_each_server(
             &mut self.topics,
-            |(topic, _)| &topic.topic_target,
+            |t| &t.topic.topic_target,
             |connection, topics| {
                 let mut result = Ok(());
-                for (_, partitions) in topics {
+                for t in topics {
                     let deadline = Deadline::after(self.shared.timeout);
                     let buffers = (&mut self.commands, &mut self.reader);
-                    match partitions.limits.refresh(
-                        connection,
-                        partitions.count(),
-                        buffers,
-                        deadline,
-                    ) {
+                    let count = t.partitions.count();
+                    match t
+                        .partitions
+                        .limits
+                        .poll(connection, count, t.is_idle, buffers, deadline)
+                    {
+                        Ok(recorded) => t.is_unchanged = recorded == Some(count),
                         Err(e) if !e.is_connection_reusable() => return Err(e),
-                        refreshed => result = result.and(refreshed),
+                        Err(e) => result = result.and(Err(e)),
                     }
                 }
                 result
@@ -362,7 +418,7 @@ impl WatchLoop {
 fn find_unrecorded(
     connection: &mut Connection,
     shared: &WatcherState,
-    topics: &[(Arc<WatchedTopic>, Arc<PartitionCount>)],
+    topics: &[PolledTopic],
     commands: &mut Vec<u8>,
     reader: &mut ShortReplyReader,
 ) -> Result<()> {
@@ -371,12 +427,16 @@ fn find_unrecorded(
         shared.keys.stream(&topic.name, p, co_located)
     };
     let is_in_cluster = connection.is_in_cluster();
-    let topics = topics.iter().filter(|(topic, _)| {
-        !topic.settings.has_existing_streams()
+    let topics = topics.iter().filter(|PolledTopic { topic, is_idle, .. }| {
+        !is_idle
+            && !topic.settings.has_existing_streams()
             && (topic.settings.co_locate_partitions || !is_in_cluster)
     });
     commands.clear();
-    for (topic, partitions) in topics.clone() {
+    for PolledTopic {
+        topic, partitions, ..
+    } in topics.clone()
+    {
         let mut probe = topic.probe.lock();
         commands.extend(probe.command(|p| key(topic, p), partitions.readable()));
     }
@@ -396,12 +456,18 @@ fn find_unrecorded(
         return probed;
     }
     let deadline = Deadline::after(shared.timeout);
-    for (topic, partitions) in found {
+    for PolledTopic {
+        topic, partitions, ..
+    } in found
+    {
         let known = partitions.readable();
         let streams = count_streams(connection, |p| key(topic, p), known, deadline)?;
         partitions.note_streams(streams);
     }
-    for (topic, partitions) in topics {
+    for PolledTopic {
+        topic, partitions, ..
+    } in topics
+    {
         let (streams, recorded) = (partitions.readable(), partitions.count());
         if streams > recorded {
             log::warn_throttled!(

@@ -1,7 +1,8 @@
 //! The scheduler thread, which publishes due messages for all topics in use.
 //!
 //! An expiring lock selects one process per delay queue. Publishing is a single script, so
-//! overlapping lock holders are harmless. An empty queue costs about one `EXISTS` per second.
+//! overlapping lock holders are harmless. Empty queues are polled about once per second, with one
+//! `EXISTS` for many queues, or one each in a cluster.
 
 use std::{
     fmt, iter, mem,
@@ -13,7 +14,7 @@ use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult};
 use crate::{
     commands::{self, lock, run_each},
     config::TopicSettings,
-    error::{Error, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, ConnectionPool, Interrupt, ShortReplyReader, Target, Worker},
     resp,
@@ -31,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The lock is acquired when an item is due within this time. Must exceed the poll interval.
 const LOCK_HORIZON: Duration = Duration::from_secs(2);
+
+/// Limits the time that one `EXISTS` blocks the server.
+const MAX_KEYS_PER_POLL: usize = 256;
 
 /// How long a queue is skipped after a `NOPERM` error.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
@@ -164,6 +168,10 @@ impl DelayQueueState {
             next: None,
             suspended_until: None,
         }
+    }
+
+    fn was_empty(&self) -> bool {
+        !self.has_items && self.suspended_until.is_none()
     }
 
     fn is_due(&self, now: Instant) -> bool {
@@ -342,6 +350,41 @@ impl Scheduler {
         })
     }
 
+    /// Returns `true` if a combined check shows that all empty queues are still empty.
+    fn are_still_empty(&mut self, c: &mut Connection, topics: &[ScheduledTopic]) -> Result<bool> {
+        let empty = topics
+            .iter()
+            .flat_map(|w| &w.queues)
+            .filter(|queue| queue.was_empty());
+        let count = empty.clone().count();
+        // A cluster rejects a command with keys in several slots.
+        if count < 2 || c.is_in_cluster() {
+            return Ok(false);
+        }
+        self.commands.clear();
+        for (i, queue) in empty.enumerate() {
+            if i % MAX_KEYS_PER_POLL == 0 {
+                resp::command(&mut self.commands, 1 + MAX_KEYS_PER_POLL.min(count - i));
+                resp::arg(&mut self.commands, b"EXISTS");
+            }
+            resp::arg(&mut self.commands, queue.keys.queue.as_bytes());
+        }
+        let (replies, timeout) = (
+            count.div_ceil(MAX_KEYS_PER_POLL),
+            self.shared.config.timeout,
+        );
+        let mut are_empty = true;
+        match self
+            .reader
+            .exchange(c, &self.commands, replies, timeout, |_, n| {
+                are_empty &= n == b"0"
+            }) {
+            // Separate commands show which queue is affected.
+            Err(e) if e.kind() == ErrorKind::Server => Ok(false),
+            result => result.map(|()| are_empty),
+        }
+    }
+
     /// Does not allocate in steady state.
     fn check_for_items(
         &mut self,
@@ -349,10 +392,14 @@ impl Scheduler {
         topics: &mut [ScheduledTopic],
         errors: &mut PollError,
     ) -> Result<()> {
+        let skips_empty = self.are_still_empty(c, topics)?;
+        let needs_poll = |queue: &DelayQueueState| {
+            queue.suspended_until.is_none() && (queue.has_items || !skips_empty)
+        };
         let deadline = Deadline::after(self.shared.config.timeout);
         self.commands.clear();
         let queues = topics.iter().flat_map(|w| &w.queues);
-        for queue in queues.filter(|queue| queue.suspended_until.is_none()) {
+        for queue in queues.filter(|queue| needs_poll(queue)) {
             resp::encode_command(
                 &mut self.commands,
                 &[b"EXISTS", queue.keys.queue.as_bytes()],
@@ -366,11 +413,8 @@ impl Scheduler {
         let counts = &self.shared.config.counts;
         for w in topics {
             let mut denied = None;
-            for queue in &mut w.queues {
+            for queue in w.queues.iter_mut().filter(|queue| needs_poll(queue)) {
                 queue.has_items = false;
-                if queue.suspended_until.is_some() {
-                    continue;
-                }
                 let head = match self.reader.next(c, deadline) {
                     Err(e) if e.is_node_failure() => {
                         queue.clear_lock();

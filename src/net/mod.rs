@@ -39,7 +39,7 @@ pub(crate) use self::{
     eliding_reader::ElidingReader,
     history_id::HistoryId,
     interrupt::{Interrupt, STOP},
-    pool::{ConnectionPool, LazyConnection},
+    pool::{ConnectionPool, LazyConnection, SharedPool},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     short_reply_reader::ShortReplyReader,
     worker::{Worker, supervise},

@@ -2,8 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
+
 use super::{connection::Connection, interrupt::Interrupt, routing::Target};
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    runtime::clock,
+};
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
 const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,6 +52,62 @@ impl LazyConnection {
     /// Closes the connection unless it is reusable after `error`.
     pub(crate) fn on_error(&mut self, error: &Error) {
         self.0.take_if(|_| !error.is_connection_reusable());
+    }
+}
+
+/// Idle connections that any thread can take. No caller ever waits for another's connection.
+#[derive(Debug, Default)]
+pub(crate) struct SharedPool(Mutex<Vec<IdleConnection>>);
+
+#[derive(Debug)]
+struct IdleConnection {
+    connection: Connection,
+    /// Chosen by the caller. Only connections of the same class are interchangeable.
+    class: u8,
+    used_ms: u64,
+}
+
+impl SharedPool {
+    /// Returns the suitable connection that was added last, and the coarse time of its last use.
+    pub(crate) fn take(
+        &self,
+        class: u8,
+        is_suitable: impl Fn(&Connection) -> bool,
+    ) -> Option<(Connection, u64)> {
+        let mut idle = self.0.lock();
+        let at = idle
+            .iter()
+            .rposition(|c| c.class == class && is_suitable(&c.connection))?;
+        let taken = idle.remove(at);
+        Some((taken.connection, taken.used_ms))
+    }
+
+    /// Adds a connection. No reply may be outstanding.
+    pub(crate) fn put(&self, class: u8, connection: Connection, used_ms: u64) {
+        self.0.lock().push(IdleConnection {
+            connection,
+            class,
+            used_ms,
+        });
+    }
+
+    /// Closes the connections that were unused for `age`, except one per server and class.
+    pub(crate) fn shrink(&self, age: Duration) {
+        while let Some(surplus) = self.take_surplus(age) {
+            drop(surplus); // The lock is not held here.
+        }
+    }
+
+    fn take_surplus(&self, age: Duration) -> Option<IdleConnection> {
+        let (mut idle, now_ms) = (self.0.lock(), clock::coarse_ms());
+        let at = idle.iter().enumerate().position(|(i, c)| {
+            let is_substitute = |other: &IdleConnection| {
+                other.class == c.class && other.connection.address() == c.connection.address()
+            };
+            now_ms.saturating_sub(c.used_ms) >= clock::ceil_ms(age)
+                && idle[i + 1..].iter().any(is_substitute)
+        })?;
+        Some(idle.remove(at))
     }
 }
 

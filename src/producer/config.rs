@@ -142,10 +142,10 @@ impl PublishConfig {
     pub(super) fn dial(
         &self,
         target: &Target,
+        name: &str,
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let name = &self.client_name;
         let c = dial(target, name, self.connect_timeout, interrupt, deadline);
         c.map_err(|e| self.add_context(e))
     }

@@ -27,6 +27,13 @@ use crate::{
     wire::{Entry, Keys, StreamId},
 };
 
+/// Far below the number of entries that one approximate trim can delete, by default 10,000.
+const MAX_UNTRIMMED: u64 = 64;
+
+/// A pipeline may exceed `MaxLen` by this fraction. Other processes suspend trimming at a quarter,
+/// which leaves room for about a hundred concurrent pipelines per partition.
+const UNTRIMMED_DIVISOR: u64 = 512;
+
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
 #[derive(Debug)]
 pub(crate) struct Encoder {
@@ -40,6 +47,8 @@ pub(crate) struct Encoder {
     trim_args: usize,
     /// The encoded `XADD <key> … *` prefix for each partition.
     heads: Vec<Vec<u8>>,
+    /// Like `heads`, without `MAXLEN`.
+    untrimmed_heads: Vec<Vec<u8>>,
     /// The dedupe marker key prefix for each partition.
     markers: Vec<String>,
     claim_check: ClaimCheck,
@@ -97,11 +106,11 @@ impl Encoder {
             trim_args += 2;
         }
         resp::arg(&mut trim, b"*");
-        let head = |key: &[u8]| {
+        let head = |key: &[u8], trim: &[u8]| {
             let mut head = Vec::new();
             resp::arg(&mut head, b"XADD");
             resp::arg(&mut head, key);
-            head.extend_from_slice(&trim);
+            head.extend_from_slice(trim);
             head
         };
         let prefixes = |prefix: fn(&Keys, &str) -> String| {
@@ -116,7 +125,11 @@ impl Encoder {
             is_spread: streams.iter().any(|key| config.target.is_cross_slot(key)),
             markers: prefixes(Keys::dedupe_marker_prefix),
             claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
-            heads: streams.iter().map(|key| head(key)).collect(),
+            heads: streams.iter().map(|key| head(key, &trim)).collect(),
+            untrimmed_heads: streams
+                .iter()
+                .map(|key| head(key, b"$1\r\n*\r\n"))
+                .collect(),
             stored: config
                 .counts
                 .stored(streams.len())
@@ -202,6 +215,21 @@ impl Encoder {
         out.extend_from_slice(&self.heads[partition as usize]);
     }
 
+    /// Like [`head`](Self::head), without `MAXLEN`.
+    #[inline]
+    pub(super) fn untrimmed_head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
+        resp::command(out, 3 + 2 * pairs);
+        out.extend_from_slice(&self.untrimmed_heads[partition as usize]);
+    }
+
+    /// Returns how many consecutive commands for a partition may omit `MAXLEN`.
+    pub(super) fn max_untrimmed(&self) -> u32 {
+        match self.limits.trim {
+            Trim::Approx => (self.limits.max_len / UNTRIMMED_DIVISOR).min(MAX_UNTRIMMED) as u32,
+            Trim::Exact | Trim::None => 0,
+        }
+    }
+
     /// Encodes an `XADD`, or the claim check script for a large body.
     #[inline(never)]
     pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
@@ -248,11 +276,10 @@ impl Encoder {
         }
     }
 
-    /// Converts an `XADD` error reply.
+    /// Adds the context and ACL hint to the error of an append.
     #[cold]
     #[inline(never)]
-    fn server_error(&self, reply: &[u8], partition: u32) -> Error {
-        let mut e = Error::server("publish", reply);
+    fn append_error(&self, mut e: Error, partition: u32) -> Error {
         if self.config.settings.claim_check {
             e = self.with_acl_hint(e, &PUBLISH_EXTERNAL, ["x:"]);
         }
@@ -274,13 +301,7 @@ impl Encoder {
     /// Parses an `XADD` reply and counts the stored message.
     #[inline]
     pub(super) fn parse_id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
-        let id = match head {
-            Head::Text(_) => StreamId::parse(text).ok_or("the reply is not a valid stream id"),
-            Head::Error(_) => return Err(self.server_error(text, partition)),
-            _ => Err("unexpected reply type, expected a stream id"),
-        };
-        let id =
-            id.map_err(|reason| self.add_context(protocol_error("publish", reason), partition))?;
+        let id = parse_xadd_reply(head, text).map_err(|e| self.append_error(e, partition))?;
         self.count_stored(partition, id);
         Ok(id)
     }
@@ -301,6 +322,16 @@ impl Encoder {
         let e = e.with_operation("publish").with_key(self.stream(partition));
         self.target(partition).add_context(e)
     }
+}
+
+#[inline]
+pub(super) fn parse_xadd_reply(head: Head, text: &[u8]) -> Result<StreamId> {
+    let id = match head {
+        Head::Text(_) => StreamId::parse(text).ok_or("the reply is not a valid stream id"),
+        Head::Error(_) => return Err(Error::server("publish", text)),
+        _ => Err("unexpected reply type, expected a stream id"),
+    };
+    id.map_err(|reason| protocol_error("publish", reason))
 }
 
 /// Returns the hash tag that places a key in the same slot as `stream`.

@@ -1,20 +1,21 @@
 //! A publisher's connection to one topic, used by one caller at a time.
 
-use std::{mem, slice, sync::Arc, time::Duration};
+use std::{mem, slice, sync::Arc, thread, time::Duration};
 
 use super::{
+    batch_trim::BatchTrim,
     config::{EncodeBuffers, PublishConfig},
     dedupe::{self, PublishAck},
     delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
     durability::{DurableWait, not_durable},
-    encoder::Encoder,
+    encoder::{Encoder, encode_fields},
     record::Record,
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Connection, Interrupt, RedirectState, Routing, ShortReplyReader, follow_redirects,
-        is_redirect,
+        Connection, Interrupt, RedirectState, Routing, SharedPool, ShortReplyReader,
+        follow_redirects, is_redirect,
     },
     resp::Head,
     runtime::{Deadline, clock},
@@ -49,16 +50,18 @@ const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 #[derive(Debug)]
 pub(crate) struct ExclusiveConnection {
     config: Arc<PublishConfig>,
+    client_name: String,
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
     connection: Option<Connection>,
     used_ms: u64,
     out: Vec<u8>,
     encode_buffers: EncodeBuffers,
-    /// Scratch buffer for delay queue items.
+    /// Scratch buffer for delay queue items and length checks.
     item: Vec<u8>,
     /// The route or validation error of each message in the current chunk.
     routes: Vec<Result<MessageRoute>>,
+    trim: BatchTrim,
     reader: ShortReplyReader,
     setup: fn(&mut Connection, &Arc<PublishConfig>),
     interrupt: Option<Arc<Interrupt>>,
@@ -89,6 +92,7 @@ struct MessageRoute {
 impl ExclusiveConnection {
     pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
+            client_name: config.client_name.clone(),
             config,
             encoder: None,
             connection: None,
@@ -97,6 +101,7 @@ impl ExclusiveConnection {
             encode_buffers: EncodeBuffers::default(),
             item: Vec::new(),
             routes: Vec::new(),
+            trim: BatchTrim::default(),
             reader: ShortReplyReader::default(),
             setup: |_, _| {},
             interrupt: None,
@@ -117,6 +122,58 @@ impl ExclusiveConnection {
             interrupt: Some(interrupt),
             ..Self::new(config)
         }
+    }
+
+    /// Creates a connection whose sockets serve several topics.
+    pub(super) fn pooled(config: Arc<PublishConfig>, client_name: &str) -> Self {
+        Self {
+            client_name: client_name.to_owned(),
+            ..Self::new(config)
+        }
+    }
+
+    /// Takes a socket from the pool for one call. If there is none, the call connects.
+    pub(super) fn check_out(&mut self, pool: &SharedPool) {
+        let (target, is_spread) = (&self.config.target, self.is_spread());
+        let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
+        if self.connection.is_none()
+            && let Some((mut c, used_ms)) = pool.take(self.pool_class(), is_suitable)
+        {
+            let was_unpinned = !c.needs_idle_home();
+            target.adopt(&mut c);
+            c.set_routing(if is_spread {
+                Routing::Unpinned
+            } else {
+                Routing::Pinned
+            });
+            self.reader.clear();
+            // A spread topic may not have used the home socket, so force the idle check.
+            self.used_ms = if was_unpinned { 0 } else { used_ms };
+            self.connection = Some(c);
+        }
+    }
+
+    /// Returns the socket to the pool after a call.
+    pub(super) fn check_in(&mut self, pool: &SharedPool) {
+        // After a failed call, the next wait could include nodes that only this topic uses.
+        let is_private = self.is_spread() && self.config.settings.is_durable();
+        if thread::panicking() || !self.reader.is_drained() {
+            self.disconnect();
+        } else if !is_private && let Some(c) = self.connection.take() {
+            pool.put(self.pool_class(), c, self.used_ms);
+        }
+    }
+
+    /// Separates the sockets that were checked for `WAITAOF`, for `WAIT` and for neither.
+    fn pool_class(&self) -> u8 {
+        let settings = &self.config.settings;
+        u8::from(settings.is_durable()) + u8::from(settings.wait_for_fsync)
+    }
+
+    fn is_spread(&self) -> bool {
+        self.encoder
+            .as_ref()
+            .is_some_and(|encoder| encoder.is_spread())
     }
 
     pub(super) fn set_spin(&mut self, spin: Duration) {
@@ -478,6 +535,7 @@ impl ExclusiveConnection {
         let mut routes = mem::take(&mut self.routes);
         routes.clear();
         self.out.clear();
+        self.trim.begin(encoder);
         let mut script_loaded = false;
         while let Some((m, after)) = rest.split_first()
             && !is_chunk_full(&self.out, routes.len(), m.size())
@@ -486,6 +544,7 @@ impl ExclusiveConnection {
             let routed = encoder.route(m, || encoder.next_partition());
             routes.push(routed.and_then(|p| self.encode(encoder, m, p, &mut script_loaded)));
         }
+        self.trim.finish(encoder, &mut self.out);
         let (tried, last) = (routes.len(), routes.iter().rposition(Result::is_ok));
         let unsent = last.and_then(|_| self.send(deadline).err());
         // After a failed write the last command is incomplete, so it was not executed.
@@ -571,7 +630,14 @@ impl ExclusiveConnection {
             EvalMode::Eval
         };
         match dedupe {
-            None => encoder.append(&mut self.out, &entry, partition),
+            None if encoder.claim_check().is_external(entry.body.len()) => {
+                encoder.append(&mut self.out, &entry, partition);
+            }
+            None => {
+                self.trim
+                    .head(encoder, &mut self.out, entry.pair_count(), partition);
+                encode_fields(&mut self.out, &entry);
+            }
             Some(dedupe) => dedupe::encode(encoder, &mut self.out, &entry, dedupe, partition, mode),
         }
         Ok(MessageRoute {
@@ -598,7 +664,7 @@ impl ExclusiveConnection {
         self.connection = None;
     }
 
-    /// Connects and creates the topic if necessary.
+    /// Connects, creates the topic and runs a deferred length check, as far as necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         if let Some(c) = &mut self.connection
             && (!self.reader.is_drained()
@@ -607,11 +673,30 @@ impl ExclusiveConnection {
         {
             self.connection = None;
         }
+        if self.connection.is_some()
+            && let Some(encoder) = &mut self.encoder
+            && self.config.partitions.limits.try_activate()
+        {
+            encoder.refresh();
+            return Ok(Arc::clone(encoder));
+        }
+        let was_connected = self.connection.is_some();
+        match self.prepare(deadline) {
+            // The idle socket was closed or its server was demoted. Every step is safe to repeat.
+            Err(e) if was_connected && e.kind() == ErrorKind::Io => self.prepare(deadline),
+            prepared => prepared,
+        }
+    }
+
+    /// The steps of [`Self::ensure_ready`] that need round trips.
+    #[cold]
+    fn prepare(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         let c = if let Some(c) = &mut self.connection {
             c
         } else {
             let mut c = self.dial(deadline)?;
             self.generation += 1;
+            self.used_ms = clock::coarse_ms();
             if self.config.settings.is_durable() {
                 let mut wait = DurableWait {
                     settings: &self.config.settings,
@@ -627,6 +712,13 @@ impl ExclusiveConnection {
             self.connection.insert(c)
         };
         if let Some(encoder) = &mut self.encoder {
+            let (topic, buffers) = (&self.config.partitions, (&mut self.item, &mut self.reader));
+            if !topic.limits.try_activate()
+                && let Err(e) = topic.limits.activate(c, topic.count(), buffers, deadline)
+            {
+                self.on_error(&e);
+                return Err(self.config.add_context(e).with_outcome(Outcome::NotApplied));
+            }
             encoder.refresh();
             return Ok(Arc::clone(encoder));
         }
@@ -643,12 +735,8 @@ impl ExclusiveConnection {
     #[cold]
     fn dial(&self, deadline: Deadline) -> Result<Connection> {
         let (config, interrupt) = (&self.config, self.interrupt.as_ref());
-        if self
-            .encoder
-            .as_ref()
-            .is_none_or(|encoder| !encoder.is_spread())
-        {
-            return config.dial(&config.target, interrupt, deadline);
+        if !self.is_spread() {
+            return config.dial(&config.target, &self.client_name, interrupt, deadline);
         }
         let reachable = config
             .target
@@ -657,6 +745,7 @@ impl ExclusiveConnection {
             .find(|node| node.outage().is_none());
         let mut c = config.dial(
             reachable.as_ref().unwrap_or(&config.target),
+            &self.client_name,
             interrupt,
             deadline,
         )?;

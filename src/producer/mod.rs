@@ -13,15 +13,18 @@
 //! Redis](crate::guide::testing).
 
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
-// are not multiplexed use an `exclusive_connection`.
+// are not multiplexed use an `exclusive_connection`. All topics share the `connections`.
 // Input: `record`, `builder` and `typed`, validated by `config` and `marker`. `routing` selects the
 // partition.
-// Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed` and `durability`.
+// Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed` and
+// `durability`.
 
+mod batch_trim;
 mod buffered;
 mod builder;
 mod claim_check;
 mod config;
+mod connections;
 mod dedicated;
 mod dedupe;
 mod delayed;
@@ -30,7 +33,6 @@ mod encoder;
 mod exclusive_connection;
 mod marker;
 mod multiplexer;
-mod node_table;
 pub(crate) mod publisher;
 mod record;
 pub(crate) mod routing;
@@ -40,6 +42,7 @@ mod typed;
 pub(crate) use self::{
     buffered::SenderHandle,
     config::{EncodeBuffers, PublishConfig, dial, lock_until},
+    connections::PublisherConnections,
     durability::DurableWait,
     durability::not_durable,
     encoder::{Encoder, protocol_error},

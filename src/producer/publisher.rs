@@ -2,12 +2,13 @@
 
 use std::{
     cell::Cell,
-    fmt, slice,
+    fmt,
+    ops::{Deref, DerefMut},
+    slice,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
 use parking_lot::{Mutex, MutexGuard};
@@ -15,19 +16,17 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{
     builder::{PublishBuilder, PublishTarget},
     config::{EncodeBuffers, PublishConfig, lock_until},
+    connections::{PublisherConnections, TopicRoutes},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
-    encoder::Encoder,
-    exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
-    multiplexer::{Multiplexer, Transport, Waiter},
-    node_table::NodeTable,
+    exclusive_connection::{ExclusiveConnection, error_of},
+    multiplexer::Waiter,
     record::Record,
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Duplex, LazyConnection, Target, is_redirect},
-    resp::Head,
+    net::{SharedPool, is_redirect},
     runtime::Deadline,
     wire::StreamId,
 };
@@ -37,10 +36,10 @@ use crate::{
 /// Cloning is cheap. Calls block until Redis replies, for at most `PublishTimeoutMs` (default 5 s),
 /// including time spent waiting for other threads.
 ///
-/// Concurrent calls are pipelined over one shared connection. An uncontended call uses the socket
-/// directly. A second connection, opened on demand and used by one call at a time, carries batches,
-/// deduplicated or delayed messages, and messages larger than 64 KiB or `PayloadInlineMax`
-/// (including key and type).
+/// All publishers of a [`Streams`](crate::Streams) pipeline their calls over one connection per
+/// server. An uncontended call uses the socket directly. Batches, deduplicated or delayed messages,
+/// and messages larger than 64 KiB or `PayloadInlineMax` (including key and type) take a connection
+/// from a shared pool instead, so they do not block other topics.
 ///
 /// With `WaitForReplicas` or `WaitForFsync`, each concurrent call uses its own connection, up to 64.
 ///
@@ -61,50 +60,41 @@ struct PublisherShared {
     config: Arc<PublishConfig>,
     /// Messages of at least this size use an exclusive connection.
     min_exclusive_bytes: usize,
-    /// The server of the topic's metadata.
-    home: Arc<NodeConnection>,
-    /// Set if the topic is spread over a cluster.
-    nodes: OnceLock<Mutex<NodeTable<NodeConnection>>>,
+    connections: Arc<PublisherConnections>,
+    /// `None` until the topic is known to exist.
+    routes: Mutex<Option<Arc<TopicRoutes>>>,
+    /// Creates the topic and checks its length, without waiting for a batch.
+    setup: Mutex<ExclusiveConnection>,
     /// For requests that are not multiplexed.
     exclusive: Box<[OnceLock<Mutex<ExclusiveConnection>>]>,
     /// Selects the exclusive connection to wait for when all are in use.
     next_exclusive: AtomicUsize,
 }
 
-/// The multiplexed connection to one server.
-struct NodeConnection {
-    target: Arc<Target>,
-    /// The current multiplexer, and the encoder, which survives reconnects.
-    current: Mutex<CurrentConnection>,
-    /// Serializes connection attempts. Keeps the connection if topic creation failed.
-    connecting: Mutex<LazyConnection>,
+/// An exclusive connection that returns its socket to the pool on drop.
+struct PooledConnection<'a> {
+    connection: MutexGuard<'a, ExclusiveConnection>,
+    pool: &'a SharedPool,
 }
 
-impl NodeConnection {
-    fn new(target: Arc<Target>, encoder: Option<Arc<Encoder>>) -> Self {
-        Self {
-            target,
-            current: Mutex::new(CurrentConnection {
-                multiplexer: None,
-                encoder,
-            }),
-            connecting: Mutex::default(),
-        }
-    }
+impl Deref for PooledConnection<'_> {
+    type Target = ExclusiveConnection;
 
-    /// Discards a closed multiplexer unless it was already replaced.
-    #[cold]
-    fn discard(&self, multiplexer: &Arc<Multiplexer<TopicTransport>>) {
-        self.current
-            .lock()
-            .multiplexer
-            .take_if(|m| Arc::ptr_eq(m, multiplexer));
+    fn deref(&self) -> &ExclusiveConnection {
+        &self.connection
     }
 }
 
-struct CurrentConnection {
-    multiplexer: Option<Arc<Multiplexer<TopicTransport>>>,
-    encoder: Option<Arc<Encoder>>,
+impl DerefMut for PooledConnection<'_> {
+    fn deref_mut(&mut self) -> &mut ExclusiveConnection {
+        &mut self.connection
+    }
+}
+
+impl Drop for PooledConnection<'_> {
+    fn drop(&mut self) {
+        self.connection.check_in(self.pool);
+    }
 }
 
 /// Writing a larger message would delay other callers too long.
@@ -118,9 +108,9 @@ const MAX_DURABLE_CONNECTIONS: usize = 64;
 const MAX_CLUSTER_CONNECTIONS: usize = 64;
 
 impl Publisher {
-    pub(crate) fn new(config: PublishConfig) -> Self {
+    pub(crate) fn new(config: PublishConfig, connections: Arc<PublisherConnections>) -> Self {
         let config = Arc::new(config);
-        let (connections, min_exclusive_bytes) = if config.settings.is_durable() {
+        let (max_exclusive, min_exclusive_bytes) = if config.settings.is_durable() {
             (MAX_DURABLE_CONNECTIONS, 0)
         } else {
             (
@@ -134,11 +124,15 @@ impl Publisher {
         };
         Self {
             shared: Arc::new(PublisherShared {
-                exclusive: (0..connections).map(|_| OnceLock::new()).collect(),
+                exclusive: (0..max_exclusive).map(|_| OnceLock::new()).collect(),
                 next_exclusive: AtomicUsize::new(0),
                 min_exclusive_bytes,
-                home: Arc::new(NodeConnection::new(Arc::clone(&config.target), None)),
-                nodes: OnceLock::new(),
+                routes: Mutex::default(),
+                setup: Mutex::new(ExclusiveConnection::pooled(
+                    Arc::clone(&config),
+                    connections.client_name(),
+                )),
+                connections,
                 config,
             }),
         }
@@ -311,24 +305,28 @@ impl PublisherShared {
         let entry = self.config.entry(m, &mut state.encode_buffers)?;
         let mut may_retry = true;
         loop {
-            let routed = match self.nodes.get() {
-                Some(nodes) => Some(nodes.lock().route(m)?),
-                None => None,
-            };
-            let node = routed.as_ref().map_or(&self.home, |(node, _)| node);
-            let multiplexer = self.multiplexer(node, deadline)?;
-            let encoder = &*multiplexer.transport().encoder;
-            let p = match routed {
-                Some((_, p)) => p,
-                None if encoder.is_spread() => {
-                    self.start_routing(&multiplexer.transport().encoder);
-                    continue;
+            let known = self.routes.lock().clone();
+            let routes = match known {
+                Some(routes)
+                    if self.config.partitions.limits.try_activate() && !routes.is_stale() =>
+                {
+                    routes
                 }
-                None => encoder.route(m, || encoder.next_partition())?,
+                _ => self.update_routes(deadline)?,
+            };
+            let encoder = routes.encoder();
+            let p = encoder.route(m, || encoder.next_partition())?;
+            let node = routes.node(p);
+            let multiplexer = match node.multiplexer() {
+                Some(multiplexer) => multiplexer,
+                None => {
+                    self.connections
+                        .connect(node, &self.config, &encoder.target(p), deadline)?
+                }
             };
             state.command.clear();
             encoder.xadd(&mut state.command, &entry, p);
-            let id = multiplexer.call(&state.waiter, &state.command, p, deadline);
+            let id = multiplexer.call(&state.waiter, &state.command, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
                 node.discard(&multiplexer);
             }
@@ -340,19 +338,39 @@ impl PublisherShared {
                 {
                     may_retry = false;
                 }
-                Some(id) => return id.inspect(|id| self.config.trace.record_stored(p, *id)),
+                Some(Err(e)) => return Err(encoder.add_context(e, p)),
+                Some(Ok(id)) => {
+                    encoder.count_stored(p, id);
+                    self.config.trace.record_stored(p, id);
+                    return Ok(id);
+                }
             }
         }
     }
 
+    /// Creates the topic, checks its length and follows changes, as far as necessary.
     #[cold]
-    fn start_routing(&self, encoder: &Arc<Encoder>) {
-        let nodes = NodeTable::new(
-            Arc::clone(encoder),
-            Arc::clone(&self.home),
-            NodeConnection::new,
-        );
-        self.nodes.get_or_init(|| Mutex::new(nodes));
+    fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
+        let mut setup = self.check_out(self.lock(&self.setup, deadline)?);
+        let known = self.routes.lock().clone();
+        let encoder = match &known {
+            Some(routes) if self.config.partitions.limits.try_activate() => {
+                Arc::clone(routes.encoder())
+            }
+            _ => setup.ensure_ready(deadline)?,
+        };
+        if let Some(routes) = known.as_ref().filter(|routes| !routes.is_stale()) {
+            return Ok(Arc::clone(routes));
+        }
+        let routes = Arc::new(TopicRoutes::new(encoder, &self.connections));
+        if known.is_none()
+            && !routes.encoder().is_spread()
+            && routes.node(0).multiplexer().is_none()
+        {
+            self.connections.multiplex(setup.take_connection(deadline)?);
+        }
+        *self.routes.lock() = Some(Arc::clone(&routes));
+        Ok(routes)
     }
 
     /// Retries a redirected message on the exclusive connection.
@@ -373,64 +391,25 @@ impl PublisherShared {
         }
     }
 
-    /// Returns the current multiplexer, connecting if necessary.
-    fn multiplexer(
-        &self,
-        node: &NodeConnection,
-        deadline: Deadline,
-    ) -> Result<Arc<Multiplexer<TopicTransport>>> {
-        // The multiplexer owns its encoder, so it is replaced when the topic grows.
-        let current = || {
-            let multiplexer = node.current.lock().multiplexer.clone();
-            multiplexer.filter(|m| {
-                !m.transport().encoder.is_stale() && !m.transport().connection.is_expiring()
-            })
-        };
-        if let Some(multiplexer) = current() {
-            return Ok(multiplexer);
-        }
-        let mut spare = self.lock(&node.connecting, deadline)?;
-        if let Some(multiplexer) = current() {
-            return Ok(multiplexer);
-        }
-        let connect = || self.config.dial(&node.target, None, deadline);
-        let mut connection = spare.take().map_or_else(connect, Ok)?;
-        let known = node.current.lock().encoder.clone();
-        let encoder = match known {
-            Some(mut encoder) => {
-                encoder.refresh();
-                encoder
-            }
-            None => match Encoder::load(&self.config, &mut connection, deadline) {
-                Ok(encoder) => encoder,
-                // Errors are not cached, so the next call retries.
-                Err(e) => {
-                    if !requires_reconnect(&e) {
-                        spare.set(connection);
-                    }
-                    return Err(e);
-                }
-            },
-        };
-        let multiplexer = Arc::new(Multiplexer::new(TopicTransport {
-            connection: Duplex::new(connection),
-            encoder: Arc::clone(&encoder),
-        }));
-        *node.current.lock() = CurrentConnection {
-            multiplexer: Some(Arc::clone(&multiplexer)),
-            encoder: Some(encoder),
-        };
-        Ok(multiplexer)
+    fn check_out<'a>(
+        &'a self,
+        mut connection: MutexGuard<'a, ExclusiveConnection>,
+    ) -> PooledConnection<'a> {
+        let pool = self.connections.pool();
+        connection.check_out(pool);
+        PooledConnection { connection, pool }
     }
 
-    fn exclusive(&self, deadline: Deadline) -> Result<MutexGuard<'_, ExclusiveConnection>> {
-        let create = || Mutex::new(ExclusiveConnection::new(Arc::clone(&self.config)));
+    fn exclusive(&self, deadline: Deadline) -> Result<PooledConnection<'_>> {
+        self.config.target.process().check()?;
+        let name = self.connections.client_name();
+        let create = || Mutex::new(ExclusiveConnection::pooled(Arc::clone(&self.config), name));
         let mut all = self.exclusive.iter();
         if let Some(idle) = all.find_map(|slot| slot.get_or_init(create).try_lock()) {
-            return Ok(idle);
+            return Ok(self.check_out(idle));
         }
         let next = self.next_exclusive.fetch_add(1, Ordering::Relaxed) % self.exclusive.len();
-        self.lock(self.exclusive[next].get_or_init(create), deadline)
+        Ok(self.check_out(self.lock(self.exclusive[next].get_or_init(create), deadline)?))
     }
 
     fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {
@@ -464,46 +443,6 @@ impl CallState {
         let result = call(&mut state);
         let _ = CALL_STATE.try_with(|cell| cell.set(Some(state)));
         result
-    }
-}
-
-/// The multiplexer's transport for one topic.
-struct TopicTransport {
-    connection: Duplex,
-    encoder: Arc<Encoder>,
-}
-
-impl Transport for TopicTransport {
-    type Reply = StreamId;
-
-    fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
-        self.connection.send(bytes, timeout)
-    }
-
-    fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
-        self.connection.recv(buf, timeout)
-    }
-
-    fn check_idle(&self) -> Result<()> {
-        self.connection.check_idle()
-    }
-
-    fn close_on_timeout(&self, timeout: Duration) -> Error {
-        self.connection.close_on_timeout(timeout)
-    }
-
-    fn shutdown(&self) {
-        self.connection.shutdown();
-    }
-
-    fn parse_reply(&self, reply: Head, text: &[u8], partition: u32) -> (Result<StreamId>, bool) {
-        let id = self.encoder.parse_id(reply, text, partition);
-        let should_close = id.as_ref().is_err_and(requires_reconnect);
-        (id, should_close)
-    }
-
-    fn add_context(&self, e: Error, partition: u32) -> Error {
-        self.encoder.add_context(e, partition)
     }
 }
 

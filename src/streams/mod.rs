@@ -24,7 +24,7 @@ use crate::{
     error::Result,
     idempotency::{Forwarder, Idempotency},
     outbox::{Outbox, StateStore},
-    producer::{BufferedPublisher, PublishConfig, Publisher, SenderHandle},
+    producer::{BufferedPublisher, PublishConfig, Publisher, PublisherConnections, SenderHandle},
     wire::{check_scope, check_topic, client_name, slot_of, topic::read_only_error},
 };
 
@@ -61,11 +61,16 @@ use crate::{
 #[derive(Clone)]
 pub struct Streams {
     context: Arc<Context>,
-    buffered: Arc<BufferedPublishers>,
+    publishers: Arc<OpenPublishers>,
 }
 
-/// At most one buffered publisher per topic.
-type BufferedPublishers = Mutex<BTreeMap<String, Weak<SenderHandle>>>;
+/// The resources that publishers share. Each is closed with its last publisher.
+#[derive(Default)]
+struct OpenPublishers {
+    connections: Mutex<Weak<PublisherConnections>>,
+    /// By topic.
+    buffered: Mutex<BTreeMap<String, Weak<SenderHandle>>>,
+}
 
 impl Streams {
     /// Connects to Redis with default settings.
@@ -95,7 +100,7 @@ impl Streams {
     pub fn open(settings: Settings) -> Result<Self> {
         Ok(Self {
             context: Arc::new(Context::open(settings)?),
-            buffered: Arc::default(),
+            publishers: Arc::default(),
         })
     }
 
@@ -106,7 +111,8 @@ impl Streams {
 
     /// Creates a publisher for a topic.
     ///
-    /// Uses the topic's entry in `Topics`, or defaults. Connects on first use.
+    /// Uses the topic's entry in `Topics`, or defaults. Connects on first use. The publishers of all
+    /// topics share their connections, which close when the last publisher is dropped.
     ///
     /// # Errors
     ///
@@ -115,7 +121,17 @@ impl Streams {
         let topic = topic.into();
         let settings = &self.context.settings;
         settings.producer_for(&topic, false, "streams.publisher")?;
-        Ok(Publisher::new(self.publish_config("streams-pub", topic)?))
+        let config = self.publish_config("streams-pub", topic)?;
+        let mut open = self.publishers.connections.lock();
+        let connections = open.upgrade().unwrap_or_else(|| {
+            let name = client_name(&["streams-pub", &self.context.pod]);
+            Arc::new(PublisherConnections::new(
+                name,
+                self.context.topics.new_publisher_pool(),
+            ))
+        });
+        *open = Arc::downgrade(&connections);
+        Ok(Publisher::new(config, connections))
     }
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.
@@ -130,7 +146,7 @@ impl Streams {
         let topic = topic.into();
         let settings = self.settings();
         let producer = settings.producer_for(&topic, true, "streams.buffered")?;
-        let mut open = self.buffered.lock();
+        let mut open = self.publishers.buffered.lock();
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
@@ -280,7 +296,7 @@ impl Streams {
     }
 
     fn downgrade(&self) -> WeakStreams {
-        WeakStreams(Arc::downgrade(&self.context), Arc::clone(&self.buffered))
+        WeakStreams(Arc::downgrade(&self.context), Arc::clone(&self.publishers))
     }
 }
 
@@ -294,13 +310,13 @@ impl fmt::Debug for Streams {
 }
 
 /// A reference that does not keep the client alive, for metrics and the HTTP endpoint.
-struct WeakStreams(Weak<Context>, Arc<BufferedPublishers>);
+struct WeakStreams(Weak<Context>, Arc<OpenPublishers>);
 
 impl WeakStreams {
     fn upgrade(&self) -> Option<Streams> {
         Some(Streams {
             context: self.0.upgrade()?,
-            buffered: Arc::clone(&self.1),
+            publishers: Arc::clone(&self.1),
         })
     }
 }

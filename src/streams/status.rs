@@ -96,7 +96,7 @@ impl MetricsSource for WeakStreams {
     fn snapshot(&self) -> Option<MetricsSnapshot> {
         let streams = self.upgrade()?;
         let buffered: Vec<String> = {
-            let open = streams.buffered.lock();
+            let open = streams.publishers.buffered.lock();
             let open = open.iter().filter(|(_, q)| Weak::strong_count(q) > 0);
             open.map(|(topic, _)| topic.clone()).collect()
         };

@@ -63,6 +63,9 @@ impl ActiveTopics {
                 .is_none_or(|t| !Arc::ptr_eq(t, topic))
         };
         let unused = states.extract_if(.., is_unused).collect();
+        if states.len() == topics.len() {
+            return unused;
+        }
         for topic in topics.values() {
             if !states.iter().any(|s| Arc::ptr_eq(topic, topic_of(s))) {
                 states.push(new_state(Arc::clone(topic)));

@@ -6,7 +6,10 @@
 
 use std::{
     fmt,
-    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    sync::atomic::{
+        AtomicBool, AtomicU8, AtomicU32,
+        Ordering::{Acquire, Relaxed, Release},
+    },
     time::Duration,
 };
 
@@ -21,7 +24,10 @@ use crate::{
     resp,
     runtime::{Deadline, LogThrottle, log},
     scripts::RAISE_LIMITS,
-    wire::{Keys, topic::field},
+    wire::{
+        Keys,
+        topic::{TopicRecord, field},
+    },
 };
 
 /// The metadata fields, in the order that [`RetentionRecord::read`] and [`RetentionRecord::fields`] use.
@@ -42,6 +48,12 @@ const TRIM_MODES: [(Trim, &str); 3] = [
 
 /// Two stream nodes of the default size. Approximate trimming keeps up to one node more than the limit.
 const MIN_SLACK: u64 = 200;
+
+/// The topic was published to since the last poll.
+const ACTIVE: u8 = 0;
+const IDLE: u8 = 1;
+/// The topic is idle, and its stream lengths must be checked before the next publish.
+const UNCHECKED: u8 = 2;
 
 /// The retention limits of a topic. See [`Admin::alter`](crate::admin::Admin::alter).
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -118,16 +130,30 @@ impl RetentionRecord {
     pub(crate) fn read(
         c: &mut Connection,
         meta: &str,
-        (out, reader): Buffers<'_>,
+        buffers: Buffers<'_>,
         by: Deadline,
     ) -> Result<Self> {
+        Ok(Self::read_with_partitions(c, meta, buffers, by)?.0)
+    }
+
+    /// Like [`read`](Self::read), but also returns the recorded partition count.
+    fn read_with_partitions(
+        c: &mut Connection,
+        meta: &str,
+        (out, reader): Buffers<'_>,
+        by: Deadline,
+    ) -> Result<(Self, Option<u32>)> {
         out.clear();
-        resp::command(out, 2 + FIELDS.len());
-        for arg in ["HMGET", meta].iter().chain(&FIELDS) {
+        resp::command(out, 3 + FIELDS.len());
+        for arg in ["HMGET", meta]
+            .iter()
+            .chain(&FIELDS)
+            .chain(&[field::PARTITIONS])
+        {
             resp::arg(out, arg.as_bytes());
         }
-        let mut record = Self::default();
-        let read = reader.query_fields(c, out, FIELDS.len(), by.remaining(), |i, value| {
+        let (mut record, mut partitions) = (Self::default(), None);
+        let read = reader.query_fields(c, out, FIELDS.len() + 1, by.remaining(), |i, value| {
             let text = str::from_utf8(value).unwrap_or_default().trim();
             let positive = text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
             match i {
@@ -135,7 +161,8 @@ impl RetentionRecord {
                 1 => record.trim = TRIM_MODES.iter().find(|m| m.1 == text).map(|m| m.0),
                 2 => record.threshold = text.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
                 3 => record.seconds = positive.or((text == "None").then_some(u64::MAX)),
-                _ => record.version = positive,
+                4 => record.version = positive,
+                _ => partitions = TopicRecord::parse([Some(value), None, None]).partitions,
             }
         });
         read.map_err(|e| {
@@ -148,7 +175,7 @@ impl RetentionRecord {
             // The default is already in effect, so a later process must not record a lower one.
             record.threshold = Some(record.limits().clamp_release_threshold);
         }
-        Ok(record)
+        Ok((record, partitions))
     }
 
     /// Returns the name and value of each field that is set.
@@ -229,6 +256,8 @@ pub(crate) struct LimitsCache {
     generation: AtomicU32,
     /// Whether this process trims the topic. Other processes need not check stream lengths.
     enforced: AtomicBool,
+    /// [`ACTIVE`], [`IDLE`] or [`UNCHECKED`].
+    activity: AtomicU8,
     /// Never held across a round trip or a log call.
     state: Mutex<LimitsState>,
 }
@@ -265,6 +294,7 @@ impl LimitsCache {
             read_only: false,
             generation: AtomicU32::new(0),
             enforced: AtomicBool::new(false),
+            activity: AtomicU8::new(ACTIVE),
             state: Mutex::default(),
         }
     }
@@ -320,12 +350,98 @@ impl LimitsCache {
         (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<()> {
-        let known_version = self.state.lock().record.map(|r| r.version);
+        let known = self.state.lock().record;
         let stored = RetentionRecord::read(c, &self.meta, (out, reader), by)?;
-        let mut configured = self.configured;
+        self.apply(c, partitions, (stored, known), (out, reader), by)
+    }
+
+    /// Like [`refresh`](Self::refresh), but also returns the recorded partition count. With `may_defer`,
+    /// leaves the length check of an idle, unchanged topic to the next publish.
+    pub(crate) fn poll(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        may_defer: bool,
+        (out, reader): Buffers<'_>,
+        by: Deadline,
+    ) -> Result<Option<u32>> {
+        let state = self.state.lock();
+        let (known, is_settled) = (
+            state.record,
+            !state.suspended && !state.shrinking && !state.lengths_denied,
+        );
+        drop(state);
+        let (stored, recorded) =
+            RetentionRecord::read_with_partitions(c, &self.meta, (out, reader), by)?;
+        let is_deferred = may_defer
+            && is_settled
+            && known == Some(stored)
+            && self.checks_length(stored)
+            && self.change_activity(IDLE, UNCHECKED) != ACTIVE;
+        if !is_deferred {
+            self.apply(c, partitions, (stored, known), (out, reader), by)?;
+        }
+        Ok(recorded)
+    }
+
+    /// Returns whether the topic was published to since the last call.
+    pub(crate) fn take_activity(&self) -> bool {
+        self.change_activity(ACTIVE, IDLE) == ACTIVE
+    }
+
+    /// Call before each publish. Returns `false` if [`activate`](Self::activate) is required.
+    #[inline]
+    pub(crate) fn try_activate(&self) -> bool {
+        self.activity.load(Acquire) == ACTIVE || self.change_activity(IDLE, ACTIVE) != UNCHECKED
+    }
+
+    /// Runs the deferred length check, in one round trip.
+    pub(crate) fn activate(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        buffers: Buffers<'_>,
+        by: Deadline,
+    ) -> Result<()> {
+        let known = self.state.lock().record;
+        self.apply(
+            c,
+            partitions,
+            (known.unwrap_or_default(), known),
+            buffers,
+            by,
+        )?;
+        // Release: a publisher that sees this must also see the new generation.
+        self.activity.store(ACTIVE, Release);
+        Ok(())
+    }
+
+    /// Changes the activity if it is `from`, and returns the previous value.
+    #[cold]
+    fn change_activity(&self, from: u8, to: u8) -> u8 {
+        let (Ok(previous) | Err(previous)) =
+            self.activity.compare_exchange(from, to, Acquire, Acquire);
+        previous
+    }
+
+    fn checks_length(&self, stored: RetentionRecord) -> bool {
         // A `MaxLen` below the record is ignored, so it does not replace the length check.
-        let checks_length = self.enforced.load(Relaxed)
-            && (configured.max_len.is_none() || configured.max_len < stored.max_len);
+        let max_len = self.configured.max_len;
+        self.enforced.load(Relaxed) && (max_len.is_none() || max_len < stored.max_len)
+    }
+
+    /// Merges `stored` into the cache, which held `known` before `stored` was read.
+    fn apply(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        (stored, known): (RetentionRecord, Option<RetentionRecord>),
+        (out, reader): Buffers<'_>,
+        by: Deadline,
+    ) -> Result<()> {
+        let known_version = known.map(|r| r.version);
+        let mut configured = self.configured;
+        let checks_length = self.checks_length(stored);
         let adds_age_limit =
             known_version.is_none() && stored.seconds.is_none() && configured.seconds.is_some();
         let longest = if checks_length || adds_age_limit {

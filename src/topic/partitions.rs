@@ -28,6 +28,7 @@ pub(crate) struct PartitionCount {
     registry: Arc<TopicRegistry>,
     /// Whether registering the topic has succeeded or failed permanently.
     registered: AtomicBool,
+    has_consumer: AtomicBool,
     pub(crate) limits: Arc<LimitsCache>,
     pub(crate) tails: Arc<TopicTails>,
 }
@@ -44,6 +45,7 @@ impl PartitionCount {
             watcher,
             registry,
             registered: AtomicBool::new(false),
+            has_consumer: AtomicBool::new(false),
             limits,
             tails: Arc::default(),
         }
@@ -75,6 +77,15 @@ impl PartitionCount {
     ) -> Result<()> {
         self.registered.store(false, Ordering::Relaxed);
         self.register(c, topic, deadline)
+    }
+
+    pub(crate) fn note_consumer(&self) {
+        self.has_consumer.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this process has started a consumer of the topic.
+    pub(crate) fn has_consumer(&self) -> bool {
+        self.has_consumer.load(Ordering::Relaxed)
     }
 
     /// Returns the cached count, or 0 if unknown. Cheap enough to call per message.

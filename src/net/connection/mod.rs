@@ -67,6 +67,8 @@ pub(crate) enum Routing {
 pub(super) trait CommandRouter: Send + Sync {
     fn set_routing(&mut self, routing: Routing);
 
+    fn set_home_slot(&mut self, slot: u16);
+
     /// Returns whether the home socket must be open and have no unread data between calls.
     fn needs_idle_home(&self) -> bool;
 
@@ -113,6 +115,19 @@ pub(crate) struct Connection {
 impl Connection {
     pub(super) fn set_router(&mut self, router: Box<dyn CommandRouter>) {
         self.router = Some(router);
+    }
+
+    pub(super) fn set_home_slot(&mut self, slot: u16) {
+        if let Some(router) = &mut self.router {
+            router.set_home_slot(slot);
+        }
+    }
+
+    /// See [`CommandRouter::needs_idle_home`].
+    pub(crate) fn needs_idle_home(&self) -> bool {
+        self.router
+            .as_ref()
+            .is_none_or(|router| router.needs_idle_home())
     }
 
     /// Has no effect outside a cluster.
@@ -285,11 +300,7 @@ impl Connection {
     /// Call this after an idle period, before a non-idempotent command, so that a dropped
     /// connection fails as `NotApplied`.
     pub(crate) fn check_idle(&mut self) -> Result<()> {
-        if self
-            .router
-            .as_ref()
-            .is_some_and(|router| !router.needs_idle_home())
-        {
+        if !self.needs_idle_home() {
             return Ok(());
         }
         self.check_open()?;

@@ -318,6 +318,10 @@ impl CommandRouter for KeyRouter {
         self.routing = routing;
     }
 
+    fn set_home_slot(&mut self, slot: u16) {
+        self.home_slot = slot;
+    }
+
     fn needs_idle_home(&self) -> bool {
         self.is_pinned(HOME) && !self.links[HOME].has_unread_replies()
     }

@@ -110,6 +110,16 @@ impl Target {
         self.router.owner(self.slot)
     }
 
+    /// Returns the owner of the slot, or `None` if it is unknown or this is not a cluster.
+    pub(crate) fn cluster_node(&self) -> Option<Address> {
+        self.router.cluster().owner(self.slot)
+    }
+
+    /// Makes a connection of another target behave as if this target had opened it.
+    pub(crate) fn adopt(&self, connection: &mut Connection) {
+        connection.set_home_slot(self.slot);
+    }
+
     /// Returns whether both targets map to the same server.
     pub(crate) fn same_node(&self, other: &Self) -> bool {
         self.slot == other.slot || self.owner() == other.owner()

@@ -10,6 +10,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::{
     error::Result,
     producer::{
+        batch_trim::BatchTrim,
         config::{EncodeBuffers, PublishConfig},
         encoder::{Encoder, encode_fields},
         record::Record,
@@ -108,11 +109,17 @@ impl QueuedMessage {
     }
 
     /// Encodes the command that appends this message to `partition`.
-    pub(super) fn write(&self, out: &mut Vec<u8>, encoder: &Encoder, partition: u32) {
+    pub(super) fn write(
+        &self,
+        out: &mut Vec<u8>,
+        encoder: &Encoder,
+        trim: &mut BatchTrim,
+        partition: u32,
+    ) {
         if encoder.claim_check().is_external(self.body_len) {
             return encoder.append(out, &self.entry(), partition);
         }
-        encoder.head(out, self.pairs, partition);
+        trim.head(encoder, out, self.pairs, partition);
         out.extend_from_slice(&self.fields);
     }
 

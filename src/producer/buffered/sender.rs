@@ -16,6 +16,7 @@ use crate::{
     metrics::PublishCounter,
     net::{Connection, STOP},
     producer::{
+        batch_trim::BatchTrim,
         config::PublishConfig,
         durability::not_durable,
         encoder::Encoder,
@@ -72,6 +73,7 @@ pub(super) struct BatchSender {
     /// Results for the prefix of the batch that is being sent.
     results: Vec<SendResult>,
     partitions: Vec<u32>,
+    trim: BatchTrim,
     /// Scratch buffers, reused between attempts.
     retries: Vec<BoxedMessage>,
     has_later_write: Vec<bool>,
@@ -89,6 +91,7 @@ impl BatchSender {
             deferred: DeferredMessages::default(),
             results: Vec::new(),
             partitions: Vec::new(),
+            trim: BatchTrim::default(),
             retries: Vec::new(),
             has_later_write: Vec::new(),
             backoff: IdleBackoff::new(MAX_BACKOFF),
@@ -237,6 +240,7 @@ impl BatchSender {
     fn write(&mut self, encoder: &Encoder) {
         let out = self.exclusive.out();
         out.clear();
+        self.trim.begin(encoder);
         for message in &self.batch {
             if is_chunk_full(out, self.partitions.len(), message.len()) {
                 break;
@@ -248,7 +252,7 @@ impl BatchSender {
             };
             let (result, partition) = match routed {
                 Ok(p) => {
-                    message.write(out, encoder, p);
+                    message.write(out, encoder, &mut self.trim, p);
                     (SendResult::Sent, p)
                 }
                 Err(e) => (SendResult::Failed(e), 0),
@@ -256,6 +260,7 @@ impl BatchSender {
             self.results.push(result);
             self.partitions.push(partition);
         }
+        self.trim.finish(encoder, out);
     }
 
     /// Runs `exchange` inside a trace span that records the chunk's results.

@@ -62,12 +62,8 @@ pub(super) trait Transport {
     /// Closes the connection after an error.
     fn shutdown(&self);
 
-    /// Parses the reply to the request with `tag`. The flag is `true` if the connection must not
-    /// accept new calls.
-    fn parse_reply(&self, reply: Head, text: &[u8], tag: u32) -> (Result<Self::Reply>, bool);
-
-    /// Adds the context of the request with `tag` to an error.
-    fn add_context(&self, e: Error, tag: u32) -> Error;
+    /// Parses a reply. The flag is `true` if the connection must not accept new calls.
+    fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<Self::Reply>, bool);
 }
 
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives
@@ -95,7 +91,6 @@ struct ReaderState<A> {
 /// The parameters of one call.
 struct Call<'a, A> {
     waiter: &'a Arc<Waiter<A>>,
-    tag: u32,
     deadline: Deadline,
 }
 
@@ -133,24 +128,18 @@ impl<T: Transport> Multiplexer<T> {
         &self,
         waiter: &Arc<Waiter<T::Reply>>,
         command: &[u8],
-        tag: u32,
         deadline: Deadline,
     ) -> Option<Result<T::Reply>> {
         let mut s = self.state.lock();
         if !matches!(s.status, ConnectionStatus::Open) {
             return None;
         }
-        let call = Call {
-            waiter,
-            tag,
-            deadline,
-        };
+        let call = Call { waiter, deadline };
         let check_idle = s.pending.is_empty() && s.end_idle() > IDLE_CHECK_MS;
         s.queued += command.len() as u64;
         let end = s.queued;
         s.pending.push_back(PendingRequest {
             end,
-            tag,
             waiter: Some(Arc::clone(waiter)),
         });
         if s.has_writer {
@@ -361,7 +350,7 @@ impl<T: Transport> Multiplexer<T> {
                 continue;
             };
             let text = reader_state.replies.bytes_of(reply);
-            let (result, should_close) = self.transport.parse_reply(reply, text, request.tag);
+            let (result, should_close) = self.transport.parse_reply(reply, text);
             let error = result.as_ref().err();
             // After a protocol error, later replies cannot be matched to requests.
             let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
@@ -412,9 +401,7 @@ impl<T: Transport> Multiplexer<T> {
             "no reply within {} ms",
             clock::ceil_ms(call.deadline.timeout())
         );
-        let e = Error::new(ErrorKind::Timeout, "publish", description);
-        self.transport
-            .add_context(e.with_outcome(outcome), call.tag)
+        Error::new(ErrorKind::Timeout, "publish", description).with_outcome(outcome)
     }
 
     /// Marks the connection as failed, keeping the first error.
@@ -444,9 +431,7 @@ impl<T: Transport> Multiplexer<T> {
                 Outcome::NotApplied
             };
             if let Some(waiter) = t.waiter.take() {
-                let e = self
-                    .transport
-                    .add_context(reason.duplicate().with_outcome(outcome), t.tag);
+                let e = reason.duplicate().with_outcome(outcome);
                 self.complete(&waiter, Err(e)); // May overwrite a role, which is no longer needed.
                 waiter.condvar.notify_one();
             }

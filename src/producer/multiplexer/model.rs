@@ -157,17 +157,8 @@ impl Transport for Echo {
         self.changed.notify_all();
     }
 
-    fn parse_reply(&self, _: Head, text: &[u8], tag: u32) -> (Result<u8>, bool) {
-        assert_eq!(
-            u32::from(text[0]),
-            tag,
-            "reply was matched to the wrong request"
-        );
+    fn parse_reply(&self, _: Head, text: &[u8]) -> (Result<u8>, bool) {
         (Ok(text[0]), self.last == Some(text[0]))
-    }
-
-    fn add_context(&self, e: Error, _: u32) -> Error {
-        e
     }
 }
 
@@ -178,7 +169,7 @@ fn call_from(
     letter: u8,
     time: CallTimeout,
 ) -> Option<Result<u8>> {
-    let outcome = mux.call(waiter, &[letter], letter.into(), time.deadline());
+    let outcome = mux.call(waiter, &[letter], time.deadline());
     let taken = mux.transport.pipe.lock().taken.clone();
     let times = taken.iter().filter(|l| **l == letter).count();
     match &outcome {

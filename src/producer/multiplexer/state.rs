@@ -41,7 +41,6 @@ pub(super) enum ConnectionStatus {
 pub(super) struct PendingRequest<A> {
     /// Byte offset of the end of the command.
     pub(super) end: u64,
-    pub(super) tag: u32,
     /// `None` if the caller timed out.
     pub(super) waiter: Option<Arc<Waiter<A>>>,
 }

@@ -120,7 +120,7 @@ impl Transport for MockTransport {
         self.update(|s| s.is_shut = true);
     }
 
-    fn parse_reply(&self, reply: Head, text: &[u8], _: u32) -> (Result<String>, bool) {
+    fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<String>, bool) {
         match reply {
             Head::Error(_) => (
                 Err(Error::server("publish", text)),
@@ -132,10 +132,6 @@ impl Transport for MockTransport {
             ),
             _ => (Ok(String::from_utf8_lossy(text).into_owned()), false),
         }
-    }
-
-    fn add_context(&self, e: Error, tag: u32) -> Error {
-        e.with_key(format!("caller {tag}"))
     }
 }
 
@@ -157,8 +153,7 @@ fn call(
     let command = command.to_owned();
     let call = move || {
         let by = Deadline::after(within);
-        let tag = u32::from(command.as_bytes()[0]);
-        let _ = tx.send(shared.call(&Arc::default(), command.as_bytes(), tag, by));
+        let _ = tx.send(shared.call(&Arc::default(), command.as_bytes(), by));
     };
     let named = thread::Builder::new().name("caller".to_owned());
     named.spawn(call).expect("a thread");
@@ -195,7 +190,7 @@ fn wait_ms(ms: u64) {
 
 /// Returns whether the next call is rejected.
 fn closed(mux: &Multiplexer<MockTransport>) -> bool {
-    let next = mux.call(&Arc::default(), b"next", 0, Deadline::after(LONG));
+    let next = mux.call(&Arc::default(), b"next", Deadline::after(LONG));
     next.is_none() && mux.is_closed()
 }
 
@@ -310,18 +305,14 @@ fn partial_write_gives_each_caller_correct_outcome() {
     let others = ["bb", "cc", "dd"].map(|c| call(&mux, c, LONG));
     mux.transport.update(|s| s.breaks = Some((2, 3)));
     unblock_writes(&mux);
-    for (rx, key) in others.iter().zip(["caller 98", "caller 99", "caller 100"]) {
+    for (rx, fully_written) in others.iter().zip([true, false, false]) {
         let e = result_of(rx).unwrap_err();
-        let fully_written = key == "caller 98";
         let outcome = if fully_written {
             Outcome::Unknown
         } else {
             Outcome::NotApplied
         };
-        assert_eq!(
-            (e.kind(), e.outcome(), e.key()),
-            (ErrorKind::Io, outcome, Some(key))
-        );
+        assert_eq!((e.kind(), e.outcome()), (ErrorKind::Io, outcome));
     }
     assert_eq!(outcome(&a), Outcome::Unknown);
     assert!(closed(&mux));
@@ -400,7 +391,7 @@ fn silent_connection_rejects_new_calls() {
 fn already_expired_deadline_does_not_close_connection() {
     let mux = mux();
     wait_ms(1000); // Longer than the caller's timeout.
-    let result = mux.call(&Arc::default(), b"a", 0, Deadline::expired(SHORT));
+    let result = mux.call(&Arc::default(), b"a", Deadline::expired(SHORT));
     let result = result.expect("open");
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Timeout);
     assert!(!mux.is_closed());

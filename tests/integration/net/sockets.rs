@@ -505,7 +505,7 @@ fn blocking_reads_do_not_delay_other_commands() {
         all.items().iter().any(|v| v.text().starts_with(&text))
     };
     wait_until("a first flush", || {
-        connections(&server, "wait16").len() == 19
+        connections(&server, "wait16").len() == 18
     });
     let before = connections(&server, "wait16");
     let mut slowest = Duration::ZERO;
@@ -540,7 +540,7 @@ fn blocking_reads_do_not_delay_other_commands() {
     let other = streams.consumer("wait16").name("other");
     drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
-    // 16 lanes, the flusher, the lease thread and the publisher.
+    // 16 lanes, the flusher and the lease thread.
     wait_until("the same connections as before", || {
         connections(&server, "wait16") == before
     });
@@ -564,7 +564,7 @@ fn server_idle_timeout_causes_no_errors() {
             seen.wait_for(n + 1);
             // The lane is blocked in XREAD and therefore exempt. The reclaimer of a queue is never idle.
             wait_until("the idle connections to close", || {
-                connections(&server, &format!("streams-pub:{topic}")).is_empty()
+                connections(&server, "streams-pub:").is_empty()
                     && (mode != config::Delivery::Ordered
                         || connections(&server, "streams-positions:").is_empty())
             });

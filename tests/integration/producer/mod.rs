@@ -8,6 +8,7 @@ mod durability;
 mod entry_ids;
 mod faults;
 mod json;
+mod many_topics;
 #[cfg(feature = "msgpack")]
 mod msgpack;
 mod outcomes;

@@ -205,7 +205,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         ]
     }));
     want.push(
-        "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds retentionVersion"
+        "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds retentionVersion partitions"
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
