@@ -14,7 +14,7 @@ use crate::{
     Bench, BenchResult,
     baseline::{Request, command, stream},
     meter::Meter,
-    report::{Case, compare},
+    report::{self, Case, Samples, compare},
     setup,
 };
 
@@ -76,6 +76,7 @@ pub(crate) fn topic(body: usize) -> String {
 }
 
 pub(crate) const DOCUMENTS: &str = "documents";
+pub(crate) const QUEUE: &str = "queue";
 
 const COLUMNS: [&str; 3] = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
 
@@ -122,6 +123,26 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         bench.server.command(&["DEL", &stream(&topic(body))])?;
     }
     documents(bench)
+}
+
+/// Returns the results of a bare consumer group (twice), a batch handler and a message handler.
+pub(crate) fn work_queue(bench: &Bench, body: &[u8], count: u32) -> BenchResult<Vec<Samples>> {
+    let lane = DrainBench {
+        bench,
+        topic: QUEUE,
+        body,
+        count,
+        filled: &Cell::new(false),
+    };
+    let mut cases = [
+        Case::baseline("bare socket", || lane.baseline_group()),
+        Case::new("bare socket again", || lane.baseline_group()),
+        Case::new("batch handler", || lane.group_batches()),
+        Case::new("message handler", || lane.group_messages()),
+    ];
+    let samples = report::measure(bench.options.rounds, &mut cases);
+    bench.server.command(&["DEL", &stream(QUEUE)])?;
+    samples
 }
 
 /// Measures handlers that deserialize JSON.

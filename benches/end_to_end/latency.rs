@@ -11,6 +11,7 @@ use std::{
 
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use redis::Value;
 use rustix::net::RecvFlags;
 use streamlane::{Message, config::StartFrom, consumer::LaneState, testing::eventually};
 
@@ -36,44 +37,107 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     for &size in &bench.options.bodies {
         let title = format!("publish to handler: {size} B, {RATE} messages/s");
         let columns = ["p50 us", "p99 us", "publisher and reader CPU us/msg"];
+        let messages = bench.options.paced;
         let cases = vec![
-            Case::baseline("bare socket", || baseline(bench, size)),
-            Case::new("message handler", || lane(bench, size, Duration::ZERO)),
-            Case::new("message handler, spinning", || lane(bench, size, SPIN)),
+            Case::baseline("bare socket", || {
+                Ok(baseline(bench, size, messages)?.columns())
+            }),
+            Case::new("message handler", || {
+                Ok(lane(bench, size, messages, Duration::ZERO)?.columns())
+            }),
+            Case::new("message handler, spinning", || {
+                Ok(lane(bench, size, messages, SPIN)?.columns())
+            }),
         ];
         compare(&bench.options, &title, &columns, cases)?;
     }
     Ok(())
 }
 
-fn baseline(bench: &Bench, size: usize) -> BenchResult<Vec<f64>> {
+/// The result of one round.
+pub(crate) struct Round {
+    pub(crate) times: Histogram<u64>,
+    cpu_us: f64,
+}
+
+impl Round {
+    fn columns(&self) -> Vec<f64> {
+        let at = |q| self.times.value_at_quantile(q) as f64 / 1e3;
+        vec![at(0.5), at(0.99), self.cpu_us / self.times.len() as f64]
+    }
+}
+
+pub(crate) fn baseline(bench: &Bench, size: usize, messages: u64) -> BenchResult<Round> {
     let mut cursor = newest(bench, size)?.into_bytes();
     let (mut connection, mut request) = (bench.connect()?, Request::new(&stream(TOPIC), 100));
-    let mut times = Latencies::new(bench.options.paced)?;
+    run_reader(bench, size, messages, |times| {
+        connection.send(request.after(&cursor))?;
+        Ok(connection.entries(&mut cursor, |body| times.add(body))?)
+    })
+}
+
+/// Reads raw values, which is faster than the crate's typed replies.
+pub(crate) fn redis_crate(bench: &Bench, size: usize, messages: u64) -> BenchResult<Round> {
+    fn items(value: &Value) -> &[Value] {
+        value.as_sequence().unwrap_or_default()
+    }
+
+    let mut cursor = newest(bench, size)?.into_bytes();
+    let (mut connection, key) = (bench.connect_redis_crate()?, stream(TOPIC));
+    run_reader(bench, size, messages, |times| {
+        let args = ("BLOCK", 1000, "COUNT", 100, "STREAMS", &key, &cursor);
+        let reply: Value = redis::cmd("XREAD").arg(args).query(&mut connection)?;
+        let entries = items(&reply)
+            .first()
+            .map_or(&[][..], |stream| items(&items(stream)[1]));
+        for entry in entries {
+            if let [Value::BulkString(id), fields] = items(entry)
+                && let [_, Value::BulkString(body), ..] = items(fields)
+            {
+                times.add(body);
+                cursor.clone_from(id);
+            } else {
+                return Err("unexpected entry".into());
+            }
+        }
+        Ok(entries.len())
+    })
+}
+
+/// Publishes while another thread calls `read`, which returns the number of messages it received.
+fn run_reader(
+    bench: &Bench,
+    size: usize,
+    messages: u64,
+    mut read: impl FnMut(&mut Latencies) -> BenchResult<usize> + Send,
+) -> BenchResult<Round> {
+    let mut times = Latencies::new(messages)?;
     let deadline = now_ns() + TIMEOUT.as_nanos() as u64;
     thread::scope(|s| {
         let reader = s.spawn(move || -> BenchResult<Latencies> {
             while times.left > 0 {
-                connection.send(request.after(&cursor))?;
-                if connection.entries(&mut cursor, |body| times.add(body))? == 0
-                    && now_ns() > deadline
-                {
+                if read(&mut times)? == 0 && now_ns() > deadline {
                     return Err("timed out waiting for messages".into());
                 }
             }
             Ok(times)
         });
-        let used = publish(bench, size)?;
-        let times = reader.join().map_err(|_| "the reader panicked")??;
-        Ok(times.results(used))
+        let cpu_us = publish(bench, size, messages)?;
+        let times = reader.join().map_err(|_| "the reader panicked")??.took;
+        Ok(Round { times, cpu_us })
     })
 }
 
-fn lane(bench: &Bench, size: usize, spin: Duration) -> BenchResult<Vec<f64>> {
+pub(crate) fn lane(
+    bench: &Bench,
+    size: usize,
+    messages: u64,
+    spin: Duration,
+) -> BenchResult<Round> {
     static NEXT_ID: AtomicU32 = AtomicU32::new(0);
     newest(bench, size)?;
     let (done, all) = mpsc::sync_channel(1);
-    let lent = Mutex::new(Some(Latencies::new(bench.options.paced)?));
+    let lent = Mutex::new(Some(Latencies::new(messages)?));
     let consumer = bench
         .streams
         .consumer(TOPIC)
@@ -98,10 +162,10 @@ fn lane(bench: &Bench, size: usize, spin: Duration) -> BenchResult<Vec<f64>> {
     }) {
         return Err("the lane did not start".into());
     }
-    let used = publish(bench, size)?;
-    let results = all.recv_timeout(TIMEOUT)?.results(used);
+    let cpu_us = publish(bench, size, messages)?;
+    let times = all.recv_timeout(TIMEOUT)?.took;
     consumer.stop();
-    Ok(results)
+    Ok(Round { times, cpu_us })
 }
 
 /// Adds a message, and returns its id.
@@ -115,7 +179,7 @@ fn newest(bench: &Bench, size: usize) -> BenchResult<String> {
 }
 
 /// Publishes timestamped messages at `RATE`. Returns the process CPU time used, in microseconds.
-fn publish(bench: &Bench, size: usize) -> BenchResult<f64> {
+fn publish(bench: &Bench, size: usize, messages: u64) -> BenchResult<f64> {
     thread::scope(|s| {
         let publisher = s.spawn(|| -> BenchResult<f64> {
             minimize_timer_slack();
@@ -126,7 +190,7 @@ fn publish(bench: &Bench, size: usize) -> BenchResult<f64> {
             let before = ClockSample::now(bench.server_pid()?);
             let start = now_ns();
             let mut reply_lines = 0;
-            for i in 0..bench.options.paced {
+            for i in 0..messages {
                 sleep_until(start + i * 1_000_000_000 / RATE);
                 bytes[stamp..stamp + 8].copy_from_slice(&now_ns().to_le_bytes());
                 connection.send(&bytes)?;
@@ -134,7 +198,7 @@ fn publish(bench: &Bench, size: usize) -> BenchResult<f64> {
             }
             // Wait for all replies: closing early could discard commands that the server has not
             // read.
-            while reply_lines < bench.options.paced * LINES {
+            while reply_lines < messages * LINES {
                 reply_lines += connection.line_ends(RecvFlags::empty())?;
             }
             let after = ClockSample::now(bench.server_pid()?);
@@ -158,20 +222,14 @@ struct Latencies {
 impl Latencies {
     fn new(messages: u64) -> BenchResult<Self> {
         Ok(Self {
-            took: Histogram::new(3)?,
+            took: Histogram::new_with_max(TIMEOUT.as_nanos() as u64, 3)?,
             left: messages,
         })
     }
 
     fn add(&mut self, body: &[u8]) {
         let sent = body.first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
-        // The histogram resizes automatically, so recording cannot fail.
-        let _ = self.took.record(now_ns().saturating_sub(sent));
+        self.took.saturating_record(now_ns().saturating_sub(sent));
         self.left -= 1;
-    }
-
-    fn results(&self, used_us: f64) -> Vec<f64> {
-        let at = |q| self.took.value_at_quantile(q) as f64 / 1e3;
-        vec![at(0.5), at(0.99), used_us / self.took.len() as f64]
     }
 }

@@ -73,7 +73,10 @@ where
 }
 
 /// Calls at least once and repeats until the [`now_ns`] deadline. Returns the call latencies.
-fn time(call: &mut impl FnMut() -> BenchResult<()>, until: u64) -> BenchResult<Histogram<u64>> {
+pub(crate) fn time(
+    call: &mut impl FnMut() -> BenchResult<()>,
+    until: u64,
+) -> BenchResult<Histogram<u64>> {
     let mut times = Histogram::new(3)?;
     let mut last = now_ns();
     loop {

@@ -24,6 +24,7 @@ mod options;
 mod overhead;
 mod publish;
 mod report;
+mod scale;
 mod setup;
 mod slow_jobs;
 #[allow(unreachable_pub, clippy::unwrap_used)]
@@ -93,7 +94,7 @@ impl Bench {
                 TopicSettings::default().partitions(n).max_len(100_000_000),
             )
         });
-        let settings = [drain::DOCUMENTS, large_messages::TOPIC]
+        let settings = [drain::DOCUMENTS, drain::QUEUE, large_messages::TOPIC]
             .into_iter()
             .fold(settings, |s, name| {
                 s.with_topic(name, topic().max_len(100_000_000))
@@ -125,6 +126,16 @@ impl Bench {
         }
     }
 
+    /// A connection of the `redis` crate.
+    pub(crate) fn connect_redis_crate(&self) -> BenchResult<redis::Connection> {
+        let url = if self.options.unix {
+            self.server.url()
+        } else {
+            self.server.tcp_url()
+        };
+        Ok(redis::Client::open(url)?.get_connection()?)
+    }
+
     pub(crate) fn server_pid(&self) -> BenchResult<u32> {
         self.server.pid().ok_or_else(|| "the server is down".into())
     }
@@ -136,6 +147,7 @@ fn run() -> BenchResult<()> {
         return Ok(());
     };
     let bench = Bench::open(options)?;
+    scale::measure(&bench)?;
     drain::measure(&bench)?;
     publish::measure(&bench)?;
     contention::measure(&bench)?;

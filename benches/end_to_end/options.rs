@@ -16,7 +16,7 @@ Compares streamlane with a bare socket on one private server.
   --threads A,B    threads that share a publisher (default 1,2,4,8,16)
   --lanes A,B      partitions that are read at once (default 1,4,16,64)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
-  --only TEXT      only rows whose title and label contain TEXT, such as 'drain', '100 B' or 'batch handler'
+  --only TEXT      only rows whose title and label contain TEXT, such as 'scale:', '100 B' or 'batch handler'
   --smoke          run every benchmark briefly, as does `cargo test --benches`
 
 Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
@@ -38,6 +38,10 @@ pub(crate) struct Options {
     pub(crate) window: Duration,
     /// Messages per round of the latency benchmark.
     pub(crate) paced: u64,
+    /// The number of consumers of an idle service.
+    pub(crate) idle_consumers: usize,
+    /// The duration of one round of counting idle commands.
+    pub(crate) idle_window: Duration,
     /// The duration of the slowest job in the work queue benchmark.
     pub(crate) slow_job: Duration,
 }
@@ -57,6 +61,8 @@ impl Default for Options {
             entries: 300_000,
             window: Duration::from_millis(300),
             paced: 15_000,
+            idle_consumers: 50,
+            idle_window: Duration::from_secs(10),
             slow_job: Duration::from_secs(1),
         }
     }
@@ -70,6 +76,8 @@ impl Options {
             entries: 4000,
             window: Duration::from_millis(5),
             paced: 500,
+            idle_consumers: 3,
+            idle_window: Duration::from_millis(50),
             ..Self::default()
         }
     }

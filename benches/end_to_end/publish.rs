@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use hdrhistogram::Histogram;
 use streamlane::{
     StreamId,
     idempotency::SourcePosition,
@@ -10,10 +11,11 @@ use streamlane::{
 };
 
 use crate::{
-    Bench, BenchResult, KEY, TYPE,
-    baseline::xadd,
+    Bench, BenchResult, KEY, MAX_LEN, TYPE,
+    baseline::{command, fields, stream, xadd},
     drain,
     load::{self, run_single},
+    machine::now_ns,
     report::{Case, compare},
 };
 
@@ -112,26 +114,79 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             let messages = vec![Record::new(TYPE, body).key(KEY); n];
             let mut dedicated = publisher.dedicated();
             let mut ids = Vec::<streamlane::Result<StreamId>>::with_capacity(n);
-            cases.push(many(bench, format!("dedicated, batches of {n}"), n, {
-                let messages = messages.clone();
+            cases.push(many(
+                bench,
+                format!("dedicated, batches of {n}"),
+                n,
                 move || {
                     dedicated.publish_batch_into(&messages, &mut ids);
                     ids.drain(..).try_for_each(|id| id.map(drop))
-                }
-            }));
-            cases.push(many(
-                bench,
-                format!("shared, batches of {n}"),
-                n,
-                move || {
-                    let ids = publisher.publish_batch(&messages);
-                    ids.into_iter().try_for_each(|id| id.map(drop))
                 },
             ));
+            cases.push(Case::new(format!("shared, batches of {n}"), move || {
+                shared_batches(bench, body, n)
+            }));
         }
         compare(&bench.options, &title, &load::COLUMNS, cases)?;
     }
     Ok(())
+}
+
+/// Runs bare pipelines of `n` messages without `MAXLEN`.
+pub(crate) fn untrimmed_pipeline(bench: &Bench, body: &[u8], n: usize) -> BenchResult<Vec<f64>> {
+    let (mut connection, key) = (bench.connect()?, stream("plain"));
+    let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
+    let bytes = command(&[&head[..], &fields(body)].concat()).repeat(n);
+    let results = run_single(bench, n, || {
+        connection.send(&bytes)?;
+        Ok(connection.ids(n)?)
+    });
+    bench.server.command(&["DEL", &key])?;
+    results
+}
+
+pub(crate) fn shared_batches(bench: &Bench, body: &[u8], n: usize) -> BenchResult<Vec<f64>> {
+    let publisher = bench.streams.publisher(TOPIC)?;
+    let messages = vec![Record::new(TYPE, body).key(KEY); n];
+    run_single(bench, n, || {
+        let ids = publisher.publish_batch(&messages);
+        Ok(ids.into_iter().try_for_each(|id| id.map(drop))?)
+    })
+}
+
+pub(crate) fn bare_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
+    let (mut connection, bytes) = (bench.connect()?, xadd(TOPIC, body));
+    latency(bench, || {
+        connection.send(&bytes)?;
+        Ok(connection.ids(1)?)
+    })
+}
+
+pub(crate) fn shared_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
+    let publisher = bench.streams.publisher(TOPIC)?;
+    latency(bench, || {
+        Ok(publisher.publish(KEY, TYPE, body).map(drop)?)
+    })
+}
+
+pub(crate) fn redis_crate_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
+    let (mut connection, key) = (bench.connect_redis_crate()?, stream(TOPIC));
+    latency(bench, || {
+        let mut xadd = redis::cmd("XADD");
+        xadd.arg((&key, "MAXLEN", "~", MAX_LEN, "*"))
+            .arg(&fields(body));
+        Ok(xadd.exec(&mut connection)?)
+    })
+}
+
+/// Times enough consecutive calls for the 99.9th percentile, after a warm-up.
+fn latency(
+    bench: &Bench,
+    mut call: impl FnMut() -> BenchResult<()>,
+) -> BenchResult<Histogram<u64>> {
+    let window = bench.options.window.as_nanos() as u64;
+    load::time(&mut call, now_ns() + window / 10)?;
+    load::time(&mut call, now_ns() + 3 * window)
 }
 
 /// A baseline that pipelines `n` messages per write.

@@ -1,0 +1,299 @@
+//! Measures a service with many topics: its idle cost, its throughput and its tail latency.
+
+use std::{fs, thread, time::Duration};
+
+use streamlane::{
+    Consumer, Message, Streams,
+    config::{Delivery, TopicSettings},
+    consumer::LaneState,
+    testing::{PrivateServer, eventually},
+};
+
+use crate::{
+    Bench, BenchResult, KEY, TYPE, drain, latency,
+    machine::now_ns,
+    publish,
+    report::{self, Case, Samples, column, ratio, spread},
+};
+
+const BODY_BYTES: usize = 100;
+const PARTITIONS: usize = 4;
+const TOPICS_PER_CONSUMER: usize = 4;
+const PERCENTILES: [f64; 7] = [50.0, 75.0, 90.0, 97.0, 99.0, 99.7, 99.9];
+
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
+    let wants = |part| !bench.options.tls && bench.options.wants("scale", part);
+    if wants("idle") {
+        idle_cost(bench)?;
+    }
+    if wants("throughput") {
+        throughput(bench)?;
+    }
+    if wants("latency") {
+        tail_latency(bench)?;
+    }
+    Ok(())
+}
+
+/// Runs three idle services at once, each on its own server.
+fn idle_cost(bench: &Bench) -> BenchResult<()> {
+    let options = &bench.options;
+    let threads = || fs::read_dir("/proc/self/task").map(Iterator::count);
+    let (mut services, mut publishers, mut consumers) = (Vec::new(), Vec::new(), Vec::new());
+    for delivery in [None, Some(Delivery::Ordered), Some(Delivery::WorkQueue)] {
+        let server = PrivateServer::builder().start()?;
+        let before = threads()?;
+        let streams = Streams::connect(server.url())?;
+        let count = options.idle_consumers;
+        let (label, partitions) = if let Some(delivery) = delivery {
+            create_topics(bench, &streams)?;
+            consumers.push(start_consumers(bench, &streams, delivery)?);
+            (
+                format!("{count} {delivery:?} consumers x {PARTITIONS} partitions"),
+                count * PARTITIONS,
+            )
+        } else {
+            for n in 0..count * TOPICS_PER_CONSUMER {
+                let publisher = streams.publisher(topic(n))?;
+                publisher.publish(KEY, TYPE, "")?;
+                publishers.push(publisher);
+            }
+            (format!("publishers of {} topics", publishers.len()), 0)
+        };
+        let threads = threads()?.saturating_sub(before + partitions);
+        services.push((streams, server, label, partitions, threads));
+    }
+    thread::sleep(options.idle_window / 2);
+    let mut readings = vec![Vec::new(); services.len()];
+    for round in 0..=options.rounds {
+        thread::sleep(options.idle_window * u32::from(round > 0));
+        for ((_, server, ..), readings) in services.iter().zip(&mut readings) {
+            readings.push((
+                info(server, "total_commands_processed")?,
+                now_ns() as f64 / 1e9,
+            ));
+        }
+    }
+    println!("\n**scale: idle**\n\nThreads and connections exclude one per consumed partition.\n");
+    println!(
+        "| | threads | connections | commands/s, including those in scripts |\n|---|---|---|---|"
+    );
+    for ((_, server, label, partitions, threads), readings) in services.iter().zip(readings) {
+        // Each `INFO` is itself one command on one connection.
+        let connections = info(server, "connected_clients")? - 1.0 - *partitions as f64;
+        let rates = readings
+            .windows(2)
+            .map(|r| (r[1].0 - r[0].0 - 1.0) / (r[1].1 - r[0].1));
+        println!(
+            "| {label} | {threads} | {connections} | {} |",
+            spread(&rates.collect::<Vec<_>>())
+        );
+    }
+    Ok(())
+}
+
+fn info(server: &PrivateServer, name: &str) -> BenchResult<f64> {
+    let text = server.command(&["INFO"])?.text();
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    Ok(value.ok_or("a field is missing from INFO")?.parse()?)
+}
+
+fn topic(n: usize) -> String {
+    format!("idle-{n}")
+}
+
+fn create_topics(bench: &Bench, streams: &Streams) -> BenchResult<()> {
+    let admin = streams.admin();
+    for n in 0..bench.options.idle_consumers {
+        admin.create(
+            &topic(n),
+            TopicSettings::default().partitions(PARTITIONS as u32),
+        )?;
+    }
+    Ok(())
+}
+
+/// Starts one consumer per topic, and lets each process a message per partition.
+fn start_consumers(
+    bench: &Bench,
+    streams: &Streams,
+    delivery: Delivery,
+) -> BenchResult<Vec<Consumer>> {
+    let mut consumers = Vec::new();
+    for n in 0..bench.options.idle_consumers {
+        let builder = streams.consumer(topic(n)).name("idle").delivery(delivery);
+        consumers.push(builder.handler(|_: &Message<'_>| Ok(())).start()?);
+    }
+    let is_running = |c: &Consumer| {
+        c.partitions()
+            .iter()
+            .filter(|p| p.state == LaneState::Running)
+            .count()
+            >= PARTITIONS
+    };
+    if !eventually(Duration::from_mins(1), || consumers.iter().all(is_running)) {
+        return Err("the idle consumers did not start".into());
+    }
+    // A separate client, so that the measured one has no publisher state.
+    let writer = Streams::open(streams.settings().clone())?;
+    for n in 0..consumers.len() {
+        let publisher = writer.publisher(topic(n))?;
+        for _ in 0..PARTITIONS {
+            publisher.publish("", TYPE, "")?;
+        }
+    }
+    drop(writer);
+    thread::sleep(bench.options.idle_window / 5);
+    Ok(consumers)
+}
+
+fn throughput(bench: &Bench) -> BenchResult<()> {
+    let body = &drain::body(BODY_BYTES);
+    print_header("throughput, k msg/s");
+    for &count in &bench.options.counts {
+        let bare = || publish::untrimmed_pipeline(bench, body, count as usize);
+        let mut cases = [
+            Case::baseline("bare pipeline", bare),
+            Case::new("bare pipeline again", bare),
+            Case::new("streamlane", || {
+                publish::shared_batches(bench, body, count as usize)
+            }),
+        ];
+        let s = report::measure(bench.options.rounds, &mut cases)?;
+        print_row(
+            &format!("batches of {count} against an untrimmed pipeline"),
+            0,
+            &s[2],
+            &s[0],
+            &s[1],
+        );
+        let s = drain::work_queue(bench, body, count)?;
+        for (handler, samples) in [("batch", &s[2]), ("message", &s[3])] {
+            print_row(
+                &format!("work queue, batches of {count}, {handler} handler"),
+                0,
+                samples,
+                &s[0],
+                &s[1],
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The client under test.
+#[derive(Clone, Copy)]
+enum Client {
+    Bare,
+    Streamlane,
+    RedisCrate,
+}
+
+/// Returns the percentiles of a blocking publish, followed by those from publish to handler.
+fn percentiles(bench: &Bench, client: Client) -> BenchResult<Vec<f64>> {
+    let (body, messages) = (&drain::body(BODY_BYTES), 2 * bench.options.paced);
+    let (blocking, paced) = match client {
+        Client::Bare => (
+            publish::bare_latency(bench, body)?,
+            latency::baseline(bench, BODY_BYTES, messages)?,
+        ),
+        Client::Streamlane => (
+            publish::shared_latency(bench, body)?,
+            latency::lane(bench, BODY_BYTES, messages, Duration::ZERO)?,
+        ),
+        Client::RedisCrate => (
+            publish::redis_crate_latency(bench, body)?,
+            latency::redis_crate(bench, BODY_BYTES, messages)?,
+        ),
+    };
+    let both = [blocking, paced.times]
+        .map(|times| PERCENTILES.map(|p| times.value_at_percentile(p) as f64 / 1e3));
+    Ok(both.concat())
+}
+
+fn tail_latency(bench: &Bench) -> BenchResult<()> {
+    create_topics(bench, &bench.streams)?;
+    let beside_idle = format!(
+        "streamlane beside {} idle consumers",
+        bench.options.idle_consumers
+    );
+    let mut cases = [
+        Case::baseline("bare socket", || percentiles(bench, Client::Bare)),
+        Case::new("bare socket again", || percentiles(bench, Client::Bare)),
+        Case::new("streamlane", || percentiles(bench, Client::Streamlane)),
+        Case::new("streamlane again", || {
+            percentiles(bench, Client::Streamlane)
+        }),
+        Case::new(&beside_idle, || {
+            let _idle = start_consumers(bench, &bench.streams, Delivery::Ordered)?;
+            percentiles(bench, Client::Streamlane)
+        }),
+        Case::new("redis crate", || percentiles(bench, Client::RedisCrate)),
+    ];
+    let s = report::measure(bench.options.rounds, &mut cases)?;
+    let paths = [
+        ("blocking publish", 0),
+        ("publish to handler", PERCENTILES.len()),
+    ];
+    print_header("latency, us");
+    for (path, first) in paths {
+        for (c, p) in (first..)
+            .zip(PERCENTILES)
+            .filter(|(_, p)| [99.0, 99.9].contains(p))
+        {
+            print_row(
+                &format!("{path} p{p} against a bare socket"),
+                c,
+                &s[2],
+                &s[0],
+                &s[1],
+            );
+            print_row(
+                &format!("{path} p{p}, {beside_idle} against alone"),
+                c,
+                &s[4],
+                &s[2],
+                &s[3],
+            );
+        }
+    }
+    // The input of `chart.py`.
+    for (path, first) in paths {
+        println!(
+            "\n**percentiles: {path}**\n\n| us | {} |",
+            PERCENTILES.map(|p| format!("p{p}")).join(" | ")
+        );
+        println!("|---|{}", "---|".repeat(PERCENTILES.len()));
+        for (case, samples) in cases.iter().zip(&s) {
+            let cells = (first..first + PERCENTILES.len()).map(|c| spread(&column(samples, c)));
+            println!(
+                "| {} | {} |",
+                case.label,
+                cells.collect::<Vec<_>>().join(" | ")
+            );
+        }
+    }
+    Ok(())
+}
+
+fn print_header(title: &str) {
+    println!("\n**scale: {title}**\n");
+    println!("| | result | baseline | x | baseline against itself |\n|---|---|---|---|---|");
+}
+
+/// Prints column `c` with its ratio to the baseline. `repeated` is a second run of the baseline.
+fn print_row(label: &str, c: usize, result: &Samples, baseline: &Samples, repeated: &Samples) {
+    let [result, baseline, repeated] = [result, baseline, repeated].map(|s| column(s, c));
+    let noise = repeated.iter().zip(&baseline).map(|(a, b)| a / b);
+    println!(
+        "| {label} | {} | {} | {:.2} | {:.2} [{:.2}-{:.2}] |",
+        spread(&result),
+        spread(&baseline),
+        ratio(&result, &baseline),
+        ratio(&repeated, &baseline),
+        noise.clone().fold(f64::INFINITY, f64::min),
+        noise.fold(0.0, f64::max),
+    );
+}
