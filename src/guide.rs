@@ -37,6 +37,7 @@ macro_rules! pages {
 [operations]: crate::guide::operations
 [outbox]: crate::guide::outbox
 [performance]: crate::guide::performance
+[polling]: crate::guide::polling
 [publishing]: crate::guide::publishing
 [retention]: crate::guide::retention
 [security]: crate::guide::security

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Result},
-    handler::Failure,
+    handler::{Failure, HandlerResult},
     message::{Batch, Message, Messages},
     runtime::{Deadline, fork::Process},
 };
@@ -173,6 +173,26 @@ impl PolledBatch<'_> {
     /// promptly in that case.
     pub fn is_cancelled(&self) -> bool {
         self.batch().is_cancelled()
+    }
+
+    /// Calls `f` for each message, including [malformed](Message::malformed) ones, and commits those that succeed.
+    ///
+    /// Stops at the first error and passes it to [`fail`](Self::fail). Also stops if the batch
+    /// [is cancelled](Self::is_cancelled). The remaining messages are redelivered.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `f` panics. The whole batch is then redelivered.
+    pub fn each(self, mut f: impl FnMut(&Message<'_>) -> HandlerResult) {
+        let mut processed = 0;
+        let result = self
+            .messages()
+            .take_while(|_| !self.is_cancelled())
+            .try_for_each(|message| f(&message).map(|()| processed += 1));
+        match result {
+            Ok(()) => self.commit_first(processed),
+            Err(failure) => self.fail(processed, failure),
+        }
     }
 
     /// Marks all messages as processed. Does not block.

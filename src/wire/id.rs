@@ -6,6 +6,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
 use super::{decimal, decimal::MAX_DIGITS};
 use crate::{
     error::{Error, ErrorKind},
@@ -21,7 +23,7 @@ const LAST_PORTABLE_SEQ: u64 = i64::MAX as u64;
 /// millisecond.
 ///
 /// IDs increase within a stream and compare in that order. The text form is `1726000000000-42`.
-/// Parsing requires both parts and accepts only digits in them.
+/// Parsing requires both parts and accepts only digits in them. Serde uses the text form.
 ///
 /// ```
 /// use streamlane::StreamId;
@@ -145,6 +147,20 @@ impl FromStr for StreamId {
     }
 }
 
+impl Serialize for StreamId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for StreamId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(de::Error::custom)
+    }
+}
+
 impl fmt::Display for StreamId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.ms, self.seq)
@@ -185,6 +201,8 @@ mod tests {
         ] {
             let parsed = id(text);
             assert_eq!(parsed, StreamId::new(ms, seq));
+            assert_eq!(serde_json::to_value(parsed).unwrap(), text);
+            assert_eq!(parsed, serde_json::from_value(text.into()).unwrap());
             assert_eq!((parsed.ms(), parsed.seq()), (ms, seq));
             assert_eq!(format!("{parsed} {parsed:?}"), format!("{text} {text}"));
             assert_eq!(parsed.encode(&mut [0; MAX_ID_BYTES]), text.as_bytes());

@@ -87,6 +87,36 @@ fn failed_message_is_retried_then_dead_lettered() {
 }
 
 #[test]
+fn each_commits_only_up_to_a_failure_or_cancellation() {
+    for cancel in [false, true] {
+        let topic = &format!("poll-each-{cancel}");
+        let (server, streams, ids) = topic_with_messages(topic, 4);
+        let builder = streams
+            .consumer(topic)
+            .name("c")
+            .on_error(OnError::StopPartition);
+        let mut consumer = builder.start_polling().unwrap();
+        let mut calls = 0;
+        std::thread::scope(|scope| {
+            next(&mut consumer).each(|message| {
+                calls += 1;
+                if calls == 3 {
+                    return Err("no such account".into());
+                }
+                if cancel && calls == 2 {
+                    scope.spawn(|| streams.stop());
+                    wait_until("the cancellation", || message.is_cancelled());
+                }
+                Ok(())
+            });
+        });
+        consumer.stop();
+        assert_eq!(calls, if cancel { 2 } else { 3 });
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
+    }
+}
+
+#[test]
 fn poll_returns_the_failure_that_stopped_the_consumer() {
     let (server, streams, ids) = topic_with_messages("poll-stop", 3);
     let builder = streams
