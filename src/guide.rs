@@ -3,7 +3,7 @@
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
 //! - **Features:** [publishing], [work queues](work_queues), [polling], [outbox and idempotency](outbox),
-//!   [codecs], [event sourcing](event_sourcing), [tracing](self::tracing),
+//!   [codecs], [event sourcing](event_sourcing), [tracing],
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
 //!   [Redis Cluster](cluster), [operations], [performance], [guarantees and limits](guarantees).
