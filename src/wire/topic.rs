@@ -203,13 +203,15 @@ mod tests {
 
     #[test]
     fn other_versions_are_rejected_and_unparsable_ones_ignored() {
-        for version in ["2", "0", "-1", " 7 "] {
+        for version in ["2", "-1", " 7 "] {
             let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some(version)))
                 .unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);
             let named = format!("version {} ", version.trim());
             assert!(e.to_string().contains(&named), "{e}");
         }
+        let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some("0"))).unwrap_err();
+        assert!(e.to_string().contains("StreamKeys"), "{e}");
         for version in [Some("1"), Some("01"), Some(""), Some("one"), None] {
             let decision = resolve_partitions("orders", None, &record(Some("2"), version));
             assert_eq!(decision.unwrap(), PartitionDecision::Keep(2), "{version:?}");
