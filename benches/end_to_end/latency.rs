@@ -57,13 +57,14 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 /// The result of one round.
 pub(crate) struct Round {
     pub(crate) times: Histogram<u64>,
+    /// Per message.
     cpu_us: f64,
 }
 
 impl Round {
     fn columns(&self) -> Vec<f64> {
         let at = |q| self.times.value_at_quantile(q) as f64 / 1e3;
-        vec![at(0.5), at(0.99), self.cpu_us / self.times.len() as f64]
+        vec![at(0.5), at(0.99), self.cpu_us]
     }
 }
 
@@ -178,7 +179,7 @@ fn newest(bench: &Bench, size: usize) -> BenchResult<String> {
     Ok(id.text())
 }
 
-/// Publishes timestamped messages at `RATE`. Returns the process CPU time used, in microseconds.
+/// Publishes timestamped messages at `RATE`. Returns the process CPU time per message, in microseconds.
 fn publish(bench: &Bench, size: usize, messages: u64) -> BenchResult<f64> {
     thread::scope(|s| {
         let publisher = s.spawn(|| -> BenchResult<f64> {
@@ -202,7 +203,7 @@ fn publish(bench: &Bench, size: usize, messages: u64) -> BenchResult<f64> {
                 reply_lines += connection.line_ends(RecvFlags::empty())?;
             }
             let after = ClockSample::now(bench.server_pid()?);
-            Ok((after.client - before.client) as f64 / 1e3)
+            Ok((after.client - before.client) as f64 / 1e3 / messages as f64)
         });
         publisher.join().map_err(|_| "the publisher panicked")?
     })
@@ -217,6 +218,8 @@ fn offset_of(part: &[u8], whole: &[u8]) -> Option<usize> {
 struct Latencies {
     took: Histogram<u64>,
     left: u64,
+    /// The number of messages after the warm-up.
+    measured: u64,
 }
 
 impl Latencies {
@@ -224,12 +227,15 @@ impl Latencies {
         Ok(Self {
             took: Histogram::new_with_max(TIMEOUT.as_nanos() as u64, 3)?,
             left: messages,
+            measured: messages - messages / 20,
         })
     }
 
     fn add(&mut self, body: &[u8]) {
         let sent = body.first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
-        self.took.saturating_record(now_ns().saturating_sub(sent));
+        if self.left <= self.measured {
+            self.took.saturating_record(now_ns().saturating_sub(sent));
+        }
         self.left -= 1;
     }
 }

@@ -71,6 +71,7 @@ const CASES: &[Case] = &[
     ("publish under a dedupe id", publish_deduplicated),
     ("publish with an external payload", publish_external),
     ("shared publish", shared_publish),
+    ("shared batches", shared_batches),
     ("buffered publish", buffered_publish),
     ("buffered JSON publish", buffered_json_publish),
     ("shared JSON publish", shared_json_publish),
@@ -308,6 +309,19 @@ fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let call = move |_| {
         results.clear();
         publisher.publish_batch_into(&batch, &mut results);
+        assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
+    };
+    on_publisher_threads(vec![Box::new(call)], BATCH)
+}
+
+fn shared_batches(fixture: &Fixture) -> Vec<AllocCount> {
+    let publishers = ["published", "other"].map(|topic| fixture.streams.publisher(topic).unwrap());
+    let (batch, mut results) = (vec![order(); BATCH / 2], result_buffer(BATCH));
+    let call = move |_| {
+        results.clear();
+        for publisher in &publishers {
+            publisher.publish_batch_into(&batch, &mut results);
+        }
         assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
