@@ -15,10 +15,10 @@ use super::{
     delayed::{DeliveryTime, ScheduledMessage},
     publisher::Publisher,
     record::Record,
-    typed::{TypedMessage, with_record},
+    typed::{TypedMessage, record_rejection, with_record},
 };
 use crate::{
-    error::Result,
+    error::{Error, Result},
     message::encode::{Encode, JsonEncoder},
     wire::StreamId,
 };
@@ -72,6 +72,11 @@ pub trait Publish: Send + Sync {
         Ok(self.send(&Record::new(&message_type, &body).key(&key))?.id)
     }
 
+    /// Counts a value that could not be encoded, and returns the error to report. Wrappers should forward this call.
+    fn on_encode_error(&self, error: Error) -> Error {
+        error
+    }
+
     /// Serializes a value as JSON, publishes it and returns its stream ID.
     ///
     /// # Errors
@@ -100,7 +105,13 @@ pub trait Publish: Send + Sync {
         Self: Sized,
         V: TypedMessage + ?Sized,
     {
-        with_record(codec, key.as_ref(), value, |m| Ok(self.send(m)?.id))
+        with_record(
+            codec,
+            key.as_ref(),
+            value,
+            |e| self.on_encode_error(e),
+            |m| Ok(self.send(m)?.id),
+        )
     }
 
     /// Returns a builder for a message with headers or other options. See [`Publisher::message`].
@@ -143,6 +154,11 @@ pub trait Enqueue: Send + Sync {
     /// Sends the queued messages, blocking for up to `timeout`. See [`BufferedPublisher::flush`].
     fn flush(&self, timeout: Duration) -> FlushReport;
 
+    /// Counts a value that could not be encoded, and returns the error to report. Wrappers should forward this call.
+    fn on_encode_error(&self, error: Error) -> Error {
+        error
+    }
+
     /// Serializes a value as JSON and enqueues it.
     ///
     /// # Errors
@@ -171,7 +187,13 @@ pub trait Enqueue: Send + Sync {
         Self: Sized,
         V: TypedMessage + ?Sized,
     {
-        with_record(codec, key.as_ref(), value, |m| self.enqueue(m))
+        with_record(
+            codec,
+            key.as_ref(),
+            value,
+            |e| self.on_encode_error(e),
+            |m| self.enqueue(m),
+        )
     }
 }
 
@@ -186,6 +208,10 @@ impl PublishTarget for &dyn Publish {
 }
 
 impl Publish for Publisher {
+    fn on_encode_error(&self, error: Error) -> Error {
+        record_rejection(error, self.config())
+    }
+
     fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
         PublishTarget::send(self, message)
     }
@@ -206,6 +232,11 @@ impl Publish for Publisher {
 /// For use by one thread: each call holds the lock until Redis replies.
 #[expect(clippy::disallowed_types, reason = "the user supplies the lock")]
 impl Publish for std::sync::Mutex<DedicatedPublisher> {
+    fn on_encode_error(&self, error: Error) -> Error {
+        let publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        record_rejection(error, publisher.config())
+    }
+
     fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
         let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
         publisher.send(message)
@@ -228,6 +259,10 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
 }
 
 impl Enqueue for BufferedPublisher {
+    fn on_encode_error(&self, error: Error) -> Error {
+        record_rejection(error, self.config())
+    }
+
     fn enqueue(&self, message: &Record<'_>) -> Result<()> {
         self.enqueue(message)
     }
@@ -245,6 +280,10 @@ impl Enqueue for BufferedPublisher {
 macro_rules! forward {
     ($($pointer:ty),+) => {$(
         impl<P: Publish + ?Sized> Publish for $pointer {
+            fn on_encode_error(&self, error: Error) -> Error {
+                P::on_encode_error(self, error)
+            }
+
             fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
                 P::send(self, message)
             }
@@ -263,6 +302,10 @@ macro_rules! forward {
         }
 
         impl<P: Enqueue + ?Sized> Enqueue for $pointer {
+            fn on_encode_error(&self, error: Error) -> Error {
+                P::on_encode_error(self, error)
+            }
+
             fn enqueue(&self, message: &Record<'_>) -> Result<()> {
                 P::enqueue(self, message)
             }

@@ -361,12 +361,13 @@ pub(super) fn with_record<V: TypedMessage + ?Sized, R>(
     codec: &impl Encode<V::Value>,
     key: &[u8],
     value: &V,
+    reject: impl FnOnce(Error) -> Error,
     send: impl FnOnce(&Record<'_>) -> Result<R>,
 ) -> Result<R> {
     BodyBuffers::with_local(|buffers| {
         buffers.bodies.clear();
         let (message_type, value) = value.type_and_value();
-        append_body(codec, value, &mut buffers.bodies)?;
+        append_body(codec, value, &mut buffers.bodies).map_err(reject)?;
         send(&Record::new(message_type, &buffers.bodies).key(key))
     })
 }
@@ -474,7 +475,7 @@ impl BodyBuffers {
 
 /// Counts a serialization failure as a rejected message.
 #[cold]
-fn record_rejection(e: Error, config: &PublishConfig) -> Error {
+pub(super) fn record_rejection(e: Error, config: &PublishConfig) -> Error {
     let e = config.add_context(e);
     config.counts.count_failure(&e);
     e

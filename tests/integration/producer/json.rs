@@ -168,8 +168,13 @@ fn serialization_error_sends_nothing() {
     let server = server();
     let streams = open(&server.url(), "refusing", 1);
     let publisher = streams.publisher("refusing").unwrap();
-    let results = publish_with_each_api(&publisher, SerializeAction::Fail);
-    assert_eq!(results.len(), 4);
+    let mut results = publish_with_each_api(&publisher, SerializeAction::Fail);
+    let shared: &dyn producer::Publish = &publisher;
+    results.push(producer::Publish::publish_json(
+        &shared,
+        "k",
+        &SerializeAction::Fail,
+    ));
     for result in results {
         let e = assert_publish_fails(result, ErrorKind::Argument, Outcome::NotApplied);
         assert!(!e.is_retryable());
@@ -178,7 +183,7 @@ fn serialization_error_sends_nothing() {
             assert!(error_text.contains(part), "{part}: {error_text}");
         }
     }
-    assert_eq!(streams.publish_stats()[0].refused, 4);
+    assert_eq!(streams.publish_stats()[0].refused, 5);
     let keys = server.command(&["KEYS", "*"]).unwrap();
     assert!(keys.items().is_empty(), "the topic must not be created");
     let mut scratch = Scratch::default();
@@ -287,6 +292,7 @@ fn enqueue_json_rejects_unserializable_values() {
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied)
     );
+    producer::Enqueue::enqueue_json(&&publisher, "k", &SerializeAction::Fail).unwrap_err();
     let panics = || publisher.enqueue_json("k", &SerializeAction::Panic);
     catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
     publisher.enqueue_json("k", &placed(1)).unwrap();
@@ -295,7 +301,7 @@ fn enqueue_json_rejects_unserializable_values() {
         .unwrap();
     let flushed = publisher.flush(WAIT_TIMEOUT);
     assert!(flushed.is_clean(), "{flushed:?}");
-    assert_eq!((flushed.stored, streams.publish_stats()[0].refused), (2, 1));
+    assert_eq!((flushed.stored, streams.publish_stats()[0].refused), (2, 2));
     let want = pairs(&[("OrderPlaced", ONE), ("Renamed", TWO)]);
     assert_eq!(messages(&server, "queued"), want);
 }
