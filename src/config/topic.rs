@@ -56,7 +56,7 @@ section! {
         /// Whether state streams also store each event's correlation ID, trace context and headers.
         /// Published messages always include them.
         state_metadata: bool = false, "StateMetadata", Flag;
-        /// The function that maps keys to partitions. It is stored when the topic is created, and
+        /// The function that maps keys to partitions. The first publisher stores it, and
         /// publishers with a different value are rejected. `xxh3` is built in. With another
         /// name, keyed messages need `TopicSettings::custom_partitioner` or an explicit partition.
         partitioner: String = String::from("xxh3"), "Partitioner", StringCodec,

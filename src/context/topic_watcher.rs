@@ -287,7 +287,13 @@ impl WatchLoop {
                 for (topic, partitions) in damaged {
                     partitions.tails.clear();
                     let topic_ref = TopicRef::new(&shared.keys, &topic.name, &topic.settings);
-                    let n = restore_metadata(connection, topic_ref, partitions.count(), deadline)?;
+                    let n = restore_metadata(
+                        connection,
+                        topic_ref,
+                        partitions.count(),
+                        partitions.has_consumer(),
+                        deadline,
+                    )?;
                     update_count(topic, partitions, n);
                     partitions.register_again(connection, &topic.name, deadline)?;
                 }

@@ -13,13 +13,17 @@ use crate::{
     runtime::{Deadline, clock, clock::IsoTimestamp, log},
     scripts::RAISE_PARTITIONS,
     wire::{
-        InstanceId, topic,
+        InstanceId, XXH3, topic,
         topic::{PartitionDecision, TopicRecord, check_partitioner, field, resolve_partitions},
     },
 };
 
 /// Partitions are probed in windows of this size until a window is empty.
 const PROBE_WINDOW: u32 = 64;
+
+/// The values of [`field::PARTITIONER_OPEN`].
+const OPEN_NEW: &str = "new";
+const OPEN_REBUILT: &str = "rebuilt";
 
 /// Creates missing topic metadata and streams, and validates them against the settings.
 ///
@@ -62,11 +66,18 @@ pub(crate) fn ensure_topic(
             inferred = None; // Another process created the topic concurrently.
         }
         let is_new = record.partitions.is_none();
+        let open = if inferred.is_some() {
+            OPEN_REBUILT
+        } else {
+            OPEN_NEW
+        };
+        let open = (is_new && matches!(role, ClientRole::Consumer(_))).then_some(open);
         record = create_metadata(
             connection,
             topic,
             inferred.unwrap_or(wanted),
             is_new,
+            open,
             deadline,
         )?;
         if let Some(n) = inferred {
@@ -82,6 +93,10 @@ pub(crate) fn ensure_topic(
         }
     }
     if role == ClientRole::Publisher {
+        if record.partitioner.is_none() && claim_partitioner(connection, topic, &record, deadline)?
+        {
+            record.partitioner = metadata.run(connection, deadline)?.partitioner;
+        }
         check_partitioner(name, &settings.partitioner, &record)?;
     }
     let decision = match (settings.partitions, record.partitions) {
@@ -116,16 +131,16 @@ pub(crate) fn ensure_topic(
 }
 
 /// Repairs metadata that is missing or lists fewer than `seen` partitions. Returns the partition
-/// count.
+/// count. With `has_consumer`, the default partitioner is not assumed to be that of the publishers.
 pub(crate) fn restore_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     seen: u32,
+    has_consumer: bool,
     deadline: Deadline,
 ) -> Result<u32> {
-    let found = read_metadata(topic.keys, topic.name)
-        .run(connection, deadline)?
-        .partitions;
+    let record = read_metadata(topic.keys, topic.name).run(connection, deadline)?;
+    let found = record.partitions;
     if let Some(n) = found.filter(|n| *n >= seen) {
         return Ok(n);
     }
@@ -135,8 +150,9 @@ pub(crate) fn restore_metadata(
     } else {
         let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
         let n = n.map_or(seen, |n| n.max(seen));
+        let open = (has_consumer && record == TopicRecord::default()).then_some(OPEN_REBUILT);
         // `LimitsCache` restores the age limit that was in effect, which may not be the configured one.
-        create_metadata(connection, topic, n, false, deadline)?;
+        create_metadata(connection, topic, n, false, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
@@ -154,18 +170,22 @@ pub(crate) fn restore_metadata(
 }
 
 /// Sets missing metadata fields and returns the stored record, which another process may have
-/// written first.
+/// written first. With `open`, the default partitioner is not recorded, because publishers may use another.
 fn create_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     partitions: u32,
     with_age_limit: bool,
+    open: Option<&str>,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
     let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
     // Write the partitioner first, so that any reader of the partition count also sees it.
     let fields = [
-        (field::PARTITIONER, settings.partitioner.clone()),
+        match open.filter(|_| settings.partitioner == XXH3) {
+            Some(open) => (field::PARTITIONER_OPEN, open.to_owned()),
+            None => (field::PARTITIONER, settings.partitioner.clone()),
+        },
         (field::PARTITIONS, partitions.to_string()),
         (field::VERSION, topic::VERSION.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
@@ -180,6 +200,37 @@ fn create_metadata(
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
     commands::run_all(connection, requests, deadline)?;
     read_metadata(topic.keys, topic.name).run(connection, deadline)
+}
+
+/// Records a publisher's partitioner if the topic's creator left it open. Returns whether it was left open.
+fn claim_partitioner(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    record: &TopicRecord,
+    deadline: Deadline,
+) -> Result<bool> {
+    let (meta, name) = (
+        topic.keys.topic_meta(topic.name),
+        &topic.settings.partitioner,
+    );
+    let open: Option<Vec<u8>> =
+        commands::hget(&meta, field::PARTITIONER_OPEN).run(connection, deadline)?;
+    let Some(open) = open else {
+        return Ok(false);
+    };
+    if open == OPEN_NEW.as_bytes() && name != XXH3 {
+        // RedisEvents publishers use XXH3 without recording it.
+        let streams = topic.streams(0..record.partitions.unwrap_or(0));
+        let lengths = streams.iter().map(|key| commands::xlen(&**key));
+        if commands::run_all(connection, lengths, deadline)?
+            .iter()
+            .any(|n| *n > 0)
+        {
+            return Ok(true);
+        }
+    }
+    commands::hsetnx(&meta, (field::PARTITIONER, name)).run(connection, deadline)?;
+    Ok(true)
 }
 
 /// Raises the stored partition count to at least `n`.

@@ -8,6 +8,7 @@ use streamlane::testing::{Reply, Stub, StubResponse};
 pub fn one_partition_metadata(args: &[Vec<u8>]) -> Reply {
     let value = |field: &Vec<u8>| match &field[..] {
         b"partitions" | b"v" => Reply::bulk("1"),
+        b"partitioner" => Reply::bulk("xxh3"),
         b"maxLen" => Reply::bulk("1000000"),
         _ => Reply::Nil,
     };

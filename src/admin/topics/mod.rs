@@ -62,7 +62,7 @@ pub struct TopicDescription {
     pub co_located: bool,
     /// The creation time, by the creating client's clock.
     pub created: Option<SystemTime>,
-    /// The partitioner name. `None` if another implementation created the topic, which implies
+    /// The partitioner name. `None` if no streamlane publisher has recorded one, which implies
     /// `xxh3`.
     pub partitioner: Option<String>,
     /// The recorded `MaxLen`. [`Admin::alter`] previews and changes all retention limits.

@@ -230,3 +230,30 @@ fn keyless_messages_are_spread_by_every_batching_api() {
     assert!(transaction.commit().unwrap().committed().is_some());
     assert_lengths(400);
 }
+
+#[test]
+fn first_publisher_sets_the_partitioner_of_a_topic_that_a_consumer_created() {
+    let server = server();
+    let consume = |topic| {
+        drop(
+            worker(&open(&server.url(), topic, 4), topic)
+                .start_polling()
+                .unwrap(),
+        )
+    };
+    let accepts = |topic, name| {
+        let publisher = open_with_partitioner(&server.url(), topic, name).publisher(topic);
+        publisher.unwrap().publish("", "T", "B").is_ok()
+    };
+    for (first, second) in [("xxh3", "v1"), ("v1", "xxh3")] {
+        consume(first);
+        assert!(accepts(first, first) && !accepts(first, second), "{first}");
+    }
+    run_command(&server, &["DEL", "re:m:{v1}"]);
+    consume("v1");
+    assert!(accepts("v1", "v1"), "after the metadata was rebuilt");
+
+    consume("used");
+    run_command(&server, &["XADD", "re:s:{used}:3", "*", "b", "B", "t", "T"]);
+    assert!(!accepts("used", "v1") && accepts("used", "xxh3"));
+}
