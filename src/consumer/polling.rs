@@ -53,8 +53,11 @@ impl PollingConsumer {
 
     /// Returns the next batch, or `None` if none is ready. Partitions take turns.
     ///
-    /// Never waits for Redis and does not allocate. When no batch is ready, it takes no lock and makes no system
+    /// Does not allocate. When no batch is ready, it takes no lock and makes no system
     /// call. The first call is an exception, because it wakes the lanes.
+    ///
+    /// Waits for Redis only while a lane isolates messages after repeated crashes (`MaxDeliveries`). It then blocks
+    /// for one round trip, at most 100 ms.
     ///
     /// # Errors
     ///

@@ -35,6 +35,8 @@ pub enum Action {
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
+    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) if the policy would skip the message.
+    NeverSkip,
 }
 
 /// A handler error with an optional [`Action`].
@@ -65,6 +67,13 @@ impl Failure {
     /// Returns the requested action, or `None` if the error was converted with `?`.
     pub fn action(&self) -> Option<Action> {
         self.action
+    }
+
+    /// Sets the action, unless the failure already has one.
+    #[must_use]
+    pub fn with_default_action(mut self, action: Action) -> Self {
+        self.action.get_or_insert(action);
+        self
     }
 
     /// Returns the underlying error.
@@ -100,7 +109,12 @@ impl Failure {
     #[cold]
     pub(crate) fn malformed(reason: DecodeError) -> Self {
         let description = format!("the entry is malformed: {reason}");
-        Error::new(ErrorKind::Malformed, "decode", description).into()
+        // With a wrong `BodyField`, every entry would be skipped.
+        let action = (reason == DecodeError::NoBodyField).then_some(Action::NeverSkip);
+        Self::from_error(
+            action,
+            Error::new(ErrorKind::Malformed, "decode", description),
+        )
     }
 
     /// Converts a panic in user code to an ordinary failure.

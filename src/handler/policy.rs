@@ -84,7 +84,8 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
             for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, Some(delay)))
         }
         Action::RetryAfter(delay) if !f.retried => NextAction::Retry(delay),
-        Action::RetryAfter(_) | Action::Skip => match f.policy {
+        Action::NeverSkip if f.policy == OnError::BestEffort => NextAction::Block,
+        Action::RetryAfter(_) | Action::Skip | Action::NeverSkip => match f.policy {
             OnError::BestEffort => NextAction::Continue,
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,

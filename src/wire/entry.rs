@@ -160,7 +160,7 @@ impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoBody => "the entry has no body (field `b`)",
-            Self::NoBodyField => "the entry lacks the field that BodyField names",
+            Self::NoBodyField => "the entry lacks the field that BodyField names; correct BodyField, or set OnError to DeadLetter",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",
             Self::Headers => "the entry's header block (field `h`) is invalid",

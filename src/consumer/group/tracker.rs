@@ -459,6 +459,10 @@ impl Tracker for AckTracker {
         self.deliveries.is_reread()
     }
 
+    fn is_suspect(&self, config: &LaneConfig) -> bool {
+        config.max_deliveries > 0 && self.deliveries.is_suspect(config)
+    }
+
     fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, _: usize) -> Step {
         self.set_redelivery(fetcher, control, Redelivery::Counted);
         Ok(())

@@ -243,10 +243,40 @@ impl Dispatcher {
         self.timer.stop(control.stats(), start);
         poll_signals(tracker, fetcher, control)?;
         if tracker.needs_admission() {
+            self.wait_for_poll(tracker, fetcher, control, start)?;
             tracker.admit(fetcher, control, start)?;
             poll_signals(tracker, fetcher, control)?;
         }
         Ok(clock::coarse_ms())
+    }
+
+    /// Delays the counting of a suspected poison message until the application polls for it.
+    #[cold]
+    #[inline(never)]
+    fn wait_for_poll(
+        &mut self,
+        tracker: &mut impl Tracker,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        start: usize,
+    ) -> Step {
+        if !tracker.is_suspect(control.config()) {
+            return Ok(());
+        }
+        if let Some(partition) = tracker.delivery(control.config(), start).partition {
+            self.context.partition = partition;
+            self.handlers.activate(partition);
+        }
+        while let Handler::Polled(lender) = self.handlers.active() {
+            control.stats().start_call(clock::coarse_ms());
+            let was_polled = lender.wait_for_poll(&self.context, INTERRUPTS | PAUSE);
+            control.stats().end_call();
+            poll_signals(tracker, fetcher, control)?;
+            if was_polled {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Waits for a `MaxInFlight` permit if one is needed, and returns it with the coarse time.
@@ -375,7 +405,10 @@ impl Dispatcher {
         }
         let since = *self.attempts.failed_since.get_or_insert_with(clock::now);
         let (calls, policy_retries) = (self.attempts.calls, self.attempts.policy_retries);
-        let action = failure.action().or_else(|| classify(control, &failure));
+        let action = match failure.action() {
+            default @ (None | Some(Action::NeverSkip)) => classify(control, &failure).or(default),
+            action => action,
+        };
         let is_poison = exceeds_max_deliveries(config, delivery);
         let failed = (fetcher.bytes(), call.failed_records(fetcher));
         let FailureDecision { finished, next } = decide(&FailedCall {
@@ -482,7 +515,9 @@ impl Dispatcher {
             }
             NextAction::StopPartition => {
                 let origin = match (config.on_error, failure.action()) {
-                    (OnError::StopPartition, None) => "OnError StopPartition",
+                    (OnError::StopPartition, None | Some(Action::NeverSkip)) => {
+                        "OnError StopPartition"
+                    }
                     _ => "stop requested by the handler or classify hook",
                 };
                 let cause = unwind::safe_to_string(&failure);

@@ -2,6 +2,9 @@
 //!
 //! A loan takes the place of a handler call: the lane moves its arena into the [`LoanQueue`] and blocks until it is
 //! returned. Message bytes are not copied.
+//!
+//! A suspected poison message is announced with an empty loan. The poll that takes it waits while the lane counts the
+//! delivery, so a crash is not attributed to a message that the application never received.
 
 use std::{
     collections::VecDeque,
@@ -24,6 +27,9 @@ use crate::{
 /// How often a waiting lane checks its signals and its lease.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
+/// How long a poll waits for an announced message. After that, a later poll returns it.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// The batches that are ready to be polled, oldest first. Each lane has at most one.
 #[derive(Default)]
 pub(crate) struct LoanQueue {
@@ -45,11 +51,32 @@ impl LoanQueue {
         while self.has_loans.load(Relaxed) {
             let loan = self.remove(|_| true)?;
             if loan.is_deliverable() {
+                if loan.records.is_empty() {
+                    return self.take_announced(loan);
+                }
                 return Some(loan);
             }
             loan.give_back(0, None);
         }
         None
+    }
+
+    /// Returns an empty loan to its lane and waits for the message that it announced.
+    #[cold]
+    fn take_announced(&self, mut announcement: Box<Loan>) -> Option<Box<Loan>> {
+        let (slot, deadline) = (
+            Arc::clone(&announcement.slot),
+            Deadline::after(ANNOUNCEMENT_TIMEOUT),
+        );
+        announcement.is_requested = true;
+        announcement.give_back(0, None);
+        let is_next = |loan: &Loan| Arc::ptr_eq(&loan.slot, &slot);
+        let mut loans = self.loans.lock();
+        while !loans.iter().any(|loan| is_next(loan)) && !deadline.remaining().is_zero() {
+            self.changed.wait_for(&mut loans, deadline.remaining());
+        }
+        drop(loans);
+        self.remove(|loan| is_next(loan) && !loan.records.is_empty() && loan.is_deliverable())
     }
 
     /// Blocks until a loan may be available, the queue is closed or the deadline passes.
@@ -100,6 +127,8 @@ pub(crate) struct Loan {
     /// The signals under which the batch must not be polled.
     signals: u32,
     slot: Arc<ReturnSlot>,
+    /// Whether a poll took this empty loan.
+    is_requested: bool,
     processed: usize,
     failure: Option<Failure>,
 }
@@ -149,6 +178,14 @@ impl Lender {
         }
     }
 
+    /// Blocks until a poll waits for the next loan. Returns `false` if one of `signals` is set or the lease expires first.
+    pub(super) fn wait_for_poll(&mut self, context: &MessageContext, signals: u32) -> bool {
+        self.lend((&mut Arena::with_capacity(0), &[]), context, signals);
+        self.spare
+            .as_mut()
+            .is_some_and(|loan| std::mem::take(&mut loan.is_requested))
+    }
+
     /// Lends `arena` and blocks until it is returned. Returns the arguments of [`Loan::give_back`].
     ///
     /// A loan that has not been polled is withdrawn if one of `signals` is set or the lease expires.
@@ -165,6 +202,7 @@ impl Lender {
                 context: context.clone(),
                 signals,
                 slot: Arc::default(),
+                is_requested: false,
                 processed: 0,
                 failure: None,
             })

@@ -38,6 +38,11 @@ pub(crate) trait Tracker {
     /// Returns `true` if [`admit`](Self::admit) must be called before the next delivery.
     fn needs_admission(&self) -> bool;
 
+    /// Returns `true` if the fetched messages may have crashed the process repeatedly.
+    fn is_suspect(&self, _: &LaneConfig) -> bool {
+        false
+    }
+
     /// Counts the delivery of the message at `index` in Redis.
     fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, index: usize) -> Step;
 

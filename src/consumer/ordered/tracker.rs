@@ -244,6 +244,10 @@ impl Tracker for PositionTracker {
         !self.poison.is_normal()
     }
 
+    fn is_suspect(&self, _: &LaneConfig) -> bool {
+        self.poison.is_isolating()
+    }
+
     #[cold]
     fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, index: usize) -> Step {
         let (id, since) = (fetcher.records()[index].id, clock::now());

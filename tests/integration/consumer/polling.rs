@@ -5,6 +5,7 @@ use std::{thread, time::Duration};
 use streamlane::{
     config::{Delivery, OnError},
     consumer::{LaneState, PolledBatch, PollingConsumer},
+    testing::Reply,
     *,
 };
 
@@ -178,4 +179,60 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
     wait_until("the stall to be reported", is_stalled);
     next(&mut consumer).commit();
     wait_until("recovery", || !is_stalled());
+}
+
+#[test]
+fn suspected_poison_message_is_counted_only_when_polled() {
+    for_modes(
+        "poll-count",
+        &[Delivery::Ordered, Delivery::LeasedQueue],
+        |mode, topic| {
+            let (server, streams, ids) = topic_with_messages(topic, 1);
+            let (stream, meta) = (
+                format!("re:s:{{{topic}}}:0"),
+                format!("re:p:{{{topic}}}:c:meta"),
+            );
+            let id = ids[0].to_string();
+            let mut consumer = streams
+                .consumer(topic)
+                .name("c")
+                .delivery(mode)
+                .start_polling()
+                .unwrap();
+            if mode == Delivery::Ordered {
+                run_command(
+                    &server,
+                    &["HSET", &meta, "0:deliveries", &format!("{id} 5")],
+                );
+            } else {
+                run_command(
+                    &server,
+                    &["XREADGROUP", "GROUP", "c", "old", "STREAMS", &stream, ">"],
+                );
+                run_command(
+                    &server,
+                    &["XCLAIM", &stream, "c", "old", "0", &id, "RETRYCOUNT", "5"],
+                );
+            }
+            let count = || {
+                if mode == Delivery::Ordered {
+                    let stored = command_text(&server, &["HGET", &meta, "0:deliveries"]);
+                    Reply::Int(stored[id.len() + 1..].parse().unwrap())
+                } else {
+                    run_command(&server, &["XPENDING", &stream, "c", "-", "+", "1"]).items()[0]
+                        .items()[3]
+                        .clone()
+                }
+            };
+            consumer.consumer().pause();
+            assert!(consumer.try_poll().unwrap().is_none());
+            consumer.consumer().resume();
+            wait_for_state(consumer.consumer(), 0, LaneState::Running);
+            thread::sleep(SHORT);
+            wait_until("the old count", || count() == Reply::Int(5));
+            drop(next(&mut consumer));
+            let batch = next(&mut consumer);
+            assert_eq!((batch.len(), count()), (1, Reply::Int(6)));
+        },
+    );
 }

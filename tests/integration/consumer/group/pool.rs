@@ -204,13 +204,11 @@ fn suspected_poison_messages_run_one_at_a_time() {
     gate.wait_for(0);
     thread::sleep(SHORT);
     assert_eq!(consumer.in_flight(), 1);
-    assert_eq!(
-        pending_entries(&server, &key)
-            .iter()
-            .map(|e| e.2)
-            .sum::<i64>(),
-        10
-    );
+    // The lane lowers an entry's count for one round trip before it rereads the entry.
+    wait_until("only the running delivery to be counted", || {
+        let pending = pending_entries(&server, &key);
+        pending.iter().map(|e| e.2).sum::<i64>() == 10
+    });
     gate.open();
     done.wait_for(3);
 }
