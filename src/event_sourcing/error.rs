@@ -28,6 +28,8 @@ pub enum StoreError {
     },
     /// The ID is empty or contains only whitespace.
     BlankId,
+    /// The consumer is stopping or no longer owns the partition. The view was not changed.
+    Fenced,
 }
 
 pub(super) fn check_id(id: &str) -> Result<&str, StoreError> {
@@ -59,6 +61,9 @@ impl fmt::Display for StoreError {
                 )
             }
             Self::Codec { subject, source } => write!(f, "invalid {subject}: {source}"),
+            Self::Fenced => {
+                f.write_str("the consumer is stopping, or another instance processes the partition")
+            }
             Self::BlankId => f.write_str("the ID is blank"),
         }
     }
@@ -69,7 +74,7 @@ impl StdError for StoreError {
         match self {
             Self::Request(error) => Some(error),
             Self::Codec { source, .. } => Some(&**source),
-            Self::Conflict { .. } | Self::BlankId => None,
+            Self::Conflict { .. } | Self::BlankId | Self::Fenced => None,
         }
     }
 }

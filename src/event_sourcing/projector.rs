@@ -1,10 +1,13 @@
 //! Dispatches published events to projections.
 
-use std::fmt;
+use std::{
+    fmt,
+    panic::{self, AssertUnwindSafe},
+};
 
 use super::{error::StoreError, event::Event, view_store::ViewStore};
 use crate::{
-    handler::failure::{HandlerResult, OrAction},
+    handler::failure::{Action, HandlerResult, OrAction},
     message::Message,
 };
 
@@ -48,8 +51,8 @@ impl<E: Event> Projector<E> {
             let Some(view) = map(event) else {
                 return Ok(());
             };
-            match store.set(message.key().as_str()?, &view) {
-                failed @ Err(StoreError::Request(_)) => failed.or_block(),
+            match store.set_fenced(message, message.key().as_str()?, &view) {
+                failed @ Err(StoreError::Request(_) | StoreError::Fenced) => failed.or_block(),
                 result => Ok(result?),
             }
         })
@@ -59,8 +62,23 @@ impl<E: Event> Projector<E> {
     ///
     /// # Errors
     ///
-    /// Fails if the body is invalid or a projection fails. Later projections then do not run.
+    /// Fails if the body is invalid or a projection fails or panics. Later projections then do not run.
+    /// The default action is [`Action::NeverSkip`], because a skipped event would corrupt the views.
     pub fn handle(&self, message: &Message<'_>) -> HandlerResult {
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the lane catches a panic in the payload's drop"
+        )]
+        let result = panic::catch_unwind(AssertUnwindSafe(|| self.project(message)));
+        let result = result.unwrap_or_else(|payload| {
+            let text = payload.downcast_ref::<String>().map(String::as_str);
+            let text = text.or_else(|| payload.downcast_ref().copied());
+            Err(format!("a projection panicked: {}", text.unwrap_or("no message")).into())
+        });
+        result.map_err(|failure| failure.with_default_action(Action::NeverSkip))
+    }
+
+    fn project(&self, message: &Message<'_>) -> HandlerResult {
         if let Some(event) = E::from_parts(message.message_type().as_bytes(), message.body())? {
             for project in &self.projections {
                 project(&event, message)?;

@@ -87,6 +87,14 @@ impl<A: Aggregate> Entity<A> {
             .push((name.as_ref().into(), value.as_ref().into()));
     }
 
+    fn conflict(&self) -> StoreError {
+        StoreError::Conflict {
+            aggregate: A::NAME,
+            id: self.id.clone(),
+            expected: self.version,
+        }
+    }
+
     fn state_name(&self) -> Result<String, StoreError> {
         Ok(format!("es:{}:{}", A::NAME, check_id(&self.id)?))
     }
@@ -181,7 +189,7 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// Stores and publishes the unsaved events in one transaction, and returns the new version.
-    /// Sends nothing if there are none.
+    /// If there are none, only [waits](StateStore::wait_until_durable) until the loaded events are durable.
     ///
     /// # Errors
     ///
@@ -197,16 +205,17 @@ impl<A: Aggregate> Repository<A> {
                 &entity.records(&events),
             )?;
             let AppendResult::Appended(ids) = result else {
-                return Err(StoreError::Conflict {
-                    aggregate: A::NAME,
-                    id: entity.id.clone(),
-                    expected: entity.version,
-                });
+                return Err(entity.conflict());
             };
             for id in ids {
                 entity.version += 1;
                 entity.last_event = id;
             }
+        } else if !self
+            .store
+            .wait_until_durable(entity.state_name()?, entity.version)?
+        {
+            return Err(entity.conflict());
         }
         entity.unsaved.clear();
         entity.correlation_id.clear();

@@ -7,8 +7,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::{StoreError, check_id};
 use crate::{
-    message::Scratch,
-    outbox::{Command, Outbox},
+    message::{Message, Scratch},
+    outbox::{Command, Condition, Outbox},
 };
 
 /// A collection of views (read models) by ID.
@@ -27,13 +27,38 @@ pub trait ViewStore<V>: Send + Sync {
     /// Deletes a view, if it exists.
     fn delete(&self, id: &str) -> Result<(), StoreError>;
 
+    /// Like [`set`](Self::set), but fails with [`StoreError::Fenced`] if `message` is
+    /// [cancelled](Message::is_cancelled). Use it in projections, so that a former owner of the partition
+    /// cannot overwrite newer views.
+    ///
+    /// The default implementation checks only before the write. [`RedisViewStore`] also rejects a write
+    /// that is delayed until after a fenced write of the next owner.
+    fn set_fenced(&self, message: &Message<'_>, id: &str, view: &V) -> Result<(), StoreError> {
+        check_fence(message)?;
+        self.set(id, view)
+    }
+
+    /// Like [`delete`](Self::delete), with the check of [`set_fenced`](Self::set_fenced).
+    fn delete_fenced(&self, message: &Message<'_>, id: &str) -> Result<(), StoreError> {
+        check_fence(message)?;
+        self.delete(id)
+    }
+
     /// Loads all views into memory. The result may or may not reflect concurrent writes.
     fn list(&self) -> Result<BTreeMap<String, V>, StoreError>;
 }
 
+fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
+    if message.is_cancelled() {
+        Err(StoreError::Fenced)
+    } else {
+        Ok(())
+    }
+}
+
 /// Stores views as JSON in one Redis hash.
 ///
-/// A read takes one round trip and a write takes two. Each request blocks for at most
+/// A read takes one round trip, a write two, and a fenced write three. Each request blocks for at most
 /// `PublishTimeoutMs` (default 5 s). Clones share the connection of the [`Outbox`].
 #[derive(Debug)]
 pub struct RedisViewStore<V> {
@@ -66,6 +91,35 @@ impl<V> RedisViewStore<V> {
         Ok(())
     }
 
+    /// Each write replaces the partition's token. The token is read before the lease check, so it differs
+    /// if a later owner has written.
+    fn write_fenced(&self, message: &Message<'_>, command: Command) -> Result<(), StoreError> {
+        let key = format!(
+            "{}:fence:{}:{}:{}",
+            self.key,
+            message.topic(),
+            message.consumer(),
+            message.partition()
+        );
+        let token = |name| Command::new(name).key(&key).arg("token");
+        let before = self.outbox.read(&token("HGET"))?;
+        check_fence(message)?;
+        let result = self
+            .outbox
+            .transaction()
+            .when(Condition::check(token("HGET"), move |now| *now == before))
+            .command(token("HSET").arg(fastrand::u64(..)))
+            .command(command)
+            .commit()?;
+        result.committed().map(drop).ok_or(StoreError::Fenced)
+    }
+
+    fn set_command(&self, id: &str, view: &impl Serialize) -> Result<Command, StoreError> {
+        let mut scratch = Scratch::default();
+        let json = scratch.encode_json(view).map_err(|e| self.invalid(id, e))?;
+        Ok(self.command("HSET").arg(check_id(id)?).arg(json))
+    }
+
     fn invalid(&self, id: &str, source: impl Into<Box<dyn StdError + Send + Sync>>) -> StoreError {
         StoreError::Codec {
             subject: format!("view {id:?} in {}", self.key),
@@ -82,9 +136,15 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
     }
 
     fn set(&self, id: &str, view: &V) -> Result<(), StoreError> {
-        let mut scratch = Scratch::default();
-        let json = scratch.encode_json(view).map_err(|e| self.invalid(id, e))?;
-        self.write(self.command("HSET").arg(check_id(id)?).arg(json))
+        self.write(self.set_command(id, view)?)
+    }
+
+    fn set_fenced(&self, message: &Message<'_>, id: &str, view: &V) -> Result<(), StoreError> {
+        self.write_fenced(message, self.set_command(id, view)?)
+    }
+
+    fn delete_fenced(&self, message: &Message<'_>, id: &str) -> Result<(), StoreError> {
+        self.write_fenced(message, self.command("HDEL").arg(check_id(id)?))
     }
 
     fn delete(&self, id: &str) -> Result<(), StoreError> {

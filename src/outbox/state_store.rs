@@ -120,6 +120,28 @@ impl StateStore {
             .map_err(|e| e.with_operation("append"))
     }
 
+    /// Waits until the named state is as durable as `WaitForReplicas` and `WaitForFsync` require. Call it
+    /// before you report success for events that an earlier, failed attempt appended.
+    ///
+    /// Returns `false` if the version is no longer `expected`. Without those settings, sends nothing and
+    /// returns `true`.
+    ///
+    /// # Errors
+    ///
+    /// Blocks and fails like [`Transaction::commit`](crate::outbox::Transaction::commit). Also fails if
+    /// `name` is blank.
+    pub fn wait_until_durable(&self, name: impl AsRef<str>, expected: u64) -> Result<bool> {
+        let key = self.outbox.state_key(name)?;
+        if !self.outbox.config().settings.is_durable() {
+            return Ok(true);
+        }
+        let check = self
+            .outbox
+            .transaction()
+            .when(Condition::stream_len(key, expected));
+        Ok(check.commit()? != CommitResult::ConditionFailed)
+    }
+
     fn try_append(
         &self,
         name: &str,

@@ -261,7 +261,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
             "{T}:view:NAME",
             "hash",
             (Persistent, KeyOwner::User),
-            "The views of a view store, by ID. `NAME` is `<owner>:<view name>`.",
+            "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With `:fence:T:C:P` appended, a write token.",
         ),
         row(
             KeyKind::Dedupe,

@@ -10,7 +10,6 @@ use std::{collections::HashSet, time::Duration};
 use serde::{Deserialize, Serialize};
 use streamlane::{
     OrAction, StreamId, Streams,
-    config::OnError,
     event_sourcing::{Aggregate, Entity, Projector, RedisViewStore, Repository, ViewStore},
 };
 
@@ -60,7 +59,7 @@ fn statements(views: impl ViewStore<Statement> + 'static) -> Projector<AccountEv
         }
         statement.amounts.push(*cents);
         statement.last_id = message.id();
-        views.set(account, &statement).or_block()
+        views.set_fenced(message, account, &statement).or_block()
     })
 }
 
@@ -79,7 +78,6 @@ fn main() -> support::Result {
     let consumer = streams
         .consumer(&sandbox.topic)
         .name("reports")
-        .on_error(OnError::StopPartition) // Skipping an event would corrupt the view.
         .handler(move |message| projector.handle(message))
         .start()?;
     consumer.drain(Duration::from_secs(30))?;

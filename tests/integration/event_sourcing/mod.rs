@@ -5,14 +5,16 @@ use std::{sync::mpsc, thread, time::Duration};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamlane::{
-    Streams,
+    ErrorKind, Streams,
     config::TopicSettings,
+    consumer::LaneState,
     event_sourcing::*,
     handler::Action,
-    testing::{PrivateServer, Reply, TestMessage},
+    outbox::Command,
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, TestBatch, TestMessage},
 };
 
-use crate::support::*;
+use crate::support::{replication::Replicated, *};
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 #[serde(rename_all = "PascalCase")]
@@ -254,4 +256,87 @@ fn projector_ignores_unknown_types_and_blocks_when_the_store_fails() {
     );
     assert_eq!(handle("Closed").unwrap_err().action(), Some(Action::Block));
     assert_eq!(calls.try_iter().collect::<Vec<_>>(), [1, 2, 1]);
+}
+
+#[test]
+fn default_policy_does_not_skip_a_failed_projection() {
+    let (_server, streams, carts) = setup();
+    carts.execute("42", order_next).unwrap();
+    for projector in [
+        Projector::<CartEvent>::new().projection(|_, _| Err("no table".into())),
+        Projector::new().projection(|_, _| panic!("no table")),
+    ] {
+        let builder = streams.consumer("plain").name("c");
+        let consumer = builder
+            .handler(move |m| projector.handle(m))
+            .start()
+            .unwrap();
+        wait_for_state(&consumer, 0, LaneState::Blocked);
+        assert!(consumer.partitions()[0].reason.contains("no table"));
+    }
+}
+
+#[test]
+fn former_owner_cannot_overwrite_a_view() {
+    let (server, streams, _) = setup();
+    let relay = Relay::to(&server).unwrap();
+    let delayed =
+        Streams::open(settings(&relay.url(), "plain", 1).publish_timeout(WAIT_TIMEOUT)).unwrap();
+    let (old, new) = (views(&delayed, "v"), views(&streams, "v"));
+    let event = || TestMessage::new("42", "T", "");
+    let set =
+        |store: &RedisViewStore<Item>, n| store.set_fenced(&event().message(), "42", &item(n));
+    set(&old, 1).unwrap();
+    run_command(&server, &["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+    run_command(&server, &["SLOWLOG", "RESET"]);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    thread::scope(|scope| {
+        let write = scope.spawn(|| set(&old, 2));
+        wait_until("the read of the token", || {
+            let log = run_command(&server, &["SLOWLOG", "GET", "100"]);
+            log.items()
+                .iter()
+                .any(|entry| entry.items()[3].items().contains(&Reply::bulk("token")))
+        });
+        set(&new, 3).unwrap();
+        relay.heal();
+        assert!(matches!(write.join().unwrap(), Err(StoreError::Fenced)));
+    });
+    let cancelled = TestBatch::new(&[event()]);
+    cancelled.cancel();
+    let deleted = old.delete_fenced(&cancelled.batch().get(0).unwrap(), "42");
+    assert!(matches!(deleted, Err(StoreError::Fenced)));
+    assert_eq!(new.get("42").unwrap(), Some(item(3)));
+}
+
+#[test]
+fn repeated_command_that_changes_nothing_waits_for_the_replica() {
+    let pair = Replicated::start();
+    let topic = TopicSettings::default().wait_for_replicas(1);
+    let settings = settings(&pair.primary.url(), "t", 1).with_topic("t", topic);
+    let streams = Streams::open(settings.publish_timeout(ms(1500))).unwrap();
+    let carts = Repository::<Cart>::new(streams.state_store("t").unwrap());
+    let order_once = || {
+        carts.execute("42", |cart| {
+            if cart.version() == 0 {
+                order_next(cart)
+            } else {
+                Ok(0)
+            }
+        })
+    };
+    let length = Command::new("XLEN").key("re:{t}:state:es:Cart:42");
+    pair.stall();
+    for _ in 0..2 {
+        assert!(
+            matches!(order_once(), Err(StoreError::Request(e)) if e.kind() == ErrorKind::NotDurable)
+        );
+    }
+    let read = streams
+        .outbox("t")
+        .unwrap()
+        .update(|update| update.read(&length));
+    assert_eq!(read.unwrap_err().kind(), ErrorKind::NotDurable);
+    pair.catch_up();
+    order_once().unwrap();
 }
