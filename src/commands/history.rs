@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{request::request, stream::xrange, stream_info::StreamInfo};
 use crate::{
     error::{ErrorKind, Result},
-    net::{Connection, HistoryId},
+    net::{Connection, HistoryId, ShortReplyReader},
     resp,
     wire::StreamId,
 };
@@ -24,6 +24,28 @@ pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<Histor
     let id = HistoryId::from_info(&info.unwrap_or_default());
     c.set_history_id(id);
     Ok(id)
+}
+
+/// Returns `true` if the server has been a replica since [`history_id`] queried it. Does not allocate.
+pub(crate) fn was_demoted(
+    c: &mut Connection,
+    out: &mut Vec<u8>,
+    replies: &mut ShortReplyReader,
+    timeout: Duration,
+) -> Result<bool> {
+    let Some(earlier @ HistoryId::Known(_)) = c.history_id() else {
+        return Ok(false);
+    };
+    out.clear();
+    resp::encode_command(out, &[b"INFO", b"replication"]);
+    let mut demoted = false;
+    if_available(replies.exchange(c, out, 1, timeout, |_, info| {
+        let info = str::from_utf8(info).unwrap_or_default();
+        // A primary also changes its ID for its first replica, but then has no previous ID.
+        demoted = HistoryId::from_info(info).has_changed_from(earlier)
+            && (info.contains("role:slave") || !info.contains("second_repl_offset:-1"));
+    }))?;
+    Ok(demoted)
 }
 
 /// Returns `true` if a reader may have received this server's entries from a demoted primary.

@@ -34,6 +34,7 @@ pub(crate) use self::{
     hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpexpire, hpttl, hset, hsetnx},
     history::{
         Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
+        was_demoted,
     },
     keys::{exists, getrange, key_type, memory_usage, set_nx_get, unlink},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},

@@ -38,7 +38,7 @@ roles! {
          xrange xread xrevrange xtrim zadd zmscore zrangebyscore zrem zscore";
     QueueConsumer, "Queue consumer":
         "client|list client|setname del eval evalsha exists get getrange hdel hexists hget hgetall \
-         hkeys hlen hmget hset hsetnx info pexpire ping set strlen time xack xadd xautoclaim xclaim \
+         hkeys hlen hmget hset hsetnx info pexpire ping set strlen time wait xack xadd xautoclaim xclaim \
          xdel xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xinfo|consumers \
          xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim zadd zcard zrange \
          zrangebyscore zrem zscore";
@@ -92,7 +92,6 @@ impl AclRules {
     pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
         self.with(AclRole::Publisher, true)
             .with(AclRole::Markers, topic.claim_check)
-            .with(AclRole::WaitForFsync, topic.wait_for_fsync)
             .with(
                 AclRole::WaitForReplicas,
                 topic.is_durable() && !topic.wait_for_fsync,
@@ -130,6 +129,7 @@ impl AclRules {
                 .extend([escape(key), format!("{prefix}*{{{tag}}}*")]);
         }
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
+            .with(AclRole::WaitForFsync, topic.wait_for_fsync)
             .with(AclRole::Trimming, !topic.background_trim_interval.is_zero())
     }
 

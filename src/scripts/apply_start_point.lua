@@ -15,6 +15,8 @@ for _, field in ipairs(redis.call('HKEYS', owners_key)) do
 end
 for i = 3, #ARGV, 3 do
   redis.call('HSET', positions_key, ARGV[i], ARGV[i + 1])
+  -- The checkpoint of a spread topic must not undo the move.
+  redis.call('HDEL', meta_key, ARGV[i] .. ':history')
   if ARGV[i + 2] ~= '' then redis.call('HSET', meta_key, ARGV[i] .. ':ordinal', ARGV[i + 2]) end
 end
 redis.call('HSET', meta_key, 'startFrom', ARGV[1])

@@ -83,7 +83,7 @@ scripts! {
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"],
         "+time +hget +hmget +hset +hexists +zscore +xadd +xlen +xrange +xtrim";
     APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"],
-        "+time +hget +hset +hkeys +zscore";
+        "+time +hget +hset +hdel +hkeys +zscore";
 
     // Consumer groups
     ACK = "ack", "allow-oom", ["clock", "lease", "group"],
@@ -101,6 +101,7 @@ scripts! {
     CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"],
         "+xpending +xinfo +xlen +xgroup +hget +hset";
     DROP_PENDING = "drop_pending", "allow-oom", [], "+xpending +xack +xgroup";
+    HAS_REPLICA = "has_replica", "no-writes", [], "+info";
     COUNT_RETRIES = "count_retries", "no-writes", [], "+zrange +zcard +xlen";
 
     // Other

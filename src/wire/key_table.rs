@@ -146,8 +146,8 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
             "g:{TAG}:{T}:C",
             "hash",
             (Persistent, KeyOwner::Consumer),
-            "Consumer group checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
-             is not the topic name. Written by queues.",
+            "Checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
+             is not the topic name. Written by consumers.",
         ),
         row(
             KeyKind::Leases,

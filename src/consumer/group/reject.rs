@@ -9,12 +9,14 @@ use std::time::Duration;
 use super::{context::GroupContext, deliveries::DeliveryInfo, retry_metadata::RetryMetadata};
 use crate::{
     commands::{is_group_missing, xpending},
+    config::TopicSettings,
     consumer::lane::{Control, FailedMessage, Fetcher, LaneId, StoredDeadLetter},
     error::{Error, ErrorKind, Result},
+    net::Connection,
     producer::DurableWait,
     resp,
     runtime::{Deadline, clock},
-    scripts::{DEAD_LETTER_AND_ACK, RETRY_AND_ACK, with_eval_fallback},
+    scripts::{DEAD_LETTER_AND_ACK, HAS_REPLICA, NO_ARGS, RETRY_AND_ACK, with_eval_fallback},
 };
 
 const OPERATION: &str = "store a retry or dead letter";
@@ -47,21 +49,36 @@ pub(super) fn send_reject(
         Err(e) if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
         entries => drop(entries?),
     }
+    let settings = required_durability(group, fetcher.connection(OPERATION)?)?;
     // Do not store another copy on each attempt while the replicas are missing.
-    if let Err(e) = wait_until_durable(group, fetcher)
-        && (e.kind() == ErrorKind::NotDurable || !e.is_node_failure())
-    {
-        return Err(e);
-    }
+    wait_until_durable(group, &settings, fetcher)?;
     let result = run_script(group, fetcher, control, message, info)?;
     // Otherwise a failover could lose the copy and keep the acknowledgement.
-    wait_until_durable(group, fetcher)?;
+    wait_until_durable(group, &settings, fetcher)?;
     Ok(result)
 }
 
-/// Waits for the lane's latest writes, if the topic requires replicas or fsync.
-fn wait_until_durable(group: &GroupContext, fetcher: &mut Fetcher) -> Result<()> {
-    let settings = &group.topic_settings;
+/// Returns the topic's durability, which defaults to one replica if the lease node has any. The next
+/// wait applies only to that node.
+fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<TopicSettings> {
+    let mut settings = group.topic_settings.clone();
+    if c.is_in_cluster() {
+        c.forget_writes();
+        let has_replica: bool =
+            HAS_REPLICA.invoke(c, &group.keys.ownership, NO_ARGS, group.timeout)?;
+        if has_replica && !settings.is_durable() {
+            settings.wait_for_replicas = 1;
+        }
+    }
+    Ok(settings)
+}
+
+/// Waits for the lane's latest writes, if `settings` requires replicas or fsync.
+fn wait_until_durable(
+    group: &GroupContext,
+    settings: &TopicSettings,
+    fetcher: &mut Fetcher,
+) -> Result<()> {
     if !settings.is_durable() {
         return Ok(());
     }

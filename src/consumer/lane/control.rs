@@ -21,6 +21,9 @@ use crate::{
     wire::StreamId,
 };
 
+/// A worker generation that is always stale, so that the worker returns its messages to the lane.
+const ABANDONED: u64 = u64::MAX;
+
 /// Set while the lane is paused.
 pub(crate) const PAUSE: u32 = 1 << 1;
 
@@ -253,8 +256,14 @@ impl Control {
             return;
         };
         spec.history.start_generation();
+        self.report_history_change(divergence.lost, divergence.common);
+    }
+
+    /// Reports that the lane resumes on another server, which lacks the entry `lost`.
+    pub(crate) fn report_history_change(&self, lost: Option<StreamId>, resumes_after: StreamId) {
+        let spec = &self.spec;
         // A lost retry is not a lost message, because its acknowledgement was lost with it.
-        let (Some(position), Some(partition)) = (divergence.lost, spec.id.partition()) else {
+        let (Some(position), Some(partition)) = (lost, spec.id.partition()) else {
             log::info!(
                 "the server changed, messages may be redelivered (event=history_changed {self})"
             );
@@ -268,7 +277,7 @@ impl Control {
             first: None,
             lost: None,
             cause: GapCause::Failover,
-            resumes_after: divergence.common,
+            resumes_after,
         };
         self.stats().record_gap(None, true);
         spec.history
@@ -332,6 +341,14 @@ impl Control {
     /// the error implies.
     pub(crate) fn back_off(&self, fetcher: &mut Fetcher, e: &Error, state: Option<LaneState>) {
         if self.has_signal(INTERRUPTS) {
+            return;
+        }
+        if self.worker_generation.get().is_some()
+            && e.is_node_failure()
+            && self.config.target.for_key(self.key()).outage().is_some()
+        {
+            // Other partitions need the worker. The lane reports the outage and rereads the entries.
+            self.set_worker_generation(ABANDONED);
             return;
         }
         let lived = clock::coarse_ms().saturating_sub(self.connected_ms.get());

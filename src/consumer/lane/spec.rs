@@ -58,6 +58,8 @@ pub(crate) struct LaneSpec {
     pub(crate) key: Box<[u8]>,
     /// The key prefix of external payloads.
     pub(crate) payload_prefix: Box<[u8]>,
+    /// The hash of checkpoints, in the stream's cluster slot.
+    pub(crate) checkpoints_key: Arc<str>,
     pub(crate) client_name: String,
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) stats: Arc<LaneStats>,
@@ -96,6 +98,10 @@ impl LaneSpecFactory {
             id,
             key: key.as_bytes().into(),
             payload_prefix: self.keys.payload(tag).into_bytes().into(),
+            checkpoints_key: self
+                .keys
+                .checkpoints(topic, consumer, key.as_bytes())
+                .into(),
             client_name: client_name(&["streams-rd", topic, consumer, name, &self.pod]),
             interrupt: Arc::default(),
             stats: Arc::default(),

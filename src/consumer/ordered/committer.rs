@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use super::{
+    checkpoint::PositionCheckpoint,
     gap_check::ReadPosition,
     resets::LaneResets,
     store::{LoadedPosition, PositionCommit, PositionStore, StoredMarker},
 };
 use crate::{
+    commands::was_demoted,
     config::Persist,
     consumer::lane::{Control, FetchResult, Fetcher, PendingDeadLetter, StoredDeadLetter},
     error::{Error, ErrorKind, Outcome, Result},
@@ -36,6 +38,10 @@ pub(super) struct Committer {
     has_committed: bool,
     /// The limit for the next loaded position, after a failover that did not roll it back.
     max_loaded: Option<StreamId>,
+    /// The history changed on an open connection, so invalid positions may have been committed.
+    has_unverified_commits: bool,
+    /// Set if the position and the stream are in different cluster slots.
+    checkpoint: Option<PositionCheckpoint>,
 }
 
 impl Committer {
@@ -56,6 +62,8 @@ impl Committer {
             pending_commit: None,
             has_committed: false,
             max_loaded: None,
+            has_unverified_commits: false,
+            checkpoint: None,
         }
     }
 
@@ -135,17 +143,65 @@ impl Committer {
     /// Discards uncommitted progress after a failover, and moves the in-memory position back to `common`.
     pub(super) fn roll_back(&mut self, fetcher: &mut Fetcher, control: &Control, common: StreamId) {
         self.discard_uncommitted();
+        let is_unverified = std::mem::take(&mut self.has_unverified_commits);
         if common < self.position().id {
             self.writer.store_committed(common, None);
-            if !self
-                .store
-                .shares_history(&control.config().target, control.key())
+            if is_unverified
+                || !self
+                    .store
+                    .shares_history(&control.config().target, control.key())
             {
                 self.max_loaded = Some(common);
             }
         }
         self.set_base(control, self.position().ordinal);
         fetcher.seek(self.position().id);
+    }
+
+    /// Disconnects and fails if the server's data was replaced while the connection stayed open.
+    pub(super) fn check_history(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let (connection, (out, replies)) = fetcher.connection_with_buffers("check the stream")?;
+        if !was_demoted(connection, out, replies, control.config().read.slack)? {
+            return Ok(());
+        }
+        self.has_unverified_commits = true;
+        fetcher.disconnect();
+        let e = Error::new(
+            ErrorKind::Connect,
+            "check the stream",
+            "the server changed in a failover",
+        );
+        Err(control.error_at(control.key(), e))
+    }
+
+    /// Copies the position to the stream's node, if another cluster node may store it.
+    pub(super) fn save_checkpoint(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+    ) -> Result<()> {
+        if self.persist == Persist::None
+            || self
+                .store
+                .shares_history(&control.config().target, control.key())
+        {
+            return Ok(());
+        }
+        let (connection, buffers) = fetcher.connection_with_buffers("store a checkpoint")?;
+        let checkpoint = self
+            .checkpoint
+            .get_or_insert_with(|| PositionCheckpoint::new(control.partition()));
+        match checkpoint.save(
+            connection,
+            buffers,
+            control,
+            &self.store,
+            self.writer.load().id,
+        ) {
+            // An outdated checkpoint only causes more duplicates.
+            Err(e) if e.is_connection_reusable() && e.is_retryable() => Ok(()),
+            saved => saved,
+        }
     }
 
     /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
@@ -156,6 +212,7 @@ impl Committer {
         let loaded = self.store.load(connection, p..p + 1, slack)?.positions[0];
         self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
         self.resets.init(self.pending_reset.as_ref());
+        self.checkpoint = None; // Another owner may have overwritten it.
         match (&self.pending_reset, loaded) {
             (Some(marker), _) => {
                 let (reset, start) = (marker.reset, marker.start());
@@ -166,6 +223,18 @@ impl Committer {
                 self.set(start.id, start.ordinal);
             }
             (None, LoadedPosition::At(stored)) => {
+                if self.max_loaded.is_none()
+                    && !self
+                        .store
+                        .shares_history(&control.config().target, control.key())
+                {
+                    self.max_loaded = PositionCheckpoint::new(p).load_if_needed(
+                        connection,
+                        control,
+                        &self.store,
+                        stored,
+                    )?;
+                }
                 match self.max_loaded.filter(|id| *id < stored.id) {
                     Some(id) => {
                         self.rewind(fetcher, control, ReadPosition { id, ordinal: None })?

@@ -178,6 +178,9 @@ impl GapDetector {
         match results.info {
             Ok(now) => {
                 self.unavailable = false;
+                if self.last_info.is_some_and(|earlier| earlier != now) {
+                    committer.check_history(fetcher, control)?;
+                }
                 self.last_info = self.last_info.or(results.saved_info);
                 self.apply_gap_check(fetcher, control, committer, &now, results.is_stored)?;
                 self.save_stream_info(fetcher, control, committer, &now);

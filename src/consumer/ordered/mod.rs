@@ -2,11 +2,12 @@
 //!
 //! - `tracker`: connects the parts below to a lane.
 //! - `committer`: a lane's position and its synchronous commits. `flusher` commits in the background.
-//! - `store`: the Redis commands that read and write positions.
+//! - `store`: the Redis commands that read and write positions. `checkpoint` copies them to the stream's node.
 //! - `start`: the first position of a partition. `resets` passes an operator's reset to the lane.
 //! - `gap_detector`: queries the stream for lost entries. `gap_check` interprets the replies.
 //! - `poison_detector`: finds messages that crash the process.
 
+mod checkpoint;
 mod committer;
 mod flusher;
 mod gap_check;

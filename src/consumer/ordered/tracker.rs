@@ -219,6 +219,7 @@ impl Tracker for PositionTracker {
         if !fetcher.is_outstanding() && self.gaps.is_due() {
             let cursor = fetcher.cursor();
             self.gaps.check(fetcher, control, &mut self.committer)?;
+            self.committer.save_checkpoint(fetcher, control)?;
             if fetcher.cursor() != cursor && self.poison.needs_sync_commit() {
                 self.committer.require_commit();
             }

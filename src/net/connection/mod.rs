@@ -69,6 +69,9 @@ pub(super) trait CommandRouter: Send + Sync {
 
     fn set_home_slot(&mut self, slot: u16);
 
+    /// Excludes the nodes of earlier writes from the next `WAIT`.
+    fn forget_writes(&mut self);
+
     /// Returns whether the home socket must be open and have no unread data between calls.
     fn needs_idle_home(&self) -> bool;
 
@@ -128,6 +131,13 @@ impl Connection {
         self.router
             .as_ref()
             .is_none_or(|router| router.needs_idle_home())
+    }
+
+    /// In a cluster, limits the next `WAIT` to the nodes of the writes and scripts that follow.
+    pub(crate) fn forget_writes(&mut self) {
+        if let Some(router) = &mut self.router {
+            router.forget_writes();
+        }
     }
 
     /// Has no effect outside a cluster.

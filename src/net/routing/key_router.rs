@@ -322,6 +322,10 @@ impl CommandRouter for KeyRouter {
         self.home_slot = slot;
     }
 
+    fn forget_writes(&mut self) {
+        self.links.iter_mut().for_each(Link::clear_writes);
+    }
+
     fn needs_idle_home(&self) -> bool {
         self.is_pinned(HOME) && !self.links[HOME].has_unread_replies()
     }
@@ -346,7 +350,7 @@ impl CommandRouter for KeyRouter {
             })?;
             let is_write = matches!(args[0], b"XADD" | b"EVAL" | b"EVALSHA" | b"EXEC" | b"SET");
             if is_write && mem::take(&mut self.has_waited) {
-                self.links.iter_mut().for_each(Link::clear_writes);
+                self.forget_writes();
             }
             let (link, follow) = self.route(home, &args, by);
             if let Some(link) = link {

@@ -300,7 +300,6 @@ fn publisher_reports_a_lost_tail() {
         d.pair.stall();
         let lost = publisher.publish("k", "T", "lost").unwrap();
         d.pair.primary.kill();
-        thread::sleep(ms(300));
         d.pair.promote();
         d.switch_address();
         wait_until("a publish", || publisher.publish("k", "T", "kept").is_ok());
@@ -348,6 +347,15 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
 /// The node that stores the position is not rolled back with the stream.
 #[test]
 fn position_on_another_cluster_node_is_moved_back() {
+    roll_back_spread_stream(false);
+}
+
+#[test]
+fn position_on_another_cluster_node_is_moved_back_by_a_new_owner() {
+    roll_back_spread_stream(true);
+}
+
+fn roll_back_spread_stream(has_new_owner: bool) {
     let cluster = testing::PrivateCluster::start(2, 0).unwrap();
     let positions = cluster.owner(&positions_key("split")).unwrap();
     let key = |p| format!("re:s:split:{p}");
@@ -359,29 +367,96 @@ fn position_on_another_cluster_node_is_moved_back() {
     let topic = config::TopicSettings::default()
         .partitions(4)
         .co_locate_partitions(false);
-    let (streams, seen) = (
-        open_with_topic(&cluster.url(), "split", topic),
-        Seen::default(),
-    );
-    let builder = streams.consumer("split").name("c").block(SHORT);
-    let consumer = recording(builder.persist_interval(SHORT), &seen)
-        .start()
-        .unwrap();
+    let seen = Seen::default();
+    let start = || {
+        let streams = open_with_topic(&cluster.url(), "split", topic.clone());
+        let builder = streams.consumer("split").name("c").block(SHORT);
+        let builder = recording(builder.persist_interval(SHORT), &seen);
+        (builder.start().unwrap(), streams)
+    };
+    let owner = start();
     let add = |id| run_command(node, &["XADD", &key, id, "b", id, "t", "T", "k", ""]);
     add("1000-0");
     seen.wait_for(1);
+    if has_new_owner {
+        let (hash, field) = (format!("re:p:{{{key}}}:c:meta"), format!("{p}:position"));
+        wait_until("the checkpoint", || {
+            command_text(node, &["HGET", &hash, &field]) == "1000-0"
+        });
+    }
     run_command(node, &["SAVE"]);
     add("3000-0");
     wait_until("the commit", || {
         stored_position(positions, "split", "c", p) == Some(StreamId::new(3000, 0))
     });
-    consumer.pause();
+    owner.0.pause();
+    let survivor = (!has_new_owner).then_some(owner);
     node.kill();
     node.restart().unwrap();
     cluster.wait_healthy().unwrap();
     add("2000-0");
     add("4000-0");
+    let (consumer, streams) = survivor.unwrap_or_else(start);
     consumer.resume();
     assert_eq!(seen.wait_for(4), ["1000-0", "3000-0", "2000-0", "4000-0"]);
     assert!(reports_loss(&streams));
+}
+
+#[test]
+fn demotion_and_promotion_during_one_handler_call_is_detected() {
+    // Neither consumer commits during the demotion, so no connection receives `READONLY`.
+    let consumers: [(_, Configure); 2] = [
+        ("static", |b| b.instance_of(0, 1).persist_interval(SHORT)),
+        ("sync-static", |b| {
+            b.instance_of(0, 1).persist(Persist::SyncMessage)
+        }),
+    ];
+    for_each("returned", &consumers, |d| {
+        let (gate, seen) = (HandlerGate::default(), d.seen.clone());
+        let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
+        let builder = builder.block(SHORT).handler(move |m| {
+            seen.push(body_text(m));
+            if m.body() == b"5" {
+                entry.enter(m)
+            } else {
+                Ok(())
+            }
+        });
+        let _consumer = builder.start().unwrap();
+        wait_until("the commit", || {
+            stored_position(&d.pair.replica, &d.topic, "c", 0)
+                == Some(StreamId::new(PAST_MS + 4000, 0))
+        });
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.add(&d.pair.primary, 5..6, 20);
+        gate.wait_for(0);
+        d.pair.demote();
+        wait_until("the full sync", || replication::is_linked(&d.pair.primary));
+        replication::promote(&d.pair.primary);
+        gate.open();
+        d.wait_for(100..130);
+        d.assert_reported(&streams);
+    });
+}
+
+#[test]
+fn group_is_not_recreated_at_a_checkpoint_from_the_old_primary() {
+    for_each("regrouped", &CONSUMERS[1..3], |d| {
+        d.pair.catch_up();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.add(&d.pair.primary, 5..10, 20);
+        let _consumer = d.consume();
+        let (hash, last) = (
+            positions_key(&d.topic) + ":meta",
+            format!(" {}-0", PAST_MS + 24_000),
+        );
+        wait_until("the checkpoint", || {
+            let values = run_command(&d.pair.primary, &["HVALS", &hash]);
+            values.items().iter().any(|value| value.text() == last)
+        });
+        d.switch_address();
+        d.wait_for(100..130);
+    });
 }

@@ -415,3 +415,87 @@ fn partitions_follow_the_failover_of_their_node() {
         wait_until(name, || seen.all().iter().any(|body| body == name));
     }
 }
+
+/// Keeps the other nodes serving while one is down.
+fn disable_failure_detection(cluster: &PrivateCluster) {
+    for node in cluster.nodes() {
+        run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
+    }
+}
+
+#[test]
+fn failed_message_stays_pending_until_its_copy_is_replicated() {
+    let cluster = PrivateCluster::start(2, 1).unwrap();
+    disable_failure_detection(&cluster);
+    let (node, own, _) = partition_node(&cluster, "orders");
+    let index = usize::from(cluster.nodes()[1].port() == node.port());
+    let lease_replica = &cluster.nodes()[3 - index];
+    cluster.nodes()[2 + index].kill(); // The partition needs no replica.
+    let (streams, seen) = (
+        open_with_topic(&cluster.url(), "orders", spread()),
+        Seen::default(),
+    );
+    let log = seen.clone();
+    let consumer = worker(&streams, "orders")
+        .dead_letter_after(0)
+        .handler(move |_| {
+            log.push(());
+            Err("bad".into())
+        });
+    let (_consumer, publisher) = (
+        consumer.start().unwrap(),
+        streams.publisher("orders").unwrap(),
+    );
+    lease_replica.pause().unwrap();
+    publisher
+        .message("T", "x")
+        .partition(own[0])
+        .publish()
+        .unwrap();
+    seen.wait_for(1);
+    let is_acked = || pending_count(node, &stream("orders", own[0])) == 0;
+    assert!(!eventually(SECOND, is_acked));
+    lease_replica.resume().unwrap();
+    wait_until("the acknowledgement", is_acked);
+    wait_for_dead_letters(&streams, "orders", 1);
+}
+
+#[test]
+fn dead_node_does_not_occupy_the_workers_of_a_pool() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    disable_failure_detection(&cluster);
+    let (node, down, up) = partition_node(&cluster, "orders");
+    let streams = open_with_topic(&cluster.url(), "orders", spread());
+    let (first, gate) = (HandlerGate::default(), HandlerGate::default());
+    let entries = (first.clone(), gate.clone());
+    let builder = worker(&streams, "orders")
+        .concurrency(2)
+        .dead_letter_after(0);
+    let builder = builder.handler(move |m| match m.body() {
+        b"good" => entries.0.enter(m),
+        b"bad" => entries.0.enter(m).and(Err("bad".into())),
+        _ => entries.1.enter(m),
+    });
+    let (consumer, publisher) = (
+        builder.start().unwrap(),
+        streams.publisher("orders").unwrap(),
+    );
+    let publish = |body: &str, p| publisher.message("T", body).partition(p).publish().unwrap();
+    publish("good", down[0]);
+    publish("bad", down[0]);
+    first.wait_for(1);
+    run_command(node, &["SAVE"]);
+    node.kill();
+    first.open();
+    publish("other", up[0]);
+    publish("other", up[0]);
+    gate.wait_for(1);
+    gate.open();
+    wait_until("the outage report", || {
+        streams.health().status != Status::Healthy
+    });
+    node.restart().unwrap();
+    cluster.wait_healthy().unwrap();
+    wait_for_dead_letters(&streams, "orders", 1);
+    consumer.drain(LONG).unwrap();
+}

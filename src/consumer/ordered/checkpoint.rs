@@ -1,0 +1,100 @@
+//! Copies a position to its stream's cluster slot, if the position is stored in another one.
+//!
+//! A failover of the stream's node rolls back this checkpoint, but not the position. The history ID
+//! stored beside the position shows a new owner that it must resume from the checkpoint.
+
+use super::store::{CommittedPosition, PositionStore};
+use crate::{
+    commands::{Presence, find_entry, hget, history_id, hset},
+    consumer::lane::{Buffers, Control},
+    error::Result,
+    net::{Connection, HistoryId},
+    resp,
+    scripts::write_despite_oom,
+    wire::{MAX_ID_BYTES, StreamId},
+};
+
+/// The stored history ID if `INFO` is unavailable.
+const UNKNOWN_HISTORY: u64 = 0;
+
+pub(super) struct PositionCheckpoint {
+    position_field: String,
+    history_field: String,
+    saved: Option<(HistoryId, StreamId)>,
+}
+
+impl PositionCheckpoint {
+    pub(super) fn new(partition: u32) -> Self {
+        Self {
+            position_field: format!("{partition}:position"),
+            history_field: format!("{partition}:history"),
+            saved: None,
+        }
+    }
+
+    /// Returns the checkpoint if `stored` may come from another history, and reports a lost entry.
+    pub(super) fn load_if_needed(
+        &self,
+        c: &mut Connection,
+        control: &Control,
+        store: &PositionStore,
+        stored: CommittedPosition,
+    ) -> Result<Option<StreamId>> {
+        let timeout = control.config().read.slack;
+        let current = label(history_id(c, timeout)?);
+        let earlier: Option<u64> = hget(store.meta_key(), &self.history_field).run(c, timeout)?;
+        let changed = earlier != Some(current);
+        let is_entry = stored.id != StreamId::MIN && !stored.id.is_time_boundary();
+        if earlier.is_none() || !is_entry || !changed && current != UNKNOWN_HISTORY {
+            return Ok(None);
+        }
+        let presence = find_entry(c, control.key(), (stored.id, None), changed, timeout)?;
+        // A position without an ordinal may come from a reset, and need not be the ID of an entry.
+        let is_lost = presence == Presence::Missing && stored.ordinal.is_some();
+        if presence == Presence::Trimmed || !changed && !is_lost {
+            return Ok(None);
+        }
+        let saved: Option<Vec<u8>> =
+            hget(&*control.spec().checkpoints_key, &self.position_field).run(c, timeout)?;
+        let saved = saved
+            .and_then(|text| StreamId::parse(&text))
+            .unwrap_or(StreamId::MIN);
+        control.report_history_change(is_lost.then_some(stored.id), saved);
+        Ok(Some(saved))
+    }
+
+    /// Stores a position that is valid on this connection. Allocates only for a new server.
+    pub(super) fn save(
+        &mut self,
+        c: &mut Connection,
+        (out, replies): Buffers<'_>,
+        control: &Control,
+        store: &PositionStore,
+        id: StreamId,
+    ) -> Result<()> {
+        let (key, timeout) = (
+            control.spec().checkpoints_key.as_bytes(),
+            control.config().read.slack,
+        );
+        let (server, mut buf) = (history_id(c, timeout)?, [0; MAX_ID_BYTES]);
+        let (field, value) = (self.position_field.as_bytes(), id.encode(&mut buf));
+        if self.saved.is_none_or(|(earlier, _)| earlier != server) {
+            write_despite_oom(c, key, &[hset(key, (field, value)).into_cmd()], timeout)?;
+            let history = hset(store.meta_key(), (&self.history_field, label(server)));
+            write_despite_oom(c, store.meta_key(), &[history.into_cmd()], timeout)?;
+        } else if self.saved != Some((server, id)) {
+            out.clear();
+            resp::encode_command(out, &[b"HSET", key, field, value]);
+            replies.exchange(c, out, 1, timeout, |_, _| {})?;
+        }
+        self.saved = Some((server, id));
+        Ok(())
+    }
+}
+
+fn label(history: HistoryId) -> u64 {
+    match history {
+        HistoryId::Known(hash) => hash,
+        HistoryId::Unknown(_) => UNKNOWN_HISTORY,
+    }
+}
