@@ -202,6 +202,16 @@ impl ConnectOptions {
             Some((scheme, rest)) if !scheme.contains([',', '=']) => options.parse_url(scheme, rest),
             _ => options.parse_options(text),
         }?;
+        // Errors show the name, which would then include a password after a mistyped separator.
+        if options
+            .sentinel
+            .service
+            .as_ref()
+            .is_some_and(|name| name.contains('='))
+        {
+            let reason = "contains `=`: start options with `?` in a URL, otherwise with a comma";
+            return Err(invalid("Sentinel service name", reason));
+        }
         if options.sentinel.has_credentials() && options.sentinel.service.is_none() {
             let reason = "is missing, but sentinelUser or sentinelPassword is set";
             return Err(invalid("Sentinel service name", reason));
@@ -710,6 +720,7 @@ mod tests {
             ("redis://s3cret h", "invalid character"),
             ("unix://s3cret/r", "host must be empty"),
             ("redis+sentinel://:s3cret@h", "service name is missing"),
+            ("redis+sentinel://h/m&pass=s3cret", "service name contains"),
             ("h,sentinelPassword=s3cret", "service name is missing"),
             ("unix://", "path is missing"),
             ("unix:///r%00", "path must be UTF-8"),
