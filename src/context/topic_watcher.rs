@@ -21,8 +21,8 @@ use crate::{
     resp,
     runtime::{Deadline, LogThrottle, log},
     topic::{
-        GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry, count_streams,
-        restore_metadata,
+        ClientTails, GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry,
+        count_streams, restore_metadata,
     },
     wire::{
         Keys, client_name,
@@ -44,6 +44,7 @@ const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
 pub(crate) struct TopicWatcher {
     shared: Arc<WatcherState>,
     thread: Arc<Worker>,
+    tails: Arc<ClientTails>,
 }
 
 struct WatcherState {
@@ -88,6 +89,7 @@ impl TopicWatcher {
         let interrupt = Arc::<Interrupt>::default();
         Self {
             thread: Arc::new(Worker::new(Arc::clone(&interrupt), Duration::ZERO)),
+            tails: Arc::default(),
             shared: Arc::new(WatcherState {
                 registry: Arc::new(TopicRegistry::new(keys, target, client_name.clone())),
                 target: Arc::clone(target),
@@ -118,6 +120,7 @@ impl TopicWatcher {
         let limits = Arc::clone(shared.limits.lock().entry(entry).or_insert_with(create));
         let partitions = PartitionCount::new(Arc::clone(watcher), Arc::clone(registry), limits);
         let partitions = Arc::new(partitions);
+        self.tails.add(&partitions.tails);
         let topic = WatchedTopic {
             name: name.to_owned(),
             topic_target: shared.target.for_slot(shared.keys.slot(name)),
@@ -135,6 +138,10 @@ impl TopicWatcher {
             move || watcher.run()
         });
         partitions
+    }
+
+    pub(crate) fn tails(&self) -> Arc<ClientTails> {
+        Arc::clone(&self.tails)
     }
 
     /// Returns the topics that recently lost messages in a failover, each with a description.

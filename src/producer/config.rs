@@ -16,7 +16,7 @@ use crate::{
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target, Worker},
     runtime::Deadline,
-    topic::{ClientRole, PartitionCount, StreamKeys, TopicRef, ensure_topic},
+    topic::{ClientRole, ClientTails, PartitionCount, StreamKeys, TopicRef, ensure_topic},
     trace::Tracing,
     wire::{Entry, Keys, Traceparent},
 };
@@ -38,6 +38,7 @@ pub(crate) struct PublishConfig {
     pub(crate) counts: Arc<PublishCounts>,
     /// Shared by all publishers and consumers of the topic.
     pub(crate) partitions: Arc<PartitionCount>,
+    pub(crate) tails: Arc<ClientTails>,
     pub(crate) trace: Tracing,
     /// Keeps the scheduler thread alive while a publisher exists.
     pub(crate) scheduler: Arc<SchedulerHandle>,
@@ -147,6 +148,7 @@ impl PublishConfig {
         deadline: Deadline,
     ) -> Result<Connection> {
         let c = dial(target, name, self.connect_timeout, interrupt, deadline);
+        self.tails.on_connect();
         c.map_err(|e| self.add_context(e))
     }
 

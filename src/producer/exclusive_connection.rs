@@ -660,6 +660,17 @@ impl ExclusiveConnection {
         }
     }
 
+    /// Replaces the connection, which may have replies outstanding.
+    pub(super) fn replace_connection(&mut self, c: Option<Connection>) -> Option<Connection> {
+        self.reader.clear();
+        mem::replace(&mut self.connection, c)
+    }
+
+    /// See [`Connection::buffer_replies`].
+    pub(super) fn buffer_replies(&mut self, timeout: Duration) -> Option<Vec<u16>> {
+        self.connection.as_mut()?.buffer_replies(timeout)
+    }
+
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }

@@ -209,6 +209,7 @@ impl Streams {
             counts,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
+            tails: context.topics.tails(),
             _refresh: context.topics.worker(),
         })
     }

@@ -35,5 +35,5 @@ pub(crate) use self::{
     partitions::{GROWN, PartitionCount},
     registry::TopicRegistry,
     shrink_check::PartitionList,
-    tail::{PartitionTail, TopicTails},
+    tail::{ClientTails, PartitionTail, TopicTails},
 };

@@ -28,6 +28,35 @@ const MAX_SAMPLES: usize = 64;
 /// How long a loss degrades health.
 const REPORT_MS: u64 = 600_000;
 
+/// Limits the samples that a burst of connects can displace before the next check.
+const MAX_CONNECT_SAMPLES: u64 = 16;
+
+/// The tails of all topics of a client, whose publishers share connections.
+#[derive(Debug, Default)]
+pub(crate) struct ClientTails(Mutex<Vec<Weak<TopicTails>>>);
+
+impl ClientTails {
+    pub(crate) fn add(&self, topic: &Arc<TopicTails>) {
+        let mut topics = self.0.lock();
+        topics.retain(|topic| topic.strong_count() > 0);
+        topics.push(Arc::downgrade(topic));
+    }
+
+    /// Samples the latest IDs before a publisher uses a new connection. After a fast failover, the next
+    /// publish would overwrite them.
+    pub(crate) fn on_connect(&self) {
+        for topic in self.0.lock().iter().filter_map(Weak::upgrade) {
+            for tail in &*topic.partitions.lock() {
+                let last = tail.last.load(Relaxed);
+                let is_new = last != 0 && tail.samples.lock().front() != Some(&last);
+                if is_new && tail.connect_samples.fetch_add(1, Relaxed) < MAX_CONNECT_SAMPLES {
+                    tail.keep(last);
+                }
+            }
+        }
+    }
+}
+
 /// The published IDs and the latest loss of one topic.
 #[derive(Debug, Default)]
 pub(crate) struct TopicTails {
@@ -49,6 +78,8 @@ pub(crate) struct PartitionTail {
     /// The latest packed ID, or 0.
     last: AtomicU64,
     samples: Mutex<VecDeque<u64>>,
+    /// The samples taken for new connections since the last check.
+    connect_samples: AtomicU64,
     /// The server at the last check.
     server: Mutex<Option<HistoryId>>,
 }
@@ -93,6 +124,7 @@ impl TopicTails {
             key: key.into(),
             target: target.for_slot(slot_of(key)),
             last: AtomicU64::new(0),
+            connect_samples: AtomicU64::new(0),
             samples: Mutex::new(VecDeque::with_capacity(MAX_SAMPLES)),
             server: Mutex::new(server),
         });
@@ -181,6 +213,7 @@ impl PartitionTail {
     /// After a change of server, returns the newest recorded ID that the new server never had.
     fn find_lost(&self, c: &mut Connection, timeout: Duration) -> Result<Option<StreamId>> {
         let (server, earlier) = (history_id(c, timeout)?, *self.server.lock());
+        self.connect_samples.store(0, Relaxed);
         if earlier == Some(server) {
             return Ok(None);
         }

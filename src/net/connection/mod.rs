@@ -31,6 +31,7 @@ use super::{
     handshake::HelloReply,
     history_id::HistoryId,
     reply_reader::{ReplyReader, error_text},
+    server_bugs,
     socket::{SendError, Socket},
 };
 use crate::{
@@ -77,6 +78,9 @@ pub(super) trait CommandRouter: Send + Sync {
 
     /// Sends complete commands.
     fn send(&mut self, home: &mut Connection, bytes: &[u8], timeout: Duration) -> Result<()>;
+
+    /// See [`Connection::buffer_replies`].
+    fn buffer_replies(&mut self, home: &mut Connection, timeout: Duration) -> Option<Vec<u16>>;
 
     /// Returns the next complete reply.
     fn next_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]>;
@@ -303,6 +307,47 @@ impl Connection {
             Some(hook) => hook.recv(&self.socket, buf, by),
         };
         got.map_err(|e| self.fail(e, timeout).with_outcome(Outcome::Unknown))
+    }
+
+    /// In a cluster, receives the outstanding replies without returning them. Closes no socket.
+    ///
+    /// If a node has not replied within `timeout`, returns the slots whose commands may not have succeeded.
+    pub(crate) fn buffer_replies(&mut self, timeout: Duration) -> Option<Vec<u16>> {
+        self.router.as_ref()?;
+        self.with_router(|router, home| router.buffer_replies(home, timeout))
+    }
+
+    /// Like [`Self::recv`], but returns `Ok(None)` after a timeout. A failure is left for the next read.
+    pub(super) fn recv_or_stall(
+        &mut self,
+        buf: &mut [u8],
+        timeout: Duration,
+        was_stalled: bool,
+    ) -> io::Result<Option<usize>> {
+        match self
+            .socket
+            .recv_by(buf, Duration::ZERO, timeout, Deadline::after(timeout))
+        {
+            Err(e) if e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none() => {
+                if !was_stalled {
+                    self.breaker
+                        .on_timeout(format!("{} has stopped replying", self.address));
+                }
+                if self
+                    .server_version()
+                    .is_some_and(server_bugs::stalls_after_pause)
+                {
+                    self.socket.try_send_newline();
+                }
+                Ok(None)
+            }
+            received => {
+                if was_stalled && received.is_ok() {
+                    self.breaker.on_late_reply();
+                }
+                received.map(Some)
+            }
+        }
     }
 
     /// Checks without blocking that the connection is open and has no unread data.

@@ -376,6 +376,30 @@ impl CommandRouter for KeyRouter {
         Ok(())
     }
 
+    fn buffer_replies(&mut self, home: &mut Connection, timeout: Duration) -> Option<Vec<u16>> {
+        let (by, mut unsettled, mut is_waiting) = (Deadline::after(timeout), Vec::new(), false);
+        for (index, link) in self.links.iter_mut().enumerate() {
+            if link.buffer_replies(home, by) {
+                continue;
+            }
+            let routes = self.routes.iter().filter(|(_, link)| **link == index);
+            let mut slots = routes.map(|(slot, _)| *slot);
+            unsettled.extend(slots.clone());
+            if link.is_stalled() {
+                // A failed attempt refreshes the slot map. The wait ends if the node was replaced.
+                let (router, name) = (&self.router, &self.client_name);
+                link.probe(|node| router.connect_node(node, name, &self.interrupt, PROBE_TIMEOUT));
+                is_waiting |= slots.any(|slot| {
+                    router
+                        .cluster()
+                        .owner(slot)
+                        .is_none_or(|node| node == *link.address())
+                });
+            }
+        }
+        is_waiting.then_some(unsettled)
+    }
+
     fn next_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]> {
         let Some(command) = self.pending.pop_front() else {
             let e = Error::new(ErrorKind::Protocol, "call", "no reply is outstanding");

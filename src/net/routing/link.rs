@@ -38,6 +38,8 @@ pub(super) struct Link {
     outstanding: usize,
     used_ms: u64,
     retry_ms: u64,
+    /// The last attempt to buffer the replies timed out.
+    is_stalled: bool,
     /// Whether a write has succeeded that `WAIT` must cover.
     has_writes: bool,
     /// Set if the socket of such a write was closed. `WAIT` on a new socket would not cover it.
@@ -54,6 +56,7 @@ impl Link {
             outstanding: 0,
             used_ms: 0,
             retry_ms: 0,
+            is_stalled: false,
             has_writes: false,
             wait_error: None,
         }
@@ -176,6 +179,50 @@ impl Link {
         }
     }
 
+    /// Receives the outstanding replies without consuming them. Returns whether all are successful.
+    pub(super) fn buffer_replies(&mut self, home: &mut Connection, by: Deadline) -> bool {
+        let (mut left, mut at, mut is_ok) = (self.outstanding, 0, true);
+        while left > 0 {
+            let buffer = &mut self.received;
+            let mut cursor = Cursor::new(buffer.unread(), at);
+            match cursor.skip() {
+                Ok(()) => {
+                    is_ok &= buffer.unread()[at] != b'-';
+                    (left, at) = (left - 1, cursor.at());
+                    continue;
+                }
+                Err(ParseError::Incomplete(_)) => {}
+                Err(ParseError::Invalid(_)) => return false,
+            }
+            let Ok(connection) = self.state.connection(home) else {
+                return false;
+            };
+            if buffer.spare().is_empty() {
+                buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
+            }
+            let timeout = by.io_timeout().max(Duration::from_millis(1));
+            let received = connection.recv_or_stall(buffer.spare(), timeout, self.is_stalled);
+            self.is_stalled = matches!(received, Ok(None));
+            let Ok(Some(n @ 1..)) = received else {
+                return false;
+            };
+            buffer.advance(n);
+        }
+        is_ok
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.is_stalled
+    }
+
+    /// Calls `connect` unless it was called recently.
+    pub(super) fn probe(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
+        if !self.is_backing_off() {
+            drop(connect(&self.address));
+            self.retry_ms = clock::coarse_ms() + MAX_BACKOFF_MS;
+        }
+    }
+
     /// Reads the first bytes of the last outstanding reply into `buf`. Read the rest with
     /// [`recv`](Self::recv).
     ///
@@ -243,6 +290,7 @@ impl Link {
         }
         self.state = LinkState::Closed(e.duplicate());
         self.received.clear();
+        self.is_stalled = false;
     }
 }
 

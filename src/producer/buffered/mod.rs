@@ -455,6 +455,7 @@ mod tests {
             max_message_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
             partitions: Arc::default(),
+            tails: Arc::default(),
             _refresh: Arc::new(Worker::new(Arc::default(), Duration::ZERO)),
             trace: Tracing::default(),
         };

@@ -1,6 +1,6 @@
-//! The sender thread. It completes each batch before taking the next.
+//! The sender thread. It completes each batch before taking the next, unless a cluster node is down.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
@@ -30,6 +30,9 @@ use crate::{
 };
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The time for the remaining replies and redirects of a stalled chunk.
+const STALLED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -64,12 +67,25 @@ impl SendResult {
     }
 }
 
+/// A sent chunk that waits for a paused cluster node, while the sender continues on another connection.
+struct StalledChunk {
+    connection: Connection,
+    encoder: Arc<Encoder>,
+    messages: Vec<BoxedMessage>,
+    results: Vec<SendResult>,
+    partitions: Vec<u32>,
+    /// The partitions whose later messages must wait, to stay in order.
+    blocked: Vec<u32>,
+    deadline: Deadline,
+}
+
 pub(super) struct BatchSender {
     shared: Arc<SharedQueue>,
     exclusive: ExclusiveConnection,
     /// The incomplete messages of the current batch, in queue order.
     batch: Vec<BoxedMessage>,
     deferred: DeferredMessages,
+    stalled: Vec<StalledChunk>,
     /// Results for the prefix of the batch that is being sent.
     results: Vec<SendResult>,
     partitions: Vec<u32>,
@@ -89,6 +105,7 @@ impl BatchSender {
             exclusive: ExclusiveConnection::background(config, interrupt, report_stalls),
             batch: Vec::with_capacity(shared.settings.max_batch as usize),
             deferred: DeferredMessages::default(),
+            stalled: Vec::new(),
             results: Vec::new(),
             partitions: Vec::new(),
             trim: BatchTrim::default(),
@@ -107,7 +124,11 @@ impl BatchSender {
 
     /// Runs `work`, then releases all waiters, even after a panic.
     fn run_guarded(mut self, work: impl FnOnce(&mut Self)) {
-        let ran = unwind::catch(|| work(&mut self));
+        let ran = unwind::catch(|| {
+            work(&mut self);
+            self.deferred.return_to(&mut self.batch);
+            self.poll_stalled();
+        });
         if ran.is_err() {
             let reason = "sender thread panicked with messages in flight";
             log::error!(
@@ -119,6 +140,8 @@ impl BatchSender {
                     .config
                     .add_context(Error::new(ErrorKind::Stopped, "publish", reason));
             let lost = lost.with_outcome(Outcome::Unknown);
+            self.batch
+                .extend(self.stalled.drain(..).flat_map(|chunk| chunk.messages));
             let fail = |_| SendResult::Failed(lost.duplicate());
             self.results = self.batch.iter().map(fail).collect();
             self.complete();
@@ -151,6 +174,7 @@ impl BatchSender {
         while !self.is_stopped() {
             if self.deferred.is_retry_due() {
                 self.deferred.return_to(&mut self.batch);
+                self.poll_stalled();
                 return true;
             }
             let closing = shared.is_closing();
@@ -288,12 +312,12 @@ impl BatchSender {
     }
 
     /// Sends the chunk and reads its replies.
-    fn exchange(&mut self, encoder: &Encoder, deadline: Deadline) {
+    fn exchange(&mut self, encoder: &Arc<Encoder>, deadline: Deadline) {
         if self.exclusive.out().is_empty() {
             return;
         }
         // Waiting longer for a paused cluster node would stall the partitions on the other nodes.
-        let mut by = if encoder.is_spread() {
+        let by = if encoder.is_spread() {
             Deadline::after(self.shared.config.timeout)
         } else {
             deadline
@@ -302,6 +326,96 @@ impl BatchSender {
             self.exclusive.disconnect();
             return self.fail_unsent(&self.shared.config.add_context(e));
         }
+        if !encoder.is_spread() {
+            return self.receive(encoder, by, deadline);
+        }
+        if let Some(slots) = self.exclusive.buffer_replies(by.io_timeout()) {
+            return self.set_aside(encoder, &slots, deadline);
+        }
+        let by = Deadline::after(by.remaining().max(STALLED_READ_TIMEOUT));
+        self.receive(encoder, by, deadline);
+    }
+
+    /// Moves the sent chunk and its connection to `stalled`, and defers the partitions on the nodes of `slots`.
+    #[cold]
+    fn set_aside(&mut self, encoder: &Arc<Encoder>, slots: &[u16], deadline: Deadline) {
+        let connection = self.exclusive.replace_connection(None);
+        let nodes: Vec<_> = slots
+            .iter()
+            .map(|slot| self.shared.config.target.for_slot(*slot))
+            .collect();
+        let is_blocked = |p: &u32| {
+            let target = encoder.target(*p);
+            nodes.iter().any(|node| node.same_node(&target))
+        };
+        self.stalled.push(StalledChunk {
+            connection: connection.expect("the chunk was just sent"),
+            encoder: Arc::clone(encoder),
+            messages: self.batch.drain(..self.results.len()).collect(),
+            results: mem::take(&mut self.results),
+            partitions: mem::take(&mut self.partitions),
+            blocked: (0..encoder.partitions()).filter(is_blocked).collect(),
+            deadline,
+        });
+        self.defer_stalled();
+    }
+
+    /// Defers the partitions that wait for a stalled chunk, and reports the outage.
+    fn defer_stalled(&mut self) {
+        let config = &self.shared.config;
+        for StalledChunk { blocked, .. } in &self.stalled {
+            for partition in blocked {
+                self.deferred.add_partition(*partition);
+            }
+            config
+                .counts
+                .record_failure(format_args!("no reply for the partitions {blocked:?}"));
+            log::warn_throttled!(
+                self.retry_log,
+                "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled \
+                 topic={} partitions={blocked:?}); check whether a cluster node is paused or \
+                 overloaded{suppressed}",
+                config.topic
+            );
+        }
+    }
+
+    /// Completes the stalled chunks that have replies or can wait no longer. The deferred messages
+    /// must be in the batch, so that retries precede them.
+    #[cold]
+    fn poll_stalled(&mut self) {
+        for i in (0..self.stalled.len()).rev() {
+            let may_wait = !self.is_stopped() && !self.stalled[i].deadline.remaining().is_zero();
+            if may_wait
+                && self.stalled[i]
+                    .connection
+                    .buffer_replies(Duration::ZERO)
+                    .is_some()
+            {
+                continue;
+            }
+            let chunk = self.stalled.remove(i);
+            self.batch.splice(0..0, chunk.messages);
+            (self.results, self.partitions) = (chunk.results, chunk.partitions);
+            let current = self.exclusive.replace_connection(Some(chunk.connection));
+            self.receive(
+                &chunk.encoder,
+                Deadline::after(STALLED_READ_TIMEOUT),
+                chunk.deadline,
+            );
+            self.exclusive.replace_connection(current);
+            preserve_order(
+                &mut self.results,
+                &self.partitions,
+                &mut self.has_later_write,
+            );
+            self.complete();
+        }
+        self.defer_stalled();
+    }
+
+    /// Reads the replies to the sent chunk until `by`, and waits for durability until `deadline`.
+    fn receive(&mut self, encoder: &Encoder, mut by: Deadline, deadline: Deadline) {
         let mut should_disconnect = false;
         for i in 0..self.results.len() {
             if !matches!(self.results[i], SendResult::Sent) {

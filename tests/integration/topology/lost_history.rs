@@ -297,10 +297,15 @@ fn publisher_reports_a_lost_tail() {
         let settings = settings(&d.address.url(), &d.topic, 1).topic_refresh(SECOND);
         let streams = Streams::open(settings).unwrap();
         let publisher = streams.publisher(&d.topic).unwrap();
+        // IDs ahead of the clock put the lost message and the next one in the same sampling period.
+        let key = stream_key(&d.topic, 0);
+        run_command(&d.pair.primary, &["XSETID", &key, "4000000000000-0"]);
+        d.pair.catch_up();
         d.pair.stall();
         let lost = publisher.publish("k", "T", "lost").unwrap();
         d.pair.primary.kill();
         d.pair.promote();
+        run_command(&d.pair.replica, &["XSETID", &key, "4000000000001-0"]);
         d.switch_address();
         wait_until("a publish", || publisher.publish("k", "T", "kept").is_ok());
         let line = ["event=tail_lost", &d.topic, &lost.to_string()];

@@ -499,3 +499,42 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
     wait_for_dead_letters(&streams, "orders", 1);
     consumer.drain(LONG).unwrap();
 }
+
+#[test]
+fn buffered_messages_in_flight_wait_for_a_paused_node() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    disable_failure_detection(&cluster);
+    let (node, down, up) = partition_node(&cluster, "paused");
+    let settings = Settings::default()
+        .connection_string(cluster.url())
+        .publish_timeout(SECOND);
+    let streams = Streams::open(settings.with_topic("paused", spread())).unwrap();
+    let buffered = streams.buffered("paused").unwrap();
+    let enqueue = |bodies| {
+        for body in numbers(bodies) {
+            for p in [down[0], up[0]] {
+                buffered
+                    .enqueue(&Record::new("T", &body).partition(p))
+                    .unwrap();
+            }
+        }
+    };
+    let stored = |p| -> Vec<String> {
+        let key = stream("paused", p);
+        let entries = cluster.command(&key, &["XRANGE", &key, "-", "+"]).unwrap();
+        entries
+            .items()
+            .iter()
+            .map(|e| queue::xinfo_field(&e.items()[1], "b").text())
+            .collect()
+    };
+    enqueue(0..1);
+    buffered.flush(LONG).into_result().unwrap();
+    run_command(node, &["CLIENT", "PAUSE", "60000", "WRITE"]);
+    enqueue(1..600);
+    wait_until("the other node's messages", || stored(up[0]).len() == 600);
+    assert_ne!(streams.health().status, Status::Healthy);
+    run_command(node, &["CLIENT", "UNPAUSE"]);
+    buffered.flush(LONG).into_result().unwrap();
+    assert_eq!(stored(down[0]), numbers(0..600));
+}
