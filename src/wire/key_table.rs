@@ -3,35 +3,6 @@
 
 use std::fmt::Write as _;
 
-/// The purpose of a key, in documentation order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum KeyKind {
-    Topics,
-    TopicMeta,
-    Stream,
-    SpreadStream,
-    Consumers,
-    Positions,
-    PositionsMeta,
-    Checkpoints,
-    Leases,
-    Expiries,
-    Retries,
-    RetryQueue,
-    RetryItems,
-    DeadLetters,
-    DeadLettersMeta,
-    Payload,
-    DedupeMarker,
-    Delays,
-    DelayItems,
-    DelayLease,
-    TrimLease,
-    State,
-    View,
-    Dedupe,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lifetime {
     /// No TTL.
@@ -67,211 +38,91 @@ pub(crate) struct KeyRow {
     description: &'static str,
 }
 
-const fn row(
-    kind: KeyKind,
-    pattern: &'static str,
-    redis_type: &'static str,
-    (lifetime, owner): (Lifetime, KeyOwner),
-    description: &'static str,
-) -> KeyRow {
-    KeyRow {
-        kind,
-        pattern,
-        redis_type,
-        lifetime,
-        owner,
-        description,
-    }
+/// Declares [`KeyKind`] and its table. Each row is `Kind: pattern, type, lifetime, owner, description;`.
+macro_rules! key_table {
+    ($($kind:ident: $pattern:literal, $type:literal, $lifetime:ident, $owner:ident, $description:literal;)+) => {
+        /// The purpose of a key, in documentation order.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        pub(crate) enum KeyKind {
+            $($kind,)+
+        }
+
+        const KEY_TABLE: &[KeyRow] = &[$(KeyRow {
+            kind: KeyKind::$kind,
+            pattern: $pattern,
+            redis_type: $type,
+            lifetime: Lifetime::$lifetime,
+            owner: KeyOwner::$owner,
+            description: $description,
+        }),+];
+    };
 }
 
-pub(crate) const KEY_TABLE: &[KeyRow] = {
-    use Lifetime::{Expires, FieldsExpire, Persistent};
-    &[
-        row(
-            KeyKind::Topics,
-            "topics",
-            "zset",
-            (Persistent, KeyOwner::Prefix),
-            "All topic names, with score 0 for lexicographic paging. Written by publishers \
-             and consumers on first use of a topic, and by `Admin::adopt`.",
-        ),
-        row(
-            KeyKind::TopicMeta,
-            "m:{T}",
-            "hash",
-            (Persistent, KeyOwner::Topic),
-            "A topic's partition count, entry format, partitioner, retention limits and creation time. \
-             Written by the client that creates the topic or adds partitions.",
-        ),
-        row(
-            KeyKind::Stream,
-            "s:{T}:p",
-            "stream",
-            (Persistent, KeyOwner::Topic),
-            "A partition's entries and consumer groups. Written by publishers.",
-        ),
-        row(
-            KeyKind::SpreadStream,
-            "s:T:p",
-            "stream",
-            (Persistent, KeyOwner::Topic),
-            "A partition's stream when `CoLocatePartitions` is false.",
-        ),
-        row(
-            KeyKind::Consumers,
-            "c:{T}",
-            "hash",
-            (Persistent, KeyOwner::Topic),
-            "The topic's consumers and how each tracks its progress. Written by consumers at \
-             startup.",
-        ),
-        row(
-            KeyKind::Positions,
-            "p:{T}:C",
-            "hash",
-            (Persistent, KeyOwner::Consumer),
-            "Committed positions and reset markers, by partition. Written by partition \
-             owners.",
-        ),
-        row(
-            KeyKind::PositionsMeta,
-            "p:{T*}:C:meta",
-            "hash",
-            (Persistent, KeyOwner::Consumer),
-            "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
-             group checkpoints. Written with positions, and by queues.",
-        ),
-        row(
-            KeyKind::Checkpoints,
-            "g:{TAG}:{T}:C",
-            "hash",
-            (Persistent, KeyOwner::Consumer),
-            "Checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
-             is not the topic name. Written by consumers.",
-        ),
-        row(
-            KeyKind::Leases,
-            "o:{T}:C",
-            "hash",
-            (FieldsExpire, KeyOwner::Consumer),
-            "Partition leases and instance heartbeats. Written and renewed by each instance.",
-        ),
-        row(
-            KeyKind::Expiries,
-            "e:{T}:C",
-            "zset",
-            (Persistent, KeyOwner::Consumer),
-            "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
-             Valkey before 9). Written with the leases.",
-        ),
-        row(
-            KeyKind::Retries,
-            "rt:{T}:C",
-            "stream",
-            (Persistent, KeyOwner::Consumer),
-            "A queue's due retries and replayed messages. Written by its instances and by \
-             `DeadLetters::replay`.",
-        ),
-        row(
-            KeyKind::RetryQueue,
-            "r:{T}:C",
-            "zset",
-            (Persistent, KeyOwner::Consumer),
-            "IDs of a queue's scheduled retries, scored by due time (server clock, \
-             milliseconds). Written by its instances.",
-        ),
-        row(
-            KeyKind::RetryItems,
-            "ri:{T}:C",
-            "hash",
-            (Persistent, KeyOwner::Consumer),
-            "The messages of scheduled retries, by ID.",
-        ),
-        row(
-            KeyKind::DeadLetters,
-            "d:{T}:C",
-            "stream",
-            (Persistent, KeyOwner::Consumer),
-            "Dead letters, including their bodies. Written by the consumer and limited by \
-             the `DeadLetters` settings.",
-        ),
-        row(
-            KeyKind::DeadLettersMeta,
-            "d:{T}:C:meta",
-            "hash",
-            (Persistent, KeyOwner::Consumer),
-            "Replay records, and the last dead letter of each partition.",
-        ),
-        row(
-            KeyKind::Payload,
-            "x:{T*}:ID",
-            "string",
-            (Expires, KeyOwner::TopicOrPartition),
-            "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
-             with the entry that references it.",
-        ),
-        row(
-            KeyKind::DedupeMarker,
-            "once:{T*}:ID",
-            "string",
-            (Expires, KeyOwner::TopicOrPartition),
-            "A dedupe marker with the ID of the published or scheduled message. The \
-             publisher sets the TTL.",
-        ),
-        row(
-            KeyKind::Delays,
-            "dl:{T*}",
-            "zset",
-            (Persistent, KeyOwner::TopicOrPartition),
-            "IDs of delayed messages, scored by due time (server clock, milliseconds). \
-             Written by publishers.",
-        ),
-        row(
-            KeyKind::DelayItems,
-            "di:{T*}",
-            "hash",
-            (Persistent, KeyOwner::TopicOrPartition),
-            "Delayed messages, by ID.",
-        ),
-        row(
-            KeyKind::DelayLease,
-            "dl:{T*}:mover",
-            "string",
-            (Expires, KeyOwner::TopicOrPartition),
-            "The lease of the process that publishes delayed messages. Exists only while a \
-             message is due soon.",
-        ),
-        row(
-            KeyKind::TrimLease,
-            "tr:{T}",
-            "string",
-            (Expires, KeyOwner::Topic),
-            "The lease of the process that trims the topic by age (`RetentionSeconds`).",
-        ),
-        row(
-            KeyKind::State,
-            "{T}:state:NAME",
-            "any",
-            (Persistent, KeyOwner::User),
-            "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
-             ends in `:high-water`).",
-        ),
-        row(
-            KeyKind::View,
-            "{T}:view:NAME",
-            "hash",
-            (Persistent, KeyOwner::User),
-            "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With `:fence:T:C:P` appended, a write token.",
-        ),
-        row(
-            KeyKind::Dedupe,
-            "dedupe:{SCOPE}:ID",
-            "string",
-            (Expires, KeyOwner::User),
-            "An `Idempotency` marker or a forwarder's dedupe marker.",
-        ),
-    ]
-};
+key_table! {
+    Topics: "topics", "zset", Persistent, Prefix,
+        "All topic names, with score 0 for lexicographic paging. Written by publishers \
+         and consumers on first use of a topic, and by `Admin::adopt`.";
+    TopicMeta: "m:{T}", "hash", Persistent, Topic,
+        "A topic's partition count, entry format, partitioner, retention limits and creation time. \
+         Written by the client that creates the topic or adds partitions.";
+    Stream: "s:{T}:p", "stream", Persistent, Topic,
+        "A partition's entries and consumer groups. Written by publishers.";
+    SpreadStream: "s:T:p", "stream", Persistent, Topic,
+        "A partition's stream when `CoLocatePartitions` is false.";
+    Consumers: "c:{T}", "hash", Persistent, Topic,
+        "The topic's consumers and how each tracks its progress. Written by consumers at \
+         startup.";
+    Positions: "p:{T}:C", "hash", Persistent, Consumer,
+        "Committed positions and reset markers, by partition. Written by partition \
+         owners.";
+    PositionsMeta: "p:{T*}:C:meta", "hash", Persistent, Consumer,
+        "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
+         group checkpoints. Written with positions, and by queues.";
+    Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
+        "Checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
+         is not the topic name. Written by consumers.";
+    Leases: "o:{T}:C", "hash", FieldsExpire, Consumer,
+        "Partition leases and instance heartbeats. Written and renewed by each instance.";
+    Expiries: "e:{T}:C", "zset", Persistent, Consumer,
+        "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
+         Valkey before 9). Written with the leases.";
+    Retries: "rt:{T}:C", "stream", Persistent, Consumer,
+        "A queue's due retries and replayed messages. Written by its instances and by \
+         `DeadLetters::replay`.";
+    RetryQueue: "r:{T}:C", "zset", Persistent, Consumer,
+        "IDs of a queue's scheduled retries, scored by due time (server clock, \
+         milliseconds). Written by its instances.";
+    RetryItems: "ri:{T}:C", "hash", Persistent, Consumer,
+        "The messages of scheduled retries, by ID.";
+    DeadLetters: "d:{T}:C", "stream", Persistent, Consumer,
+        "Dead letters, including their bodies. Written by the consumer and limited by \
+         the `DeadLetters` settings.";
+    DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
+        "Replay records, and the last dead letter of each partition.";
+    Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,
+        "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
+         with the entry that references it.";
+    DedupeMarker: "once:{T*}:ID", "string", Expires, TopicOrPartition,
+        "A dedupe marker with the ID of the published or scheduled message. The \
+         publisher sets the TTL.";
+    Delays: "dl:{T*}", "zset", Persistent, TopicOrPartition,
+        "IDs of delayed messages, scored by due time (server clock, milliseconds). \
+         Written by publishers.";
+    DelayItems: "di:{T*}", "hash", Persistent, TopicOrPartition,
+        "Delayed messages, by ID.";
+    DelayLease: "dl:{T*}:mover", "string", Expires, TopicOrPartition,
+        "The lease of the process that publishes delayed messages. Exists only while a \
+         message is due soon.";
+    TrimLease: "tr:{T}", "string", Expires, Topic,
+        "The lease of the process that trims the topic by age (`RetentionSeconds`).";
+    State: "{T}:state:NAME", "any", Persistent, User,
+        "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
+         ends in `:high-water`).";
+    View: "{T}:view:NAME", "hash", Persistent, User,
+        "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With `:fence:T:C:P` appended, a write token.";
+    Dedupe: "dedupe:{SCOPE}:ID", "string", Expires, User,
+        "An `Idempotency` marker or a forwarder's dedupe marker.";
+}
 
 /// A parsed key name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -292,8 +143,7 @@ impl KeyRow {
     }
 
     pub(crate) fn for_kind(kind: KeyKind) -> &'static Self {
-        let found = KEY_TABLE.iter().find(|row| row.kind == kind);
-        found.unwrap_or(&KEY_TABLE[0]) // A test checks that every kind has a row.
+        &KEY_TABLE[kind as usize]
     }
 
     /// Parses a key without its prefix. Returns `None` if it does not match this row.
@@ -537,19 +387,6 @@ mod tests {
             assert_eq!(read(key), None, "{key}");
         }
         assert_eq!(Keys::default().read(b"re:m:{\xff}"), None);
-    }
-
-    #[test]
-    fn every_key_kind_has_one_row() {
-        let mut uses: Vec<_> = KEY_TABLE.iter().map(|row| row.kind).collect();
-        for kind in &uses {
-            assert_eq!(KeyRow::for_kind(*kind).kind, *kind);
-        }
-        let n = uses.len();
-        uses.sort_unstable();
-        uses.dedup();
-        assert_eq!((uses.len(), uses.last()), (n, Some(&KeyKind::Dedupe)));
-        assert_eq!(KeyKind::Dedupe as usize + 1, n, "a key kind has no row");
     }
 
     #[test]
