@@ -15,7 +15,7 @@ use crate::{
     assignment::{Assignor, Ownership},
     config::{ConsumerSettings, Delivery},
     context::ConsumerStatus,
-    health::{PartitionStatus, SampleTarget},
+    health::{PartitionStatus, SampleTarget, Thresholds},
     metrics::{ConsumerCounters, ConsumerSnapshot, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
     position::{Position, PositionTable},
@@ -100,10 +100,14 @@ impl ConsumerState {
             since_gap: stats.since_gap_ms().map(Duration::from_millis),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
-            ..PartitionStatus::for_consumer(&self.topic, &self.name, epoch, &self.settings)
+            topic: Arc::clone(&self.topic),
+            consumer: Arc::clone(&self.name),
+            epoch: epoch.into(),
+            thresholds: Thresholds::new(&self.settings),
+            ..PartitionStatus::default()
         };
         if spec.id == LaneId::Retry {
-            status.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
+            status.thresholds.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
         }
         if self.group.is_none()
             && let LaneId::Partition(partition) = spec.id

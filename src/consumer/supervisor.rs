@@ -570,7 +570,7 @@ impl RunningConsumer for Supervisor {
                     has_exited,
                     state: Some(status.state),
                     handler_elapsed: status.handler_elapsed,
-                    stalled_after: status.stalled_after,
+                    stalled_after: status.thresholds.stalled_after,
                 }
             })
             .collect();

@@ -30,9 +30,10 @@ pub(crate) use self::{
     sampler::{SampleTarget, Sampler},
 };
 pub use self::{
-    report::{
-        Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule, Status,
-    },
+    report::{Health, HealthContext, HealthData, IdleConsumer, Reason, Rule, Status},
     rules::{evaluate, evaluate_partition, find_idle},
 };
-pub use crate::{metrics::partition_status::PartitionStatus, net::KnownServerBug};
+pub use crate::{
+    metrics::partition_status::{PartitionStatus, Thresholds},
+    net::KnownServerBug,
+};

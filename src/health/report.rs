@@ -116,16 +116,6 @@ rules! {
     }
 }
 
-/// The health of one partition.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub struct PartitionHealth {
-    /// The resulting status.
-    pub status: Status,
-    /// The highest-priority rule that matches.
-    pub rule: Rule,
-}
-
 /// The process-wide inputs of a health evaluation. The default has no consumers and no failures.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
@@ -239,28 +229,22 @@ impl HealthData {
             ("partitionsStarting", self.partitions_starting.to_string()),
             ("partitionsBehind", self.partitions_behind.to_string()),
         ];
-        let mut add = |name, value: Option<String>| pairs.extend(value.map(|v| (name, v)));
-        let ms = |(_, time): &(String, Duration)| time.as_millis().to_string();
-        add("worstLagMs", self.worst_lag.as_ref().map(ms));
-        add("worstLagPartition", self.worst_lag.as_ref().map(name));
-        add(
-            "worstLagEntries",
-            self.worst_lag_entries.map(|n| n.to_string()),
-        );
-        add("connection", self.connection.clone());
-        add("behindPartition", self.behind.as_ref().map(name));
-        add("behindMs", self.behind.as_ref().map(ms));
-        add(
-            "ownershipDegraded",
-            Some(self.ownership_degraded.to_string()),
-        );
-        add("silentConsumer", self.idle_consumer.clone());
+        if let Some((partition, lag)) = &self.worst_lag {
+            pairs.push(("worstLagMs", lag.as_millis().to_string()));
+            pairs.push(("worstLagPartition", partition.clone()));
+        }
+        if let Some(entries) = self.worst_lag_entries {
+            pairs.push(("worstLagEntries", entries.to_string()));
+        }
+        pairs.extend(self.connection.clone().map(|error| ("connection", error)));
+        if let Some((partition, time)) = &self.behind {
+            pairs.push(("behindPartition", partition.clone()));
+            pairs.push(("behindMs", time.as_millis().to_string()));
+        }
+        pairs.push(("ownershipDegraded", self.ownership_degraded.to_string()));
+        pairs.extend(self.idle_consumer.clone().map(|c| ("silentConsumer", c)));
         pairs
     }
-}
-
-fn name((name, _): &(String, Duration)) -> String {
-    name.clone()
 }
 
 impl Health {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     PartitionStatus,
-    report::{Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule},
+    report::{Health, HealthContext, HealthData, IdleConsumer, Reason, Rule},
 };
 use crate::{
     assignment::{LeaseState, Ownership},
@@ -27,7 +27,7 @@ const PARTITION_RULES: [(Rule, Applies); 16] = [
     (Rule::BlockedTooLong, blocked_too_long),
     (Rule::StoppedTooLong, stopped_too_long),
     (Rule::BehindTail, |p| {
-        let limit = p.unhealthy_behind;
+        let limit = p.thresholds.unhealthy_behind;
         is_reading(p) && !limit.is_zero() && p.behind_for >= Some(limit)
     }),
     (Rule::Blocked, |p| {
@@ -37,26 +37,27 @@ const PARTITION_RULES: [(Rule, Applies); 16] = [
         p.state == LaneState::Stopped && !stopped_too_long(p)
     }),
     (Rule::Stalled, |p| {
-        exceeds(p.handler_elapsed, p.stalled_after)
+        exceeds(p.handler_elapsed, p.thresholds.stalled_after)
     }),
     (Rule::Lagging, |p| {
         let may_wait = is_reading(p) || p.state == LaneState::Paused;
-        may_wait && p.lag > Some(p.unhealthy_lag) && p.lag_entries != Some(0)
+        may_wait && p.lag > Some(p.thresholds.unhealthy_lag) && p.lag_entries != Some(0)
     }),
     (Rule::Gap, |p| {
         p.missing > 0 || p.since_gap.is_some_and(|t| t <= GAP_WINDOW)
     }),
     (Rule::PendingTooLong, |p| {
         let is_active = p.state != LaneState::Paused;
-        p.sample_is_fresh && is_active && exceeds(p.oldest_idle, p.degraded_pending)
+        p.sample_is_fresh && is_active && exceeds(p.oldest_idle, p.thresholds.degraded_pending)
     }),
     (Rule::DeliveredTooOften, |p| {
-        let limit = Some(p.degraded_deliveries).filter(|n| *n > 0);
-        p.sample_is_fresh && limit.is_some() && p.max_deliveries >= limit
+        let limit = p.thresholds.degraded_deliveries;
+        p.sample_is_fresh && limit > 0 && p.max_deliveries >= Some(limit)
     }),
     (Rule::CommitFailing, |p| p.commit_error.is_some()),
     (Rule::DeadLetters, |p| {
-        p.degraded_dead_letters > 0 && p.recent_dead_letters >= p.degraded_dead_letters
+        let limit = p.thresholds.degraded_dead_letters;
+        limit > 0 && p.recent_dead_letters >= limit
     }),
 ];
 
@@ -70,7 +71,7 @@ fn is_reading(p: &PartitionStatus) -> bool {
 }
 
 fn blocked_too_long(p: &PartitionStatus) -> bool {
-    p.state == LaneState::Blocked && p.in_state > p.unhealthy_block
+    p.state == LaneState::Blocked && p.in_state > p.thresholds.unhealthy_block
 }
 
 fn stopped_too_long(p: &PartitionStatus) -> bool {
@@ -78,7 +79,7 @@ fn stopped_too_long(p: &PartitionStatus) -> bool {
     p.state == LaneState::Stopped
         && p.stopped_by_conflict
         && has_backlog
-        && p.in_state > p.unhealthy_stopped
+        && p.in_state > p.thresholds.unhealthy_stopped
 }
 
 /// Returns the rules that match a partition. None match if it was stopped on request.
@@ -91,7 +92,7 @@ fn matching_rules(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
         .map(|(rule, _)| *rule)
 }
 
-/// Evaluates the health of one partition, without I/O.
+/// Returns the highest-priority rule that matches one partition, without I/O.
 ///
 /// ```
 /// use std::time::Duration;
@@ -101,13 +102,11 @@ fn matching_rules(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
 /// let mut partition = PartitionStatus::default();
 /// partition.state = LaneState::Blocked;
 /// partition.in_state = Duration::from_secs(301); // UnhealthyBlockSeconds is 300
-/// let health = evaluate_partition(&partition);
-/// assert_eq!((health.status, health.rule), (Status::Unhealthy, Rule::BlockedTooLong));
+/// let rule = evaluate_partition(&partition);
+/// assert_eq!((rule.status(), rule), (Status::Unhealthy, Rule::BlockedTooLong));
 /// ```
-pub fn evaluate_partition(partition: &PartitionStatus) -> PartitionHealth {
-    let rule = matching_rules(partition).next().unwrap_or(Rule::Healthy);
-    let status = rule.status();
-    PartitionHealth { status, rule }
+pub fn evaluate_partition(partition: &PartitionStatus) -> Rule {
+    matching_rules(partition).next().unwrap_or(Rule::Healthy)
 }
 
 /// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
@@ -120,7 +119,7 @@ pub fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
         if p.was_stopped_on_request() || p.partition == PartitionStatus::RETRIES {
             continue;
         }
-        let limit = p.degraded_silence;
+        let limit = p.thresholds.degraded_silence;
         let unchanged = p.position_unchanged.unwrap_or_default();
         let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
         let caught_up = p.state == LaneState::Running && at_tail;
@@ -240,7 +239,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         Rule::PositionAhead => in_state("has had a position beyond the end of its stream"),
         Rule::LeaseExpired => in_state("has been without a valid lease"),
         Rule::BlockedTooLong => {
-            let limit = p.unhealthy_block.as_secs();
+            let limit = p.thresholds.unhealthy_block.as_secs();
             let blocked = in_state("has been blocked");
             format!("{blocked}; UnhealthyBlockSeconds is {limit}")
         }
@@ -249,14 +248,14 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
              UnhealthyStoppedSeconds of {}: {}",
             seconds(p.in_state),
             p.lag_entries.unwrap_or_default(),
-            p.unhealthy_stopped.as_secs(),
+            p.thresholds.unhealthy_stopped.as_secs(),
             p.reason,
         ),
         Rule::BehindTail => format!(
             "{p} has been behind the tail for {} without progress, past \
              UnhealthyBehindSeconds of {}: position {}, tail {}",
             seconds(p.behind_for.unwrap_or_default()),
-            p.unhealthy_behind.as_secs(),
+            p.thresholds.unhealthy_behind.as_secs(),
             p.position.id,
             p.tail.unwrap_or_default(),
         ),
@@ -265,7 +264,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         Rule::Stalled => format!(
             "{p}: the handler has not returned for {}; StalledSeconds is {}",
             seconds(p.handler_elapsed.unwrap_or_default()),
-            p.stalled_after.as_secs()
+            p.thresholds.stalled_after.as_secs()
         ),
         Rule::Lagging => {
             let count = p.lag_entries.map_or_else(
@@ -275,7 +274,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             format!(
                 "{p}: {count} waiting, the oldest for up to {}; UnhealthyLagMs is {}",
                 seconds(p.lag.unwrap_or_default()),
-                p.unhealthy_lag.as_millis()
+                p.thresholds.unhealthy_lag.as_millis()
             )
         }
         Rule::Gap if p.missing > 0 => format!(
@@ -291,12 +290,12 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         Rule::PendingTooLong => format!(
             "{p}: a pending message has been idle for {}; DegradedPendingSeconds is {}",
             seconds(p.oldest_idle.unwrap_or_default()),
-            p.degraded_pending.as_secs()
+            p.thresholds.degraded_pending.as_secs()
         ),
         Rule::DeliveredTooOften => format!(
             "{p}: a pending message was delivered {} times; DegradedDeliveries is {}",
             p.max_deliveries.unwrap_or_default(),
-            p.degraded_deliveries
+            p.thresholds.degraded_deliveries
         ),
         Rule::CommitFailing => format!(
             "{p}: cannot commit the position: {}",
@@ -304,7 +303,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         ),
         Rule::DeadLetters => format!(
             "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
-            p.recent_dead_letters, p.degraded_dead_letters
+            p.recent_dead_letters, p.thresholds.degraded_dead_letters
         ),
         _ => p.to_string(), // not a per-partition rule
     }

@@ -17,7 +17,7 @@ use crate::{
 /// start at 0 each time the partition is assigned to this instance.
 ///
 /// The `Default` value has no sample and the default thresholds, for use in tests.
-#[derive(Clone, Debug)]
+#[derive(Clone, Default, Debug)]
 #[non_exhaustive]
 pub struct PartitionStatus {
     /// The topic.
@@ -117,6 +117,35 @@ pub struct PartitionStatus {
     /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no
     /// message is in flight.
     pub attempt: u32,
+    /// The limits that the health rules apply.
+    pub thresholds: Thresholds,
+}
+
+impl PartitionStatus {
+    /// The partition number of a [queue's](crate::config::Delivery) retry lane, which redelivers messages
+    /// from all partitions.
+    pub const RETRIES: u32 = u32::MAX;
+
+    /// Returns whether the lane was stopped on request rather than by a failure.
+    pub(crate) fn was_stopped_on_request(&self) -> bool {
+        self.state == LaneState::Stopped && self.reason.is_empty()
+    }
+}
+
+impl fmt::Display for PartitionStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (topic, consumer) = (&self.topic, &self.consumer);
+        match self.partition {
+            Self::RETRIES => write!(f, "{topic}[retry]/{consumer}"),
+            partition => write!(f, "{topic}[{partition}]/{consumer}"),
+        }
+    }
+}
+
+/// The limits at which a partition becomes degraded or unhealthy, from the consumer's settings.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Thresholds {
     /// The duration after which a handler call is stalled (`StalledSeconds`). Zero disables the
     /// rule.
     pub stalled_after: Duration,
@@ -144,18 +173,8 @@ pub struct PartitionStatus {
     pub degraded_dead_letters: u64,
 }
 
-impl PartitionStatus {
-    /// The partition number of a [queue's](crate::config::Delivery) retry lane, which redelivers messages
-    /// from all partitions.
-    pub const RETRIES: u32 = u32::MAX;
-
-    /// Creates a status with only the consumer's identity and thresholds set.
-    pub(crate) fn for_consumer(
-        topic: &Arc<str>,
-        consumer: &Arc<str>,
-        epoch: &str,
-        settings: &ConsumerSettings,
-    ) -> Self {
+impl Thresholds {
+    pub(crate) fn new(settings: &ConsumerSettings) -> Self {
         // Work queue members share partitions, so no single member can be behind.
         let behind = match settings.delivery {
             Delivery::WorkQueue => Duration::ZERO,
@@ -167,48 +186,6 @@ impl PartitionStatus {
             limit => limit.max(settings.claim_idle),
         };
         Self {
-            topic: Arc::clone(topic),
-            consumer: Arc::clone(consumer),
-            partition: 0,
-            epoch: epoch.into(),
-            state: LaneState::Starting,
-            reason: String::new(),
-            in_state: Duration::ZERO,
-            stopped_by_conflict: false,
-            position: Position::default(),
-            commit_error: None,
-            position_unchanged: None,
-            caught_up: false,
-            lag_entries: None,
-            lag: None,
-            stream_exists: None,
-            stream_length: None,
-            tail: None,
-            sample_age: None,
-            sample_is_fresh: false,
-            tail_unchanged: None,
-            behind_for: None,
-            handled: 0,
-            skipped: 0,
-            dead_lettered: 0,
-            recent_dead_letters: 0,
-            dead_letters_trimmed: 0,
-            retried: 0,
-            late: 0,
-            unread: None,
-            pending: None,
-            oldest_idle: None,
-            max_deliveries: None,
-            failures: 0,
-            filtered: 0,
-            connects: 0,
-            gaps: 0,
-            lost: 0,
-            missing: 0,
-            unknown_gaps: 0,
-            since_gap: None,
-            handler_elapsed: None,
-            attempt: 0,
             stalled_after: settings.stalled,
             unhealthy_block: settings.unhealthy_block,
             unhealthy_stopped: settings.unhealthy_stopped,
@@ -220,26 +197,10 @@ impl PartitionStatus {
             degraded_dead_letters: settings.degraded_dead_letters.into(),
         }
     }
-
-    /// Returns whether the lane was stopped on request rather than by a failure.
-    pub(crate) fn was_stopped_on_request(&self) -> bool {
-        self.state == LaneState::Stopped && self.reason.is_empty()
-    }
 }
 
-impl Default for PartitionStatus {
+impl Default for Thresholds {
     fn default() -> Self {
-        let nameless = Arc::from("");
-        Self::for_consumer(&nameless, &nameless, "", &ConsumerSettings::default())
-    }
-}
-
-impl fmt::Display for PartitionStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, consumer) = (&self.topic, &self.consumer);
-        match self.partition {
-            Self::RETRIES => write!(f, "{topic}[retry]/{consumer}"),
-            partition => write!(f, "{topic}[{partition}]/{consumer}"),
-        }
+        Self::new(&ConsumerSettings::default())
     }
 }

@@ -1,12 +1,6 @@
 //! Counters for messages trimmed by this process.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
@@ -46,7 +40,7 @@ impl TrimReason {
 
 /// Trim counters for one partition since this process started; see
 /// [`Streams::trim_stats`](crate::Streams::trim_stats).
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct TrimStats {
     /// The topic.
@@ -76,30 +70,25 @@ impl TrimStats {
     }
 }
 
-/// The counters of one partition.
+/// The counters of one partition. Its topic and number are set only in snapshots.
 #[derive(Debug, Default)]
-pub(crate) struct PartitionTrims {
-    messages: [AtomicU64; 4],
-    attempts: [AtomicU64; 4],
-    unread: AtomicU64,
-    released: Mutex<BTreeMap<String, u64>>,
-    before_start: Mutex<BTreeMap<String, u64>>,
-}
+pub(crate) struct PartitionTrims(Mutex<TrimStats>);
 
 impl PartitionTrims {
     /// Records one trim that deleted `messages` entries.
     pub(crate) fn add(&self, reason: TrimReason, messages: u64) {
-        self.messages[reason as usize].fetch_add(messages, Relaxed);
-        self.attempts[reason as usize].fetch_add(1, Relaxed);
+        let mut stats = self.0.lock();
+        stats.messages[reason as usize] += messages;
+        stats.attempts[reason as usize] += 1;
     }
 
     pub(crate) fn add_unread(&self, messages: u64) {
-        self.unread.fetch_add(messages, Relaxed);
+        self.0.lock().unread += messages;
     }
 
     /// Records that trimming stopped protecting this consumer's unread messages.
     pub(crate) fn record_release(&self, consumer: &str) {
-        *self.released.lock().entry(consumer.to_owned()).or_default() += 1;
+        *self.0.lock().released.entry(consumer.into()).or_default() += 1;
     }
 }
 
@@ -120,7 +109,7 @@ impl TrimCounters {
         count: u64,
     ) {
         let trims = self.for_partition(topic, partition);
-        let reported = trims.before_start.lock().insert(consumer.to_owned(), count);
+        let reported = trims.0.lock().before_start.insert(consumer.into(), count);
         if reported != Some(count) {
             log::warn!(
                 "messages were trimmed or deleted before the consumer first started (event=trimmed_before_start \
@@ -147,11 +136,7 @@ impl TrimCounters {
         let each = all.iter().map(|((topic, partition), trims)| TrimStats {
             topic: topic.clone(),
             partition: *partition,
-            unread: trims.unread.load(Relaxed),
-            released: trims.released.lock().clone(),
-            before_start: trims.before_start.lock().clone(),
-            messages: TrimReason::ALL.map(|r| trims.messages[r as usize].load(Relaxed)),
-            attempts: TrimReason::ALL.map(|r| trims.attempts[r as usize].load(Relaxed)),
+            ..trims.0.lock().clone()
         });
         each.collect()
     }

@@ -7,7 +7,7 @@ mod connection;
 mod response;
 
 use std::{
-    fmt, io,
+    io,
     net::{Shutdown, SocketAddr, TcpListener, ToSocketAddrs},
     os::unix::net::UnixStream,
     sync::Arc,
@@ -42,6 +42,7 @@ pub(crate) trait Routes: Send + Sync {
 ///
 /// Dropping it closes the listener and all connections, and waits for the thread to finish
 /// rendering its current response.
+#[derive(Debug)]
 #[must_use = "the server stops when dropped"]
 pub struct HttpServer {
     addr: SocketAddr,
@@ -90,14 +91,6 @@ impl Drop for HttpServer {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join(); // the thread catches panics in routes
         }
-    }
-}
-
-impl fmt::Debug for HttpServer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpServer")
-            .field("addr", &self.addr)
-            .finish_non_exhaustive()
     }
 }
 

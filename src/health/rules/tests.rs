@@ -169,7 +169,7 @@ fn single_partition_uses_per_partition_rules() {
     ];
     for (partition, status, rule) in rows {
         let g = evaluate_partition(&partition);
-        assert_eq!((g.status, g.rule), (status, rule), "{partition:?}");
+        assert_eq!((g.status(), g), (status, rule), "{partition:?}");
     }
 }
 
@@ -203,7 +203,7 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
     for (name, change) in [
         (
             "off",
-            (|p| p.degraded_silence = Duration::ZERO) as fn(&mut PartitionStatus),
+            (|p| p.thresholds.degraded_silence = Duration::ZERO) as fn(&mut PartitionStatus),
         ),
         ("old", |p| p.sample_is_fresh = false),
         ("unknown", |p| p.tail = None),
@@ -486,10 +486,12 @@ prop_compose! {
             ..PartitionStatus::default()
         };
         [
-            p.unhealthy_block, p.unhealthy_stopped, p.unhealthy_behind, p.unhealthy_lag,
-            p.stalled_after, p.degraded_silence, p.degraded_pending,
+            p.thresholds.unhealthy_block, p.thresholds.unhealthy_stopped,
+            p.thresholds.unhealthy_behind, p.thresholds.unhealthy_lag,
+            p.thresholds.stalled_after, p.thresholds.degraded_silence,
+            p.thresholds.degraded_pending,
         ] = limits;
-        (p.degraded_deliveries, p.degraded_dead_letters) = counts;
+        (p.thresholds.degraded_deliveries, p.thresholds.degraded_dead_letters) = counts;
         p
     }
 }
@@ -531,7 +533,7 @@ proptest! {
         prop_assert_eq!(h.status == Healthy, h.description.is_empty());
         prop_assert!(h.reasons.windows(2).all(|w| w[0].rule <= w[1].rule));
         for p in &partitions {
-            prop_assert!(h.status >= evaluate_partition(p).status, "{:?}", p);
+            prop_assert!(h.status >= evaluate_partition(p).status(), "{:?}", p);
         }
         prop_assert!(h.is_live() || h.status == Unhealthy);
         prop_assert!(context.connection_error.is_none() || h.is_live());
@@ -540,7 +542,7 @@ proptest! {
         }
         let at = which.index(partitions.len());
         let worse = worsen(&partitions[at], how, by);
-        prop_assert!(evaluate_partition(&worse).status >= evaluate_partition(&partitions[at]).status, "{:?}", worse);
+        prop_assert!(evaluate_partition(&worse).status() >= evaluate_partition(&partitions[at]).status(), "{:?}", worse);
         let mut after = partitions.clone();
         after[at] = worse;
         let then = evaluate(&after, &context);

@@ -1,12 +1,9 @@
 //! Failure counters by action and error type.
 
-use std::{
-    array,
-    sync::{
-        OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-};
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 /// The action taken after a failure. Exported as the `policy` label.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,20 +26,7 @@ pub(crate) enum ErrorAction {
     Ignored,
 }
 
-const ACTIONS: usize = 8;
-
 impl ErrorAction {
-    const ALL: [Self; ACTIONS] = [
-        Self::BestEffort,
-        Self::StopPartition,
-        Self::Fail,
-        Self::Block,
-        Self::DeadLetter,
-        Self::Retry,
-        Self::Transport,
-        Self::Ignored,
-    ];
-
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::BestEffort => "best_effort",
@@ -62,21 +46,11 @@ const MAX_TYPES: usize = 32;
 /// The label for all further error types.
 const OTHER: &str = "other";
 
-/// A consumer's failure counters. Thread-safe, with a fixed size that bounds label cardinality.
-#[derive(Debug)]
+/// A consumer's failure counters. The number of error types is limited, to bound label cardinality.
+#[derive(Debug, Default)]
 pub(crate) struct ErrorCounters {
     types: [OnceLock<&'static str>; MAX_TYPES],
-    /// Indexed by error type and then by action. The last row is `other`.
-    counts: [[AtomicU64; ACTIONS]; MAX_TYPES + 1],
-}
-
-impl Default for ErrorCounters {
-    fn default() -> Self {
-        Self {
-            types: array::from_fn(|_| OnceLock::new()),
-            counts: array::from_fn(|_| array::from_fn(|_| AtomicU64::new(0))),
-        }
-    }
+    counts: Mutex<SmallVec<[ErrorCount; MAX_TYPES]>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,33 +61,26 @@ pub(crate) struct ErrorCount {
 }
 
 impl ErrorCounters {
-    /// Counts a failure without allocating.
+    /// Counts a failure. Can allocate only to add a counter after the first 32.
     #[cold]
     pub(crate) fn count(&self, action: ErrorAction, type_name: &'static str) {
         let matches = |t: &OnceLock<&'static str>| *t.get_or_init(|| type_name) == type_name;
-        let at = self.types.iter().position(matches).unwrap_or(MAX_TYPES);
-        self.counts[at][action as usize].fetch_add(1, Relaxed);
+        let has_label = self.types.iter().any(matches);
+        let key @ (action, type_name) = (action.name(), if has_label { type_name } else { OTHER });
+        let mut counts = self.counts.lock();
+        match counts.iter_mut().find(|c| (c.action, c.type_name) == key) {
+            Some(counter) => counter.count += 1,
+            None => counts.push(ErrorCount {
+                action,
+                type_name,
+                count: 1,
+            }),
+        }
     }
 
-    /// Returns the nonzero counters, ordered by the first occurrence of their error type.
+    /// Returns the nonzero counters, in order of first occurrence.
     pub(crate) fn snapshot(&self) -> Vec<ErrorCount> {
-        let mut found = Vec::new();
-        for (at, counts) in self.counts.iter().enumerate() {
-            let seen = self.types.get(at).map_or(Some(&OTHER), OnceLock::get);
-            let Some(type_name) = seen else { continue };
-            for (action, count) in ErrorAction::ALL.iter().zip(counts) {
-                let count = count.load(Relaxed);
-                if count > 0 {
-                    let action = action.name();
-                    found.push(ErrorCount {
-                        action,
-                        type_name,
-                        count,
-                    });
-                }
-            }
-        }
-        found
+        self.counts.lock().to_vec()
     }
 }
 
@@ -142,15 +109,5 @@ mod tests {
             (Some(1), Some(1))
         );
         assert_eq!((of(OTHER, "block"), of("E32", "block")), (Some(68), None));
-    }
-
-    #[test]
-    fn every_action_has_its_own_counter() {
-        for (at, action) in ErrorAction::ALL.into_iter().enumerate() {
-            assert_eq!(action as usize, at);
-            let errors = ErrorCounters::default();
-            errors.count(action, "E");
-            assert_eq!(errors.snapshot()[0].action, action.name());
-        }
     }
 }

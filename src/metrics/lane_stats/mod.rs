@@ -24,10 +24,11 @@ pub(crate) use self::{
 use crate::runtime::clock;
 
 /// The state of a lane, the thread that reads one partition.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 #[non_exhaustive]
 pub enum LaneState {
     /// The lane has not read anything yet.
+    #[default]
     Starting,
     /// The lane is processing messages or waiting for new ones.
     Running,

@@ -98,16 +98,19 @@ fn builder_overrides_configured_health_thresholds() {
     wait_until_running(&consumer);
     let p = consumer.partitions().swap_remove(0);
     let times = [
-        p.unhealthy_block,
-        p.unhealthy_stopped,
-        p.unhealthy_behind,
-        p.unhealthy_lag,
-        p.degraded_silence,
-        p.degraded_pending,
-        p.stalled_after,
+        p.thresholds.unhealthy_block,
+        p.thresholds.unhealthy_stopped,
+        p.thresholds.unhealthy_behind,
+        p.thresholds.unhealthy_lag,
+        p.thresholds.degraded_silence,
+        p.thresholds.degraded_pending,
+        p.thresholds.stalled_after,
     ];
     assert_eq!(times, [11, 12, 13, 14, 15, 16, 19].map(s));
-    let counts = (p.degraded_deliveries, p.degraded_dead_letters);
+    let counts = (
+        p.thresholds.degraded_deliveries,
+        p.thresholds.degraded_dead_letters,
+    );
     assert_eq!(counts, (17, 18));
 }
 

@@ -47,7 +47,7 @@ pub(super) fn in_conflict(seconds: u64, waiting: Option<u64>) -> PartitionStatus
 /// A partition without progress for `ms_behind`, with a 3 s threshold.
 pub(super) fn behind(state: LaneState, ms_behind: u64) -> PartitionStatus {
     with(state, |p| {
-        p.unhealthy_behind = s(3);
+        p.thresholds.unhealthy_behind = s(3);
         p.behind_for = Some(ms(ms_behind));
         p.lag_entries = Some(7);
     })
@@ -64,7 +64,7 @@ pub(super) fn lags(state: LaneState, lag_ms: u64, entries: Option<u64>) -> Parti
 pub(super) fn idle_partition(partition: u32, idle_ms: u64) -> PartitionStatus {
     with(Running, |p| {
         p.partition = partition;
-        p.degraded_silence = s(60);
+        p.thresholds.degraded_silence = s(60);
         p.position_unchanged = Some(ms(idle_ms));
         p.sample_is_fresh = true;
         p.tail = Some(StreamId::new(5, 0));
@@ -227,7 +227,9 @@ pub(super) fn lane_cases() -> Vec<Row> {
             Rule::BlockedTooLong,
         ),
         (
-            vec![with(Blocked, |p| p.unhealthy_block = Duration::ZERO)],
+            vec![with(Blocked, |p| {
+                p.thresholds.unhealthy_block = Duration::ZERO
+            })],
             one(),
             Unhealthy,
             Rule::BlockedTooLong,
@@ -437,7 +439,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         // Caught up and idle for a day.
         (
             vec![with(Running, |p| {
-                p.unhealthy_behind = s(3);
+                p.thresholds.unhealthy_behind = s(3);
                 p.position_unchanged = Some(s(day));
                 p.caught_up = true;
                 p.lag = Some(Duration::ZERO);
@@ -451,7 +453,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (stalls(300_001), one(), Degraded, Rule::Stalled),
         (
             vec![with(Running, |p| {
-                p.stalled_after = Duration::ZERO;
+                p.thresholds.stalled_after = Duration::ZERO;
                 p.handler_elapsed = Some(s(day));
             })],
             one(),
@@ -532,7 +534,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         ),
         (
             vec![queue(Running, |p| {
-                p.degraded_pending = Duration::ZERO;
+                p.thresholds.degraded_pending = Duration::ZERO;
                 p.oldest_idle = Some(s(day));
             })],
             one(),
@@ -560,7 +562,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         ),
         (
             vec![queue(Running, |p| {
-                p.degraded_deliveries = 0;
+                p.thresholds.degraded_deliveries = 0;
                 p.max_deliveries = Some(99);
             })],
             one(),
@@ -588,7 +590,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         ),
         (
             vec![with(Running, |p| {
-                p.degraded_dead_letters = 0;
+                p.thresholds.degraded_dead_letters = 0;
                 p.recent_dead_letters = 100;
                 p.dead_lettered = 1_000_000;
             })],
