@@ -46,11 +46,11 @@ fn with_flag_names(error: impl fmt::Display) -> String {
 /// The status of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
-    Success,
+    Success = 0,
     /// A check failed or an item was not found. The details were already printed.
-    CheckFailed,
+    CheckFailed = 1,
     /// Cancelled by Ctrl-C. The partial results were already printed.
-    Interrupted,
+    Interrupted = 130,
 }
 
 impl Exit {
@@ -59,11 +59,7 @@ impl Exit {
     }
 
     pub(crate) fn code(self) -> ExitCode {
-        match self {
-            Self::Success => ExitCode::SUCCESS,
-            Self::CheckFailed => ExitCode::from(1),
-            Self::Interrupted => ExitCode::from(130),
-        }
+        ExitCode::from(self as u8)
     }
 }
 

@@ -8,7 +8,7 @@ use crate::exit::Result;
 
 /// Returns the partition count, or `None` if the topic does not exist.
 pub(crate) fn partitions(streams: &Streams, topic: &str, timeout: Duration) -> Result<Option<u32>> {
-    let key = format!("{}m:{{{topic}}}", prefix(streams));
+    let key = format!("{}m:{{{topic}}}", &streams.settings().key_prefix);
     let command = Command::new("HGET").key(key).arg("partitions");
     let reply = streams.admin().session()?.call(&command, timeout)?;
     let n = reply.int().and_then(|n| u32::try_from(n).ok());
@@ -21,7 +21,7 @@ pub(crate) fn partitioner(
     topic: &str,
     timeout: Duration,
 ) -> Result<Option<String>> {
-    let key = format!("{}m:{{{topic}}}", prefix(streams));
+    let key = format!("{}m:{{{topic}}}", &streams.settings().key_prefix);
     let command = Command::new("HGET").key(key).arg("partitioner");
     let reply = streams.admin().session()?.call(&command, timeout)?;
     Ok(reply
@@ -31,7 +31,7 @@ pub(crate) fn partitioner(
 
 /// Returns whether the topic exists with `CoLocatePartitions: false`.
 pub(crate) fn is_spread(streams: &Streams, topic: &str, timeout: Duration) -> Result<bool> {
-    let (prefix, mut session) = (prefix(streams), streams.admin().session()?);
+    let (prefix, mut session) = (&streams.settings().key_prefix, streams.admin().session()?);
     // After an error, the publisher checks the layout itself.
     let mut exists = |key| {
         session
@@ -41,14 +41,6 @@ pub(crate) fn is_spread(streams: &Streams, topic: &str, timeout: Duration) -> Re
     Ok(!exists(format!("{prefix}s:{{{topic}}}:0")) && exists(format!("{prefix}s:{topic}:0")))
 }
 
-/// Returns the effective key prefix.
-pub(crate) fn prefix(streams: &Streams) -> &str {
-    match &*streams.settings().key_prefix {
-        blank if blank.trim().is_empty() => "re:",
-        prefix => prefix,
-    }
-}
-
 /// Deletes a topic that has one ordered consumer, without scanning the keyspace.
 pub(crate) fn delete(
     streams: &Streams,
@@ -56,7 +48,7 @@ pub(crate) fn delete(
     partitions: u32,
     timeout: Duration,
 ) -> streamlane::Result<()> {
-    let prefix = prefix(streams);
+    let prefix = &streams.settings().key_prefix;
     let mut keys: Vec<_> = ["m", "c", "dl", "di"]
         .map(|kind| format!("{prefix}{kind}:{{{topic}}}"))
         .into();

@@ -1,54 +1,22 @@
 //! Parses durations, timestamps and stream positions.
 
-use std::{
-    str::FromStr,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use streamlane::{StreamId, admin::reset::ResetTo};
+use streamlane::admin::reset::ResetTo;
 
 use crate::clock::now;
 
-/// The value of `--from` or `--to`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PositionArg {
-    Start,
-    End,
-    /// Strictly after this ID.
-    After(StreamId),
-    /// The first entry at or after this time.
-    At(SystemTime),
-}
-
-impl FromStr for PositionArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "start" => return Ok(Self::Start),
-            "end" => return Ok(Self::End),
-            _ => {}
-        }
-        if let Ok(id) = text.parse() {
-            return Ok(Self::After(id));
-        }
-        parse_time(text).map(Self::At).map_err(|_| {
+/// Parses the value of `--from` or `--to`.
+pub(crate) fn parse_position(text: &str) -> Result<ResetTo, &'static str> {
+    match (text, text.parse()) {
+        ("start", _) => Ok(ResetTo::Start),
+        ("end", _) => Ok(ResetTo::End),
+        (_, Ok(id)) => Ok(ResetTo::Id(id)),
+        _ => parse_time(text).map(ResetTo::Date).map_err(|_| {
             "expected start, end, an ID (1726000000000-0), an RFC 3339 timestamp \
              (2026-01-31T08:00:00Z) or an age (90m)"
-                .into()
-        })
-    }
-}
-
-impl From<PositionArg> for ResetTo {
-    fn from(position: PositionArg) -> Self {
-        match position {
-            PositionArg::Start => Self::Start,
-            PositionArg::End => Self::End,
-            PositionArg::After(id) => Self::Id(id),
-            PositionArg::At(time) => Self::Date(time),
-        }
+        }),
     }
 }
 
@@ -81,25 +49,27 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 mod tests {
     use std::time::UNIX_EPOCH;
 
+    use streamlane::StreamId;
+
     use super::*;
 
     #[test]
     fn parses_position_arguments() {
         let date = UNIX_EPOCH + Duration::from_hours(491_624);
         for (text, position) in [
-            ("start", PositionArg::Start),
-            ("end", PositionArg::End),
-            ("0-0", PositionArg::After(StreamId::MIN)),
+            ("start", ResetTo::Start),
+            ("end", ResetTo::End),
+            ("0-0", ResetTo::Id(StreamId::MIN)),
             (
                 "1726000000000-42",
-                PositionArg::After(StreamId::new(1_726_000_000_000, 42)),
+                ResetTo::Id(StreamId::new(1_726_000_000_000, 42)),
             ),
-            ("2026-01-31T08:00:00Z", PositionArg::At(date)),
-            ("2026-01-31T10:00:00+02:00", PositionArg::At(date)),
+            ("2026-01-31T08:00:00Z", ResetTo::Date(date)),
+            ("2026-01-31T10:00:00+02:00", ResetTo::Date(date)),
         ] {
-            assert_eq!(text.parse(), Ok(position), "{text}");
+            assert_eq!(parse_position(text), Ok(position), "{text}");
         }
-        let Ok(PositionArg::At(then)) = "2h".parse() else {
+        let Ok(ResetTo::Date(then)) = parse_position("2h") else {
             panic!("expected a timestamp")
         };
         let ago = now().duration_since(then).unwrap();
@@ -113,7 +83,7 @@ mod tests {
             "2026-01-31T08:00:00",
             "-5m",
         ] {
-            let e = text.parse::<PositionArg>().unwrap_err();
+            let e = parse_position(text).unwrap_err();
             assert!(e.contains("2026-01-31T08:00:00Z"), "{text}: {e}");
         }
     }

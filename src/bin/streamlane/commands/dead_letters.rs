@@ -2,7 +2,6 @@
 
 use std::time::SystemTime;
 
-use serde::Serialize;
 use streamlane::{
     StreamId,
     admin::{
@@ -240,15 +239,6 @@ pub(crate) struct Delete {
     force: bool,
 }
 
-#[derive(Serialize, Default)]
-struct ReplayCounts {
-    replayed: u64,
-    already_replayed: u64,
-    malformed: u64,
-    payload_missing: u64,
-    not_found: u64,
-}
-
 impl DeadLetters {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
@@ -333,9 +323,9 @@ impl ReplayArgs {
         let action =
             format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
         out.confirm(global.yes, &action)?;
-        let done = job.run("replaying", (n, "dead letters"), || {
+        let (done, not_found) = job.run("replaying", (n, "dead letters"), || {
             if self.selection.all {
-                query.replay_all(to, self.rate).map(ReplayCounts::from)
+                query.replay_all(to, self.rate).map(|done| (done, 0))
             } else {
                 self.replay_each(&query, to, &job)
             }
@@ -343,24 +333,28 @@ impl ReplayArgs {
         let text = format!(
             "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
                  found {}",
-            done.replayed,
-            done.already_replayed,
-            done.malformed,
-            done.payload_missing,
-            done.not_found
+            done.replayed, done.already_replayed, done.malformed, done.payload_missing, not_found
         );
-        out.show(&done, text)?;
-        let succeeded = done.malformed + done.payload_missing + done.not_found == 0;
+        let object = serde_json::json!({
+            "replayed": done.replayed,
+            "already_replayed": done.already_replayed,
+            "malformed": done.malformed,
+            "payload_missing": done.payload_missing,
+            "not_found": not_found,
+        });
+        out.show(&object, text)?;
+        let succeeded = done.malformed + done.payload_missing + not_found == 0;
         Ok(job.exit_status(Exit::success_if(succeeded)))
     }
 
+    /// Also returns the number of IDs that were not found.
     fn replay_each(
         &self,
         query: &DeadLetterQuery,
         to: ReplayTo,
         job: &Job,
-    ) -> streamlane::Result<ReplayCounts> {
-        let mut done = ReplayCounts::default();
+    ) -> streamlane::Result<(ReplaySummary, u64)> {
+        let (mut done, mut not_found) = (ReplaySummary::default(), 0);
         for (n, id) in (0..).zip(&self.selection.ids) {
             if !job.report_progress(n) {
                 break;
@@ -371,24 +365,12 @@ impl ReplayArgs {
                 ReplayResult::Malformed => done.malformed += 1,
                 ReplayResult::PayloadMissing => done.payload_missing += 1,
                 _ => {
-                    done.not_found += 1;
+                    not_found += 1;
                     report_not_found(*id);
                 }
             }
         }
-        Ok(done)
-    }
-}
-
-impl From<ReplaySummary> for ReplayCounts {
-    fn from(all: ReplaySummary) -> Self {
-        Self {
-            replayed: all.replayed,
-            already_replayed: all.already_replayed,
-            malformed: all.malformed,
-            payload_missing: all.payload_missing,
-            not_found: 0,
-        }
+        Ok((done, not_found))
     }
 }
 

@@ -6,7 +6,10 @@ use std::{
 };
 
 use serde_json::json;
-use streamlane::{Publisher, Streams, producer::Record};
+use streamlane::{
+    Publisher, Streams,
+    producer::{DeliveryTime, Publish as _, Record},
+};
 
 use crate::{
     args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
@@ -145,26 +148,10 @@ impl Publish {
         }
         let message = self.message(&body, self.key.as_deref().unwrap_or_default().as_bytes());
         let Some(delay) = self.delay else {
-            let mut published = publisher.publish_batch(&[message]);
-            let id = published
-                .pop()
-                .ok_or_else(|| CliError::failed("no reply"))??;
+            let id = publisher.send(&message)?.id;
             return out.show(&json!({ "id": id.to_string() }), id);
         };
-        let mut builder = publisher.message(&*self.message_type, &body);
-        if let Some(key) = &self.key {
-            builder = builder.key(key);
-        }
-        for (name, value) in &self.headers {
-            builder = builder.header(name, value);
-        }
-        if let Some(id) = &self.correlation_id {
-            builder = builder.correlation_id(id);
-        }
-        if let Some(partition) = self.partition {
-            builder = builder.partition(partition);
-        }
-        let delayed = builder.deliver_after(delay).publish()?;
+        let delayed = publisher.schedule(&message, DeliveryTime::After(delay))?;
         let due = format_time(delayed.due());
         let object = json!({ "delayed": delayed.to_string(), "due": due });
         out.show(&object, format_args!("{delayed}  due {due}"))

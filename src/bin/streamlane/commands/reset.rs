@@ -6,13 +6,14 @@ use streamlane::{
         Admin,
         reset::{
             PartitionPreview, PendingPolicy, Reset as ResetBuilder, ResetDirection, ResetPreview,
+            ResetTo,
         },
     },
     config::StartFrom,
 };
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, time::PositionArg},
+    args::{BuilderExt, GlobalArgs, time::parse_position},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -46,8 +47,8 @@ pub(crate) struct Reset {
     consumer: String,
 
     /// Target: start, end, an ID, a timestamp or an age
-    #[arg(long, value_name = "POSITION")]
-    to: PositionArg,
+    #[arg(long, value_name = "POSITION", value_parser = parse_position)]
+    to: ResetTo,
 
     /// Reset only this partition
     #[arg(long, value_name = "N")]
@@ -162,7 +163,7 @@ impl Reset {
             PendingArg::Drop => PendingPolicy::Drop,
         });
         admin
-            .reset(&self.topic, &self.consumer, self.to.into())
+            .reset(&self.topic, &self.consumer, self.to)
             .timeout(global.timeout)
             .when_missing(match self.when_missing {
                 WhenMissing::Beginning => StartFrom::Beginning,

@@ -9,7 +9,7 @@ use streamlane::admin::{
 };
 
 use crate::{
-    args::{GlobalArgs, parse_header, time::PositionArg},
+    args::{GlobalArgs, parse_header, time::parse_position},
     clock::sleep,
     exit::{CliError, Exit, Result},
     output::{Output, entry, stderr::print_err},
@@ -48,8 +48,8 @@ pub(crate) struct Tail {
     follow: bool,
 
     /// Start position: start, end, an ID (exclusive), a timestamp or an age
-    #[arg(long, value_name = "POSITION")]
-    from: Option<PositionArg>,
+    #[arg(long, value_name = "POSITION", value_parser = parse_position)]
+    from: Option<ResetTo>,
 
     /// Maximum number of messages (default: 10, or unlimited with --from)
     #[arg(long, short = 'n', value_name = "N")]
@@ -83,7 +83,7 @@ impl Tail {
             out.disable_buffering();
         }
         let mut left = self.lines.unwrap_or(usize::MAX);
-        let mut reader = admin.tail(&self.topic, self.from.map_or(ResetTo::End, ResetTo::from))?;
+        let mut reader = admin.tail(&self.topic, self.from.unwrap_or(ResetTo::End))?;
         if let Some(partition) = self.partition
             && reader.position(partition).is_none()
         {

@@ -21,7 +21,6 @@ use crate::{
     args::GlobalArgs,
     exit::{Exit, Result},
     output::{Output, progress},
-    topic_keys,
 };
 
 /// Check the server's configuration and suggest fixes
@@ -67,7 +66,7 @@ impl Doctor {
             topics = topics::list_names(&admin).unwrap_or_default();
         }
         let mut scope = DoctorScope {
-            prefix: topic_keys::prefix(&streams),
+            prefix: &streams.settings().key_prefix,
             topics: &topics,
             acl_topic: self.topics.first().map(String::as_str),
             user: self.user.as_deref(),

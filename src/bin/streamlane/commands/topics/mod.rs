@@ -20,7 +20,6 @@ use crate::{
         format::{escape, escape_lines, format_count, format_id, format_time, with_commas},
         json,
         progress::{self, Job},
-        stderr::print_err,
         table::Table,
     },
 };
@@ -205,17 +204,18 @@ fn print_names(topics: &[String], out: &mut Output) -> Result {
 }
 
 pub(super) fn consumer_names(admin: &Admin, topic: &str) -> Result<Vec<String>> {
-    let described = admin.describe(topic)?;
-    let found = described.ok_or_else(|| CliError::no_topic(topic))?;
+    let found = describe(admin, topic)?;
     Ok(found.consumers.into_iter().map(|c| c.name).collect())
+}
+
+fn describe(admin: &Admin, topic: &str) -> Result<TopicDescription> {
+    let found = admin.describe(topic)?;
+    found.ok_or_else(|| CliError::no_topic(topic))
 }
 
 impl Describe {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let Some(topic) = admin.describe(&self.topic)? else {
-            print_err(format_args!("topic {:?} does not exist", self.topic));
-            return Ok(Exit::CheckFailed);
-        };
+        let topic = describe(admin, &self.topic)?;
         out.object(&to_json(&topic))?;
         print_description(&topic, out)?;
         Ok(Exit::Success)
@@ -264,8 +264,7 @@ impl Delete {
             .flag(self.force, DeleteTopic::force);
         let preview = progress::with_spinner("scanning keys", || delete.preview())?;
         if preview.partitions == 0 && preview.keys() == 0 {
-            print_err(format_args!("topic {:?} does not exist", self.topic));
-            return Ok(Exit::CheckFailed);
+            return Err(CliError::no_topic(&self.topic));
         }
         out.line(escape_lines(&preview.to_string()))?;
         if !self.force && !preview.alive.is_empty() {
