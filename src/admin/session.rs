@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use super::{Admin, context::AdminContext};
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, Outcome, Result},
     net::{ConnectionPool, RedirectState, Routing, Target, is_redirect},
     outbox::{Command, Reply},
     runtime::Deadline,
@@ -97,10 +97,7 @@ impl Session {
     /// close the connection. Also fails on timeout or connection loss.
     pub fn call(&mut self, command: &Command, timeout: Duration) -> Result<Reply> {
         let mut replies = self.call_all(std::slice::from_ref(command), timeout)?;
-        match replies.pop() {
-            Some(reply) => reply,
-            None => Err(Error::new(ErrorKind::Protocol, "call", "no reply")),
-        }
+        replies.remove(0)
     }
 
     /// Pipelines commands and waits at most `timeout` for all replies.

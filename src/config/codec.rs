@@ -7,11 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{
-    secret::{MASK, Secret},
-    tls::PemSource,
-    url::ConnectionString,
-};
+use super::{secret::Secret, tls::PemSource, url::ConnectionString};
 use crate::runtime::{clock, clock::IsoTimestamp};
 
 /// The value type and limits of a setting.
@@ -209,73 +205,42 @@ impl SettingCodec for Prefix {
     }
 }
 
-pub(crate) struct Password;
-
-impl SettingCodec for Password {
-    type Value = Secret;
-    const SECRET: bool = true;
-
-    fn allowed(&self) -> String {
-        "a string".into()
-    }
-
-    fn read(&self, text: &str) -> Option<Secret> {
-        Some(text.into())
-    }
-
-    fn write(&self, value: &Secret) -> Vec<String> {
-        vec![value.reveal().into()]
-    }
-
-    fn show(&self, _: &Secret) -> Vec<String> {
-        vec![MASK.into()]
-    }
+/// A string that may contain a secret, which the `Display` implementation of `T` masks.
+pub(crate) struct Masked<T> {
+    allowed: &'static str,
+    reveal: fn(&T) -> String,
 }
 
-/// A path or PEM text, which may contain a private key.
-pub(crate) struct PemCodec;
+pub(crate) const PASSWORD: Masked<Secret> = Masked {
+    allowed: "a string",
+    reveal: |password| password.reveal().into(),
+};
+pub(crate) const PEM: Masked<PemSource> = Masked {
+    allowed: "the path of a PEM file, or PEM text",
+    reveal: PemSource::reveal,
+};
+pub(crate) const ADDRESS: Masked<ConnectionString> = Masked {
+    allowed: "a redis:// URL or host:port,name=value,...",
+    reveal: |address| address.reveal().into(),
+};
 
-impl SettingCodec for PemCodec {
-    type Value = PemSource;
+impl<T: From<String> + Display> SettingCodec for Masked<T> {
+    type Value = T;
     const SECRET: bool = true;
 
     fn allowed(&self) -> String {
-        "the path of a PEM file, or PEM text".into()
+        self.allowed.into()
     }
 
-    fn read(&self, text: &str) -> Option<PemSource> {
-        Some(text.into())
+    fn read(&self, text: &str) -> Option<T> {
+        Some(text.to_owned().into())
     }
 
-    fn write(&self, value: &PemSource) -> Vec<String> {
-        vec![value.reveal()]
+    fn write(&self, value: &T) -> Vec<String> {
+        vec![(self.reveal)(value)]
     }
 
-    fn show(&self, value: &PemSource) -> Vec<String> {
-        vec![value.to_string()]
-    }
-}
-
-/// A connection string, which may contain a password.
-pub(crate) struct ServerAddress;
-
-impl SettingCodec for ServerAddress {
-    type Value = ConnectionString;
-    const SECRET: bool = true;
-
-    fn allowed(&self) -> String {
-        "a redis:// URL or host:port,name=value,...".into()
-    }
-
-    fn read(&self, text: &str) -> Option<ConnectionString> {
-        Some(text.into())
-    }
-
-    fn write(&self, value: &ConnectionString) -> Vec<String> {
-        vec![value.reveal().into()]
-    }
-
-    fn show(&self, value: &ConnectionString) -> Vec<String> {
+    fn show(&self, value: &T) -> Vec<String> {
         vec![value.to_string()]
     }
 }

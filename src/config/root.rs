@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
     codec::{
-        Flag, Integer, Opt, Password, PemCodec, Prefix, ServerAddress, SettingCodec, StringCodec,
-        millis,
+        ADDRESS, Flag, Integer, Opt, PASSWORD, PEM, Prefix, SettingCodec, StringCodec, millis,
     },
     consumer::ConsumerSettings,
     credentials::{Credentials, CredentialsProvider},
@@ -45,26 +44,26 @@ section! {
         /// The server address: a URL (`redis://host:6379/0`) or
         /// `host:port,password=...,connectTimeout=1500`. Comma-separated hosts are sentinels, nodes of
         /// one cluster, or a primary and its replicas. Required. Alias: `Url`.
-        connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ServerAddress),
+        connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ADDRESS),
             set(text: impl Into<ConnectionString>) Some(text.into());
         /// The ACL user name. Overrides the connection string.
         username: Option<String> = None, "Username", Opt(StringCodec),
             set(name: impl Into<String>) Some(name.into());
         /// The password. Overrides the connection string. Never printed.
-        password: Option<Secret> = None, "Password", Opt(Password),
+        password: Option<Secret> = None, "Password", Opt(PASSWORD),
             set(text: impl Into<Secret>) Some(text.into());
         /// The database number. Overrides the connection string. If neither sets it, 0 is used.
         database: Option<u32> = None, "Database", Opt(Integer("", 0, i32::MAX as u32)),
             set(n: u32) Some(n);
         /// The CA certificates that TLS servers are verified with. If unset, the system's root
         /// certificates are used.
-        tls_ca: Option<PemSource> = None, "Tls:Ca", Opt(PemCodec),
+        tls_ca: Option<PemSource> = None, "Tls:Ca", Opt(PEM),
             set(pem: impl Into<PemSource>) Some(pem.into());
         /// The client certificate for mutual TLS, followed by any intermediate certificates.
-        tls_certificate: Option<PemSource> = None, "Tls:Certificate", Opt(PemCodec),
+        tls_certificate: Option<PemSource> = None, "Tls:Certificate", Opt(PEM),
             set(pem: impl Into<PemSource>) Some(pem.into());
         /// The unencrypted private key of the client certificate. Never printed.
-        tls_key: Option<PemSource> = None, "Tls:Key", Opt(PemCodec),
+        tls_key: Option<PemSource> = None, "Tls:Key", Opt(PEM),
             set(pem: impl Into<PemSource>) Some(pem.into());
         /// The name that every server's certificate must have. Overrides the connection string's
         /// `sslHost`. If neither is set, each server's own host name or IP address is used.

@@ -44,6 +44,7 @@ pub enum Action {
 /// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
 /// it. Such a failure uses [`Action::Skip`] unless the consumer's `classify` hook chooses another
 /// action. Use [`OrAction`] to set one explicitly.
+#[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,
     source: BoxError,
@@ -224,16 +225,6 @@ impl fmt::Display for Failure {
             cause = e.source();
         }
         Ok(())
-    }
-}
-
-impl fmt::Debug for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Failure")
-            .field("action", &self.action)
-            .field("type", &self.type_name)
-            .field("error", &self.source)
-            .finish()
     }
 }
 

@@ -18,12 +18,13 @@ use redis::{Cmd, Value};
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     commands,
+    context::Context,
     error::{Error, Result},
     net::{LazyConnection, Target, follow_redirects},
     producer::{check_marker, check_ttl, dial, lock_until, requires_reconnect},
     runtime::{Deadline, clock, log},
     scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
-    wire::InstanceId,
+    wire::{InstanceId, client_name, slot_of},
 };
 
 /// Detects repeated IDs, so that redelivered messages and retried requests are not processed twice.
@@ -68,18 +69,14 @@ struct IdempotencyShared {
 const DONE: &str = "1";
 
 impl Idempotency {
-    pub(crate) fn new(
-        target: Arc<Target>,
-        client_name: String,
-        [connect_timeout, timeout]: [Duration; 2],
-        prefix: String,
-    ) -> Self {
+    pub(crate) fn new(context: &Context, scope: &str) -> Self {
+        let prefix = context.keys.idempotency_prefix(scope);
         Self {
             shared: Arc::new(IdempotencyShared {
-                target,
-                client_name,
-                connect_timeout,
-                timeout,
+                target: context.target.for_slot(slot_of(prefix.as_bytes())),
+                client_name: client_name(&["streams-dedupe", scope, &context.pod]),
+                connect_timeout: context.settings.connect_timeout,
+                timeout: context.settings.publish_timeout,
                 prefix,
                 connection: Mutex::default(),
             }),

@@ -23,56 +23,46 @@ use crate::error::{Error, ErrorKind};
 #[must_use = "a condition does nothing until its transaction is committed"]
 pub struct Condition {
     read: Command,
-    test: Expectation,
-}
-
-enum Expectation {
-    Text(Vec<u8>),
-    NotText(Vec<u8>),
-    Int(i64),
-    Predicate(Box<dyn Fn(&Reply) -> bool + Send + Sync>),
+    test: Box<dyn Fn(&Reply) -> bool + Send + Sync>,
 }
 
 impl Condition {
     /// Requires the hash field to equal `value`.
     pub fn hash_equal(key: impl AsRef<[u8]>, field: impl ToArg, value: impl ToArg) -> Self {
-        Self::new(hget(key, field), Expectation::Text(bytes(value)))
+        Self::text_equal(hget(key, field), value)
     }
 
     /// Requires the hash field to differ from `value` or be absent.
     pub fn hash_not_equal(key: impl AsRef<[u8]>, field: impl ToArg, value: impl ToArg) -> Self {
-        Self::new(hget(key, field), Expectation::NotText(bytes(value)))
+        let value = value.with_bytes(<[u8]>::to_vec);
+        Self::check(hget(key, field), move |reply| reply.text() != Some(&value))
     }
 
     /// Requires the hash field, or the whole hash, to be absent.
     pub fn hash_not_exists(key: impl AsRef<[u8]>, field: impl ToArg) -> Self {
-        Self::new(
-            Command::new("HEXISTS").key(key).arg(field),
-            Expectation::Int(0),
-        )
+        Self::int_equal(Command::new("HEXISTS").key(key).arg(field), 0)
     }
 
     /// Requires the key to exist, with any type.
     pub fn key_exists(key: impl AsRef<[u8]>) -> Self {
-        Self::new(Command::new("EXISTS").key(key), Expectation::Int(1))
+        Self::int_equal(Command::new("EXISTS").key(key), 1)
     }
 
     /// Requires the key not to exist.
     pub fn key_not_exists(key: impl AsRef<[u8]>) -> Self {
-        Self::new(Command::new("EXISTS").key(key), Expectation::Int(0))
+        Self::int_equal(Command::new("EXISTS").key(key), 0)
     }
 
     /// Requires the string at `key` to equal `value`.
     pub fn string_equal(key: impl AsRef<[u8]>, value: impl ToArg) -> Self {
-        let read = Command::new("GET").key(key);
-        Self::new(read, Expectation::Text(bytes(value)))
+        Self::text_equal(Command::new("GET").key(key), value)
     }
 
     /// Requires the stream to have the given length. A missing stream has length 0.
     pub fn stream_len(key: impl AsRef<[u8]>, entries: u64) -> Self {
         // No stream exceeds `i64::MAX` entries, so use a length that never matches.
         let entries = i64::try_from(entries).unwrap_or(-1);
-        Self::new(Command::new("XLEN").key(key), Expectation::Int(entries))
+        Self::int_equal(Command::new("XLEN").key(key), entries)
     }
 
     /// Requires the reply to `read` to satisfy `test`.
@@ -81,11 +71,17 @@ impl Condition {
     /// transaction's two round trips and blocks other callers of the outbox, so keep it short. If
     /// it panics, nothing is applied and the panic propagates to the caller.
     pub fn check(read: Command, test: impl Fn(&Reply) -> bool + Send + Sync + 'static) -> Self {
-        Self::new(read, Expectation::Predicate(Box::new(test)))
+        let test = Box::new(test);
+        Self { read, test }
     }
 
-    fn new(read: Command, test: Expectation) -> Self {
-        Self { read, test }
+    fn text_equal(read: Command, value: impl ToArg) -> Self {
+        let value = value.with_bytes(<[u8]>::to_vec);
+        Self::check(read, move |reply| reply.text() == Some(&value))
+    }
+
+    fn int_equal(read: Command, n: i64) -> Self {
+        Self::check(read, move |reply| *reply == Reply::Int(n))
     }
 
     pub(super) fn read(&self) -> &Command {
@@ -106,21 +102,12 @@ impl Condition {
     }
 
     pub(super) fn holds(&self, reply: &Reply) -> bool {
-        match &self.test {
-            Expectation::Text(value) => reply.text() == Some(value),
-            Expectation::NotText(value) => reply.text() != Some(value),
-            Expectation::Int(n) => *reply == Reply::Int(*n),
-            Expectation::Predicate(test) => test(reply),
-        }
+        (self.test)(reply)
     }
 }
 
 fn hget(key: impl AsRef<[u8]>, field: impl ToArg) -> Command {
     Command::new("HGET").key(key).arg(field)
-}
-
-fn bytes(value: impl ToArg) -> Vec<u8> {
-    value.with_bytes(<[u8]>::to_vec)
 }
 
 impl fmt::Debug for Condition {

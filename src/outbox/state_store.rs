@@ -1,14 +1,8 @@
 //! An event store that keeps one stream per entity and also publishes the events to a topic.
 
-use redis::Value;
-
-use super::{
-    CommitResult, Outbox, Transaction,
-    command::{Command, Reply},
-    condition::Condition,
-};
+use super::{CommitResult, Outbox, Transaction, command::Command, condition::Condition};
 use crate::{
-    commands,
+    commands::{self, StreamEntry},
     error::{Error, ErrorKind, Outcome, Result},
     producer::{EncodeBuffers, PublishConfig, Record},
     wire::{DecodeError, Entry, Headers, StreamId},
@@ -239,12 +233,8 @@ impl StateStore {
         let cmd = commands::xrange(&key, after.next(), StreamId::MAX, max);
         let page = self
             .outbox
-            .with_connection(|c, deadline| c.call(&cmd, deadline.io_timeout()));
-        let page = page.and_then(|page| match page {
-            Value::Array(entries) => entries.into_iter().map(StateEvent::parse).collect(),
-            Value::Nil => Ok(Vec::new()),
-            _ => Err(protocol_error("the XRANGE reply is not a list of entries")),
-        });
+            .with_connection(|c, deadline| cmd.run(c, deadline.io_timeout()));
+        let page = page.and_then(|page| page.into_iter().map(StateEvent::parse).collect());
         page.map_err(|e| e.with_operation("read state").with_key(&key))
     }
 
@@ -262,11 +252,6 @@ impl StateStore {
             .with_connection(|c, deadline| commands::xlen(&key).run(c, deadline.io_timeout()));
         version.map_err(|e| e.with_operation("version").with_key(&key))
     }
-}
-
-#[cold]
-fn protocol_error(reason: &'static str) -> Error {
-    Error::new(ErrorKind::Protocol, "read state", reason)
 }
 
 #[cold]
@@ -308,28 +293,15 @@ type Header = (Box<[u8]>, Box<[u8]>);
 
 impl StateEvent {
     /// Parses one entry of an `XRANGE` reply.
-    fn parse(entry: Value) -> Result<Self> {
-        let Reply::Array(parts) = Reply::from_value(entry) else {
-            return Err(protocol_error("an entry is not a list"));
-        };
-        let [id, fields] = &parts[..] else {
-            return Err(protocol_error("an entry is not a pair of id and fields"));
-        };
-        let id = id.text().and_then(StreamId::parse);
-        let id = id.ok_or_else(|| protocol_error("an entry has no id"))?;
-        Self::decode(id, fields.items()).map_err(|e| {
-            let description = format!("the entry {id}: {}", Error::from(e).message());
+    fn parse((id, fields): StreamEntry) -> Result<Self> {
+        Self::decode(id, &fields).map_err(|e| {
+            let description = format!("the entry {id}: {e}");
             Error::new(ErrorKind::Malformed, "read state", description)
         })
     }
 
-    fn decode(id: StreamId, fields: &[Reply]) -> Result<Self, DecodeError> {
-        if fields.len() % 2 == 1 {
-            return Err(DecodeError::OddFields);
-        }
-        let pairs = fields.chunks_exact(2);
-        let pairs = pairs.filter_map(|pair| Some((pair[0].text()?, pair[1].text()?)));
-        let entry = Entry::from_pairs(pairs)?;
+    fn decode(id: StreamId, fields: &[(Vec<u8>, Vec<u8>)]) -> Result<Self, DecodeError> {
+        let entry = Entry::from_pairs(fields.iter().map(|(n, v)| (&n[..], &v[..])))?;
         let headers = Headers::new(entry.headers).iter();
         Ok(Self {
             id,
@@ -348,43 +320,25 @@ impl StateEvent {
 mod tests {
     use super::*;
 
-    fn parse(wire: &str) -> Result<StateEvent> {
-        StateEvent::parse(redis::parse_redis_value(wire.as_bytes()).unwrap())
+    fn parse(fields: &[(&str, &str)]) -> Result<StateEvent> {
+        let fields = fields.iter().map(|&(n, v)| (n.into(), v.into()));
+        StateEvent::parse((StreamId::new(5, 1), fields.collect()))
     }
 
     #[test]
     fn valid_entries_parse_and_invalid_ones_report_the_cause() {
-        let event = parse(
-            "*2\r\n$3\r\n5-1\r\n*8\r\n+t\r\n+T\r\n+z\r\n+?\r\n+k\r\n+key\r\n+b\r\n$0\r\n\r\n",
-        )
-        .unwrap();
+        let event = parse(&[("t", "T"), ("z", "?"), ("k", "key"), ("b", "")]).unwrap();
         assert_eq!(
             (event.id, &*event.message_type),
             (StreamId::new(5, 1), &b"T"[..])
         );
         assert!(event.body.is_empty() && event.traceparent.is_none());
-        for (wire, kind, expected) in [
-            (
-                "*2\r\n+5-1\r\n*2\r\n+t\r\n+T\r\n",
-                ErrorKind::Malformed,
-                "5-1",
-            ),
-            (
-                "*2\r\n+5-1\r\n*3\r\n+t\r\n+T\r\n+b\r\n",
-                ErrorKind::Malformed,
-                "no value",
-            ),
-            (
-                "*2\r\n+5-1\r\n*6\r\n+t\r\n+T\r\n+b\r\n+B\r\n+h\r\n+x\r\n",
-                ErrorKind::Malformed,
-                "header",
-            ),
-            ("*2\r\n+5\r\n*2\r\n+b\r\n+B\r\n", ErrorKind::Protocol, "id"),
-            ("*1\r\n+5-1\r\n", ErrorKind::Protocol, "pair"),
-            (":1\r\n", ErrorKind::Protocol, "list"),
+        for (fields, expected) in [
+            (&[("t", "T")][..], "5-1"),
+            (&[("t", "T"), ("b", "B"), ("h", "x")], "header"),
         ] {
-            let e = parse(wire).unwrap_err();
-            assert_eq!(e.kind(), kind, "{e}");
+            let e = parse(fields).unwrap_err();
+            assert_eq!(e.kind(), ErrorKind::Malformed, "{e}");
             assert!(e.to_string().contains(expected), "{expected} in {e}");
         }
     }

@@ -25,7 +25,7 @@ use crate::{
     idempotency::{Forwarder, Idempotency},
     outbox::{Outbox, StateStore},
     producer::{BufferedPublisher, PublishConfig, Publisher, PublisherConnections, SenderHandle},
-    wire::{check_scope, check_topic, client_name, slot_of, topic::read_only_error},
+    wire::{check_scope, check_topic, client_name, topic::read_only_error},
 };
 
 /// A client for one Redis deployment. Creates publishers and consumers.
@@ -237,17 +237,7 @@ impl Streams {
     pub fn idempotency(&self, scope: impl AsRef<str>) -> Result<Idempotency> {
         let scope = scope.as_ref();
         check_scope(scope)?;
-        let context = &*self.context;
-        let markers = context.keys.idempotency_prefix(scope);
-        Ok(Idempotency::new(
-            context.target.for_slot(slot_of(markers.as_bytes())),
-            client_name(&["streams-dedupe", scope, &context.pod]),
-            [
-                context.settings.connect_timeout,
-                context.settings.publish_timeout,
-            ],
-            markers,
-        ))
+        Ok(Idempotency::new(&self.context, scope))
     }
 
     /// Returns the admin API, which inspects and modifies topics and consumers, including those of

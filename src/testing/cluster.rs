@@ -61,11 +61,11 @@ impl PrivateCluster {
 
     fn bootstrap(&self, primaries: usize) -> io::Result<()> {
         for (i, node) in self.nodes.iter().enumerate() {
-            run(node, &["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
+            node.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
             if i < primaries {
                 let [first, next] = [i, i + 1].map(|i| i * SLOTS / primaries);
                 let (first, last) = (first.to_string(), (next - 1).to_string());
-                run(node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
+                node.command(&["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
         }
         let all_known = format!("cluster_known_nodes:{}\r", self.nodes.len());
@@ -78,7 +78,8 @@ impl PrivateCluster {
             let meet_others = |node: &PrivateServer| {
                 let ports = self.nodes.iter().map(PrivateServer::port);
                 ports.filter(|&port| port != node.port()).all(|port| {
-                    run(node, &["CLUSTER", "MEET", "127.0.0.1", &port.to_string()]).is_ok()
+                    node.command(&["CLUSTER", "MEET", "127.0.0.1", &port.to_string()])
+                        .is_ok()
                 })
             };
             self.nodes.iter().all(meet_others)
@@ -86,7 +87,7 @@ impl PrivateCluster {
         })?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {
             let id = node_id(&self.nodes[i % primaries])?;
-            let follows = || run(replica, &["CLUSTER", "REPLICATE", &id]).is_ok();
+            let follows = || replica.command(&["CLUSTER", "REPLICATE", &id]).is_ok();
             wait("configuring a replica", follows)?;
         }
         let is_linked = |replica: &PrivateServer| {
@@ -187,22 +188,24 @@ impl PrivateCluster {
             knows_epoch() == Some(true)
         })?;
         let slot = from.command(&["CLUSTER", "KEYSLOT", key])?.text();
-        run(to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
-        run(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
+        to.command(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
+        from.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
         let port = to.port().to_string();
         let keys_in_slot = |max: &str| from.command(&["CLUSTER", "GETKEYSINSLOT", &slot, max]);
         let migrate = |key: &Reply| {
             let key = key.text();
-            run(from, &["MIGRATE", "127.0.0.1", &port, &key, "0", "10000"])
+            from.command(&["MIGRATE", "127.0.0.1", &port, &key, "0", "10000"])
         };
         let keys = keys_in_slot("1000000")?;
-        keys.items().iter().step_by(2).try_for_each(migrate)?;
+        for key in keys.items().iter().step_by(2) {
+            migrate(key)?;
+        }
         halfway();
         while let Some(key) = keys_in_slot("1")?.items().first() {
             migrate(key)?;
         }
         for node in [to, from] {
-            run(node, &["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
+            node.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
         }
         Ok(())
     }
@@ -212,13 +215,6 @@ impl PrivateCluster {
 fn epoch(node: &PrivateServer, name: &str) -> Option<u64> {
     let info = node.command(&["CLUSTER", "INFO"]).ok()?.text();
     info_field(&info, name)?.parse().ok()
-}
-
-fn run(node: &PrivateServer, command: &[&str]) -> io::Result<()> {
-    match node.command(command)? {
-        Reply::Error(e) => Err(io_error(format!("{}: {e}", command.join(" ")))),
-        _ => Ok(()),
-    }
 }
 
 fn node_id(node: &PrivateServer) -> io::Result<String> {

@@ -7,6 +7,7 @@ use std::{
     path::Path,
 };
 
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::io_error;
@@ -241,16 +242,11 @@ fn utf8(bytes: Cow<'_, [u8]>) -> Option<Cow<'_, str>> {
 
 /// Percent-encodes delimiters and non-printable bytes. An empty field becomes `-`.
 fn escape(text: &[u8], out: &mut Vec<u8>) {
-    if text.is_empty() {
-        out.push(b'-');
-    }
-    for b in text {
-        let plain = b.is_ascii_graphic() && !matches!(b, b'%' | b'>') && text != b"-";
-        if plain {
-            out.push(*b);
-        } else {
-            let _ = write!(out, "%{b:02X}");
-        }
+    const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'>');
+    match text {
+        b"" => out.push(b'-'),
+        b"-" => out.extend(b"%2D"),
+        _ => out.extend(percent_encode(text, RESERVED).flat_map(str::bytes)),
     }
 }
 
@@ -258,20 +254,9 @@ fn unescape(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     if text == b"-" {
         return Some(Cow::Borrowed(b""));
     }
-    if text.is_empty() {
-        return None;
-    }
-    if !text.contains(&b'%') {
-        return Some(Cow::Borrowed(text));
-    }
-    let mut parts = text.split(|b| *b == b'%');
-    let mut out = parts.next()?.to_vec();
-    for part in parts {
-        let (digits, plain) = part.split_at_checked(2)?;
-        out.extend(hex::decode(digits).ok()?);
-        out.extend_from_slice(plain);
-    }
-    Some(Cow::Owned(out))
+    let is_escape = |s: &[u8]| s.iter().take_while(|b| b.is_ascii_hexdigit()).count() >= 2;
+    let is_valid = !text.is_empty() && text.split(|b| *b == b'%').skip(1).all(is_escape);
+    is_valid.then(|| percent_decode(text).into())
 }
 
 #[cfg(test)]

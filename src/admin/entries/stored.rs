@@ -135,8 +135,7 @@ impl StoredEntry {
         {
             return Err(DecodeError::Reference);
         }
-        self.headers().check()?;
-        Ok((message, self.headers().iter().count()))
+        Ok((message, self.headers().len()?))
     }
 }
 
