@@ -259,3 +259,24 @@ fn show_prints_external_payload_or_reports_it_missing() {
     assert_eq!(payload(0), (&"missing".into(), &().into()));
     assert_eq!(payload(1), (&"fetched".into(), &body.into()));
 }
+
+#[test]
+fn list_shows_the_type_and_key_of_an_existing_stream() {
+    let server = server();
+    query(&server, "XADD cdc * row customer-7 op Inserted");
+    let topic = TopicSettings::default()
+        .stream_keys(["cdc"])
+        .key_field("row")
+        .type_field("op");
+    let settings = Settings::default().connection_string(server.url());
+    let streams = Streams::open(settings.with_topic("lost", topic)).unwrap();
+    let consumer = streams
+        .consumer("lost")
+        .name("billing")
+        .dead_letter_after(0);
+    let consumer = consumer.handler(|_| Err("failed".into())).start().unwrap();
+    consumer.drain(std::time::Duration::from_secs(30)).unwrap();
+
+    let table = dead_letters(&server, "list", &[]).stdout(0);
+    assert!(table.contains("Inserted  customer-7"), "{table}");
+}

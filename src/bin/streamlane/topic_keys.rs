@@ -6,39 +6,32 @@ use streamlane::{Streams, outbox::Command};
 
 use crate::exit::Result;
 
-/// Returns the partition count, or `None` if the topic does not exist.
-pub(crate) fn partitions(streams: &Streams, topic: &str, timeout: Duration) -> Result<Option<u32>> {
-    let key = format!("{}m:{{{topic}}}", &streams.settings().key_prefix);
-    let command = Command::new("HGET").key(key).arg("partitions");
-    let reply = streams.admin().session()?.call(&command, timeout)?;
-    let n = reply.int().and_then(|n| u32::try_from(n).ok());
-    Ok(n.filter(|n| *n > 0))
+/// The stored properties of a topic that a publisher must match.
+pub(crate) struct RecordedTopic {
+    pub(crate) exists: bool,
+    pub(crate) partitioner: Option<String>,
+    /// Whether it has `CoLocatePartitions: false`.
+    pub(crate) is_spread: bool,
 }
 
-/// Returns the name of the recorded partitioner, if any.
-pub(crate) fn partitioner(
-    streams: &Streams,
-    topic: &str,
-    timeout: Duration,
-) -> Result<Option<String>> {
-    let key = format!("{}m:{{{topic}}}", &streams.settings().key_prefix);
-    let command = Command::new("HGET").key(key).arg("partitioner");
-    let reply = streams.admin().session()?.call(&command, timeout)?;
-    Ok(reply
-        .text()
-        .map(|name| String::from_utf8_lossy(name).into_owned()))
-}
-
-/// Returns whether the topic exists with `CoLocatePartitions: false`.
-pub(crate) fn is_spread(streams: &Streams, topic: &str, timeout: Duration) -> Result<bool> {
+/// Reads a topic's properties. Unlike `Admin::describe`, needs only a publisher's permissions.
+pub(crate) fn read(streams: &Streams, topic: &str, timeout: Duration) -> Result<RecordedTopic> {
     let (prefix, mut session) = (&streams.settings().key_prefix, streams.admin().session()?);
+    let hget = Command::new("HGET").key(format!("{prefix}m:{{{topic}}}"));
+    let partitions = session.call(&hget.clone().arg("partitions"), timeout)?;
+    let name = session.call(&hget.arg("partitioner"), timeout)?;
     // After an error, the publisher checks the layout itself.
-    let mut exists = |key| {
+    let mut has_stream = |tag: &str| {
+        let exists = Command::new("EXISTS").key(format!("{prefix}s:{tag}:0"));
         session
-            .call(&Command::new("EXISTS").key(key), timeout)
+            .call(&exists, timeout)
             .is_ok_and(|n| n.int() == Some(1))
     };
-    Ok(!exists(format!("{prefix}s:{{{topic}}}:0")) && exists(format!("{prefix}s:{topic}:0")))
+    Ok(RecordedTopic {
+        exists: partitions.int() > Some(0),
+        partitioner: name.text().map(|n| String::from_utf8_lossy(n).into()),
+        is_spread: !has_stream(&format!("{{{topic}}}")) && has_stream(topic),
+    })
 }
 
 /// Deletes a topic that has one ordered consumer, without scanning the keyspace.

@@ -86,28 +86,16 @@ impl GlobalArgs {
         let usage_error = |e: streamlane::Error| CliError::usage(e.to_string());
         let file = self.settings.as_ref().map(Settings::from_json_file);
         let file = file.transpose().map_err(usage_error)?;
-        let mut settings = file
+        let settings = file
             .unwrap_or_default()
             .overlay_env()
-            .map_err(usage_error)?;
-        if let Some(url) = &self.url {
-            settings = settings.connection_string(url.as_str());
-        }
-        if let Some(path) = &self.cacert {
-            settings = settings.tls_ca(path);
-        }
-        if let Some(path) = &self.cert {
-            settings = settings.tls_certificate(path);
-        }
-        if let Some(path) = &self.cert_key {
-            settings = settings.tls_key(path);
-        }
-        if let Some(name) = &self.sni {
-            settings = settings.tls_server_name(name);
-        }
-        if let Some(prefix) = &self.prefix {
-            settings = settings.key_prefix(prefix);
-        }
+            .map_err(usage_error)?
+            .option(self.url.as_ref(), Settings::connection_string)
+            .option(self.cacert.as_ref(), Settings::tls_ca)
+            .option(self.cert.as_ref(), Settings::tls_certificate)
+            .option(self.cert_key.as_ref(), Settings::tls_key)
+            .option(self.sni.as_ref(), Settings::tls_server_name)
+            .option(self.prefix.as_ref(), Settings::key_prefix);
         if settings.connection_string.is_none() {
             return Err(CliError::usage(
                 "no server specified; pass --url redis://host:6379 or --settings FILE, or \

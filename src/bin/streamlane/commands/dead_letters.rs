@@ -270,9 +270,11 @@ impl List {
             for mut letter in page.entries {
                 out.object(&to_json(&letter))?;
                 // Keep only the fields of the table, because bodies can be large.
+                // Existing streams have their own field names, so compare the values.
+                let shown = [letter.message_type(), letter.key()].map(|v| v.map(<[u8]>::to_vec));
                 letter
                     .fields
-                    .retain(|(name, _)| name == b"t" || name == b"k");
+                    .retain(|(_, value)| shown.iter().flatten().any(|v| v == value));
                 found.push(letter);
             }
             from = page.next;

@@ -96,29 +96,7 @@ pub(crate) struct Publish {
 
 impl Publish {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let mut settings = global.settings()?;
-        if self.wait_for_replicas.is_some() || self.wait_for_fsync {
-            let topic = settings.topics.entry(self.topic.clone()).or_default();
-            topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
-            topic.wait_for_fsync |= self.wait_for_fsync;
-        }
-        let mut streams = Streams::open(settings.clone())?;
-        if topic_keys::is_spread(&streams, &self.topic, global.timeout)? {
-            settings
-                .topics
-                .entry(self.topic.clone())
-                .or_default()
-                .co_locate_partitions = false;
-            streams = Streams::open(settings)?;
-        }
-        if !self.create && topic_keys::partitions(&streams, &self.topic, global.timeout)?.is_none()
-        {
-            let error = CliError::no_topic(&self.topic);
-            return Err(CliError::NotFound(format!(
-                "{error}; pass --create to create it"
-            )));
-        }
-        let publisher = self.publisher(&streams, global.timeout)?;
+        let publisher = self.publisher(global)?;
         if self.lines || self.keyed {
             self.publish_lines(&publisher, out)?;
         } else {
@@ -127,16 +105,27 @@ impl Publish {
         Ok(Exit::Success)
     }
 
-    /// Adopts the name of a custom partitioner, which allows keyless messages and explicit partitions.
-    fn publisher(&self, streams: &Streams, timeout: Duration) -> Result<Publisher> {
-        let topic = streams.settings().topic(&self.topic);
-        let recorded = topic_keys::partitioner(streams, &self.topic, timeout)?;
-        let Some(name) = recorded.filter(|name| *name != topic.partitioner) else {
-            return Ok(streams.publisher(&self.topic)?);
-        };
+    /// Creates a publisher whose settings match the stored topic.
+    fn publisher(&self, global: &GlobalArgs) -> Result<Publisher> {
+        let mut streams = global.open()?;
+        let recorded = topic_keys::read(&streams, &self.topic, global.timeout)?;
+        if !self.create && !recorded.exists {
+            let error = CliError::no_topic(&self.topic);
+            return Err(CliError::NotFound(format!(
+                "{error}; pass --create to create it"
+            )));
+        }
         let settings = streams.settings().clone();
-        let settings = settings.with_topic(&self.topic, topic.partitioner(name));
-        Ok(Streams::open(settings)?.publisher(&self.topic)?)
+        let mut topic = settings.topic(&self.topic);
+        topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
+        topic.wait_for_fsync |= self.wait_for_fsync;
+        topic.co_locate_partitions &= !recorded.is_spread;
+        // The name of a custom partitioner is enough for keyless messages and explicit partitions.
+        topic.partitioner = recorded.partitioner.unwrap_or(topic.partitioner);
+        if topic != settings.topic(&self.topic) {
+            streams = Streams::open(settings.with_topic(&self.topic, topic))?;
+        }
+        Ok(streams.publisher(&self.topic)?)
     }
 
     fn publish_one(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {

@@ -225,7 +225,7 @@ impl Describe {
 impl Create {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let settings = TopicSettings::default()
-            .co_locate_partitions(!self.spread)
+            .flag(self.spread, |topic| topic.co_locate_partitions(false))
             .option(self.partitions, TopicSettings::partitions)
             .option(self.max_len, TopicSettings::max_len)
             .option(self.partitioner.as_ref(), TopicSettings::partitioner)
