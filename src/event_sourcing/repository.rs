@@ -171,7 +171,7 @@ impl<A: Aggregate> Repository<A> {
         }
     }
 
-    /// Sets how often [`execute`](Self::execute) retries after a conflict. Default: 32.
+    /// Sets how many times [`execute`](Self::execute) retries after a conflict. Default: 32.
     #[must_use]
     pub fn max_retries(mut self, retries: u32) -> Self {
         self.max_retries = retries;

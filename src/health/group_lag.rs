@@ -31,7 +31,7 @@ pub(crate) struct PendingSample {
 
 /// A stream ID for which the number of entries added up to it is known exactly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Anchor {
+pub(crate) struct LagAnchor {
     id: StreamId,
     ordinal: u64,
     read: Option<u64>,
@@ -42,8 +42,8 @@ pub(crate) struct Anchor {
 pub(crate) fn anchor(
     stream: &StreamInfo,
     group: &GroupSample,
-    last: Option<&Anchor>,
-) -> Option<Anchor> {
+    last: Option<&LagAnchor>,
+) -> Option<LagAnchor> {
     let (id, read) = (group.delivered, group.read);
     let ordinal = match stream.first {
         Some(first) if id < first => Some(stream.removed),
@@ -52,14 +52,14 @@ pub(crate) fn anchor(
         }
         _ => Some(stream.added),
     };
-    ordinal.map(|ordinal| Anchor { id, ordinal, read })
+    ordinal.map(|ordinal| LagAnchor { id, ordinal, read })
 }
 
 /// Computes the ordinal of a group that is between the first and last entry.
 fn mid_stream_ordinal(
     stream: &StreamInfo,
     group: &GroupSample,
-    last: Option<&Anchor>,
+    last: Option<&LagAnchor>,
 ) -> Option<u64> {
     if let Some(last) = last {
         if last.id == group.delivered {
@@ -74,7 +74,7 @@ fn mid_stream_ordinal(
     group.read.filter(|_| stream.removed == 0)
 }
 
-impl Anchor {
+impl LagAnchor {
     /// Returns the number of entries after the anchor.
     pub(crate) fn unread(&self, stream: &StreamInfo) -> Option<u64> {
         stream.entries_after(self.id, Some(self.ordinal))

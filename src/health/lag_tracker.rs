@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::{
     PartitionStatus,
-    group_lag::{self, Anchor, GroupSample, PendingSample},
+    group_lag::{self, GroupSample, LagAnchor, PendingSample},
 };
 use crate::{
     commands::StreamInfo,
@@ -45,7 +45,7 @@ struct LagState {
     group_error_logged: bool,
     /// Whether trimmed unread messages were already logged.
     gap_logged: bool,
-    anchor: Option<Anchor>,
+    anchor: Option<LagAnchor>,
     /// The last observed position, or the group's last delivered ID.
     position: Option<StreamId>,
     /// When the position last changed.

@@ -366,9 +366,9 @@ pub struct PartialFailure {
 
 impl fmt::Display for PartialFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the rest of the transaction was executed; published: ")?;
+        f.write_str("the rest of the transaction was executed")?;
         for (i, id) in self.published.iter().enumerate() {
-            f.write_str(if i == 0 { "" } else { ", " })?;
+            f.write_str(if i == 0 { "; published: " } else { ", " })?;
             match id {
                 Some(id) => write!(f, "{id}")?,
                 None => f.write_str("nothing")?,

@@ -85,13 +85,13 @@ struct RelayLinks {
     target: SockAddr,
     /// The faults for new connections, by direction.
     faults: [Fault; 2],
-    links: BTreeMap<u64, Link>,
+    links: BTreeMap<u64, ProxiedConnection>,
     accepted: u64,
 }
 
 /// One proxied connection. Index 0 is the client and index 1 the server; a direction has the index
 /// of its source.
-struct Link {
+struct ProxiedConnection {
     ends: [Arc<Socket>; 2],
     faults: [Fault; 2],
     ended: [bool; 2],
@@ -263,7 +263,7 @@ impl RelayState {
         let mut state = self.state.lock();
         let id = state.accepted;
         let faults = state.faults;
-        let link = state.links.entry(id).insert_entry(Link {
+        let link = state.links.entry(id).insert_entry(ProxiedConnection {
             ends: [client, server].map(Arc::new),
             faults,
             ended: [false; 2],

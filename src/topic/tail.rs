@@ -1,4 +1,6 @@
 //! Detects and records that a failover lost messages that this process had published or read.
+//!
+//! The *tail* of a partition is its newest entries, which replication may not have copied yet.
 
 use std::{
     collections::VecDeque,
@@ -186,7 +188,7 @@ impl TopicTails {
 }
 
 impl PartitionTail {
-    /// Records a stored message. Concurrent calls may overwrite each other; any recent ID will do.
+    /// Records a stored message. Concurrent calls may overwrite each other; any recent ID is sufficient.
     #[inline]
     pub(crate) fn record(&self, id: StreamId) {
         if id.seq() >> SEQ_BITS | id.ms() >> (u64::BITS - SEQ_BITS) == 0 {

@@ -15,7 +15,7 @@ pub(super) struct ReadLimit(Mutex<Estimate>);
 
 #[derive(Debug, Default)]
 struct Estimate {
-    /// Rises at once and falls gradually, because fast and slow jobs may alternate.
+    /// Rises immediately and falls gradually, because fast and slow jobs may alternate.
     job_time: Option<Duration>,
     /// Twice the largest read so far. A few fast jobs do not justify a large read.
     window: u32,

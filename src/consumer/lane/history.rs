@@ -2,7 +2,7 @@
 //!
 //! After a failover, the new primary may lack entries that the lane has read, and may have unread
 //! entries below its cursor. Progress held in memory is discarded unless the new server provably has
-//! the same entries.
+//! the same entries. The check looks up *anchors*, a sample of the entries that the lane has read.
 
 use std::{
     collections::BTreeMap,

@@ -10,7 +10,7 @@ use crate::runtime::{clock, log, unwind};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum RevokeCause {
-    /// A rebalance, a shutdown or the error policy ended the reading. The instance still owns the partition.
+    /// A rebalance, a shutdown or the error policy stopped the lane. The instance still owns the partition.
     Released,
     /// The lease expired or was taken over. Another instance may already be reading the partition.
     Lost,

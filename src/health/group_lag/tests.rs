@@ -79,7 +79,7 @@ fn lag_is_exact_or_unknown() {
 
 #[test]
 fn group_lag_is_tracked_from_last_anchor() {
-    let unread = |s: &StreamInfo, g: &GroupSample, last: Option<&Anchor>| {
+    let unread = |s: &StreamInfo, g: &GroupSample, last: Option<&LagAnchor>| {
         let anchor = anchor(s, g, last);
         (anchor.and_then(|a| a.unread(s)), anchor)
     };

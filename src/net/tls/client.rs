@@ -139,7 +139,7 @@ pub(super) fn describe(e: &rustls::Error) -> String {
 #[cold]
 pub(in crate::net) fn handshake_error(e: &io::Error, timeout: Duration) -> Error {
     let reason = match e.kind() {
-        // On a plaintext port, Redis waits for the rest of what it takes to be a command.
+        // On a plaintext port, Redis parses the handshake as an incomplete command and waits.
         io::ErrorKind::TimedOut => format!(
             "no reply within {} ms; unless the server is stalled, {PLAINTEXT_HINT}",
             clock::ceil_ms(timeout)
