@@ -372,6 +372,7 @@ mod tests {
             "re:x:{orders}:00ff",
             "re:x:{re:s:orders:7}:00ff",
             "re:{orders}:state:x",
+            "re:{orders}:view:o:v",
         ] {
             assert!(ours(key), "{key}");
         }
@@ -383,7 +384,6 @@ mod tests {
             "re:x:{a}:{orders}",
             "re:dedupe:{orders}:1",
             "re:{a}:state:{orders}",
-            "re:{orders}:view:o:v",
             "x:s:{orders}:0",
             "re:topics",
         ] {
