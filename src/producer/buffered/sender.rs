@@ -93,6 +93,9 @@ pub(super) struct BatchSender {
     /// Scratch buffers, reused between attempts.
     retries: Vec<BoxedMessage>,
     has_later_write: Vec<bool>,
+    /// The server is unavailable, so the next chunk has one message. If the server recovered within
+    /// a chunk, the rejected messages could not be retried in order.
+    is_probing: bool,
     backoff: IdleBackoff,
     retry_log: LogThrottle,
     failure_log: LogThrottle,
@@ -111,6 +114,7 @@ impl BatchSender {
             trim: BatchTrim::default(),
             retries: Vec::new(),
             has_later_write: Vec::new(),
+            is_probing: false,
             backoff: IdleBackoff::new(MAX_BACKOFF),
             retry_log: LogThrottle::default(),
             failure_log: LogThrottle::default(),
@@ -247,6 +251,7 @@ impl BatchSender {
             && !self.is_stopped()
         {
             self.shared.config.counts.record_error(&e);
+            self.is_probing |= matches!(e.server_code(), Some("CLUSTERDOWN" | "LOADING"));
             self.back_off(&e);
         }
     }
@@ -265,7 +270,12 @@ impl BatchSender {
         let out = self.exclusive.out();
         out.clear();
         self.trim.begin(encoder);
-        for message in &self.batch {
+        let max = if mem::take(&mut self.is_probing) {
+            1
+        } else {
+            self.batch.len()
+        };
+        for message in &self.batch[..max] {
             if is_chunk_full(out, self.partitions.len(), message.len()) {
                 break;
             }

@@ -533,8 +533,35 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
     run_command(node, &["CLIENT", "PAUSE", "60000", "WRITE"]);
     enqueue(1..600);
     wait_until("the other node's messages", || stored(up[0]).len() == 600);
-    assert_ne!(streams.health().status, Status::Healthy);
+    wait_until("the outage report", || {
+        streams.health().status != Status::Healthy
+    });
     run_command(node, &["CLIENT", "UNPAUSE"]);
     buffered.flush(LONG).into_result().unwrap();
     assert_eq!(stored(down[0]), numbers(0..600));
+}
+
+/// A recovery in the middle of a pipeline would fail the rejected messages before it.
+#[test]
+fn buffered_publisher_retries_one_message_while_the_cluster_is_down() {
+    let node = single_node_cluster();
+    let streams = open_with_topic(&node.tcp_url(), "probed", spread());
+    let (buffered, message) = (streams.buffered("probed").unwrap(), Record::new("T", "x"));
+    buffered.enqueue(&message).unwrap();
+    buffered.flush(LONG).into_result().unwrap();
+    run_command(&node, &["CLUSTER", "DELSLOTS", "0"]);
+    wait_until("the outage", || {
+        command_text(&node, &["CLUSTER", "INFO"]).contains("state:fail")
+    });
+    for _ in 0..100 {
+        buffered.enqueue(&message).unwrap();
+    }
+    assert_eq!(buffered.flush(SECOND).queued, 100);
+    run_command(&node, &["CLUSTER", "ADDSLOTS", "0"]);
+    buffered.flush(LONG).into_result().unwrap();
+    let stats = command_text(&node, &["INFO", "errorstats"]);
+    let rejected = stats
+        .lines()
+        .find_map(|l| l.strip_prefix("errorstat_CLUSTERDOWN:count="));
+    assert!(rejected.unwrap().parse::<u32>().unwrap() < 200, "{stats}");
 }
