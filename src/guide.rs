@@ -6,7 +6,8 @@
 //!   [codecs], [event sourcing](event_sourcing), [tracing],
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
-//!   [Redis Cluster](cluster), [operations], [performance], [guarantees and limits](guarantees).
+//!   [Redis Cluster](cluster), [operations], [performance], [sizing],
+//!   [guarantees and limits](guarantees).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
 //!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
 
@@ -76,6 +77,7 @@ pages! {
     security: "security.md",
     operations: "operations.md",
     performance: "performance.md",
+    sizing: "sizing.md",
     interoperability: "interoperability.md",
     guarantees: "guarantees.md",
     architecture: "architecture.md",

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use super::{
+    driver::AssignmentCallbacks,
     leased::{self, Lease},
-    mailbox::{Mailbox, RebalanceListener},
+    mailbox::Mailbox,
     static_range::{ConflictingWriters, StaticAssignor},
 };
-use crate::{error::Result, runtime::fence::Fence};
+use crate::{error::Result, net::TaskHandle, runtime::fence::Fence};
 
 /// The partition assignment strategy of one consumer instance.
 #[derive(Clone, Debug)]
@@ -43,7 +44,7 @@ impl Assignor {
         }
     }
 
-    /// Returns the mailbox of the assignment thread.
+    /// Returns the mailbox of the assignment task.
     pub(crate) fn mailbox(&self) -> &Mailbox {
         match self {
             Self::Lease(lease) => lease.mailbox(),
@@ -60,17 +61,11 @@ impl Assignor {
         token.incarnation()
     }
 
-    /// Runs the assignment loop until the consumer stops. `on_started` receives the result of the
-    /// first renewal, and `on_released` runs after the final release.
-    pub(crate) fn run(
-        &self,
-        lanes: &dyn RebalanceListener,
-        on_started: impl FnOnce(Result<()>),
-        on_released: impl FnOnce(),
-    ) {
+    /// Starts the assignment task, which runs until the consumer stops.
+    pub(crate) fn spawn(&self, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
         match self {
-            Self::Lease(lease) => leased::run(lease, lanes, on_started, on_released),
-            Self::Static(assignor) => assignor.run(lanes, on_started, on_released),
+            Self::Lease(lease) => leased::spawn(lease, callbacks),
+            Self::Static(assignor) => assignor.spawn(callbacks),
         }
     }
 }

@@ -5,16 +5,16 @@ use std::{fmt, sync::Arc, time::Duration};
 use crate::{
     commands,
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, Interrupt, Target},
+    net::{Connection, Target, TaskPool},
     wire::PRESENCE,
 };
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct AssignmentConfig {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) target: Arc<Target>,
-    pub(crate) client_name: String,
+    pub(crate) tasks: Arc<TaskPool>,
     pub(crate) connect_timeout: Duration,
     /// The key of the ownership hash.
     pub(crate) owners_key: String,
@@ -36,24 +36,20 @@ impl AssignmentConfig {
         self.connect_timeout.min(self.ttl / 3)
     }
 
-    /// Connects and probes whether the server supports hash field expiry.
-    pub(super) fn dial(
+    /// Probes whether the server supports hash field expiry.
+    pub(super) fn has_field_ttl(
         &self,
-        stop: &Arc<Interrupt>,
+        connection: &mut Connection,
         timeout: Duration,
-    ) -> Result<(Connection, bool)> {
-        let mut connection = self
-            .target
-            .connect(&self.client_name, Some(stop), timeout)?;
+    ) -> Result<bool> {
         let probe = commands::hpttl(&self.owners_key, PRESENCE);
-        let has_field_ttl = match connection.call(&probe, timeout) {
-            Ok(_) => true,
-            Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => false,
+        match connection.call(&probe, timeout) {
+            Ok(_) => Ok(true),
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => Ok(false),
             // The command exists. The next request reports the missing permissions.
-            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => true,
-            Err(e) => return Err(self.with_context(e)),
-        };
-        Ok((connection, has_field_ttl))
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Ok(true),
+            Err(e) => Err(self.with_context(e)),
+        }
     }
 
     /// Returns the server time in ms. Blocks for one round trip.

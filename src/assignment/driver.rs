@@ -1,6 +1,9 @@
-//! The loop of the assignment thread. It does no other work, so that nothing can delay a renewal.
+//! The assignment task. It shares its threads only with other assignment tasks.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use super::{
     config::AssignmentConfig,
@@ -8,12 +11,15 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    net::{STOP, supervise},
+    net::{NextStep, STOP, SharedConnection, Task, TaskHandle},
     runtime::clock,
 };
 
 /// The steps that differ between leased and static assignment.
-pub(super) trait Strategy {
+pub(super) trait Strategy: Send + 'static {
+    fn config(&self) -> &AssignmentConfig;
+    fn mailbox(&self) -> &Mailbox;
+    fn connection(&mut self) -> &mut SharedConnection;
     /// Renews this instance's entries and starts or stops lanes. Returns the delay until the next
     /// renewal.
     fn renew(&mut self) -> Result<Duration>;
@@ -25,79 +31,121 @@ pub(super) trait Strategy {
     fn poll(&mut self) -> bool;
     /// Releases the partitions when the consumer stops.
     fn shut_down(&mut self, on_released: impl FnOnce());
+    /// Releases the partitions whose lanes have exited since the shutdown. Returns `true` if others remain.
+    fn release_late(&mut self) -> bool {
+        false
+    }
 }
 
-/// Runs a strategy until the consumer stops. `on_started` receives the result of the first renewal,
-/// and `on_released` runs after the final release.
-pub(super) fn run(
-    mut strategy: impl Strategy,
-    (config, mailbox): (&AssignmentConfig, &Mailbox),
-    lanes: &dyn RebalanceListener,
-    on_started: impl FnOnce(Result<()>),
-    on_released: impl FnOnce(),
-) {
-    let (mut on_started, mut on_released) = (Some(on_started), Some(on_released));
-    let (interrupt, mut shutdown_deadline) = (mailbox.interrupt(), None);
-    supervise(format_args!("{config} thread=leases"), interrupt, || {
-        loop {
-            // Clear first, so that later signals interrupt the next wait.
-            interrupt.clear(RENEW_NOW | NOTIFY);
-            if mailbox.is_closing() {
-                let deadline =
-                    shutdown_deadline.get_or_insert(clock::now() + config.shutdown_timeout);
-                if lanes.all_done() || clock::now() >= *deadline {
-                    break;
-                }
-            }
-            let result = strategy.renew();
-            let delay = match &result {
-                Ok(delay) => *delay,
-                Err(e) => strategy.on_failure(e),
-            };
-            if let Some(on_started) = on_started.take() {
-                on_started(result.map(drop));
-            }
-            let next_renewal = clock::now() + delay.min(config.renew);
-            wait(&mut strategy, mailbox, next_renewal, shutdown_deadline);
-            if mailbox.is_aborted() {
-                return;
-            }
-        }
-        // A shutdown that panicked is not repeated.
-        if let Some(on_released) = on_released.take() {
-            strategy.shut_down(on_released);
-        }
-    });
+/// The consumer's side of the assignment task.
+pub(crate) struct AssignmentCallbacks {
+    pub(crate) lanes: Arc<dyn RebalanceListener>,
+    /// Receives the result of the first renewal.
+    pub(crate) on_started: Option<Box<dyn FnOnce(Result<()>) + Send>>,
+    /// Runs after the final release.
+    pub(crate) on_released: Option<Box<dyn FnOnce() + Send>>,
 }
 
-/// Waits until a renewal is due, requested, or needed for a mailbox event.
-fn wait(
-    strategy: &mut impl Strategy,
-    mailbox: &Mailbox,
+/// Runs a strategy in the background until the consumer stops.
+pub(super) fn spawn(strategy: impl Strategy, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
+    let config = strategy.config();
+    let (tasks, log_context) = (Arc::clone(&config.tasks), config.to_string());
+    let driver = Driver {
+        strategy,
+        callbacks,
+        next_renewal: clock::now(),
+        shutdown_deadline: None,
+        release_deadline: None,
+    };
+    tasks.spawn(log_context, driver)
+}
+
+struct Driver<S> {
+    strategy: S,
+    callbacks: AssignmentCallbacks,
     next_renewal: Instant,
     shutdown_deadline: Option<Instant>,
-) {
-    let interrupt = mailbox.interrupt();
-    let (until, ends_wait) = match shutdown_deadline {
-        Some(deadline) => (next_renewal.min(deadline), STOP | RENEW_NOW | NOTIFY),
-        None => (next_renewal, STOP | RENEW_NOW | CLOSE),
-    };
-    loop {
-        let delay = strategy.before_sleep().min(clock::until(until));
-        if clock::now() >= until {
-            return;
+    /// Set at shutdown: the time when the remaining leases have expired.
+    release_deadline: Option<Instant>,
+}
+
+impl<S: Strategy> Task for Driver<S> {
+    fn step(&mut self) -> Option<NextStep> {
+        if self.strategy.mailbox().is_aborted() {
+            return None;
         }
-        if interrupt.sleep(delay.max(Duration::from_millis(1)), ends_wait | NOTIFY) {
-            if interrupt.bits() & ends_wait != 0 {
-                return;
+        if self.release_deadline.is_none() && self.is_renewal_due() {
+            // Clear first, so that later signals cause another step.
+            self.strategy
+                .mailbox()
+                .interrupt()
+                .clear(RENEW_NOW | NOTIFY);
+            if self.is_shutdown_due() {
+                self.shut_down();
+            } else {
+                self.renew();
             }
-            interrupt.clear(NOTIFY);
-            if mailbox.has_events() {
-                return;
-            }
         }
-        if strategy.poll() {
-            return;
+        if let Some(deadline) = self.release_deadline {
+            self.strategy.mailbox().interrupt().clear(NOTIFY);
+            let is_waiting = self.strategy.release_late() && clock::now() < deadline;
+            return is_waiting.then(|| NextStep::at(deadline, STOP | NOTIFY));
         }
+        let sleep = self.strategy.before_sleep().max(Duration::from_millis(1));
+        let due = self.next_renewal.min(clock::now() + sleep);
+        Some(NextStep::at(due, STOP | NOTIFY | self.renewal_signals()))
+    }
+
+    fn connection(&mut self) -> &mut SharedConnection {
+        self.strategy.connection()
+    }
+}
+
+impl<S: Strategy> Driver<S> {
+    fn renewal_signals(&self) -> u32 {
+        RENEW_NOW | self.shutdown_deadline.map_or(CLOSE, |_| NOTIFY)
+    }
+
+    /// Returns whether a renewal is scheduled, requested, or needed for a mailbox event.
+    fn is_renewal_due(&mut self) -> bool {
+        let mailbox = self.strategy.mailbox();
+        let signals = mailbox.interrupt().bits();
+        mailbox.interrupt().clear(signals & NOTIFY);
+        signals & self.renewal_signals() != 0
+            || signals & NOTIFY != 0 && mailbox.has_events()
+            || self.strategy.poll()
+            || clock::now() >= self.next_renewal
+    }
+
+    fn is_shutdown_due(&mut self) -> bool {
+        if !self.strategy.mailbox().is_closing() {
+            return false;
+        }
+        let timeout = self.strategy.config().shutdown_timeout;
+        let deadline = *self.shutdown_deadline.get_or_insert(clock::now() + timeout);
+        self.callbacks.lanes.all_done() || clock::now() >= deadline
+    }
+
+    fn renew(&mut self) {
+        self.next_renewal = clock::now(); // A renewal that panics is repeated.
+        let result = self.strategy.renew();
+        let delay = match &result {
+            Ok(delay) => *delay,
+            Err(e) => self.strategy.on_failure(e),
+        };
+        if let Some(on_started) = self.callbacks.on_started.take() {
+            on_started(result.map(drop));
+        }
+        let next = clock::now() + delay.min(self.strategy.config().renew);
+        self.next_renewal = self
+            .shutdown_deadline
+            .map_or(next, |deadline| deadline.min(next));
+    }
+
+    fn shut_down(&mut self) {
+        // Set first, so that a shutdown that panics is not repeated.
+        self.release_deadline = Some(clock::now() + self.strategy.config().ttl);
+        let on_released = self.callbacks.on_released.take();
+        self.strategy.shut_down(|| on_released.map_or((), |f| f()));
     }
 }

@@ -1,4 +1,4 @@
-//! Communication between a consumer's lanes and its assignment thread. The thread calls [`RebalanceListener`],
+//! Communication between a consumer's lanes and its assignment task. The task calls [`RebalanceListener`],
 //! and other threads post events to its [`Mailbox`].
 
 use std::{
@@ -40,8 +40,8 @@ impl ReadFault {
     }
 }
 
-/// Callbacks from the assignment thread to the consumer. They must not wait for Redis or a handler.
-pub(crate) trait RebalanceListener {
+/// Callbacks from the assignment task to the consumer. They must not wait for Redis or a handler.
+pub(crate) trait RebalanceListener: Send + Sync {
     /// Returns the number of partitions to assign.
     fn partitions(&self) -> u32;
     /// Starts the lane of a newly assigned partition. Returns `false` on failure.
@@ -73,10 +73,10 @@ pub(super) const NOTIFY: u32 = 1 << 2;
 /// The consumer is stopping.
 pub(super) const CLOSE: u32 = 1 << 3;
 
-/// Events for the assignment thread, and the ownership map it publishes. No method blocks.
+/// Events for the assignment task, and the ownership map it publishes. No method blocks.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
-    /// Wakes or stops the thread.
+    /// Wakes or stops the task.
     interrupt: Arc<Interrupt>,
     /// Revoked partitions that are ready to be released.
     releasable: Mutex<BTreeSet<u32>>,
@@ -119,17 +119,17 @@ impl Mailbox {
         !self.releasable.lock().is_empty() || !self.start_failed.lock().is_empty()
     }
 
-    /// Wakes the thread after a change in the lanes.
+    /// Wakes the task after a change in the lanes.
     pub(crate) fn notify(&self) {
         self.interrupt.set(NOTIFY);
     }
 
-    /// Makes the thread release all partitions once the lanes have exited.
+    /// Makes the task release all partitions once the lanes have exited.
     pub(crate) fn close(&self) {
         self.interrupt.set(CLOSE);
     }
 
-    /// Stops the thread immediately, interrupting any request.
+    /// Stops the task immediately, interrupting any request.
     pub(crate) fn abort(&self) {
         self.interrupt.abort(STOP);
     }
@@ -139,6 +139,11 @@ impl Mailbox {
         let (mut ownership, unowned_since) = self.ownership.lock().clone();
         ownership.unowned_for = unowned_since.map(|since| since.elapsed());
         ownership
+    }
+
+    /// Returns whether the last renewal found no other instance.
+    pub(crate) fn is_only_member(&self) -> bool {
+        self.ownership.lock().0.members.len() == 1
     }
 
     /// Modifies the ownership, and returns it if it changed.

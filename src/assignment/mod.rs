@@ -2,7 +2,7 @@
 //!
 //! - `leased`: the default strategy, in which instances acquire expiring leases.
 //! - `static_range`: the strategy in which the instance index determines a range of partitions.
-//! - `assignor`: the consumer's handle to either strategy. `driver` is their shared thread loop.
+//! - `assignor`: the consumer's handle to either strategy. `driver` is their shared task.
 //! - `mailbox`: callbacks to the consumer, and events from it.
 //! - `ownership`: the ownership hash and its public view.
 //! - `config`: settings and connection setup.
@@ -19,6 +19,7 @@ pub use self::ownership::{LeaseState, Member, Ownership};
 pub(crate) use self::{
     assignor::Assignor,
     config::AssignmentConfig,
+    driver::AssignmentCallbacks,
     leased::Lease,
     mailbox::{ReadFault, RebalanceListener},
     static_range::{ConflictConfig, ConflictingWriters, InstanceSlot, StaticAssignor},

@@ -36,7 +36,7 @@ use crate::{
         ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,
         warn_of_stream_with_topic_name,
     },
-    wire::{LeaseHolder, StreamId, check_consumer, check_topic, client_name},
+    wire::{LeaseHolder, StreamId, check_consumer, check_topic},
 };
 
 /// The user's callbacks, other than the handler.
@@ -113,7 +113,6 @@ pub(super) fn start(
     let counters = Arc::clone(&config.counters);
     // The member name identifies this run of the process in CLIENT LIST.
     let pod = group.as_ref().map_or(&*context.pod, |g| &g.member.name);
-    let flusher_name = client_name(&["streams-positions", topic, consumer, pod]);
     let lanes = LaneSet::new(LaneResources {
         config: Arc::new(config),
         ordered: OrderedConfig {
@@ -152,9 +151,7 @@ pub(super) fn start(
     let supervisor = Supervisor::new(state, resets, starts, name_guard);
     // If a thread fails to start, dropping the handle stops the others.
     let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
-    supervisor
-        .start(context, store, flusher_name)
-        .map_err(with_acl_rules)?;
+    supervisor.start(context, store).map_err(with_acl_rules)?;
     Ok(handle)
 }
 
@@ -284,7 +281,7 @@ impl Startup<'_> {
             topic: topic.as_str().into(),
             consumer: consumer.into(),
             target: context.topic_target(topic),
-            client_name: client_name(&["streams-leases", topic, consumer, &context.pod]),
+            tasks: Arc::clone(&context.renewers),
             connect_timeout: self.timeout,
             owners_key: context.keys.ownership(topic, consumer),
             expiries_key: context.keys.expiries(topic, consumer),

@@ -28,13 +28,13 @@ use super::{
     state::ConsumerState,
 };
 use crate::{
-    assignment::{ReadFault, RebalanceListener},
+    assignment::{AssignmentCallbacks, ReadFault, RebalanceListener},
     config::Persist,
     context::{ConsumerStatus, Context, RunningConsumer},
     error::{Error, ErrorKind, Result},
     health::ThreadStatus,
     metrics::LaneState,
-    net::{Connection, Interrupt, STOP, supervise},
+    net::{Connection, Interrupt, NextStep, STOP, SharedConnection, Task, TaskHandle, TaskPool},
     position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
     wire,
@@ -42,6 +42,8 @@ use crate::{
 
 /// Signals the flusher that the lanes are shutting down.
 const CLOSING: u32 = 1 << 2;
+/// Signals the flusher that a lane has exited.
+const LANE_EXITED: u32 = 1 << 3;
 /// A requested flush is requested again if it has not completed after this time.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
 /// Delay after a flush that left positions uncommitted.
@@ -75,6 +77,7 @@ pub(super) struct Supervisor {
     deferred: Mutex<BTreeSet<u32>>,
     /// May omit threads that have exited.
     threads: Mutex<Vec<JoinHandle<()>>>,
+    tasks: Mutex<Vec<TaskHandle>>,
     /// Whether the consumer failed under `OnError: Fail`.
     failed: AtomicBool,
     /// Partitions whose final position could not be committed.
@@ -105,6 +108,7 @@ impl Supervisor {
             assignor_exit: OnceLock::new(),
             deferred: Mutex::default(),
             threads: Mutex::default(),
+            tasks: Mutex::default(),
             failed: AtomicBool::new(false),
             uncommitted: Mutex::default(),
             name_guard: Mutex::new(Some(name_guard)),
@@ -120,19 +124,14 @@ impl Supervisor {
         self.uncommitted.lock().clone()
     }
 
-    /// Starts all threads. `client_name` is for the connection of the flusher or reclaimer.
-    pub(super) fn start(
-        self: &Arc<Self>,
-        context: &Context,
-        store: PositionStore,
-        client_name: String,
-    ) -> Result<()> {
+    /// Starts all threads and background tasks.
+    pub(super) fn start(self: &Arc<Self>, context: &Context, store: PositionStore) -> Result<()> {
         let (state, timeout) = (&self.state, context.settings.connect_timeout);
         if let Some(group) = &state.group {
-            self.spawn_reclaimer(group, client_name)?;
+            self.spawn_reclaimer(&context.reclaimers, group)?;
             self.spawn_workers(group)?;
         } else if state.settings.persist != Persist::None {
-            self.spawn_flusher(store, client_name, timeout.min(self.shutdown_timeout))?;
+            self.spawn_flusher(&context.flushers, store, timeout.min(self.shutdown_timeout))?;
         }
         context.register(self);
         self.spawn_assignor(2 * timeout)?;
@@ -145,14 +144,14 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Spawns the thread that commits positions.
+    /// Starts the task that commits positions.
     fn spawn_flusher(
         self: &Arc<Self>,
+        pool: &Arc<TaskPool>,
         store: PositionStore,
-        client_name: String,
         timeout: Duration,
     ) -> Result<()> {
-        let mut flusher = Flusher::new(
+        let flusher = Flusher::new(
             self.to_string(),
             FlushState {
                 table: Arc::clone(&self.state.table),
@@ -161,45 +160,20 @@ impl Supervisor {
                 store,
                 counters: Arc::clone(&self.state.counters),
             },
-            Arc::clone(&self.state.target),
-            client_name,
-            [&self.flush_interrupt, &self.flushed].map(Arc::clone),
+            pool.connection(&self.state.target, &self.flush_interrupt),
+            Arc::clone(&self.flushed),
             timeout,
         );
-        let schedule = FlushSchedule::from_settings(&self.state.settings);
-        let this = Arc::clone(self);
         let (exit_guard, exit) = exit_signal();
         let _ = self.flusher_exit.set(exit);
-        self.spawn("positions".into(), move || {
-            let label = format_args!("{this} thread=positions");
-            supervise(label, &this.flush_interrupt, || {
-                flusher.run(schedule, CLOSING);
-            });
-            // Keep committing at the normal interval while slow handlers finish, because the
-            // process may be killed first. Reserve a tenth of the timeout for the final flush.
-            let until = clock::now() + this.shutdown_timeout.mul_f64(0.9);
-            let interval = schedule.commits.then_some(schedule.interval);
-            let mut pause = interval.map_or(this.shutdown_timeout, |i| i.min(PROMPT_EXIT));
-            while !this
-                .state
-                .lanes
-                .wait_all_exited(until.min(clock::now() + pause))
-                && clock::now() < until
-            {
-                flusher.flush_all();
-                pause = interval.unwrap_or(this.shutdown_timeout);
-            }
-            let uncommitted = flusher.flush_all();
-            if !uncommitted.is_empty() {
-                log::warn!(
-                    "stopped without committing all positions, some messages will be \
-                     redelivered (event=final_commit_failed {this} partitions={uncommitted:?})"
-                );
-            }
-            *this.uncommitted.lock() = uncommitted;
-            drop(exit_guard);
-            this.state.assignor.mailbox().notify();
-        })
+        let task = FlushTask {
+            supervisor: Arc::clone(self),
+            flusher,
+            next_flush: None,
+            exit_guard: Some(exit_guard),
+        };
+        self.tasks.lock().push(pool.spawn(self, task)?);
+        Ok(())
     }
 
     /// Starts a lane for a partition. Does not block and may be called from any thread.
@@ -270,9 +244,13 @@ impl Supervisor {
             let end = run(&resources, &lane.spec);
             this.on_lane_exit(&lane, end, &resources);
             drop(exit_guard);
+            this.flush_interrupt.set(LANE_EXITED);
             this.release_or_restart(&lane);
         });
-        started.inspect_err(|_| self.state.lanes.remove(&handle))
+        started.inspect_err(|_| {
+            self.state.lanes.remove(&handle);
+            self.flush_interrupt.set(LANE_EXITED);
+        })
     }
 
     /// Spawns the threads of the worker pool, if there is one.
@@ -294,11 +272,11 @@ impl Supervisor {
         })
     }
 
-    /// Spawns the thread that manages pending entries.
+    /// Starts the task that manages pending entries.
     fn spawn_reclaimer(
         self: &Arc<Self>,
+        pool: &Arc<TaskPool>,
         group: &Arc<GroupContext>,
-        client_name: String,
     ) -> Result<()> {
         let state = &self.state;
         let config = ReclaimConfig {
@@ -307,24 +285,21 @@ impl Supervisor {
             ttl: state.settings.effective_lease_ttl(),
             is_work_queue: state.is_work_queue(),
         };
-        let mut reclaimer = Reclaimer::new(
+        let this = Arc::clone(self);
+        let reclaimer = Reclaimer::new(
             self.to_string(),
             Arc::clone(group),
             config,
-            state.assignor.fence(),
-            (Arc::clone(&state.target), client_name),
-            Arc::clone(&self.flush_interrupt),
+            state.assignor.clone(),
+            pool.connection(&state.target, &self.flush_interrupt),
+            move || this.is_closing() && this.state.lanes.wait_all_exited(clock::now()),
         );
-        let this = Arc::clone(self);
-        self.spawn("claims".into(), move || {
-            let interrupt = &this.flush_interrupt;
-            let is_done = || {
-                interrupt.bits() & CLOSING != 0 && this.state.lanes.wait_all_exited(clock::now())
-            };
-            supervise(format_args!("{this} thread=claims"), interrupt, || {
-                reclaimer.run(is_done);
-            });
-        })
+        self.tasks.lock().push(pool.spawn(self, reclaimer)?);
+        Ok(())
+    }
+
+    fn is_closing(&self) -> bool {
+        self.flush_interrupt.bits() & CLOSING != 0
     }
 
     /// Records why a lane exited and propagates a failure.
@@ -439,9 +414,8 @@ impl Supervisor {
             self.state.table.uncommitted(partition).is_some()
                 && !self.resets.is_in_progress(partition)
         };
-        let closing = || self.flush_interrupt.bits() & CLOSING != 0;
         while persists && is_uncommitted() {
-            if clock::now() >= until || closing() {
+            if clock::now() >= until || self.is_closing() {
                 return false;
             }
             let wakes = self.flushed.wakes();
@@ -455,26 +429,22 @@ impl Supervisor {
         true
     }
 
-    /// Spawns the assignment thread and waits for its first round, which starts the lanes.
+    /// Starts the assignment task and waits for its first round, which starts the lanes.
     ///
     /// # Errors
     ///
-    /// Returns permanent errors only. The thread retries transient ones.
+    /// Returns permanent errors only. The task retries transient ones.
     fn spawn_assignor(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let this = Arc::clone(self);
         let (exit_guard, exit) = exit_signal();
         let (sender, first_result) = crossbeam_channel::bounded(1);
         let _ = self.assignor_exit.set(exit);
-        self.spawn("leases".into(), move || {
-            let lanes: &dyn RebalanceListener = &this;
-            let mut exit_guard = Some(exit_guard);
-            // Only the first result is received.
-            this.state.assignor.run(
-                lanes,
-                |result| drop(sender.try_send(result)),
-                || drop(exit_guard.take()),
-            );
+        let task = self.state.assignor.spawn(AssignmentCallbacks {
+            lanes: Arc::new(this),
+            on_started: Some(Box::new(move |result| drop(sender.try_send(result)))),
+            on_released: Some(Box::new(move || drop(exit_guard))),
         })?;
+        self.tasks.lock().push(task);
         match first_result.recv_timeout(timeout) {
             Ok(Err(e)) if !e.is_retryable() => Err(e),
             _ => Ok(()),
@@ -519,7 +489,8 @@ impl Supervisor {
         if lanes_exited {
             // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
             let threads = std::mem::take(&mut *self.threads.lock());
-            if !threads.is_empty() {
+            let tasks = std::mem::take(&mut *self.tasks.lock());
+            if !tasks.is_empty() {
                 let totals = self.state.lanes.totals();
                 log::info!(
                     "consumer stopped (event=consumer_stopped {self} handled={} \
@@ -531,6 +502,9 @@ impl Supervisor {
             }
             for thread in threads {
                 let _ = thread.join(); // Panics were logged where they were caught.
+            }
+            for task in tasks {
+                task.join(until.max(clock::now() + GRACE));
             }
             drop(self.name_guard.lock().take());
             return;
@@ -549,6 +523,58 @@ impl Supervisor {
              redelivered (event=shutdown_timed_out {self} threads={stuck:?})",
             self.shutdown_timeout.as_secs_f64()
         );
+    }
+}
+
+/// Runs the flusher, including the final commit.
+struct FlushTask {
+    supervisor: Arc<Supervisor>,
+    flusher: Flusher,
+    /// Set during shutdown.
+    next_flush: Option<Instant>,
+    exit_guard: Option<ExitGuard>,
+}
+
+impl Task for FlushTask {
+    fn step(&mut self) -> Option<NextStep> {
+        let supervisor = &*self.supervisor;
+        let schedule = FlushSchedule::from_settings(&supervisor.state.settings);
+        if !supervisor.is_closing() {
+            return Some(self.flusher.step(schedule, CLOSING));
+        }
+        supervisor.flush_interrupt.clear(LANE_EXITED);
+        // Keep committing at the normal interval while slow handlers finish, because the
+        // process may be killed first. Reserve a tenth of the timeout for the final flush.
+        let (now, timeout) = (clock::now(), supervisor.shutdown_timeout);
+        let until = *supervisor.stop_requested_at.get_or_init(clock::now) + timeout.mul_f64(0.9);
+        if now < until && !supervisor.state.lanes.wait_all_exited(now) {
+            if !schedule.commits {
+                return Some(NextStep::at(until, LANE_EXITED));
+            }
+            let due = self
+                .next_flush
+                .get_or_insert(now + schedule.interval.min(PROMPT_EXIT));
+            if now >= *due {
+                self.flusher.flush_all();
+                *due = clock::now() + schedule.interval;
+            }
+            return Some(NextStep::at(until.min(*due), LANE_EXITED));
+        }
+        let uncommitted = self.flusher.flush_all();
+        if !uncommitted.is_empty() {
+            log::warn!(
+                "stopped without committing all positions, some messages will be \
+                 redelivered (event=final_commit_failed {supervisor} partitions={uncommitted:?})"
+            );
+        }
+        *supervisor.uncommitted.lock() = uncommitted;
+        drop(self.exit_guard.take());
+        supervisor.state.assignor.mailbox().notify();
+        None
+    }
+
+    fn connection(&mut self) -> &mut SharedConnection {
+        self.flusher.connection()
     }
 }
 
@@ -644,7 +670,8 @@ impl RunningConsumer for Supervisor {
 
     fn wait_stopped(&self) {
         let me = thread::current().id();
-        let is_own_thread = self.threads.lock().iter().any(|t| t.thread().id() == me);
+        let is_own_thread =
+            TaskPool::is_pool_thread() || self.threads.lock().iter().any(|t| t.thread().id() == me);
         if !is_own_thread && !self.state.target.process().is_forked() {
             let requested_at = *self.stop_requested_at.get_or_init(clock::now);
             self.join(requested_at + self.shutdown_timeout);

@@ -20,6 +20,7 @@ pub(crate) struct ElidingReader {
     buffer: ReadBuffer,
     /// The reply so far, without its long strings.
     kept: Vec<u8>,
+    received_bytes: usize,
 }
 
 /// The data that follows a RESP header line.
@@ -47,6 +48,7 @@ impl ElidingReader {
     ) -> Result<()> {
         let deadline = Deadline::after(timeout);
         self.buffer.clear();
+        self.received_bytes = 0;
         connection.send(commands, timeout)?;
         for i in 0..n {
             self.next(|buf| connection.recv(buf, Duration::ZERO, deadline.reply_timeout()?))?;
@@ -56,6 +58,11 @@ impl ElidingReader {
             return Err(protocol_error("unexpected trailing data"));
         }
         Ok(())
+    }
+
+    /// Returns the size of the replies of the last exchange, including their long strings.
+    pub(crate) fn received_bytes(&self) -> usize {
+        self.received_bytes
     }
 
     /// Receives one whole reply into `kept`.
@@ -104,6 +111,7 @@ impl ElidingReader {
             [] => return Err(protocol_error("a line that is too long")),
             spare => recv(spare)?,
         };
+        self.received_bytes += n;
         self.buffer.advance(n);
         Ok(())
     }

@@ -32,6 +32,16 @@ struct InterruptState {
     wakes: u64,
     /// Weak, so that an idle interrupt keeps no descriptor open.
     sockets: Vec<Weak<Socket>>,
+    /// Woken whenever bits are set.
+    observer: Option<Arc<Interrupt>>,
+}
+
+impl InterruptState {
+    fn wake_observer(&self) {
+        if let Some(observer) = &self.observer {
+            observer.wake();
+        }
+    }
 }
 
 impl Interrupt {
@@ -44,8 +54,9 @@ impl Interrupt {
     /// Sets bits and wakes matching sleepers. Does not interrupt socket I/O.
     pub(crate) fn set(&self, bits: u32) {
         // The lock prevents a lost wakeup between a sleeper's check and its wait.
-        let _state = self.state.lock();
+        let state = self.state.lock();
         self.bits.fetch_or(bits, Ordering::Release);
+        state.wake_observer();
         self.woken.notify_all();
     }
 
@@ -56,6 +67,7 @@ impl Interrupt {
             let mut state = self.state.lock();
             state.abort_bits |= bits;
             self.bits.fetch_or(bits, Ordering::Release);
+            state.wake_observer();
             self.woken.notify_all();
             std::mem::take(&mut state.sockets)
         };
@@ -81,6 +93,16 @@ impl Interrupt {
         if state.abort_bits != 0 {
             socket.shutdown();
         }
+    }
+
+    /// Protects the attached sockets from later aborts.
+    pub(super) fn detach_all(&self) {
+        self.state.lock().sockets.clear();
+    }
+
+    /// [Wakes](Self::wake) `observer` whenever bits are set, so that a thread can wait for many interrupts.
+    pub(super) fn forward_wakeups(&self, observer: &Arc<Self>) {
+        self.state.lock().observer = Some(Arc::clone(observer));
     }
 
     /// Sleeps for up to `time`. Returns `true` as soon as any bit in `wake_on` is set.

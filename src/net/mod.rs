@@ -11,6 +11,7 @@
 //! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
 //!   `short_reply_reader` reads scalars and `eliding_reader` discards long strings.
 //! - Threads: `interrupt` signals a blocked thread, and `worker` runs a background thread.
+//!   `task_pool` runs many tasks on few threads, and `shared_connection` lends them connections.
 
 mod circuit_breaker;
 mod connection;
@@ -24,8 +25,10 @@ mod reply_reader;
 mod resolver;
 mod routing;
 mod server_bugs;
+mod shared_connection;
 mod short_reply_reader;
 mod socket;
+mod task_pool;
 #[cfg(feature = "tls")]
 mod tls;
 mod transport;
@@ -41,6 +44,8 @@ pub(crate) use self::{
     interrupt::{Interrupt, STOP},
     pool::{ConnectionPool, LazyConnection, SharedPool},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
+    shared_connection::SharedConnection,
     short_reply_reader::ShortReplyReader,
-    worker::{Worker, supervise},
+    task_pool::{NextStep, Task, TaskHandle, TaskPool},
+    worker::Worker,
 };

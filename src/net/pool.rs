@@ -36,15 +36,6 @@ impl LazyConnection {
         connection.check_idle().is_ok().then_some(connection)
     }
 
-    pub(crate) fn set(&mut self, connection: Connection) {
-        self.0 = Some(connection);
-    }
-
-    /// Returns the cached connection without checking it.
-    pub(crate) fn current(&mut self) -> Option<&mut Connection> {
-        self.0.as_mut()
-    }
-
     pub(crate) fn close(&mut self) {
         self.0 = None;
     }

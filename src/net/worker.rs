@@ -15,23 +15,26 @@ use super::interrupt::{Interrupt, STOP};
 use crate::runtime::{LogThrottle, fork, fork::Process, log, thread::spawn, unwind};
 
 /// Prevents a repeating panic from becoming a busy loop.
-const RESTART_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs `work` until it returns. After a panic, logs it and restarts `work` unless [`STOP`] is set.
 ///
 /// `context` identifies the thread in the log.
-pub(crate) fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
+fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
     let mut log_throttle = LogThrottle::default();
     while let Err(reason) = unwind::catch(&mut work) {
-        log::error_throttled!(
-            log_throttle,
-            "background thread panicked, restarting: {reason} (event=worker_panicked \
-             {context}){suppressed}"
-        );
+        log_panic(&mut log_throttle, &reason, &context);
         if interrupt.sleep(RESTART_DELAY, STOP) {
             return;
         }
     }
+}
+
+pub(super) fn log_panic(throttle: &mut LogThrottle, reason: &str, context: impl fmt::Display) {
+    log::error_throttled!(
+        throttle,
+        "background thread panicked, restarting: {reason} (event=worker_panicked {context}){suppressed}"
+    );
 }
 
 /// A lazily started thread. Dropping this stops and joins it.

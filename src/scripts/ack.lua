@@ -3,8 +3,8 @@
 -- KEYS: 1-3 see prelude/group.lua.
 -- ARGV: 1-6 see prelude/group.lua, 7.. entry IDs in ascending order.
 -- Reply: one character per ID: `d` acknowledged, `x` not owned. If no other member has pending
---   entries, the per-entry check is skipped and each `y` stands for an unspecified ID that was not
---   pending.
+--   entries in this range, the per-entry check can be skipped. Each `y` then stands for an
+--   unspecified ID that was not pending.
 local count = #ARGV - 6
 local function acknowledge(ids, from)
   local count = 0
@@ -16,7 +16,20 @@ local function acknowledge(ids, from)
   return count
 end
 local members = redis.call('XPENDING', stream, group)[4] or {}
-if #members == 1 and members[1][1] == member then
+local function is_only_owner()
+  -- Querying a member costs about as much as listing a few entries.
+  if (#members - 1) * 8 > count then return false end
+  local has_pending = false
+  for _, other in ipairs(members) do
+    if other[1] == member then
+      has_pending = true
+    elseif redis.call('XPENDING', stream, group, ARGV[7], ARGV[#ARGV], 1, other[1])[1] then
+      return false
+    end
+  end
+  return has_pending
+end
+if is_only_owner() then
   local acked = acknowledge(ARGV, 7)
   return string.rep('d', acked) .. string.rep('y', count - acked)
 end

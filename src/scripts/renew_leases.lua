@@ -47,12 +47,11 @@ if not has_field_ttl then
     redis.call('ZREM', expiries_key, name)
   end
 end
-local function extend(name)
-  if has_field_ttl then
-    redis.call('HPEXPIRE', owners_key, ttl, 'FIELDS', 1, name)
-  else
-    redis.call('ZADD', expiries_key, now + ttl, name)
-  end
+local function extend(...)
+  local names, scores = {...}, {}
+  if has_field_ttl then return redis.call('HPEXPIRE', owners_key, ttl, 'FIELDS', #names, ...) end
+  for i, name in ipairs(names) do scores[2 * i - 1], scores[2 * i] = now + ttl, name end
+  redis.call('ZADD', expiries_key, unpack(scores))
 end
 local function remaining(name)
   if has_field_ttl then return redis.call('HPTTL', owners_key, 'FIELDS', 1, name)[1] end
@@ -60,7 +59,9 @@ local function remaining(name)
   return score and score - now or -1
 end
 
-local presence_token = redis.call('HGET', owners_key, presence)
+local before, stored = {}, redis.call('HGETALL', owners_key)
+for i = 1, #stored, 2 do before[stored[i]] = stored[i + 1] end
+local presence_token = before[presence]
 if presence_token and presence_token ~= token and phase ~= 'first' then
   -- Only add missing expiries, in case the newer process has died.
   for _, name in ipairs(redis.call('HKEYS', owners_key)) do
@@ -70,10 +71,11 @@ if presence_token and presence_token ~= token and phase ~= 'first' then
 end
 if has_field_ttl then redis.call('DEL', expiries_key) end
 if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
-extend(presence)
-if ARGV[13] ~= '' then
-  redis.call('HSETNX', owners_key, ARGV[13], token)
-  extend(ARGV[13])
+if ARGV[13] == '' then
+  extend(presence)
+else
+  if not before[ARGV[13]] then redis.call('HSETNX', owners_key, ARGV[13], token) end
+  extend(presence, ARGV[13])
 end
 -- Free the leases of an earlier process with this instance ID, which fences its commits. A foreign
 -- member keeps its leases, because its commits are not fenced.
@@ -93,7 +95,7 @@ local restored = {}
 if phase == 'again' then
   if not presence_token then restored[1] = 'p' end
   for p = 0, partitions - 1 do
-    if valid[p] and redis.call('HSETNX', owners_key, p, token) == 1 then
+    if valid[p] and not before[tostring(p)] and redis.call('HSETNX', owners_key, p, token) == 1 then
       extend(tostring(p))
       restored[#restored + 1] = p
     end
@@ -105,7 +107,7 @@ local limits_field = 'takes:' .. string.sub(presence, 3)
 if max < partitions or excluded ~= '' then
   redis.call('HSET', owners_key, limits_field, max .. ' ' .. excluded)
   extend(limits_field)
-elseif redis.call('HDEL', owners_key, limits_field) == 1 then
+elseif (phase == 'first' or before[limits_field]) and redis.call('HDEL', owners_key, limits_field) == 1 then
   redis.call('ZREM', expiries_key, limits_field)
 end
 
@@ -199,10 +201,10 @@ for p = 0, partitions - 1 do
     all[#all + 1], all[#all + 2] = name, token
   end
   if fields[name] == token then
-    extend(name)
     held[#held + 1] = p
     if may_acquire and plan[p] ~= self then surplus[#surplus + 1] = p end
   end
 end
+for i = 1, #held, 1000 do extend(unpack(held, i, math.min(i + 999, #held))) end
 return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restored, ' '),
   string.format('%.0f %.0f %.0f', next_expiry, redis.call('HLEN', owners_key), now), all}

@@ -1,4 +1,4 @@
-//! Lease state shared by a consumer's threads. Only the assignment thread writes leases.
+//! Lease state shared by a consumer's threads. Only the assignment task writes leases.
 
 use std::sync::{
     Arc,

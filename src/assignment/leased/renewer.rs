@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -21,13 +22,13 @@ use super::{
 use crate::{
     assignment::{
         config::AssignmentConfig,
-        driver::{self, Strategy},
-        mailbox::{Mailbox, NOTIFY, RebalanceListener},
+        driver::{self, AssignmentCallbacks, Strategy},
+        mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, Ranges},
     },
     commands::{self, Request},
     error::{Error, ErrorKind, Result},
-    net::LazyConnection,
+    net::{SharedConnection, TaskHandle},
     runtime::{LogThrottle, Suppressed, clock, fence::RenewalTime, log},
     scripts::{RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
     wire::LeaseHolder,
@@ -52,15 +53,17 @@ impl ServerClock {
     }
 }
 
-struct Renewer<'a> {
-    lease: &'a Lease,
-    config: &'a AssignmentConfig,
-    mailbox: &'a Mailbox,
-    lanes: &'a dyn RebalanceListener,
+struct Renewer {
+    lease: Arc<Lease>,
+    lanes: Arc<dyn RebalanceListener>,
     rebalancer: Rebalancer,
     takeover_delay: TakeoverDelay,
     local_members: LocalMembers,
-    connection: LazyConnection,
+    connection: SharedConnection,
+    /// The ID of the connection on which the server was probed; `None` after a connection failure.
+    probed: Option<u64>,
+    /// The partitions whose lanes were still running at shutdown.
+    unreleased: BTreeSet<u32>,
     server: ServerClock,
     /// No renewal has succeeded yet.
     first: bool,
@@ -79,23 +82,18 @@ struct Renewer<'a> {
     faults: FaultTracker,
 }
 
-/// Renews the leases until the consumer stops; see [`driver::run`].
-pub(crate) fn run(
-    lease: &Lease,
-    lanes: &dyn RebalanceListener,
-    on_started: impl FnOnce(Result<()>),
-    on_released: impl FnOnce(),
-) {
+/// Starts the task that renews the leases until the consumer stops.
+pub(crate) fn spawn(lease: &Arc<Lease>, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
     let (config, mailbox) = (lease.config(), lease.mailbox());
     let renewer = Renewer {
-        lease,
-        config,
-        mailbox,
-        lanes,
+        lease: Arc::clone(lease),
+        lanes: Arc::clone(&callbacks.lanes),
         rebalancer: Rebalancer::default(),
         takeover_delay: TakeoverDelay::default(),
         local_members: LocalMembers::new(lease.token()),
-        connection: LazyConnection::default(),
+        connection: config.tasks.connection(&config.target, mailbox.interrupt()),
+        probed: None,
+        unreleased: BTreeSet::new(),
         server: ServerClock::default(),
         first: true,
         superseded: false,
@@ -108,12 +106,30 @@ pub(crate) fn run(
         fault_throttle: LogThrottle::default(),
         faults: FaultTracker::default(),
     };
-    driver::run(renewer, (config, mailbox), lanes, on_started, on_released);
-    lease.fence().expire();
+    driver::spawn(renewer, callbacks)
 }
 
-impl Strategy for Renewer<'_> {
+impl Drop for Renewer {
+    fn drop(&mut self) {
+        self.lease.fence().expire();
+    }
+}
+
+impl Strategy for Renewer {
+    fn config(&self) -> &AssignmentConfig {
+        self.lease.config()
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        self.lease.mailbox()
+    }
+
+    fn connection(&mut self) -> &mut SharedConnection {
+        &mut self.connection
+    }
+
     fn renew(&mut self) -> Result<Duration> {
+        self.check_expiry();
         self.connect()?;
         self.release()?;
         self.release_exited()?;
@@ -129,11 +145,11 @@ impl Strategy for Renewer<'_> {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence().extend(sent, self.config.ttl);
+        self.lease.fence().extend(sent, self.lease.config().ttl);
         if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
-            return Err(self.config.with_context(e));
+            return Err(self.lease.config().with_context(e));
         }
         (self.first, self.superseded) = (false, false);
         let failing_since = self.failing_since.take();
@@ -143,7 +159,7 @@ impl Strategy for Renewer<'_> {
             log::info!(
                 "lease renewal resumed after {seconds:.1} s (event=lease_renewal_recovered \
                  {})",
-                self.config
+                self.lease.config()
             );
         }
         Ok(next)
@@ -151,8 +167,8 @@ impl Strategy for Renewer<'_> {
 
     fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
-        self.connection.on_error(e);
-        if !self.mailbox.is_aborted()
+        self.on_connection_error(e);
+        if !self.lease.mailbox().is_aborted()
             && let Some(suppressed) = self.log_throttle.permit()
         {
             self.failing_since.get_or_insert_with(clock::now);
@@ -160,7 +176,7 @@ impl Strategy for Renewer<'_> {
             log::warn!(
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
                  expires_in={left:.1}s){}",
-                self.config,
+                self.lease.config(),
                 Suppressed(suppressed)
             );
         }
@@ -168,7 +184,8 @@ impl Strategy for Renewer<'_> {
     }
 
     fn shut_down(&mut self, on_released: impl FnOnce()) {
-        let (lease, config) = (self.lease, self.config);
+        let lease = Arc::clone(&self.lease);
+        let config = lease.config();
         let running = self.lanes.running();
         let held = self.rebalancer.held();
         let (free, stuck) = (held - &running, held & &running);
@@ -177,7 +194,9 @@ impl Strategy for Renewer<'_> {
             .and_then(|()| self.delete_leases(&free, true));
         lease.fence().expire();
         self.rebalancer.clear();
-        self.mailbox.set_state(LeaseState::Joining, Vec::new());
+        self.lease
+            .mailbox()
+            .set_state(LeaseState::Joining, Vec::new());
         on_released();
         match result {
             Ok(()) => log::debug!(
@@ -187,10 +206,21 @@ impl Strategy for Renewer<'_> {
             Err(e) => log::warn!(
                 "cannot release leases, they expire within {:?}: {e} (event=release_failed \
                  {config})",
-                self.config.ttl
+                self.lease.config().ttl
             ),
         }
-        self.release_late(stuck);
+        self.unreleased = stuck;
+    }
+
+    fn release_late(&mut self) -> bool {
+        let exited = &self.unreleased - &self.lanes.running();
+        self.unreleased.retain(|p| !exited.contains(p));
+        let is_released = exited.is_empty()
+            || self
+                .connect()
+                .and_then(|()| self.delete_leases(&exited, false))
+                .is_ok();
+        is_released && !self.unreleased.is_empty()
     }
 
     fn before_sleep(&mut self) -> Duration {
@@ -205,22 +235,22 @@ impl Strategy for Renewer<'_> {
     fn poll(&mut self) -> bool {
         self.release_stalled();
         let (faults, now) = (self.lanes.faults(), clock::now());
-        self.faults.update(&faults, now, self.config.ttl)
+        self.faults.update(&faults, now, self.lease.config().ttl)
             || now >= self.next_poll && self.has_changed()
     }
 }
 
-impl Renewer<'_> {
+impl Renewer {
     fn timing(&self) -> LeaseTiming {
         LeaseTiming {
-            renew: self.config.renew,
-            ttl: self.config.ttl,
+            renew: self.lease.config().renew,
+            ttl: self.lease.config().ttl,
         }
     }
 
     /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
-        let max = self.config.timeout();
+        let max = self.lease.config().timeout();
         if self.rebalancer.held().is_empty() {
             return max;
         }
@@ -229,8 +259,8 @@ impl Renewer<'_> {
 
     /// Starts and stops lanes according to a renewal's result.
     fn apply(&mut self, view: &RenewalView) -> Duration {
-        let (lease, lanes) = (self.lease, self.lanes);
-        let (config, partitions, now) = (self.config, lanes.partitions(), clock::now());
+        let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
+        let (config, partitions, now) = (lease.config(), lanes.partitions(), clock::now());
         self.length = Some(view.length);
         self.takeover_delay.update(view, partitions, now);
         self.next_poll = clock::now() + self.timing().poll_interval();
@@ -240,17 +270,17 @@ impl Renewer<'_> {
         actions.lost.iter().for_each(|p| lanes.on_lost(*p));
         for p in &actions.revoked {
             if !lanes.on_revoked(*p) {
-                self.mailbox.mark_releasable(*p);
+                self.lease.mailbox().mark_releasable(*p);
             }
         }
         // Start no lanes during shutdown. The final release covers these partitions.
         // If the previous reply was not applied, a partition can be both assigned and revoked.
         for &p in actions.assigned.difference(&actions.revoked) {
-            if !self.mailbox.is_closing() && !lanes.on_assigned(p) {
+            if !self.lease.mailbox().is_closing() && !lanes.on_assigned(p) {
                 self.on_start_failed(p);
             }
         }
-        let changed = self.mailbox.update_ownership(|ownership| {
+        let changed = self.lease.mailbox().update_ownership(|ownership| {
             let owner = |p| view.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
             ownership.members = view.members.iter().map(Member::from).collect();
@@ -290,10 +320,10 @@ impl Renewer<'_> {
 
     /// The partitions to leave to other instances because of read faults: all but those that are read here.
     fn declined(&self, adoptable: &BTreeSet<u32>) -> Vec<u32> {
-        let ownership = self.mailbox.ownership();
+        let ownership = self.lease.mailbox().ownership();
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
-            ownership.unowned_for > Some(2 * self.config.renew.max(Duration::from_secs(1)));
+            ownership.unowned_for > Some(2 * self.lease.config().renew.max(Duration::from_secs(1)));
         let accepts = |p: &u32| {
             let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
@@ -306,7 +336,7 @@ impl Renewer<'_> {
 
     /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
     fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
-        let (unreadable, config) = (releasing & self.faults.unreadable(), self.config);
+        let (unreadable, config) = (releasing & self.faults.unreadable(), self.lease.config());
         if unreadable.is_empty() {
             return;
         }
@@ -324,12 +354,13 @@ impl Renewer<'_> {
 
     /// Logs a warning while partitions are leased to a process that is gone.
     fn warn_of_orphans(&mut self, view: &RenewalView) {
-        let orphaned = self.mailbox.ownership().orphaned();
+        let orphaned = self.lease.mailbox().ownership().orphaned();
         let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
             return;
         };
-        let config = self.config;
-        let remaining = self.remaining_lease(*p, view.now_ms).unwrap_or(config.ttl);
+        let remaining = self.remaining_lease(*p, view.now_ms);
+        let config = self.lease.config();
+        let remaining = remaining.unwrap_or(config.ttl);
         log::warn_throttled!(
             self.orphan_throttle,
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
@@ -348,9 +379,9 @@ impl Renewer<'_> {
     #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
         let request = if self.lease.has_field_ttl() {
-            commands::hpttl(&self.config.owners_key, partition)
+            commands::hpttl(&self.lease.config().owners_key, partition)
         } else {
-            commands::zscore(&self.config.expiries_key, partition)
+            commands::zscore(&self.lease.config().expiries_key, partition)
                 .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
         self.query(&request).map(Duration::from_millis)
@@ -360,13 +391,16 @@ impl Renewer<'_> {
     fn query(&mut self, request: &Request<u64>) -> Option<u64> {
         let timeout = self.timeout();
         let reply = request.run(self.connection.current()?, timeout);
-        reply.inspect_err(|e| self.connection.on_error(e)).ok()
+        reply.inspect_err(|e| self.on_connection_error(e)).ok()
     }
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
-        let (lease, config, successor) = (self.lease, self.config, Member::from(successor));
         self.expire_all();
-        self.mailbox.set_state(LeaseState::Superseded, Vec::new());
+        let (lease, config, successor) =
+            (&self.lease, self.lease.config(), Member::from(successor));
+        self.lease
+            .mailbox()
+            .set_state(LeaseState::Superseded, Vec::new());
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
@@ -376,17 +410,20 @@ impl Renewer<'_> {
                 lease.token().incarnation()
             );
         }
-        self.config.renew
+        self.lease.config().renew
     }
 
     /// Polls the size of the ownership hash and the local members. A change, including a newly
     /// failing poll, returns `true`.
     fn has_changed(&mut self) -> bool {
         self.next_poll = clock::now() + self.timing().poll_interval();
-        if self.connection.current().is_none() {
+        if self.probed.is_none() {
             return false; // Reconnect at the next scheduled renewal.
         }
-        let length = self.query(&commands::hlen(&self.config.owners_key));
+        if self.connection.get().is_none() {
+            return true; // The renewal connects.
+        }
+        let length = self.query(&commands::hlen(&self.lease.config().owners_key));
         std::mem::replace(&mut self.length, length) != length
             || self.local_members.find_exited().is_some()
     }
@@ -395,23 +432,23 @@ impl Renewer<'_> {
     fn release_stalled(&mut self) {
         let stalled = &self.lanes.stalled() & self.rebalancer.held();
         // Skip those already being released.
-        let own = &stalled - &self.mailbox.retain_releasable(|_| true);
+        let own = &stalled - &self.lease.mailbox().retain_releasable(|_| true);
         if own.is_empty()
-            || self.mailbox.is_closing()
-            || self.mailbox.ownership().members.len() <= 1
+            || self.lease.mailbox().is_closing()
+            || self.lease.mailbox().ownership().members.len() <= 1
         {
             return;
         }
         for p in &own {
             self.lanes.on_lost(*p);
             self.rebalancer.begin_release(*p);
-            self.mailbox.mark_releasable(*p);
+            self.lease.mailbox().mark_releasable(*p);
         }
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
              as set by HandOverWhenStalled (event=stalled_partitions_released {} \
              partitions={})",
-            self.config,
+            self.lease.config(),
             ranges(&own)
         );
     }
@@ -423,16 +460,18 @@ impl Renewer<'_> {
             log::error!(
                 "leases expired without renewal, delivery is suspended until they are \
                  reacquired (event=leases_expired {})",
-                self.config
+                self.lease.config()
             );
         }
     }
 
     fn expire_all(&mut self) {
         self.lease.fence().expire();
-        self.mailbox.set_state(LeaseState::LeaseExpired, Vec::new());
+        self.lease
+            .mailbox()
+            .set_state(LeaseState::LeaseExpired, Vec::new());
         self.takeover_delay = TakeoverDelay::default();
-        self.mailbox.retain_releasable(|_| false);
+        self.lease.mailbox().retain_releasable(|_| false);
         for p in self.rebalancer.clear() {
             self.lanes.on_lost(p);
         }
@@ -441,25 +480,29 @@ impl Renewer<'_> {
     /// Releases a partition whose lane failed to start, so that another instance can take it.
     fn on_start_failed(&mut self, partition: u32) {
         self.rebalancer.begin_release(partition);
-        self.mailbox.mark_releasable(partition);
+        self.lease.mailbox().mark_releasable(partition);
         self.start_failures.insert(partition, clock::now());
     }
 
     /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
-        for p in self.mailbox.take_start_failures() {
+        for p in self.lease.mailbox().take_start_failures() {
             self.on_start_failed(p);
         }
         // Ignore stale events for partitions that were reacquired since.
-        let mailbox = self.mailbox;
-        let released = mailbox.retain_releasable(|p| self.rebalancer.is_releasing(p));
+        let released = self
+            .lease
+            .mailbox()
+            .retain_releasable(|p| self.rebalancer.is_releasing(p));
         if !released.is_empty() {
             self.delete_leases(&released, false)?;
             self.rebalancer.mark_released(&released);
-            mailbox.retain_releasable(|p| self.rebalancer.is_releasing(p));
+            self.lease
+                .mailbox()
+                .retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
-                self.config,
+                self.lease.config(),
                 ranges(&released)
             );
         }
@@ -476,7 +519,7 @@ impl Renewer<'_> {
                 log::info!(
                     "released the leases of a process that has exited (event=dead_process_released {} \
                      owner={} pid={})",
-                    self.config,
+                    self.lease.config(),
                     Member::from(&token),
                     member.pid
                 );
@@ -487,54 +530,48 @@ impl Renewer<'_> {
         Ok(found)
     }
 
-    /// Releases the leases of lanes that exit late, for up to one TTL.
-    fn release_late(&mut self, mut stuck: BTreeSet<u32>) {
-        let until = clock::now() + self.config.ttl;
-        while !stuck.is_empty() && clock::now() < until {
-            let interrupt = self.mailbox.interrupt();
-            if interrupt.next_round(clock::until(until), NOTIFY).is_none() {
-                return;
-            }
-            let running = self.lanes.running();
-            if self.connect().is_err() || self.delete_leases(&(&stuck - &running), false).is_err() {
-                return;
-            }
-            stuck.retain(|p| running.contains(p));
-        }
-    }
-
     /// Deletes the leases that this instance still owns.
     fn delete_leases(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let token = self.lease.token();
+        let token = self.lease.token().clone();
         let presence =
             presence.then(|| (token.presence(), self.local_members.own_field().to_owned()));
         let args = (token.as_str(), partitions, presence);
         self.call(&RELEASE_LEASES, args, "release leases").map(drop)
     }
 
-    /// Connects if needed, and reads the server's time and capabilities.
+    fn on_connection_error(&mut self, e: &Error) {
+        self.connection.on_error(e);
+        if self.connection.current().is_none() {
+            self.probed = None;
+        }
+    }
+
+    /// Connects if needed. Reads the server's time and capabilities if the connection has changed.
     fn connect(&mut self) -> Result<()> {
-        if let Some(cached) = self.connection.take() {
-            self.connection.set(cached);
+        let is_open = self.connection.get().is_some();
+        if is_open && self.probed == Some(self.connection.id()) {
             return Ok(());
         }
-        let (config, timeout) = (self.config, self.timeout());
-        let (mut connection, has_field_ttl) = config.dial(self.mailbox.interrupt(), timeout)?;
+        if self.probed.take().is_none() || !is_open {
+            self.faults.reset();
+        }
+        let (config, timeout) = (self.lease.config(), self.timeout());
+        let connection = self.connection.get_or_connect(timeout)?;
+        let has_field_ttl = config.has_field_ttl(connection, timeout)?;
         let requested_ms = clock::boot_ms();
-        let ms = config.time(&mut connection, timeout).map_err(|e| {
+        let ms = config.time(connection, timeout).map_err(|e| {
             let e = e.with_operation("renew leases");
             RENEW_LEASES.with_acl_hint(e, &[&config.owners_key, &config.expiries_key])
         })?;
         self.server = ServerClock { ms, requested_ms };
         self.lease.set_has_field_ttl(has_field_ttl);
-        self.faults.reset();
-        self.connection.set(connection);
+        self.probed = Some(self.connection.id());
         Ok(())
     }
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
-        let (lease, lanes) = (self.lease, self.lanes);
-        let (config, me) = (self.config, lease.token());
+        let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
+        let (config, me) = (lease.config(), lease.token());
         let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures
@@ -548,7 +585,8 @@ impl Renewer<'_> {
         if self.faults.declines_more(now) {
             excluded.extend(self.declined(&adoptable));
         }
-        let may_acquire = !self.mailbox.is_closing() && self.rebalancer.may_acquire(now, timing);
+        let may_acquire =
+            !self.lease.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing);
         let (phase, valid) = match (self.first, is_valid) {
             (true, _) => ("first", String::new()),
             (false, true) => ("again", space_separated(self.rebalancer.held())),
@@ -596,7 +634,7 @@ impl Renewer<'_> {
         args: impl ToRedisArgs,
         operation: &'static str,
     ) -> Result<Value> {
-        let (config, timeout, server) = (self.config, self.timeout(), self.server);
+        let (config, timeout, server) = (self.lease.config(), self.timeout(), self.server);
         let Some(connection) = self.connection.current() else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };

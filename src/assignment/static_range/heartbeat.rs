@@ -1,4 +1,4 @@
-//! The heartbeat thread for static assignment.
+//! The heartbeat task for static assignment.
 //!
 //! The instance index alone determines ownership. The entries in Redis only make it visible, reveal
 //! unassigned and doubly assigned partitions, and show whether a conflicting instance is alive.
@@ -17,12 +17,13 @@ use super::{
 use crate::{
     assignment::{
         config::AssignmentConfig,
-        driver::{self, Strategy},
+        driver::{self, AssignmentCallbacks, Strategy},
         mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, OwnerEntries},
     },
     config::Instances,
     error::{Error, Result},
+    net::{SharedConnection, TaskHandle},
     runtime::{LogThrottle, Suppressed, clock, log},
     wire::{InstanceId, LeaseHolder},
 };
@@ -84,18 +85,12 @@ impl StaticAssignor {
 
     /// Starts the assigned lanes and sends heartbeats until the consumer stops.
     ///
-    /// The first callback receives the result of the first heartbeat; lanes start unless it failed
-    /// permanently. The second callback runs after the final release.
-    pub(crate) fn run(
-        &self,
-        lanes: &dyn RebalanceListener,
-        on_started: impl FnOnce(Result<()>),
-        on_released: impl FnOnce(),
-    ) {
+    /// The lanes start unless the first heartbeat fails permanently.
+    pub(crate) fn spawn(self: &Arc<Self>, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
         let (config, mailbox) = (&self.config, &self.mailbox);
         let heartbeat = Heartbeat {
-            assignor: self,
-            lanes,
+            assignor: Arc::clone(self),
+            lanes: Arc::clone(&callbacks.lanes),
             store: OwnerStore::new(config, &self.token, mailbox.interrupt()),
             first: true,
             state: StaticState::default(),
@@ -110,15 +105,15 @@ impl StaticAssignor {
             unassigned_throttle: LogThrottle::default(),
             duplicate_throttle: LogThrottle::default(),
         };
-        driver::run(heartbeat, (config, mailbox), lanes, on_started, on_released);
+        driver::spawn(heartbeat, callbacks)
     }
 }
 
-/// The state of the heartbeat thread.
-struct Heartbeat<'a> {
-    assignor: &'a StaticAssignor,
-    lanes: &'a dyn RebalanceListener,
-    store: OwnerStore<'a>,
+/// The state of the heartbeat task.
+struct Heartbeat {
+    assignor: Arc<StaticAssignor>,
+    lanes: Arc<dyn RebalanceListener>,
+    store: OwnerStore,
     /// Set until the first heartbeat.
     first: bool,
     state: StaticState,
@@ -140,9 +135,22 @@ struct Heartbeat<'a> {
     duplicate_throttle: LogThrottle,
 }
 
-impl Strategy for Heartbeat<'_> {
+impl Strategy for Heartbeat {
+    fn config(&self) -> &AssignmentConfig {
+        &self.assignor.config
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.assignor.mailbox
+    }
+
+    fn connection(&mut self) -> &mut SharedConnection {
+        self.store.connection()
+    }
+
     fn renew(&mut self) -> Result<Duration> {
-        let (assignor, config) = (self.assignor, &self.assignor.config);
+        let assignor = Arc::clone(&self.assignor);
+        let config = &assignor.config;
         let n = self.lanes.partitions();
         let range = assignor.slot.range(n);
         self.resolver.retain(|p| range.contains(&p));
@@ -171,7 +179,7 @@ impl Strategy for Heartbeat<'_> {
         let result = self.heartbeat(n);
         if !(is_first && result.as_ref().is_err_and(|e| !e.is_retryable())) {
             // Start lanes even if the heartbeat failed, except during shutdown.
-            let (lanes, state, closing) = (self.lanes, &self.state, assignor.mailbox.is_closing());
+            let (lanes, state, closing) = (&self.lanes, &self.state, assignor.mailbox.is_closing());
             self.to_start
                 .retain(|p| !closing && state.keeps(*p) && !lanes.on_assigned(*p));
             assignor.mailbox.set_state(LeaseState::Held, self.owned());
@@ -195,7 +203,7 @@ impl Strategy for Heartbeat<'_> {
     }
 
     fn shut_down(&mut self, on_released: impl FnOnce()) {
-        let (assignor, config) = (self.assignor, &self.assignor.config);
+        let (assignor, config) = (&self.assignor, &self.assignor.config);
         let free = self.state.held() - &self.lanes.running();
         let result = self.store.release(&free, true);
         assignor.mailbox.set_state(LeaseState::Joining, Vec::new());
@@ -219,10 +227,10 @@ impl Strategy for Heartbeat<'_> {
     }
 }
 
-impl Heartbeat<'_> {
+impl Heartbeat {
     /// Logs the initial assignment and any configuration warnings.
     fn log_assignment(&self, partitions: u32) {
-        let (assignor, config) = (self.assignor, &self.assignor.config);
+        let (assignor, config) = (&self.assignor, &self.assignor.config);
         log::info!(
             "{} (event=static_assignment {config})",
             assignor.slot.summary(partitions)
@@ -282,7 +290,7 @@ impl Heartbeat<'_> {
 
     /// Resolves the conflicts detected since the last heartbeat.
     fn resolve_conflicts(&mut self) {
-        let (assignor, config, now) = (self.assignor, &self.assignor.config, clock::now());
+        let (assignor, config, now) = (&self.assignor, &self.assignor.config, clock::now());
         if !self.resolver.has_yielded() {
             self.rechecked = now;
         }
@@ -379,7 +387,7 @@ impl Heartbeat<'_> {
     }
 
     fn update_ownership(&self, findings: &HeartbeatFindings, partitions: u32) {
-        let (assignor, config) = (self.assignor, &self.assignor.config);
+        let (assignor, config) = (&self.assignor, &self.assignor.config);
         let changed = assignor.mailbox.update_ownership(|ownership| {
             let owner = |p| self.entries.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
@@ -405,7 +413,7 @@ impl Heartbeat<'_> {
 
     /// Logs unassigned and doubly assigned partitions. Repeats are throttled.
     fn report(&mut self, findings: HeartbeatFindings, partitions: u32) {
-        let (assignor, config) = (self.assignor, &self.assignor.config);
+        let (assignor, config) = (&self.assignor, &self.assignor.config);
         let map = assignor.mailbox.ownership();
         let HeartbeatFindings { unowned, contested } = findings;
         // Allow one interval for the other instances to start.

@@ -7,7 +7,7 @@ use crate::{
     assignment::{config::AssignmentConfig, ownership::OwnerEntries},
     commands::{self, Pipeline, run_all, run_each},
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, Interrupt, LazyConnection},
+    net::{Connection, Interrupt, SharedConnection},
     runtime::clock,
     scripts::RELEASE_LEASES,
     wire::LeaseHolder,
@@ -21,29 +21,34 @@ const NO_DEADLINE: u64 = u64::MAX;
 
 /// Reads and writes the ownership hash, connecting on demand.
 #[derive(Debug)]
-pub(super) struct OwnerStore<'a> {
-    config: &'a AssignmentConfig,
-    me: &'a LeaseHolder,
-    interrupt: Arc<Interrupt>,
-    connection: LazyConnection,
+pub(super) struct OwnerStore {
+    config: Arc<AssignmentConfig>,
+    me: Arc<LeaseHolder>,
+    connection: SharedConnection,
+    /// The ID of the connection that `has_field_ttl` describes.
+    probed: Option<u64>,
     /// Whether the server supports hash field expiry. If not, a sorted set holds the expiry times
     /// and each heartbeat removes expired fields.
     has_field_ttl: bool,
 }
 
-impl<'a> OwnerStore<'a> {
+impl OwnerStore {
     pub(super) fn new(
-        config: &'a AssignmentConfig,
-        me: &'a LeaseHolder,
+        config: &AssignmentConfig,
+        me: &LeaseHolder,
         interrupt: &Arc<Interrupt>,
     ) -> Self {
         Self {
-            config,
-            me,
-            interrupt: Arc::clone(interrupt),
-            connection: LazyConnection::default(),
+            config: Arc::new(config.clone()),
+            me: Arc::new(me.clone()),
+            connection: config.tasks.connection(&config.target, interrupt),
+            probed: None,
             has_field_ttl: false,
         }
+    }
+
+    pub(super) fn connection(&mut self) -> &mut SharedConnection {
+        &mut self.connection
     }
 
     /// Writes this instance's partitions and presence with a fresh TTL. Returns the hash from
@@ -51,7 +56,8 @@ impl<'a> OwnerStore<'a> {
     ///
     /// Blocks for one round trip, or four without hash field expiry.
     pub(super) fn heartbeat(&mut self, held: &BTreeSet<u32>) -> Result<[OwnerEntries; 2]> {
-        let (config, me, fields) = (self.config, self.me.as_str(), self.fields(held, true));
+        let (config, me) = (&Arc::clone(&self.config), Arc::clone(&self.me));
+        let (me, fields) = (me.as_str(), self.fields(held, true));
         let (key, ttl) = (&config.owners_key, clock::ceil_ms(config.ttl));
         self.run("register ownership", |c, has_field_ttl| {
             let read = || commands::hgetall(key).map(|all| Some(OwnerEntries::parse(all)));
@@ -80,7 +86,8 @@ impl<'a> OwnerStore<'a> {
     /// Deletes this instance's entries for `partitions`, and its heartbeat if `presence` is set.
     /// Entries overwritten by another instance are kept.
     pub(super) fn release(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let (config, me, timeout) = (self.config, self.me.as_str(), self.config.timeout());
+        let (config, me) = (&Arc::clone(&self.config), Arc::clone(&self.me));
+        let (me, timeout) = (me.as_str(), self.config.timeout());
         let mut fields = self.fields(partitions, presence);
         self.run("release partitions", |c, has_field_ttl| {
             let (owners, expiries) = (&config.owners_key, &config.expiries_key);
@@ -113,21 +120,24 @@ impl<'a> OwnerStore<'a> {
         operation: &'static str,
         f: impl FnOnce(&mut Connection, bool) -> Result<T>,
     ) -> Result<T> {
-        let config = self.config;
-        let connection = self.connection.get_or_connect(|| {
-            let (connection, has_field_ttl) = config.dial(&self.interrupt, config.timeout())?;
-            self.has_field_ttl = has_field_ttl;
-            Ok(connection)
-        })?;
-        f(connection, self.has_field_ttl).map_err(|e| {
-            self.connection.on_error(&e);
+        let config = &self.config;
+        let mut connection = self.connection.take_or_connect(config.timeout())?;
+        if self.probed != Some(self.connection.id()) {
+            self.has_field_ttl = config.has_field_ttl(&mut connection, config.timeout())?;
+            self.probed = Some(self.connection.id());
+        }
+        let result = f(&mut connection, self.has_field_ttl);
+        self.connection.restore(connection);
+        result.map_err(|e| {
+            // Other tasks must not inherit an unfinished transaction.
+            self.connection.close();
             self.with_acl_hint(e.with_operation(operation))
         })
     }
 
     /// Adds context to an error reply, and the required ACL rules to a permission error.
     fn with_acl_hint(&self, e: Error) -> Error {
-        let config = self.config;
+        let config = &self.config;
         let e = config.with_context(e);
         if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
             return e;
@@ -182,7 +192,7 @@ mod tests {
             topic: "t".into(),
             consumer: "c".into(),
             target: Arc::new(Target::parse(&server.url()).unwrap()),
-            client_name: "test".into(),
+            tasks: crate::net::TaskPool::new("leases", "leases"),
             connect_timeout: Duration::from_secs(20),
             owners_key: HASH.into(),
             expiries_key: "re:e:{t}:c".into(),
@@ -195,7 +205,7 @@ mod tests {
         }
     }
 
-    fn store<'a>(config: &'a AssignmentConfig, me: &'a LeaseHolder) -> OwnerStore<'a> {
+    fn store(config: &AssignmentConfig, me: &LeaseHolder) -> OwnerStore {
         OwnerStore::new(config, me, &Arc::default())
     }
 

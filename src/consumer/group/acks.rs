@@ -114,12 +114,13 @@ impl AckBuffer {
 
     /// Applies the script's reply and removes the IDs it covers.
     pub(super) fn apply_reply(&mut self, reply: &[u8]) -> Result<AckResult> {
-        if reply.len() != self.in_flight || reply.iter().any(|b| !b"dxy".contains(b)) {
+        let late = reply.iter().filter(|code| **code != b'd').count() as u64;
+        let codes = if late == 0 { &[] } else { reply };
+        if reply.len() != self.in_flight || codes.iter().any(|b| !b"dxy".contains(b)) {
             let description = "unexpected script reply";
             return Err(Error::new(ErrorKind::Protocol, "acknowledge", description));
         }
-        let first_late = reply.iter().position(|code| *code == b'x');
-        let late = reply.iter().filter(|code| **code != b'd').count() as u64;
+        let first_late = codes.iter().position(|code| *code == b'x');
         let mut found = AckResult {
             acked: self.in_flight as u64 - late,
             late,

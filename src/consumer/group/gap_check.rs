@@ -6,9 +6,10 @@
 
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
-    consumer::lane::{Buffers, Gap, GapCause, LaneId},
+    commands::StreamInfo,
+    consumer::lane::{Buffers, Control, Fetcher, Gap, GapCause, LaneId, probe_stream},
     error::{Error, ErrorKind, Result},
-    net::Connection,
+    net::{Connection, ElidingReader},
     resp,
     runtime::clock,
     scripts::{CHECKPOINT, EvalMode, with_eval_fallback},
@@ -52,6 +53,46 @@ impl GapCheckSchedule {
             self.last_ms = now;
         }
         self.sent
+    }
+}
+
+/// A larger reply to the probe costs more than the check, which transfers no entries.
+const MAX_PROBE_BYTES: usize = 16 * 1024;
+
+/// Replaces the gap check of an idle lane with one command, while its stream is unchanged.
+#[derive(Default)]
+pub(super) struct IdleProbe {
+    replies: ElidingReader,
+    /// Whether the last read was empty.
+    is_idle: bool,
+    /// The stream's counters before the last check.
+    checked: Option<StreamInfo>,
+    /// Set once large entries have made a probe expensive, or may have broken the connection.
+    is_disabled: bool,
+}
+
+impl IdleProbe {
+    #[inline]
+    pub(super) fn record_read(&mut self, is_empty: bool) {
+        self.is_idle = is_empty;
+        if !is_empty {
+            self.checked = None;
+        }
+    }
+
+    /// Blocks for one round trip if the lane is idle. After `false`, the caller must check for gaps.
+    pub(super) fn is_unchanged(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+    ) -> Result<bool> {
+        if !self.is_idle || self.is_disabled {
+            return Ok(false);
+        }
+        let info = probe_stream(fetcher, control, &mut self.replies);
+        self.is_disabled = info.is_err() || self.replies.received_bytes() > MAX_PROBE_BYTES;
+        let info = info.map_err(|e| control.error_at(control.key(), e))?;
+        Ok(std::mem::replace(&mut self.checked, info) == info && info.is_some())
     }
 }
 

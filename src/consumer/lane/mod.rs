@@ -9,7 +9,7 @@
 //!
 //! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters, `gap`
 //! describes lost messages and `span` adds tracing to handlers. `loan` replaces the handler call when the application
-//! polls, and `rebalance_hooks` reports assignments.
+//! polls, and `rebalance_hooks` reports assignments. `probe` checks the stream of an idle lane.
 
 mod backoff;
 mod config;
@@ -24,6 +24,7 @@ mod handler_timer;
 mod handlers;
 mod history;
 mod loan;
+mod probe;
 mod rebalance_hooks;
 mod run_loop;
 mod semaphore;
@@ -43,6 +44,7 @@ pub(crate) use self::{
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
     loan::{Lender, Loan, LoanQueue},
+    probe::probe_stream,
     rebalance_hooks::RebalanceHooks,
     run_loop::Lane,
     semaphore::{Permit, Semaphore},

@@ -1,4 +1,4 @@
-//! The background thread that commits positions and polls for reset markers, one group of
+//! The background task that commits positions and polls for reset markers, one group of
 //! partitions at a time.
 
 use std::{
@@ -18,7 +18,7 @@ use crate::{
     consumer::lane::ReadHistories,
     error::{Error, ErrorKind, Result},
     metrics::ConsumerCounters,
-    net::{Connection, Interrupt, LazyConnection, ShortReplyReader, Target},
+    net::{Connection, Interrupt, NextStep, SharedConnection, ShortReplyReader},
     position::{Position, PositionTable},
     runtime::{LogThrottle, Suppressed, clock, log},
 };
@@ -33,12 +33,11 @@ pub(crate) struct Flusher {
     histories: Arc<ReadHistories>,
     resets: Arc<Resets>,
     store: PositionStore,
-    target: Arc<Target>,
-    client_name: String,
-    interrupt: Arc<Interrupt>,
     /// Notified after each full flush, successful or not.
     flushed: Arc<Interrupt>,
-    connection: LazyConnection,
+    connection: SharedConnection,
+    /// `None` before the first step.
+    next_group: Option<usize>,
     dirty: Vec<(u32, Position)>,
     /// The commit result for each element of `dirty`.
     results: Vec<PositionCommit>,
@@ -86,19 +85,16 @@ impl Flusher {
     pub(crate) fn new(
         name: String,
         state: FlushState,
-        target: Arc<Target>,
-        client_name: String,
-        [interrupt, flushed]: [Arc<Interrupt>; 2],
+        connection: SharedConnection,
+        flushed: Arc<Interrupt>,
         timeout: Duration,
     ) -> Self {
         Self {
             name,
             store: state.store,
-            target,
-            client_name,
-            interrupt,
             flushed,
-            connection: LazyConnection::default(),
+            connection,
+            next_group: None,
             dirty: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             results: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
@@ -116,31 +112,29 @@ impl Flusher {
         }
     }
 
-    /// Commits and polls each partition once per interval, until a bit of `until` is set. Requests
-    /// are spread over the interval to avoid load spikes. [`FLUSH`] triggers an immediate commit.
-    pub(crate) fn run(&mut self, schedule: FlushSchedule, until: u32) {
-        // Connect early so that the first commit is fast. A failure is reported when a commit
-        // fails.
-        if let Ok(connection) = self.dial() {
-            self.connection.set(connection);
-        }
-        let mut group = 0;
-        loop {
-            let groups = self.groups().max(1);
-            let pause = (schedule.interval / groups as u32).max(Duration::from_millis(1));
-            if !self.interrupt.sleep(pause, until | FLUSH) {
-                group %= groups;
-                // Skip the poll after a failed commit, so that one outage is logged once.
-                if !schedule.commits || self.flush_group(group) {
-                    self.poll_resets(group);
-                }
-                group += 1;
-            } else if self.interrupt.bits() & until != 0 {
-                return;
-            } else {
-                self.flush_all();
+    pub(crate) fn connection(&mut self) -> &mut SharedConnection {
+        &mut self.connection
+    }
+
+    /// Commits and polls the next group, so that the requests are spread over the interval. [`FLUSH`]
+    /// triggers an immediate commit of all groups. The bits of `wake_on` also cause the next step.
+    pub(crate) fn step(&mut self, schedule: FlushSchedule, wake_on: u32) -> NextStep {
+        let groups = self.groups().max(1);
+        if self.connection.interrupt().bits() & FLUSH != 0 {
+            self.flush_all();
+        } else if let Some(group) = self.next_group {
+            self.next_group = Some((group + 1) % groups);
+            // Skip the poll after a failed commit, so that one outage is logged once.
+            if !schedule.commits || self.flush_group(group) {
+                self.poll_resets(group);
             }
+        } else {
+            // Connect early so that the first commit is fast. A failure is reported when a commit fails.
+            let _ = self.connection.get_or_connect(self.timeout);
         }
+        self.next_group.get_or_insert(0);
+        let pause = (schedule.interval / groups as u32).max(Duration::from_millis(1));
+        NextStep::at(clock::now() + pause, FLUSH | wake_on)
     }
 
     /// Returns the number of partition groups, which grows with the topic.
@@ -150,7 +144,7 @@ impl Flusher {
 
     /// Commits all changed positions. Returns the partitions that remain uncommitted.
     pub(crate) fn flush_all(&mut self) -> Vec<u32> {
-        self.interrupt.clear(FLUSH); // Clear first, so that a later request triggers another flush.
+        self.connection.interrupt().clear(FLUSH); // Clear first, so that a later request triggers another flush.
         for group in 0..self.groups() {
             if !self.flush_group(group) {
                 break; // Each remaining group would wait for its own timeout.
@@ -226,7 +220,7 @@ impl Flusher {
             let p = self.dirty[i].0;
             let history = self.histories.get(p);
             let Some(history) =
-                history.filter(|h| self.store.shares_history(&self.target, h.key()))
+                history.filter(|h| self.store.shares_history(self.connection.target(), h.key()))
             else {
                 continue;
             };
@@ -289,7 +283,7 @@ impl Flusher {
         self.store.lease()
     }
 
-    /// Polls a group's reset markers and signals the affected lanes.
+    /// Polls a group's reset markers and signals the affected lanes. Also records which positions exist.
     fn poll_resets(&mut self, group: usize) {
         self.owned.clear();
         for p in self.partitions_of(group) {
@@ -306,18 +300,20 @@ impl Flusher {
         let polled = self.with_connection("look for reset markers", |f, connection| {
             let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
             let found = |i: usize, value: &[u8]| {
-                let p = owned[i];
-                if let Some(reset) = resets.offer(p, value) {
+                let p = owned[i % owned.len()];
+                if i >= owned.len() {
+                    resets.confirm_position(p);
+                } else if let Some(reset) = resets.offer(p, value) {
                     log::warn!(
                         "reset marker found: {reset} (event=reset_found {name} partition={p})"
                     );
                 }
             };
             f.replies
-                .query_fields(connection, &f.commands, owned.len(), f.timeout, found)
+                .query_fields(connection, &f.commands, 2 * owned.len(), f.timeout, found)
         });
         match polled {
-            // Only this thread sees this rejection. The lanes report an unreachable server.
+            // Only the flusher sees this rejection. The lanes report an unreachable server.
             Err(e) if e.kind() == ErrorKind::Server => {
                 log::warn_throttled!(
                     self.poll_throttle,
@@ -336,19 +332,14 @@ impl Flusher {
         run: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) -> Result<()> {
         // Servers close idle connections. Reconnecting is safe because nothing was sent yet.
-        let mut connection = self.connection.take().map_or_else(|| self.dial(), Ok)?;
+        let mut connection = self.connection.take_or_connect(self.timeout)?;
         let done = run(self, &mut connection);
-        self.connection.set(connection);
+        self.connection.restore(connection);
         done.map_err(|e| {
             self.connection.on_error(&e);
             let e = e.with_operation(operation).with_key(self.store.key());
-            self.target.add_context(e)
+            self.connection.target().add_context(e)
         })
-    }
-
-    fn dial(&self) -> Result<Connection> {
-        let (name, interrupt) = (&self.client_name, Some(&self.interrupt));
-        self.target.connect(name, interrupt, self.timeout)
     }
 
     /// Logs a failed commit. The positions stay in the table for the next flush.

@@ -30,6 +30,7 @@ use super::{
     credentials::Login,
     handshake::HelloReply,
     history_id::HistoryId,
+    interrupt::Interrupt,
     reply_reader::{ReplyReader, error_text},
     server_bugs,
     socket::{SendError, Socket},
@@ -72,6 +73,9 @@ pub(super) trait CommandRouter: Send + Sync {
 
     /// Excludes the nodes of earlier writes from the next `WAIT`.
     fn forget_writes(&mut self);
+
+    /// See [`Connection::attach`].
+    fn attach(&mut self, interrupt: &Arc<Interrupt>);
 
     /// Returns whether the home socket must be open and have no unread data between calls.
     fn needs_idle_home(&self) -> bool;
@@ -141,6 +145,14 @@ impl Connection {
     pub(crate) fn forget_writes(&mut self) {
         if let Some(router) = &mut self.router {
             router.forget_writes();
+        }
+    }
+
+    /// Lets `interrupt` abort this connection, including its links to other cluster nodes.
+    pub(super) fn attach(&mut self, interrupt: &Arc<Interrupt>) {
+        interrupt.attach(&self.socket);
+        if let Some(router) = &mut self.router {
+            router.attach(interrupt);
         }
     }
 

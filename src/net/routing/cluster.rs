@@ -68,6 +68,10 @@ impl Cluster {
         self.map.lock().owner(slot).cloned()
     }
 
+    pub(super) fn is_owner(&self, slot: u16, node: &Address) -> bool {
+        self.map.lock().owner(slot) == Some(node)
+    }
+
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Relaxed)
     }

@@ -326,6 +326,13 @@ impl CommandRouter for KeyRouter {
         self.links.iter_mut().for_each(Link::clear_writes);
     }
 
+    fn attach(&mut self, interrupt: &Arc<Interrupt>) {
+        self.interrupt = Arc::clone(interrupt);
+        for link in &mut self.links {
+            link.attach(interrupt);
+        }
+    }
+
     fn needs_idle_home(&self) -> bool {
         self.is_pinned(HOME) && !self.links[HOME].has_unread_replies()
     }

@@ -1,11 +1,11 @@
 //! A cluster connection's socket to one node.
 
-use std::{mem, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},
-    net::connection::Connection,
+    net::{connection::Connection, interrupt::Interrupt},
     resp::{Cursor, ParseError, ReadBuffer},
     runtime::{Deadline, clock},
 };
@@ -71,6 +71,12 @@ impl Link {
 
     pub(super) fn address(&self) -> &Address {
         &self.address
+    }
+
+    pub(super) fn attach(&mut self, interrupt: &Arc<Interrupt>) {
+        if let LinkState::Open(connection) = &mut self.state {
+            connection.attach(interrupt);
+        }
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -130,6 +130,15 @@ impl Target {
         self.owner().is_none_or(|owner| owner == *address)
     }
 
+    /// Returns whether a connection of another target reaches this target's server. Does not allocate.
+    pub(crate) fn can_reuse(&self, connection: &Connection) -> bool {
+        !connection.is_in_cluster()
+            || self
+                .router
+                .cluster()
+                .is_owner(self.slot, connection.address())
+    }
+
     /// Describes the current outage of the server, if any.
     pub(crate) fn outage(&self) -> Option<String> {
         match self.process.check() {

@@ -502,7 +502,10 @@ fn rebalancing_leaks_no_connections() {
     let a = join(&server.tcp_url(), "a", "traffic");
     let count = || {
         let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
-        list.lines().filter(|l| l.contains("traffic")).count()
+        let names = ["traffic", "streams-leases", "streams-positions"];
+        list.lines()
+            .filter(|l| names.iter().any(|name| l.contains(name)))
+            .count()
     };
     wait_until_running(&a.consumer);
     wait_until("ten connections", || count() == 10);

@@ -390,7 +390,7 @@ fn connections_set_client_names() {
     assert!(!pod.is_empty(), "{list}");
     for name in [
         format!("streams-rd:named:billing:p1:{pod}"),
-        format!("streams-positions:named:billing:{pod}"),
+        format!("streams-positions:{pod}"),
     ] {
         assert!(list.contains(&format!("name={name} ")), "{name} in {list}");
     }

@@ -429,7 +429,7 @@ fn start_and_stop_consumers() {
             .all(|name| !connections(&server, name).is_empty())
     });
     // The kernel lists a thread for a moment after it was joined.
-    let ours = |t: &String| t.starts_with("lane") || t == "positions";
+    let ours = |t: &String| t.starts_with("lane") || t == "positions" || t == "leases";
     wait_until("the consumer's threads to be gone", || {
         !thread_names().iter().any(ours)
     });

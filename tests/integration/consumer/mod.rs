@@ -10,3 +10,4 @@ mod ordered;
 mod polling;
 mod reading;
 mod rebalance_hooks;
+mod sharing;

@@ -131,8 +131,8 @@ fn idle_reads_outlast_command_timeout() {
             .start()
             .unwrap();
             wait_until_running(&consumer);
-            wait_until("the lane, position and lease connections", || {
-                connections(&server, topic).len() == total_lanes(mode, 2) + 2
+            wait_until("the lane connections", || {
+                connections(&server, topic).len() == total_lanes(mode, 2)
             });
             let before = connections(&server, topic);
             // No connection may be replaced during this time.
@@ -504,8 +504,8 @@ fn blocking_reads_do_not_delay_other_commands() {
         let text = format!("{id}|");
         all.items().iter().any(|v| v.text().starts_with(&text))
     };
-    wait_until("a first flush", || {
-        connections(&server, "wait16").len() == 18
+    wait_until("the lane connections", || {
+        connections(&server, "wait16").len() == 16
     });
     let before = connections(&server, "wait16");
     let mut slowest = Duration::ZERO;

@@ -78,13 +78,13 @@ impl RebalanceListener for FakeLanes {
     }
 }
 
-fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Lease {
+fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Arc<Lease> {
     let keys = Keys::default();
     let config = AssignmentConfig {
         topic: "t".into(),
         consumer: "c".into(),
         target: Arc::new(Target::parse(url).unwrap()),
-        client_name: "leases".into(),
+        tasks: crate::net::TaskPool::new("leases", "leases"),
         connect_timeout: TIMEOUT,
         owners_key: keys.ownership("t", "c"),
         expiries_key: keys.expiries("t", "c"),
@@ -95,11 +95,25 @@ fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Lease {
         remainder: 0,
         shutdown_timeout: TIMEOUT,
     };
-    Lease::new(config, LeaseHolder::new(InstanceId::derive(pod), pod))
+    Arc::new(Lease::new(
+        config,
+        LeaseHolder::new(InstanceId::derive(pod), pod),
+    ))
+}
+
+fn run(lease: &Arc<Lease>, lanes: &Arc<FakeLanes>) {
+    let callbacks = AssignmentCallbacks {
+        lanes: Arc::<FakeLanes>::clone(lanes),
+        on_started: None,
+        on_released: None,
+    };
+    spawn(lease, callbacks)
+        .unwrap()
+        .join(clock::now() + 3 * TIMEOUT);
 }
 
 /// Stops the renewer threads on drop, even if the test fails.
-struct Closing<'a>(&'a [Lease]);
+struct Closing<'a>(&'a [Arc<Lease>]);
 
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
@@ -137,20 +151,20 @@ fn failed_lane_start_releases_partition_and_backs_off() {
         )
     };
     let leases = [lease("a"), lease("b")];
-    let failing = FakeLanes {
+    let failing = Arc::new(FakeLanes {
         fails: Some(AtomicU32::new(0)),
         ..FakeLanes::default()
-    };
-    let healthy = FakeLanes::default();
+    });
+    let healthy = Arc::<FakeLanes>::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
-        s.spawn(|| run(a, &failing, |_| {}, || {}));
+        s.spawn(|| run(a, &failing));
         assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 3]));
         thread::sleep(Duration::from_secs(3));
         let fails = failing.fails.as_ref().unwrap().load(Relaxed);
         assert!((1..=3).contains(&fails), "{fails} times in 3 s");
-        s.spawn(|| run(b, &healthy, |_| {}, || {}));
+        s.spawn(|| run(b, &healthy));
         assert!(eventually(TIMEOUT, || owned(b).contains(&2)));
     });
 }
@@ -167,13 +181,13 @@ fn superseded_instance_renews_only_at_normal_interval() {
         )
     };
     let leases = [lease(), lease()];
-    let lanes = FakeLanes::default();
+    let lanes = Arc::<FakeLanes>::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [older, newer] = &leases;
-        s.spawn(|| run(older, &lanes, |_| {}, || {}));
+        s.spawn(|| run(older, &lanes));
         assert!(eventually(TIMEOUT, || owned(older).len() == 4));
-        s.spawn(|| run(newer, &lanes, |_| {}, || {}));
+        s.spawn(|| run(newer, &lanes));
         assert!(eventually(TIMEOUT, || lease_state(newer) == LeaseState::Held));
         older.mailbox().request_renewal();
         assert!(eventually(TIMEOUT, || lease_state(older) == LeaseState::Superseded));
@@ -193,11 +207,11 @@ fn late_renewal_does_not_restore_leases() {
     let relay = Relay::to(&server).unwrap();
     let (ttl, renew) = (Duration::from_secs(3), Duration::from_secs(1));
     let leases = [lease(&relay.url(), "a", ttl, renew)];
-    let lanes = FakeLanes::default();
+    let lanes = Arc::<FakeLanes>::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a] = &leases;
-        s.spawn(|| run(a, &lanes, |_| {}, || {}));
+        s.spawn(|| run(a, &lanes));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
         // Wait for a poll, so that the next request is the renewal.
         let polls = call_count(&server, "hlen");
@@ -228,13 +242,13 @@ fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
     let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
     let lease = |url: &str, pod| lease(url, pod, ttl, renew);
     let leases = [lease(&relay.url(), "a"), lease(&server.url(), "b")];
-    let (lanes, others) = (FakeLanes::default(), FakeLanes::default());
+    let (lanes, others) = (Arc::<FakeLanes>::default(), Arc::<FakeLanes>::default());
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
-        s.spawn(|| run(a, &lanes, |_| {}, || {}));
+        s.spawn(|| run(a, &lanes));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
-        s.spawn(|| run(b, &others, |_| {}, || {}));
+        s.spawn(|| run(b, &others));
         let even = eventually(TIMEOUT, || owned(a) == [0, 1] && owned(b) == [2, 3]);
         assert!(
             even,
@@ -257,11 +271,11 @@ fn failed_deferred_lane_start_is_retried() {
     let server = PrivateServer::start().unwrap();
     let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
     let leases = [lease(&server.url(), "a", ttl, renew)];
-    let lanes = FakeLanes::default();
+    let lanes = Arc::<FakeLanes>::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a] = &leases;
-        s.spawn(|| run(a, &lanes, |_| {}, || {}));
+        s.spawn(|| run(a, &lanes));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
         a.mailbox().mark_start_failed(3);
         assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 2]));

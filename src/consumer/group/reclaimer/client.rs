@@ -8,7 +8,7 @@ use crate::{
     commands::{self, is_group_missing},
     consumer::{group::context::GroupContext, lane::LaneId},
     error::Result,
-    net::{Connection, Interrupt, LazyConnection, Target},
+    net::{Connection, Interrupt, SharedConnection},
     scripts::Script,
 };
 
@@ -30,10 +30,7 @@ pub(super) struct ReclaimerClient {
     log_context: String,
     group: Arc<GroupContext>,
     config: ReclaimConfig,
-    target: Arc<Target>,
-    name: String,
-    interrupt: Arc<Interrupt>,
-    connection: LazyConnection,
+    connection: SharedConnection,
 }
 
 impl ReclaimerClient {
@@ -41,17 +38,13 @@ impl ReclaimerClient {
         log_context: String,
         group: Arc<GroupContext>,
         config: ReclaimConfig,
-        (target, name): (Arc<Target>, String),
-        interrupt: Arc<Interrupt>,
+        connection: SharedConnection,
     ) -> Self {
         Self {
             log_context,
             group,
             config,
-            target,
-            name,
-            interrupt,
-            connection: LazyConnection::default(),
+            connection,
         }
     }
 
@@ -63,19 +56,16 @@ impl ReclaimerClient {
         self.config
     }
 
-    /// Returns the Redis client name.
-    pub(super) fn name(&self) -> &str {
-        &self.name
+    pub(super) fn shared_connection(&mut self) -> &mut SharedConnection {
+        &mut self.connection
     }
 
     pub(super) fn interrupt(&self) -> &Arc<Interrupt> {
-        &self.interrupt
+        self.connection.interrupt()
     }
 
     pub(super) fn connection(&mut self) -> Result<&mut Connection> {
-        let (interrupt, timeout) = (Some(&self.interrupt), self.group.timeout);
-        self.connection
-            .get_or_connect(|| self.target.connect(&self.name, interrupt, timeout))
+        self.connection.get_or_connect(self.group.timeout)
     }
 
     pub(super) fn disconnect(&mut self) {

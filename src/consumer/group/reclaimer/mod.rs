@@ -1,4 +1,4 @@
-//! The reclaimer thread: resets the idle time of in-flight entries and claims the pending entries
+//! The reclaimer task: resets the idle time of in-flight entries and claims the pending entries
 //! of dead members. It never reads messages or calls handlers.
 //!
 //! `orphans` claims entries, `ack_delete` deletes processed ones, and `client` is their connection.
@@ -19,9 +19,10 @@ use super::{
     in_flight::InFlight,
 };
 use crate::{
+    assignment::Assignor,
     error::Result,
-    net::{Interrupt, STOP, ShortReplyReader, Target},
-    runtime::{LogThrottle, clock, fence::Fence, log},
+    net::{NextStep, STOP, SharedConnection, ShortReplyReader, Task},
+    runtime::{LogThrottle, clock, log},
     scripts::KEEP_ALIVE,
     wire::StreamId,
 };
@@ -45,7 +46,9 @@ const MAX_REFRESH_MS: u64 = 8000;
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
     client: ReclaimerClient,
-    fence: Arc<Fence>,
+    assignor: Assignor,
+    /// Returns `true` once the consumer has stopped.
+    is_done: Box<dyn Fn() -> bool + Send>,
     orphans: OrphanClaimer,
     deleter: AckDeleter,
     commands: Vec<u8>,
@@ -59,44 +62,20 @@ impl Reclaimer {
         name: String,
         group: Arc<GroupContext>,
         config: ReclaimConfig,
-        fence: Arc<Fence>,
-        server: (Arc<Target>, String),
-        interrupt: Arc<Interrupt>,
+        assignor: Assignor,
+        connection: SharedConnection,
+        is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
         Self {
-            client: ReclaimerClient::new(name, group, config, server, interrupt),
-            fence,
+            client: ReclaimerClient::new(name, group, config, connection),
+            assignor,
+            is_done: Box::new(is_done),
             orphans: OrphanClaimer::default(),
             deleter: AckDeleter::default(),
             commands: Vec::new(),
             replies: ShortReplyReader::default(),
             next_check: clock::now(),
             log_throttle: LogThrottle::default(),
-        }
-    }
-
-    /// Runs until the predicate returns `true` or the thread is stopped.
-    pub(crate) fn run(&mut self, is_done: impl Fn() -> bool) {
-        let (config, interrupt) = (self.client.config(), Arc::clone(self.client.interrupt()));
-        let pause = (config.idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
-        while !is_done() && interrupt.bits() & STOP == 0 {
-            // A member whose own lease may have expired must not claim entries.
-            if self.fence.is_valid_strict()
-                && let Err(e) = self.run_once()
-            {
-                self.client.disconnect();
-                // Other consumers can appear unnoticed until the next scan succeeds.
-                self.client.group().set_deletes_on_ack(false);
-                if interrupt.bits() & STOP == 0 {
-                    log::warn_throttled!(
-                        self.log_throttle,
-                        "cannot manage pending entries, retrying: {e} (event=reclaim_failed \
-                         {}){suppressed}",
-                        self.client
-                    );
-                }
-            }
-            interrupt.pause(pause.min(config.interval));
         }
     }
 
@@ -120,7 +99,12 @@ impl Reclaimer {
             return deleted;
         }
         if is_check_due {
-            self.orphans.check_members(&mut self.client, &lanes, now)?;
+            self.orphans.check_members(
+                &mut self.client,
+                &lanes,
+                now,
+                self.assignor.mailbox().is_only_member(),
+            )?;
         }
         self.orphans.scan_pending(&mut self.client).and(deleted)
     }
@@ -143,6 +127,40 @@ impl Reclaimer {
             in_flight.mark_checkpointed();
         }
         Ok(())
+    }
+}
+
+impl Task for Reclaimer {
+    fn step(&mut self) -> Option<NextStep> {
+        if (self.is_done)() || self.client.interrupt().is_aborted() {
+            return None;
+        }
+        // A member whose own lease may have expired must not claim entries.
+        if self.assignor.fence().is_valid_strict()
+            && let Err(e) = self.run_once()
+        {
+            self.client.disconnect();
+            // Other consumers can appear unnoticed until the next scan succeeds.
+            self.client.group().set_deletes_on_ack(false);
+            if !self.client.interrupt().is_aborted() {
+                log::warn_throttled!(
+                    self.log_throttle,
+                    "cannot manage pending entries, retrying: {e} (event=reclaim_failed \
+                     {}){suppressed}",
+                    self.client
+                );
+            }
+        }
+        let config = self.client.config();
+        let pause = (config.idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
+        Some(NextStep::at(
+            clock::now() + pause.min(config.interval),
+            STOP,
+        ))
+    }
+
+    fn connection(&mut self) -> &mut SharedConnection {
+        self.client.shared_connection()
     }
 }
 

@@ -68,9 +68,13 @@ impl OrphanClaimer {
         client: &mut ReclaimerClient,
         lanes: &[JoinedLane],
         now: Instant,
+        is_only_member: bool,
     ) -> Result<()> {
-        let changed = self.refresh_members(client)? | mem::take(&mut self.has_changed);
         let due = Some(now) >= self.next_search;
+        // The assignment task detects a second member.
+        let may_have_changed = due || !is_only_member || self.live.len() != 1;
+        let changed =
+            (may_have_changed && self.refresh_members(client)?) | mem::take(&mut self.has_changed);
         if due {
             self.next_search = Some(now + client.config().interval);
         }
@@ -380,16 +384,6 @@ impl OrphanClaimer {
         let Some((_, incarnation)) = name.rsplit_once('#') else {
             return Ok(true);
         };
-        // If our client name was truncated, the other member's may be too.
-        let (_, own) = client
-            .group()
-            .member
-            .name
-            .rsplit_once('#')
-            .unwrap_or_default();
-        if !client.name().ends_with(own) {
-            return Ok(true);
-        }
         if list.is_none() {
             *list = match client.query(&commands::client_list()) {
                 Err(e) if !e.is_connection_reusable() => return Err(e),
@@ -397,8 +391,18 @@ impl OrphanClaimer {
                 result => result.ok().flatten(),
             };
         }
-        let ending = format!("-{incarnation} ");
-        Ok(list.as_ref().is_none_or(|list| list.contains(&ending)))
+        // If the client names of our lanes were truncated, the other member's may be too.
+        let (_, own) = client
+            .group()
+            .member
+            .name
+            .rsplit_once('#')
+            .unwrap_or_default();
+        let is_listed = |id| {
+            list.as_ref()
+                .is_some_and(|list| list.contains(&format!("-{id} ")))
+        };
+        Ok(is_listed(incarnation) || !is_listed(own))
     }
 }
 

@@ -62,7 +62,7 @@ fn lease(server: &PrivateServer) -> Arc<Lease> {
         topic: "t".into(),
         consumer: "c".into(),
         target: Arc::new(Target::parse(&server.url()).unwrap()),
-        client_name: "leases".into(),
+        tasks: crate::net::TaskPool::new("leases", "leases"),
         connect_timeout: LONG,
         owners_key: keys.ownership("t", "c"),
         expiries_key: keys.expiries("t", "c"),
@@ -288,8 +288,9 @@ fn loads_markers_per_partition_and_ignores_invalid_ones() {
     let each =
         |i, value: &[u8]| seen.push((i, StoredMarker::parse(value).map(|m| m.reset.target.ms())));
     ShortReplyReader::default()
-        .query_fields(&mut fixture.connection, &out, 3, LONG, each)
+        .query_fields(&mut fixture.connection, &out, 6, LONG, each)
         .unwrap();
+    seen.retain(|(i, _)| *i < 3); // The positions follow the markers.
     assert_eq!(seen, [(0, Some(7)), (2, Some(5))]);
 }
 

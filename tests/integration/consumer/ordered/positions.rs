@@ -350,8 +350,7 @@ fn sync_commit_failure_blocks_lane() {
             consumer.partitions()[0].state == LaneState::Running
         });
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
-        let timer = format!("streams-positions:{topic}");
-        let writes = |l: &str| l.contains(&timer) && !l.contains("cmd=hmget");
+        let writes = |l: &str| l.contains("streams-positions:") && !l.contains("cmd=hmget");
         assert!(
             !clients.lines().any(writes),
             "the flusher must not write in sync mode: {clients}"

@@ -1,0 +1,286 @@
+//! Runs the periodic tasks of many consumers on shared threads and connections.
+//!
+//! One thread runs the tasks in turn, and a second stands by. If a step stalls or a task is overdue,
+//! the standby thread starts another standby and runs the next task. A blocked task therefore does
+//! not block the others, and there is at most one thread per task.
+
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    fmt, io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    interrupt::{Interrupt, STOP},
+    routing::Target,
+    shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
+    worker::{RESTART_DELAY, log_panic},
+};
+use crate::{
+    error::{Error, Result},
+    runtime::{LogThrottle, clock, log, thread::spawn_consumer, unwind},
+};
+
+/// A step that takes longer no longer holds up the next task.
+const STALL_TIMEOUT: Duration = Duration::from_millis(25);
+/// How long a due task waits at most, however many others stall.
+const MAX_DELAY: Duration = Duration::from_millis(250);
+/// The working thread and its standby.
+const MIN_THREADS: usize = 2;
+
+thread_local! {
+    static IS_POOL_THREAD: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Periodic work on a Redis connection.
+pub(crate) trait Task: Send + 'static {
+    /// Does the work that is due, and may block. Returns `None` when the task is complete.
+    fn step(&mut self) -> Option<NextStep>;
+
+    /// Returns the connection that is released after each step. Its interrupt wakes the task.
+    fn connection(&mut self) -> &mut SharedConnection;
+}
+
+/// When a task runs again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NextStep {
+    due: Instant,
+    wake_on: u32,
+    /// Shorter for tasks with short intervals, such as the renewal of a short lease.
+    max_delay: Duration,
+}
+
+impl NextStep {
+    /// At `due`, or as soon as an interrupt bit in `wake_on` is set.
+    pub(crate) fn at(due: Instant, wake_on: u32) -> Self {
+        let max_delay = (clock::until(due) / 2).clamp(STALL_TIMEOUT, MAX_DELAY);
+        Self {
+            due,
+            wake_on,
+            max_delay,
+        }
+    }
+}
+
+/// Waits for a task to complete.
+pub(crate) struct TaskHandle(Receiver<Infallible>);
+
+impl TaskHandle {
+    /// Blocks until the task has been dropped, or until the deadline.
+    pub(crate) fn join(&self, until: Instant) {
+        let _ = self.0.recv_deadline(until);
+    }
+}
+
+struct ScheduledTask {
+    task: Box<dyn Task>,
+    interrupt: Arc<Interrupt>,
+    next: NextStep,
+    log_context: String,
+    log_throttle: LogThrottle,
+    /// Must be dropped after `task`.
+    _alive: Sender<Infallible>,
+}
+
+impl ScheduledTask {
+    /// Runs one step. Returns `false` if the task is complete.
+    fn step(&mut self) -> bool {
+        let next = unwind::catch(|| self.task.step()).unwrap_or_else(|reason| {
+            self.task.connection().close();
+            log_panic(&mut self.log_throttle, &reason, &self.log_context);
+            let restart = NextStep::at(clock::now() + RESTART_DELAY, STOP);
+            (self.interrupt.bits() & STOP == 0).then_some(restart)
+        });
+        self.task.connection().release();
+        self.next = next.unwrap_or(self.next);
+        next.is_some()
+    }
+}
+
+#[derive(Default)]
+struct Schedule {
+    waiting: Vec<ScheduledTask>,
+    /// Includes the running tasks.
+    tasks: usize,
+    threads: usize,
+    busy_threads: usize,
+    /// When the latest step counts as stalled; `None` if a step has ended since it began.
+    stalls_at: Option<Instant>,
+    /// Surplus threads stay until this time.
+    keep_threads_until: Option<Instant>,
+}
+
+impl Schedule {
+    /// Returns the index and start time of the next task.
+    fn next(&mut self, now: Instant) -> Option<(usize, Instant)> {
+        for ScheduledTask {
+            interrupt, next, ..
+        } in &mut self.waiting
+        {
+            if interrupt.bits() & next.wake_on != 0 {
+                next.due = next.due.min(now);
+            }
+        }
+        let starts = self.waiting.iter().map(|ScheduledTask { next, .. }| {
+            self.stalls_at
+                .map_or(next.due, |at| at.clamp(next.due, next.due + next.max_delay))
+        });
+        starts.enumerate().min_by_key(|(_, start)| *start)
+    }
+
+    fn idle_threads(&self) -> usize {
+        self.threads - self.busy_threads
+    }
+
+    fn has_surplus_thread(&self, now: Instant) -> bool {
+        self.idle_threads() > self.waiting.len()
+            || self.idle_threads() > MIN_THREADS && Some(now) >= self.keep_threads_until
+    }
+}
+
+/// Tasks of one kind. A pool without tasks has no threads or connections.
+pub(crate) struct TaskPool {
+    thread_name: &'static str,
+    connections: Arc<IdleConnections>,
+    schedule: Mutex<Schedule>,
+    /// Idle threads wait on this.
+    wakeup: Arc<Interrupt>,
+}
+
+impl TaskPool {
+    pub(crate) fn new(thread_name: &'static str, client_name: &str) -> Arc<Self> {
+        Arc::new(Self {
+            thread_name,
+            connections: Arc::new(IdleConnections::new(client_name)),
+            schedule: Mutex::default(),
+            wakeup: Arc::default(),
+        })
+    }
+
+    /// Returns whether the caller runs inside a task, and so must not wait for one.
+    pub(crate) fn is_pool_thread() -> bool {
+        IS_POOL_THREAD.get()
+    }
+
+    /// Returns the connection for a new task, without connecting.
+    pub(crate) fn connection(
+        &self,
+        target: &Arc<Target>,
+        interrupt: &Arc<Interrupt>,
+    ) -> SharedConnection {
+        SharedConnection::new(&self.connections, target, interrupt)
+    }
+
+    /// Adds a task that is due immediately. Fails if it needs a thread that cannot be started.
+    pub(crate) fn spawn(
+        self: &Arc<Self>,
+        log_context: impl fmt::Display,
+        mut task: impl Task,
+    ) -> Result<TaskHandle> {
+        let (alive, ended) = bounded(0);
+        let interrupt = Arc::clone(task.connection().interrupt());
+        interrupt.forward_wakeups(&self.wakeup);
+        let task = ScheduledTask {
+            task: Box::new(task),
+            interrupt,
+            next: NextStep::at(clock::now(), 0),
+            log_context: format!("{log_context} thread={}", self.thread_name),
+            log_throttle: LogThrottle::default(),
+            _alive: alive,
+        };
+        let mut schedule = self.schedule.lock();
+        if schedule.idle_threads() == 0 {
+            self.add_thread(&mut schedule)
+                .map_err(|e| Error::io("start a thread", e))?;
+        }
+        schedule.tasks += 1;
+        schedule.waiting.push(task);
+        self.wakeup.wake();
+        Ok(TaskHandle(ended))
+    }
+
+    fn add_thread(self: &Arc<Self>, schedule: &mut Schedule) -> io::Result<()> {
+        let this = Arc::clone(self);
+        spawn_consumer(self.thread_name.into(), move || this.run_thread())?;
+        schedule.threads += 1;
+        Ok(())
+    }
+
+    fn run_thread(self: &Arc<Self>) {
+        IS_POOL_THREAD.set(true);
+        let mut log_throttle = LogThrottle::default();
+        let mut schedule = self.schedule.lock();
+        loop {
+            let (seen, now) = (self.wakeup.wakes(), clock::now());
+            let next = schedule
+                .next(now)
+                .filter(|_| !schedule.has_surplus_thread(now));
+            let Some((index, start)) = next else { break };
+            if start > now {
+                MutexGuard::unlocked(&mut schedule, || self.wakeup.wait(seen, start));
+                continue;
+            }
+            let task = schedule.waiting.swap_remove(index);
+            schedule.busy_threads += 1;
+            schedule.stalls_at = Some(now + STALL_TIMEOUT);
+            let standby = self.ensure_standby(&mut schedule, now);
+            let task = MutexGuard::unlocked(&mut schedule, || {
+                if let Err(e) = standby {
+                    log::warn_throttled!(
+                        log_throttle,
+                        "failed to start a background thread, a slow consumer can delay others: {e} \
+                         (event=worker_spawn_failed thread={}){suppressed}",
+                        self.thread_name
+                    );
+                }
+                self.run_task(task)
+            });
+            schedule.busy_threads -= 1;
+            schedule.stalls_at = None;
+            schedule.waiting.extend(task);
+        }
+        schedule.threads -= 1;
+        self.wakeup.wake(); // Another thread takes over the timer.
+    }
+
+    /// Makes another thread watch the waiting tasks.
+    fn ensure_standby(self: &Arc<Self>, schedule: &mut Schedule, now: Instant) -> io::Result<()> {
+        if schedule.idle_threads() < MIN_THREADS {
+            schedule.keep_threads_until = Some(now + SURPLUS_TIMEOUT);
+        }
+        self.wakeup.wake();
+        if schedule.idle_threads() == 0 && !schedule.waiting.is_empty() {
+            self.add_thread(schedule)?;
+        }
+        Ok(())
+    }
+
+    /// Runs one step, and returns the task unless it is complete.
+    fn run_task(&self, mut task: ScheduledTask) -> Option<ScheduledTask> {
+        if task.step() {
+            return Some(task);
+        }
+        let mut schedule = self.schedule.lock();
+        schedule.tasks -= 1;
+        if schedule.tasks == 0 {
+            self.connections.clear();
+        }
+        drop(schedule);
+        // A task can own user closures.
+        if let Err(reason) = unwind::catch(|| drop(task.task)) {
+            log_panic(&mut task.log_throttle, &reason, &task.log_context);
+        }
+        None
+    }
+}
+
+impl fmt::Debug for TaskPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TaskPool").field(&self.thread_name).finish()
+    }
+}
