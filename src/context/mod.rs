@@ -233,8 +233,10 @@ impl Context {
                 Ok(done) => return Ok(done),
                 Err(e) => e,
             };
-            let should_wait =
-                self.target.options().wait_for_server || e.server_error_kind().is_some();
+            let may_be_failover = e.kind() == ErrorKind::Io && self.target.can_redirect();
+            let should_wait = may_be_failover
+                || self.target.options().wait_for_server
+                || e.server_error_kind().is_some();
             if !(e.is_retryable() && should_wait) || clock::now() >= until {
                 return Err(e);
             }

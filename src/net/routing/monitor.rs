@@ -15,12 +15,15 @@ use crate::{
         connection::{Connection, Connector, ErrorListener},
         credentials::CredentialsCache,
         handshake::RequiredRole,
-        interrupt::{Interrupt, STOP},
+        interrupt::Interrupt,
         pool::LazyConnection,
         worker::Worker,
     },
     runtime::{LogThrottle, clock, log},
 };
+
+/// Signals a thread to poll its host immediately.
+const POLL_NOW: u32 = 1 << 1;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A host that does not reply for this long is unreachable.
@@ -100,7 +103,9 @@ impl Monitor {
             error: None,
         });
         let hosts = Arc::new(Mutex::new(hosts.collect()));
-        let start = |index| {
+        let interrupts: Arc<[Arc<Interrupt>]> =
+            options.addresses.iter().map(|_| Arc::default()).collect();
+        let start = |index: usize| {
             let mut poller = HostPoller {
                 discovery: discovery.clone(),
                 options: options.clone(),
@@ -108,7 +113,8 @@ impl Monitor {
                 index,
                 hosts: Arc::clone(&hosts),
                 findings: Arc::clone(&findings),
-                interrupt: Arc::default(),
+                interrupt: Arc::clone(&interrupts[index]),
+                all_interrupts: Arc::clone(&interrupts),
                 connection: LazyConnection::default(),
                 grace_end: clock::after(STARTUP_GRACE),
             };
@@ -181,13 +187,16 @@ struct HostPoller<D: Discovery> {
     hosts: Arc<Mutex<Vec<Host<D::Report>>>>,
     findings: Arc<Findings>,
     interrupt: Arc<Interrupt>,
+    all_interrupts: Arc<[Arc<Interrupt>]>,
     connection: LazyConnection,
     grace_end: Instant,
 }
 
 impl<D: Discovery> HostPoller<D> {
     fn run(&mut self) {
+        let mut has_failed = false;
         loop {
+            let next_poll = clock::after(POLL_INTERVAL);
             let result = match self.poll() {
                 // Sentinel closes the client connections of a server whose role it changes.
                 Err(e) if e.kind() == ErrorKind::Io => self.poll(),
@@ -196,6 +205,11 @@ impl<D: Discovery> HostPoller<D> {
             if self.interrupt.is_aborted() {
                 return;
             }
+            // A primary that resumes after a pause may have been replaced since the last polls.
+            if result.is_ok() && (has_failed || clock::now() > next_poll) {
+                self.all_interrupts.iter().for_each(|i| i.set(POLL_NOW));
+            }
+            has_failed = result.is_err();
             if let Some((old, new)) = self.record(result) {
                 log::warn!(
                     "switched all connections to a new primary (event=primary_changed from={old} \
@@ -203,7 +217,11 @@ impl<D: Discovery> HostPoller<D> {
                 );
             }
             self.findings.log_problem();
-            if self.interrupt.sleep(POLL_INTERVAL, STOP) {
+            if self
+                .interrupt
+                .next_round(clock::until(next_poll), POLL_NOW)
+                .is_none()
+            {
                 return;
             }
         }

@@ -160,6 +160,26 @@ fn switch_ends_the_calls_that_wait_for_a_paused_primary() {
 }
 
 #[test]
+fn consumer_start_continues_on_the_new_primary() {
+    let servers = replicated_pair(PrivateServer::builder());
+    let [old, new] = &servers;
+    let streams = open(&host_list(&servers), "t", 1);
+    run_command(old, &["CLIENT", "PAUSE", "60000", "WRITE"]);
+    thread::scope(|s| {
+        let starting =
+            s.spawn(|| recording(streams.consumer("t").name("c"), &Seen::default()).start());
+        wait_until("a blocked startup command", || {
+            let clients = command_text(old, &["CLIENT", "LIST"]);
+            clients
+                .lines()
+                .any(|l| l.contains("streams-admin") && l.contains("flags=b"))
+        });
+        promote(new);
+        wait_until_running(&starting.join().unwrap().unwrap());
+    });
+}
+
+#[test]
 fn publish_waits_for_the_promotion_that_follows_a_demotion() {
     let servers = replicated_pair(PrivateServer::builder());
     let [old, new] = &servers;
@@ -171,6 +191,10 @@ fn publish_waits_for_the_promotion_that_follows_a_demotion() {
             thread::sleep(5 * SHORT);
             promote(new);
         });
+        // `READONLY` is retried, unless the connection is closed before that reply arrives.
+        if let Err(e) = application.apis[0].1(message("early")) {
+            assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
+        }
         application.round_trip("second");
     });
 }
@@ -273,6 +297,15 @@ fn follow_sentinel(base: &ServerBuilder, scheme: &str, trust: impl Fn(Settings) 
 fn all_connections_follow_the_newest_sentinel() {
     follow_sentinel(&PrivateServer::builder(), "redis+sentinel", |settings| {
         settings
+    });
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn sentinels_and_discovered_servers_use_tls() {
+    let pki = tls::Pki::new();
+    follow_sentinel(&pki.server(), "rediss+sentinel", |settings| {
+        pki.trust(settings)
     });
 }
 
