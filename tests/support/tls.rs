@@ -17,7 +17,7 @@ impl Pki {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let name = format!("test CA {}", fastrand::u64(..));
         params.distinguished_name.push(DnType::CommonName, name);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Self(CertifiedIssuer::self_signed(params, generate_key()).unwrap())
     }
 
     /// Returns the CA certificate as PEM text.
@@ -30,7 +30,7 @@ impl Pki {
         let names: Vec<_> = names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params.not_after = date_time_ymd(expiry_year, 1, 1);
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key();
         let certificate = params.signed_by(&key, &self.0).unwrap();
         (certificate.pem(), key.serialize_pem())
     }
@@ -48,4 +48,9 @@ impl Pki {
     pub fn trust(&self, settings: Settings) -> Settings {
         settings.tls_ca(self.ca())
     }
+}
+
+/// Uses P-256, because handshakes with the default P-384 take several times as long.
+fn generate_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }

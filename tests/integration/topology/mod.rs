@@ -5,5 +5,7 @@ mod cluster_faults;
 mod failover;
 mod lost_history;
 mod primary_switch;
+#[cfg(feature = "tls")]
+mod random_faults;
 mod spread;
 mod unclean_failover;

@@ -1,0 +1,135 @@
+//! Injects random faults into each kind of deployment while all publishers and delivery modes run.
+//!
+//! `STREAMLANE_FAULTS` is the total number of faults of the six tests. `STREAMLANE_SEED` repeats the
+//! order, targets and durations of the faults, but not the scheduling of threads. Each test prints
+//! its row of the table in `src/docs/failover.md`.
+
+mod deployment;
+mod faults;
+mod workload;
+
+use std::{sync::Mutex, thread, time::Duration};
+
+use rustls::crypto::ring;
+use streamlane::{Settings, testing::PrivateServer};
+
+use self::{
+    deployment::{Deployment, PASSWORD, Topology},
+    faults::Schedule,
+    workload::Workload,
+};
+use crate::support::{rng::Rng, tls::Pki, *};
+
+const DEPLOYMENTS: u64 = 6;
+const DEFAULT_FAULTS: u64 = 18;
+
+static STARTING: Mutex<()> = Mutex::new(());
+
+/// Each failover causes about a hundred handshakes, and some servers prefer the much slower P-384.
+#[allow(deprecated, reason = "the library uses the same provider")]
+fn offer_only_x25519() {
+    let mut provider = ring::default_provider();
+    provider.kx_groups = vec![ring::kx_group::X25519];
+    let _ = provider.install_default(); // Fails for all but the first test.
+}
+
+fn run(topology: Topology, tls: bool) {
+    capture_logs();
+    let name = format!("{topology:?}{}", if tls { ", TLS" } else { "" });
+    let index = topology as u64 * 2 + u64::from(tls);
+    let count =
+        (number_from_env("STREAMLANE_FAULTS").unwrap_or(DEFAULT_FAULTS) + index) / DEPLOYMENTS;
+    let mut rng = Rng::new(&name);
+    // Each deployment gets a different schedule from the same seed.
+    for _ in 0..index {
+        rng.below(2);
+    }
+
+    offer_only_x25519();
+    let pki = tls.then(Pki::new);
+    let builder = pki
+        .as_ref()
+        .map_or_else(PrivateServer::builder, Pki::server);
+    let deployment = Deployment::start(topology, &builder, tls);
+    let mut settings = Settings::default().connection_string(deployment.url());
+    let mut secrets = vec![PASSWORD.to_owned()];
+    if let Some(pki) = &pki {
+        let (certificate, key) = pki.issue(&["client"], 2999);
+        secrets.push(key.lines().nth(2).unwrap().to_owned());
+        settings = pki
+            .trust(settings)
+            .tls_certificate(certificate)
+            .tls_key(key);
+    }
+    // Opening the connections of all six workloads at once would overload a small machine.
+    let starting = STARTING.lock();
+    let workload = Workload::start(
+        settings,
+        &format!("faults{index}"),
+        topology == Topology::Cluster,
+    );
+    drop(starting);
+    workload.wait_for_recovery();
+
+    let (mut schedule, mut slowest) = (Schedule::new(rng, topology), Duration::ZERO);
+    for n in 1..=count {
+        let fault = schedule.next_fault();
+        eprintln!("{name} {n}/{count}: {fault:?}");
+        thread::sleep(fault.delay);
+        let mut switch = Duration::ZERO;
+        fault.inject(&deployment, || switch = workload.wait_for_switch());
+        deployment.wait_until_stable();
+        let recovery = workload.wait_for_recovery();
+        eprintln!("{name} {n}/{count}: switched in {switch:.1?}, recovered in {recovery:.1?}");
+        slowest = slowest.max(switch).max(recovery);
+    }
+
+    let diagnostics = workload.diagnostics();
+    let totals = workload.finish();
+    eprintln!(
+        "| {name} | {count} | {} | {} | {} | {:.1} s |",
+        totals.messages,
+        totals.lost,
+        totals.duplicated,
+        slowest.as_secs_f64()
+    );
+    assert!(
+        totals.violations.is_empty(),
+        "{}",
+        totals.violations.join("\n")
+    );
+    for secret in &secrets {
+        assert!(!diagnostics.contains(secret));
+        assert_eq!(logged(&[secret]), [""; 0]);
+    }
+}
+
+#[test]
+fn standalone_loses_no_message() {
+    run(Topology::Standalone, false);
+}
+
+#[test]
+fn standalone_with_tls_loses_no_message() {
+    run(Topology::Standalone, true);
+}
+
+#[test]
+fn sentinel_loses_no_message() {
+    run(Topology::Sentinel, false);
+}
+
+#[test]
+fn sentinel_with_tls_loses_no_message() {
+    run(Topology::Sentinel, true);
+}
+
+#[test]
+fn cluster_loses_no_message() {
+    run(Topology::Cluster, false);
+}
+
+#[test]
+fn cluster_with_tls_loses_no_message() {
+    run(Topology::Cluster, true);
+}

@@ -1,0 +1,462 @@
+//! Publishes numbered messages, consumes them in every mode and checks the history.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::{Delivery, TopicSettings},
+    idempotency::SourcePosition,
+    producer::{Publish, Record},
+    testing::{Checker, Event, Kind, Report, Rules, now_ns},
+    *,
+};
+
+use crate::support::*;
+
+/// The time between two rounds of a publisher. A round has one message for each partition.
+const ROUND_INTERVAL: Duration = ms(400);
+/// Recovery times are reported but not asserted, because they depend on the load of the machine.
+const PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Api {
+    Shared,
+    Dedicated,
+    Deduplicated,
+    Buffered,
+    Outbox,
+    StateStore,
+    Forwarder,
+}
+
+type SendRound = Box<dyn FnMut(&[Record<'_>]) -> Vec<Result<()>>>;
+
+impl Api {
+    fn open(self, streams: &Streams, topic: &str) -> Result<SendRound> {
+        fn each<T>(mut send: impl FnMut(&Record<'_>) -> Result<T> + 'static) -> SendRound {
+            Box::new(move |round| round.iter().map(|m| send(m).map(drop)).collect())
+        }
+        let outcomes =
+            |ids: Vec<Result<StreamId>>| ids.into_iter().map(|id| id.map(drop)).collect();
+        let publisher = streams.publisher(topic)?;
+        Ok(match self {
+            Self::Shared => each(move |m| publisher.send(m)),
+            Self::Deduplicated => Box::new(move |round| outcomes(publisher.publish_batch(round))),
+            Self::Dedicated => {
+                let mut dedicated = publisher.dedicated();
+                Box::new(move |round| outcomes(dedicated.publish_batch(round)))
+            }
+            Self::Buffered => {
+                let buffered = streams.buffered(topic)?;
+                Box::new(move |round| {
+                    let receipts: Vec<_> =
+                        round.iter().map(|m| buffered.enqueue_tracked(m)).collect();
+                    let ids = receipts
+                        .into_iter()
+                        .map(|r| r?.wait(2 * PROGRESS_TIMEOUT).unwrap());
+                    outcomes(ids.collect())
+                })
+            }
+            Self::Outbox => {
+                let outbox = streams.outbox(topic)?;
+                each(move |m| outbox.transaction().publish(m.clone()).commit())
+            }
+            Self::StateStore => {
+                let store = streams.state_store(topic)?;
+                each(move |m| store.append_always("s", std::slice::from_ref(m)))
+            }
+            Self::Forwarder => {
+                let forwarder = streams.forwarder(topic)?;
+                each(move |m| {
+                    let source = SourcePosition::in_order("s", StreamId::new(now_ns(), 0));
+                    forwarder.forward(&source, std::slice::from_ref(m))
+                })
+            }
+        })
+    }
+}
+
+/// One message. Its body is its index in [`History::attempts`].
+#[derive(Debug)]
+struct Attempt {
+    api: Api,
+    partition: u32,
+    /// `None` while the call is running.
+    result: Option<Result<()>>,
+    deliveries: Vec<(Delivery, StreamId, u64)>,
+}
+
+impl Attempt {
+    fn is_acknowledged(&self) -> bool {
+        matches!(self.result, Some(Ok(())))
+    }
+
+    fn is_handled(&self, modes: &[Delivery]) -> bool {
+        modes
+            .iter()
+            .all(|mode| self.deliveries.iter().any(|d| d.0 == *mode))
+    }
+}
+
+/// A topic and all messages that were sent to it.
+struct History {
+    topic: String,
+    partitions: u32,
+    is_durable: bool,
+    apis: &'static [Api],
+    modes: &'static [Delivery],
+    attempts: Mutex<Vec<Attempt>>,
+}
+
+impl History {
+    fn len(&self) -> usize {
+        self.attempts.lock().unwrap().len()
+    }
+
+    fn publish_round(&self, api: Api, send: &mut SendRound) {
+        let mut attempts = self.attempts.lock().unwrap();
+        let first = attempts.len();
+        attempts.extend((0..self.partitions).map(|partition| Attempt {
+            api,
+            partition,
+            result: None,
+            deliveries: Vec::new(),
+        }));
+        let bodies: Vec<_> = (first..attempts.len()).map(|n| n.to_string()).collect();
+        drop(attempts);
+        let round = bodies.iter().zip(0..).map(|(body, partition)| {
+            let record = Record::new("T", body).partition(partition);
+            if api == Api::Deduplicated {
+                record.dedupe(body, WAIT_TIMEOUT)
+            } else {
+                record
+            }
+        });
+        let results = send(&round.collect::<Vec<_>>());
+        for (attempt, result) in self.attempts.lock().unwrap()[first..]
+            .iter_mut()
+            .zip(results)
+        {
+            attempt.result = Some(result);
+        }
+    }
+
+    fn consume(self: &Arc<Self>, streams: &Streams, mode: Delivery) -> Consumer {
+        retry(|| self.try_consume(streams, mode))
+    }
+
+    fn try_consume(self: &Arc<Self>, streams: &Streams, mode: Delivery) -> Result<Consumer> {
+        let mut builder = streams
+            .consumer(&*self.topic)
+            .name(format!("{mode:?}"))
+            .delivery(mode);
+        if mode != Delivery::Ordered {
+            builder = builder.claim_idle(2 * SECOND).claim_interval(ms(1500));
+        }
+        let history = Arc::clone(self);
+        // Only the leases of the second instance expire during a failover.
+        let is_second = streams.settings().pod_name.as_deref() == Some("b");
+        let ttl = if is_second { 4 * SECOND } else { 30 * SECOND };
+        let builder = builder.lease_ttl(ttl).lease_renew(ms(1500));
+        let builder = builder.shared(move |m: &Message<'_>| {
+            let n: usize = body_text(m).parse().unwrap();
+            history.attempts.lock().unwrap()[n]
+                .deliveries
+                .push((mode, m.id(), now_ns()));
+            Ok(())
+        });
+        builder.start()
+    }
+
+    /// Describes an acknowledged message before number `end` that a consumer has yet to handle.
+    fn find_unhandled(&self, end: usize) -> Option<String> {
+        let attempts = self.attempts.lock().unwrap();
+        let is_due =
+            |a: &Attempt| self.is_durable && a.is_acknowledged() && !a.is_handled(self.modes);
+        let n = attempts[..end].iter().rposition(is_due)?;
+        Some(format!(
+            "{} {n} is not handled: {:?}",
+            self.topic, attempts[n]
+        ))
+    }
+
+    /// Describes a publisher and partition without a handled message from number `start` on.
+    fn find_stalled(&self, start: usize) -> Option<String> {
+        let attempts = self.attempts.lock().unwrap();
+        let mut paths = self
+            .apis
+            .iter()
+            .flat_map(|api| (0..self.partitions).map(|p| (*api, p)));
+        paths.find_map(|path| {
+            let mut sent = attempts[start..]
+                .iter()
+                .filter(|a| (a.api, a.partition) == path);
+            let works = sent
+                .clone()
+                .any(|a| a.is_acknowledged() && a.is_handled(self.modes));
+            (!works).then(|| format!("{} {path:?} is stalled: {:?}", self.topic, sent.nth_back(1)))
+        })
+    }
+
+    /// Checks one consumer. A delivery after `NotApplied` is reported as an unexpected message.
+    fn check(&self, mode: Delivery) -> Report {
+        let mut checker = Checker::new(Rules {
+            ordered: mode == Delivery::Ordered,
+            // A failover can lose leases and commits.
+            exclusive: false,
+            duplicate_window: Duration::MAX,
+            closed: true,
+        });
+        for (attempt, n) in self.attempts.lock().unwrap().iter().zip(0..) {
+            // Only confirmed messages are ordered, so each of the others has its own key.
+            let (kind, key) = match attempt.result.as_ref().unwrap() {
+                Ok(()) if self.is_durable => (Some(Kind::Published), format!("{:?}", attempt.api)),
+                Err(e) if e.outcome() == Outcome::NotApplied => {
+                    (None, format!("{:?}: {e}", attempt.api))
+                }
+                _ => (Some(Kind::Unknown), n.to_string()),
+            };
+            let event =
+                |kind| Event::now(kind, &self.topic, attempt.partition, (n, 0), key.as_bytes());
+            if let Some(kind) = kind {
+                checker.add(&event(kind));
+            }
+            // A message that was stored twice appears under a second, unexpected ID.
+            let mut copies = HashMap::new();
+            for &(_, id, time_ns) in attempt.deliveries.iter().filter(|d| d.0 == mode) {
+                let next = copies.len() as u64;
+                let id = (n, *copies.entry(id).or_insert(next));
+                checker.add(&Event {
+                    time_ns,
+                    id,
+                    ..event(Kind::Handled)
+                });
+            }
+        }
+        checker.finish()
+    }
+}
+
+/// The results for the durable topics. Losses and duplicates are summed over the delivery modes.
+#[derive(Default)]
+pub(super) struct Totals {
+    pub(super) messages: u64,
+    pub(super) lost: usize,
+    pub(super) duplicated: usize,
+    pub(super) violations: Vec<String>,
+}
+
+pub(super) struct Workload {
+    /// The last topic is not durable, so it uses the multiplexer and works without a replica.
+    histories: [Arc<History>; 3],
+    _consumers: Vec<Consumer>,
+    instances: [Streams; 2],
+    publishers: Vec<JoinHandle<()>>,
+    stop: Switch,
+}
+
+impl Workload {
+    pub(super) fn start(mut settings: Settings, prefix: &str, spread: bool) -> Self {
+        let history = |name, partitions, is_durable, apis, modes| {
+            let topic = format!("{prefix}-{name}");
+            Arc::new(History {
+                topic,
+                partitions,
+                is_durable,
+                apis,
+                modes,
+                attempts: Mutex::default(),
+            })
+        };
+        let histories = [
+            history(
+                "orders",
+                3,
+                true,
+                &[
+                    Api::Shared,
+                    Api::Dedicated,
+                    Api::Deduplicated,
+                    Api::Buffered,
+                ],
+                ALL_MODES,
+            ),
+            history(
+                "ledger",
+                1,
+                true,
+                &[Api::Outbox, Api::StateStore, Api::Forwarder],
+                ALL_MODES,
+            ),
+            history(
+                "clicks",
+                3,
+                false,
+                &[Api::Shared, Api::Buffered],
+                &[Delivery::Ordered],
+            ),
+        ];
+        for h in &histories {
+            let topic = TopicSettings::default()
+                .partitions(h.partitions)
+                .max_len(10_000_000)
+                .co_locate_partitions(!spread || h.apis.contains(&Api::Outbox))
+                .wait_for_replicas(u32::from(h.is_durable));
+            settings = settings.with_topic(&h.topic, topic);
+        }
+        let settings = settings.publish_timeout(3 * SECOND);
+        let instances =
+            ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().pod_name(pod))));
+        let (mut consumers, mut publishers, stop) = (Vec::new(), Vec::new(), Switch::default());
+        consumers.extend(
+            ALL_MODES
+                .iter()
+                .map(|mode| histories[0].consume(&instances[1], *mode)),
+        );
+        for history in &histories {
+            consumers.extend(
+                history
+                    .modes
+                    .iter()
+                    .map(|mode| history.consume(&instances[0], *mode)),
+            );
+        }
+        for history in &histories {
+            for &api in history.apis {
+                let (history, streams, stop) =
+                    (Arc::clone(history), instances[0].clone(), stop.clone());
+                publishers.push(thread::spawn(move || {
+                    let mut send = api.open(&streams, &history.topic).unwrap();
+                    while !stop.is_on() {
+                        history.publish_round(api, &mut send);
+                        thread::sleep(ROUND_INTERVAL);
+                    }
+                }));
+            }
+        }
+        Self {
+            histories,
+            _consumers: consumers,
+            instances,
+            publishers,
+            stop,
+        }
+    }
+
+    /// Returns the time until new messages flow through the topic that needs no replica.
+    pub(super) fn wait_for_switch(&self) -> Duration {
+        self.wait_for_progress(&self.histories[2..])
+    }
+
+    /// Returns the time until new messages flow through all topics and the backlog is handled.
+    pub(super) fn wait_for_recovery(&self) -> Duration {
+        self.wait_for_progress(&self.histories)
+    }
+
+    fn wait_for_progress(&self, histories: &[Arc<History>]) -> Duration {
+        let marks: Vec<_> = histories.iter().map(|h| (h, h.len())).collect();
+        let waited = wait_for_none(|| {
+            let stalled = marks.iter().find_map(|(h, mark)| h.find_stalled(*mark));
+            stalled.or_else(|| marks.iter().find_map(|(h, mark)| h.find_unhandled(*mark)))
+        });
+        waited.unwrap_or_else(|problem| {
+            let (prefix, _) = histories[0].topic.split_once('-').unwrap();
+            let log = logged(&[prefix]);
+            let log = log[log.len().saturating_sub(60)..].join("\n");
+            let [a, b] = self.instances.each_ref().map(Streams::health);
+            panic!("{problem}\n{a}\n{b}\n{log}")
+        })
+    }
+
+    /// Returns all error messages and the `Debug` output of the clients.
+    pub(super) fn diagnostics(&self) -> String {
+        let mut lines = BTreeSet::new();
+        lines.extend(
+            self.instances
+                .iter()
+                .map(|s| format!("{s:?} {:?} {:?}", s.settings(), s.health())),
+        );
+        for history in &self.histories {
+            let attempts = history.attempts.lock().unwrap();
+            let errors = attempts
+                .iter()
+                .filter_map(|a| a.result.as_ref()?.as_ref().err());
+            lines.extend(errors.map(|e| format!("{e} {e:?}")));
+        }
+        lines.into_iter().collect()
+    }
+
+    pub(super) fn finish(mut self) -> Totals {
+        self.stop.turn_on();
+        for publisher in self.publishers.drain(..) {
+            publisher.join().unwrap();
+        }
+        let mut totals = Totals::default();
+        let unready = || {
+            self.instances
+                .iter()
+                .map(Streams::health)
+                .find(|h| !h.is_ready())
+        };
+        totals
+            .violations
+            .extend(wait_for_none(|| unready().map(|h| h.to_string())).err());
+        for history in &self.histories {
+            totals
+                .violations
+                .extend(wait_for_none(|| history.find_unhandled(history.len())).err());
+            for &mode in history.modes {
+                let report = history.check(mode);
+                if mode == Delivery::Ordered {
+                    totals.messages += report.counts.published;
+                }
+                if history.is_durable {
+                    totals.lost += report.losses.len();
+                    totals.duplicated += report.duplicates.len();
+                }
+                if !report.is_clean() {
+                    totals.violations.push(format!("{mode:?}: {report}"));
+                }
+            }
+        }
+        totals
+    }
+}
+
+impl Drop for Workload {
+    fn drop(&mut self) {
+        self.stop.turn_on();
+    }
+}
+
+/// Repeats a startup step, which can time out on a busy machine.
+fn retry<T>(step: impl Fn() -> Result<T>) -> T {
+    let start = Instant::now();
+    loop {
+        match step() {
+            Err(e) if e.is_retryable() && start.elapsed() < PROGRESS_TIMEOUT => {
+                thread::sleep(SHORT)
+            }
+            result => return result.unwrap(),
+        }
+    }
+}
+
+/// Returns the time until there is no problem, or the problem that remains after the timeout.
+fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result<Duration, String> {
+    let (start, mut is_reported) = (Instant::now(), false);
+    while let Some(problem) = find_problem() {
+        if start.elapsed() > PROGRESS_TIMEOUT {
+            return Err(problem);
+        }
+        if start.elapsed() > RECOVERY_LIMIT && !std::mem::replace(&mut is_reported, true) {
+            eprintln!("slow recovery: {problem}");
+        }
+        thread::sleep(ms(50));
+    }
+    Ok(start.elapsed())
+}
