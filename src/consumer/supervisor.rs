@@ -50,6 +50,8 @@ const FLUSH_RETRY: Duration = Duration::from_secs(1);
 const FLUSH_PAUSE: Duration = Duration::from_millis(50);
 /// The time within which lanes with cooperative handlers normally exit.
 const PROMPT_EXIT: Duration = Duration::from_millis(10);
+/// How long the shutdown waits for a flusher with nothing to commit. Aborting it closes a shared connection.
+const POLL_GRACE: Duration = Duration::from_millis(100);
 /// Extra time beyond the shutdown timeout for background threads to exit.
 const GRACE: Duration = Duration::from_millis(500);
 
@@ -471,7 +473,18 @@ impl Supervisor {
 
     fn join(&self, until: Instant) {
         let lanes_exited = self.state.lanes.wait_all_exited(until);
-        if let Some(flusher) = self.flusher_exit.get().filter(|f| !f.wait_until(until)) {
+        let table = &self.state.table;
+        let flush_until =
+            if lanes_exited && (0..table.len()).all(|p| table.uncommitted(p).is_none()) {
+                until.min(clock::now() + POLL_GRACE)
+            } else {
+                until
+            };
+        if let Some(flusher) = self
+            .flusher_exit
+            .get()
+            .filter(|f| !f.wait_until(flush_until))
+        {
             // The flusher may be blocked on an unresponsive server.
             self.flush_interrupt.abort(STOP);
             flusher.wait_until(clock::now() + GRACE);

@@ -148,7 +148,10 @@ impl SharedConnection {
 
     /// Closes the connection, and the idle ones to its server, which could each cost another timeout.
     pub(crate) fn close(&mut self) {
-        if let Some(failed) = self.borrowed.take() {
+        // An abort does not indicate a server failure.
+        if let Some(failed) = self.borrowed.take()
+            && !self.interrupt.is_aborted()
+        {
             self.pool
                 .idle
                 .lock()

@@ -536,7 +536,11 @@ impl Renewer {
         let presence =
             presence.then(|| (token.presence(), self.local_members.own_field().to_owned()));
         let args = (token.as_str(), partitions, presence);
-        self.call(&RELEASE_LEASES, args, "release leases").map(drop)
+        let result = self.call(&RELEASE_LEASES, args, "release leases");
+        // `on_failure` does not run at shutdown, and other tasks must not inherit a failed connection.
+        result
+            .map(drop)
+            .inspect_err(|e| self.on_connection_error(e))
     }
 
     fn on_connection_error(&mut self, e: &Error) {

@@ -250,7 +250,8 @@ impl AckTracker {
     fn ack_and_request(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         let average_size = fetcher.bytes().len() / fetcher.records().len().max(1);
         if self.gap_checks.next(average_size) && self.idle_probe.is_unchanged(fetcher, control)? {
-            self.gap_checks.sent = false;
+            // The probe counts as the check, unless it took so long that the next check is due.
+            self.gap_checks.next(average_size);
         }
         fetcher.request(control.stats().state() != LaneState::Running, |out| {
             if !self.acks.is_empty() {

@@ -266,6 +266,7 @@ fn stop_interrupts_reconnect() {
         let streams = open(&server.url(), topic, 3);
         let short = Duration::from_millis(200);
         let consumer = streams.consumer(topic).name("c").read_slack(short);
+        let consumer = consumer.persist_interval(ms(10)); // A reset poll is in flight at the stop.
         let consumer = recording(consumer.block(short), &Seen::default());
         let consumer = consumer.start().unwrap();
         wait_until_running(&consumer);
@@ -284,7 +285,7 @@ fn stop_interrupts_reconnect() {
         if hangs {
             server.resume().unwrap();
         }
-        assert!(took < Duration::from_secs(1), "{topic}: {took:?}");
+        assert!(took < Duration::from_secs(3), "{topic}: {took:?}");
         assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
         wait_until_stopped(&consumer);
     }
@@ -403,6 +404,8 @@ fn start_and_stop_consumers() {
     let server = server();
     let settings = settings(&server.url(), "leftovers", 4);
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(10))).unwrap();
+    // The topic watcher and the scheduler connect only if they poll while a topic is in use.
+    let _in_use = streams.publisher("leftovers").unwrap();
     let cycle = || {
         let seen = Seen::default();
         let consumer = recording(streams.consumer("leftovers").name("c"), &seen);

@@ -48,6 +48,9 @@ fn idle_topics_share_connections_and_cost_one_command_per_refresh() {
     let streams = Streams::open(refreshing(&server.url()).topic_refresh(ms(300))).unwrap();
     let all = publishers(&streams, 200);
     wait_until_idle(&server, 200);
+    // This poll may still connect, or omit the latest topics.
+    let polls = call_count(&server, "exists");
+    wait_until("a poll", || call_count(&server, "exists") > polls);
     let (monitor, polls) = (Monitor::of(&server), call_count(&server, "exists"));
     wait_until("two polls", || call_count(&server, "exists") >= polls + 2);
     let mut reads = Vec::new();
