@@ -149,6 +149,8 @@ impl<V: Serialize + ?Sized> Encode<V> for MessagePack {
         } else {
             rmp_serde::encode::write_named(out, value)?;
         }
+        // Consumers would reject a value that is nested too deeply.
+        PackReader(&out[start..]).skip(1, MAX_DEPTH)?;
         let len = out.len() - start;
         if self.compress_above.is_some_and(|threshold| len > threshold) {
             self.check_size(len)?;

@@ -76,7 +76,7 @@ impl TransactionParts<'_> {
     }
 
     /// Adds the index, name and key of command `i` to an error.
-    fn add_command_context(&self, e: Error, i: usize, routes: &TopicRoutes<'_>) -> Error {
+    fn add_command_context(&self, e: Error, i: usize, routes: &TransactionRoutes<'_>) -> Error {
         let (name, key) = match self.commands.get(i) {
             Some(c) => (c.name(), c.keys().next()),
             None => ("XADD".into(), Some(routes.stream(i - self.commands.len()))),
@@ -94,13 +94,13 @@ fn invalid_argument(reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::Argument, "outbox", reason)
 }
 
-struct TopicRoutes<'a> {
+struct TransactionRoutes<'a> {
     encoder: &'a Encoder,
     /// The partition of each message.
     partitions: Vec<u32>,
 }
 
-impl TopicRoutes<'_> {
+impl TransactionRoutes<'_> {
     fn stream(&self, message: usize) -> &[u8] {
         self.encoder.stream(self.partitions[message])
     }
@@ -186,7 +186,7 @@ impl TransactionConnection {
     fn execute(
         &mut self,
         parts: &TransactionParts<'_>,
-        routes: &TopicRoutes<'_>,
+        routes: &TransactionRoutes<'_>,
         deadline: Deadline,
     ) -> Result<CommitResult> {
         self.encode(parts, routes)?;
@@ -237,7 +237,7 @@ impl TransactionConnection {
         &self,
         parts: &TransactionParts<'_>,
         encoder: &'e Encoder,
-    ) -> Result<TopicRoutes<'e>> {
+    ) -> Result<TransactionRoutes<'e>> {
         let spread = !self.config.settings.co_locate_partitions;
         let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
         for m in &parts.messages {
@@ -248,7 +248,7 @@ impl TransactionConnection {
             };
             partitions.push(encoder.route(m, keyless)?);
         }
-        let routes = TopicRoutes {
+        let routes = TransactionRoutes {
             encoder,
             partitions,
         };
@@ -312,7 +312,11 @@ impl TransactionConnection {
     }
 
     /// Encodes the user commands, the messages and `EXEC`.
-    fn encode(&mut self, parts: &TransactionParts<'_>, routes: &TopicRoutes<'_>) -> Result<()> {
+    fn encode(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        routes: &TransactionRoutes<'_>,
+    ) -> Result<()> {
         let out = self.exclusive.out();
         out.clear();
         for command in &parts.commands {
@@ -330,7 +334,7 @@ impl TransactionConnection {
 /// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
 fn split_exec_reply(
     parts: &TransactionParts<'_>,
-    routes: &TopicRoutes<'_>,
+    routes: &TransactionRoutes<'_>,
     values: Vec<Value>,
 ) -> Result<CommitResult> {
     let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();

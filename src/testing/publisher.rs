@@ -18,7 +18,10 @@ use crate::{
         check_marker,
         routing::{check_routing, route},
     },
-    wire::{RoundRobin, StreamId, check_topic, topic::DEFAULT_PARTITIONS},
+    wire::{
+        RoundRobin, StreamId, check_topic,
+        topic::{DEFAULT_PARTITIONS, read_only_error},
+    },
 };
 
 /// An in-memory [`Publish`] and [`Enqueue`] implementation that records messages and injects failures.
@@ -76,10 +79,14 @@ impl MemoryPublisher {
     ///
     /// # Errors
     ///
-    /// Fails if the topic name or the settings are invalid. No connection string is needed.
+    /// Fails if the topic name or the settings are invalid, or if the topic consists of existing streams.
+    /// No connection string is needed.
     pub fn with_settings(settings: &Settings, topic: &str) -> Result<Self> {
         settings.check()?;
         check_topic(topic)?;
+        if settings.topic(topic).has_existing_streams() {
+            return Err(read_only_error(topic));
+        }
         Ok(Self(Arc::new(Mutex::new(MemoryTopic {
             name: topic.into(),
             settings: settings.topic(topic),

@@ -9,7 +9,7 @@ use serde::{
 use serde_json::{Value, json};
 use streamlane::{
     handler::Codec,
-    message::{MessagePack, Scratch},
+    message::{Encode, MessagePack, Scratch},
     producer::WithType,
 };
 
@@ -113,6 +113,14 @@ fn hostile_bodies_fail_without_large_allocations() {
         let error = result.unwrap_err().to_string();
         assert!(error.contains(expected), "{expected}: {error}");
         assert!(scratch.capacity() < 100);
+    }
+}
+
+#[test]
+fn values_too_deep_to_decode_are_not_encoded() {
+    for (depth, is_valid) in [(128, true), (129, false)] {
+        let value = (0..depth).fold(json!(1), |inner, _| Value::Array(vec![inner]));
+        assert_eq!(CODEC.encode(&value, &mut Vec::new()).is_ok(), is_valid);
     }
 }
 

@@ -147,3 +147,11 @@ fn delayed_keyless_messages_are_spread_and_stored_by_due_time() {
     publisher.publish_scheduled();
     assert_eq!(take_bodies(&publisher), ["a", "b", "c"]);
 }
+
+#[test]
+fn memory_publisher_refuses_existing_streams() {
+    let settings =
+        Settings::default().with_topic("t", TopicSettings::default().stream_keys(["cdc"]));
+    let error = MemoryPublisher::with_settings(&settings, "t").unwrap_err();
+    assert!(error.to_string().contains("existing streams"), "{error}");
+}
