@@ -20,6 +20,7 @@ mod eliding_reader;
 mod handshake;
 mod history_id;
 mod interrupt;
+mod lazy_connection;
 mod pool;
 mod reply_reader;
 mod resolver;
@@ -42,7 +43,8 @@ pub(crate) use self::{
     eliding_reader::ElidingReader,
     history_id::HistoryId,
     interrupt::{Interrupt, STOP},
-    pool::{ConnectionPool, LazyConnection, SharedPool},
+    lazy_connection::LazyConnection,
+    pool::{ConnectionPool, SharedPool},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     shared_connection::SharedConnection,
     short_reply_reader::ShortReplyReader,

@@ -61,6 +61,7 @@ struct RoutedCommand {
     is_write: bool,
 }
 
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct KeyRouter {
     router: Arc<Router>,
     client_name: Box<str>,

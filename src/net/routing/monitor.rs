@@ -16,7 +16,7 @@ use crate::{
         credentials::CredentialsCache,
         handshake::RequiredRole,
         interrupt::Interrupt,
-        pool::LazyConnection,
+        lazy_connection::LazyConnection,
         worker::Worker,
     },
     runtime::{LogThrottle, clock, log},
