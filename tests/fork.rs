@@ -58,7 +58,7 @@ impl Service {
             consumer: streams
                 .consumer(topic)
                 .name("c")
-                .shared(|_| Ok(()))
+                .handler(|_| Ok(()))
                 .start()
                 .unwrap(),
             #[cfg(feature = "http")]

@@ -42,6 +42,7 @@ impl RawConnection {
 
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca)?)?;
+        #[allow(deprecated, reason = "selects the same provider as the library")]
         let config = rustls::ClientConfig::builder().with_root_certificates(roots);
         let config = config.with_no_client_auth().into();
         let session = rustls::ClientConnection::new(config, "localhost".try_into()?)?;

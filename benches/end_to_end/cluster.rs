@@ -74,7 +74,7 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
             .try_for_each(|id| id.map(drop))?;
     }
     let consumer = streams.consumer(TOPIC).name(setup::group()).delivery(mode);
-    let consumer = consumer.shared(|_: &Message<'_>| Ok(())).start()?;
+    let consumer = consumer.handler(|_: &Message<'_>| Ok(())).start()?;
     consumer.drain(Duration::from_mins(5))?;
 
     let (lease_port, mut results) = (cluster.owner(TOPIC)?.port(), vec![0.0; 3]);

@@ -108,7 +108,7 @@ fn create_topics(bench: &Bench, streams: &Streams) -> BenchResult<()> {
     let admin = streams.admin();
     for n in 0..bench.options.idle_consumers {
         admin.create(
-            &topic(n),
+            topic(n),
             TopicSettings::default().partitions(PARTITIONS as u32),
         )?;
     }

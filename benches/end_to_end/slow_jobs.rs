@@ -85,7 +85,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
             builder = builder.retry(1).retry_delays(delay, delay);
         }
         let sender = sender.clone();
-        let builder = builder.shared(move |job: &Message<'_>| {
+        let builder = builder.handler(move |job: &Message<'_>| {
             if workload.is_retried && job.attempt() == 1 {
                 return Err("first attempt".into());
             }

@@ -377,7 +377,7 @@ impl Scheduler {
         match self
             .reader
             .exchange(c, &self.commands, replies, timeout, |_, n| {
-                are_empty &= n == b"0"
+                are_empty &= n == b"0";
             }) {
             // Separate commands show which queue is affected.
             Err(e) if e.kind() == ErrorKind::Server => Ok(false),

@@ -128,7 +128,7 @@ impl PublishConfig {
         match (m.partition, self.settings.partitions) {
             (Some(p), Some(set)) => self.check_partition(p, set.max(self.partitions.count()))?,
             (None, _) if !m.key.is_empty() => {
-                check_routing(&self.settings).map_err(|e| self.add_context(e))?
+                check_routing(&self.settings).map_err(|e| self.add_context(e))?;
             }
             _ => {}
         }

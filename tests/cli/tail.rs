@@ -268,7 +268,7 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
     let consumer = streams
         .consumer("cdc")
         .name("c")
-        .shared(|_: &streamlane::Message<'_>| Ok(()));
+        .handler(|_: &streamlane::Message<'_>| Ok(()));
     consumer
         .start()
         .unwrap()

@@ -62,7 +62,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     let streams = open(&server.url());
     let start = |name: &str, persist| {
         let consumer = streams.consumer(TOPIC).name(name).persist(persist);
-        consumer.shared(|_: &Message<'_>| Ok(())).start().unwrap()
+        consumer.handler(|_: &Message<'_>| Ok(())).start().unwrap()
     };
     let _sync_consumer = start("careful", Persist::SyncMessage);
     let lazy = start(CONSUMER, Persist::AsyncBatch);

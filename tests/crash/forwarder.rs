@@ -115,7 +115,7 @@ fn entry() {
     let _consumer = consumer
         .lease_ttl(ttl)
         .lease_renew(renew)
-        .shared(move |m: &Message<'_>| -> HandlerResult {
+        .handler(move |m: &Message<'_>| -> HandlerResult {
             let out = [Record::new("Ship", m.body()).partition(m.partition())];
             // Share one source name. The default would differ between the two consumers.
             let source = SourcePosition::in_order(format!("{TOPIC}:{}", m.partition()), m.id());

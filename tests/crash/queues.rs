@@ -234,7 +234,7 @@ impl Fixture {
         let control = control
             .delivery(Delivery::WorkQueue)
             .persist_interval(INTERVAL);
-        let control = control.shared(move |m: &Message<'_>| -> HandlerResult {
+        let control = control.handler(move |m: &Message<'_>| -> HandlerResult {
             log.record(&event(
                 Kind::Handled,
                 m.partition(),
@@ -475,7 +475,7 @@ return {n, missing}";
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
         let consumer = consumer
             .delivery(Delivery::WorkQueue)
-            .shared(move |m: &Message<'_>| {
+            .handler(move |m: &Message<'_>| {
                 let identity = ((m.partition(), m.id()), m.key().as_bytes().to_vec());
                 all.lock().push((identity, m.body().to_vec()));
                 Ok(())

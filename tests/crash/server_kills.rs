@@ -117,7 +117,7 @@ impl Fixture {
             .consumer(TOPIC)
             .name(CONSUMER)
             .persist_interval(Duration::from_millis(10))
-            .shared(handle)
+            .handler(handle)
             .start()
             .unwrap();
         Self {

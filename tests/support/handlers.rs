@@ -141,7 +141,7 @@ impl HandlerGate {
 
     pub fn on(&self, builder: ConsumerBuilder) -> ConsumerBuilder<HasHandler> {
         let gate = self.clone();
-        builder.shared(move |m: &Message<'_>| gate.enter(m))
+        builder.handler(move |m: &Message<'_>| gate.enter(m))
     }
 
     /// Blocks until the call is released or cancelled.

@@ -56,7 +56,7 @@ pub fn join_as(
     let (streams, builder) = member_builder(url, pod, topic);
     let seen = Seen::default();
     let all = seen.clone();
-    let consumer = configure(builder).shared(move |m: &Message<'_>| {
+    let consumer = configure(builder).handler(move |m: &Message<'_>| {
         all.push((
             m.partition(),
             String::from_utf8_lossy(m.body()).into_owned(),
@@ -150,7 +150,7 @@ pub fn slow_member_with(
     let (streams, builder) = member_builder(url, "slow", topic);
     let calls = Seen::default();
     let all = calls.clone();
-    let consumer = configure(builder).shared(move |_: &Message<'_>| {
+    let consumer = configure(builder).handler(move |_: &Message<'_>| {
         all.push(Instant::now());
         work();
         Ok(())

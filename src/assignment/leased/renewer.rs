@@ -513,7 +513,10 @@ impl Renewer {
     fn release_exited(&mut self) -> Result<bool> {
         let mut found = false;
         while let Some(member) = self.local_members.find_exited() {
-            let (token, partitions) = (member.token, Vec::from_iter(0..self.lanes.partitions()));
+            let (token, partitions) = (
+                member.token,
+                (0..self.lanes.partitions()).collect::<Vec<_>>(),
+            );
             let args = (token.as_str(), partitions, token.presence(), member.field);
             if self.call(&RELEASE_LEASES, args, "release leases")? != Value::Int(0) {
                 log::info!(

@@ -278,22 +278,6 @@ impl ConsumerBuilder {
         }))
     }
 
-    /// An alias of [`handler`](Self::handler).
-    pub fn shared<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
-    where
-        F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
-    {
-        self.handler(handle)
-    }
-
-    /// An alias of [`batch_handler`](Self::batch_handler).
-    pub fn shared_batches<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
-    where
-        F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
-    {
-        self.batch_handler(handle)
-    }
-
     /// Starts a consumer without a handler, which the application [polls](crate::guide::polling) from its own loop.
     ///
     /// Blocks like [`start`](ConsumerBuilder::start). The partitions are not read until the first poll.

@@ -8,7 +8,7 @@ use super::context::GroupContext;
 use crate::{commands, error::Result, net::Connection, topic::ConsumerScan, wire::StreamId};
 
 /// One incremental scan for the consumers of a topic.
-pub(super) struct Discovery {
+pub(super) struct ConsumerDiscovery {
     pub(super) search: ConsumerScan,
     /// The other consumers that have positions or leases.
     pub(super) consumers: BTreeSet<String>,
@@ -17,7 +17,7 @@ pub(super) struct Discovery {
     pub(super) delivered: BTreeMap<u32, StreamId>,
 }
 
-impl Discovery {
+impl ConsumerDiscovery {
     pub(super) fn new(group: &GroupContext) -> Self {
         Self {
             search: ConsumerScan::new(&group.key_names, Some(&group.topic)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
     context::GroupContext,
-    discovery::Discovery,
+    discovery::ConsumerDiscovery,
 };
 use crate::{
     commands::{self, StreamInfo},
@@ -53,7 +53,7 @@ pub(crate) fn create_groups(
     if group.ack_delete == AckDelete::Immediate {
         reject_other_groups(group, connection, streams)?;
         // If one step is not enough or SCAN is denied, the reclaimer continues and reports it.
-        let mut discovery = Discovery::new(group);
+        let mut discovery = ConsumerDiscovery::new(group);
         let is_alone = match discovery.step(connection, group) {
             Err(e) if e.is_connection_reusable() => false,
             complete => complete? && discovery.consumers.is_empty(),

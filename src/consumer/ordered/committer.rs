@@ -241,7 +241,7 @@ impl Committer {
                 }
                 match self.max_loaded.filter(|id| *id < stored.id) {
                     Some(id) => {
-                        self.rewind(fetcher, control, ReadPosition { id, ordinal: None })?
+                        self.rewind(fetcher, control, ReadPosition { id, ordinal: None })?;
                     }
                     None => self.writer.store_committed(stored.id, stored.ordinal),
                 }

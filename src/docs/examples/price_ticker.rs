@@ -1,7 +1,7 @@
 //! Publishes prices from a thread that must not block, and polls them from a loop that owns its state.
 //!
 //! Run with `cargo run --example price_ticker [REDIS_URL]`.
-#![allow(clippy::print_stdout)]
+#![allow(clippy::disallowed_methods, clippy::print_stdout)]
 
 mod support;
 

@@ -35,7 +35,7 @@ fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
 
 /// Drains the topic, dead-lettering odd numbers.
 fn consume(streams: &Streams, topic: &str) {
-    let consumer = streams.consumer(topic).name("c").shared(|m| {
+    let consumer = streams.consumer(topic).name("c").handler(|m| {
         let n: u32 = body_text(m).parse()?;
         if n % 4 == 1 {
             return Err("one").or_dead_letter();
@@ -194,7 +194,7 @@ fn replay_keeps_partition_and_original_id() {
     let consumer = streams
         .consumer("again-comes")
         .name("other")
-        .shared(move |m| {
+        .handler(move |m| {
             calls.push(m.to_owned());
             Ok(())
         });

@@ -275,7 +275,7 @@ fn group_inspection_includes_retries() {
         .block(Duration::from_millis(100))
         .retry(3)
         .retry_delays(Duration::from_millis(50), Duration::from_millis(50))
-        .shared(move |m: &Message<'_>| -> HandlerResult {
+        .handler(move |m: &Message<'_>| -> HandlerResult {
             enter.push(m.attempt());
             match (m.body(), m.attempt()) {
                 (b"0", 1) => Err("again")?,

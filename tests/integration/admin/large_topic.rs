@@ -67,7 +67,7 @@ fn fill(server: &PrivateServer) {
 
     let consumer = streams.consumer("million").name("o");
     let consumer = consumer.start_from(StartFrom::Now);
-    let consumer = consumer.shared(|_: &Message<'_>| Err("no").or_dead_letter());
+    let consumer = consumer.handler(|_: &Message<'_>| Err("no").or_dead_letter());
     let consumer = consumer.start().unwrap();
     publish(&streams, "million", 0..1);
     consumer.drain(WAIT_TIMEOUT).unwrap();

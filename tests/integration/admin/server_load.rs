@@ -31,7 +31,7 @@ fn admin_operations_do_not_scan_keyspace() {
     }
     publish(&streams, "no-key-scan", 0..3);
     let consumer = worker(&streams, "no-key-scan").retry(0);
-    let consumer = consumer.shared(|_| Err("never")?).start().unwrap();
+    let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     let dead = wait_for_dead_letters(&streams, "no-key-scan", 3);
     consumer.stop();
     run_command(&server, &["CONFIG", "RESETSTAT"]);
@@ -70,7 +70,7 @@ fn trim_and_delete_use_bounded_reads() {
         assert_eq!(call_count(&server, command), 0, "{command}");
     }
     let consumer = worker(&streams, "bounded-reads").retry(0);
-    let consumer = consumer.shared(|_| Err("never")?).start().unwrap();
+    let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     wait_for_dead_letters(&streams, "bounded-reads", 5);
     consumer.stop();
     let copy = "
@@ -112,7 +112,7 @@ fn reading_dead_letters_does_not_modify_them() {
     publish(&streams, "peek-dlq", 0..3);
     let consumer = worker(&streams, "peek-dlq")
         .retry(0)
-        .shared(|_| Err("never")?);
+        .handler(|_| Err("never")?);
     let consumer = consumer.start().unwrap();
     let first = wait_for_dead_letters(&streams, "peek-dlq", 3);
     consumer.stop();

@@ -29,7 +29,7 @@ fn child() {
     let streams = open(&url, &topic, 2);
     let mut signal = redis::Client::open(url).unwrap();
     let (called, calls) = std::sync::mpsc::channel();
-    let consumer = builder(&streams, &topic, ALL_MODES[mode]).shared(move |_: &Message<'_>| {
+    let consumer = builder(&streams, &topic, ALL_MODES[mode]).handler(move |_: &Message<'_>| {
         called.send(()).unwrap();
         io::stdin().lines().for_each(drop);
         std::process::exit(2) // The parent has exited.

@@ -157,7 +157,7 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         let (streams, builder) = member_builder(&server.url(), pod, TOPIC);
         let seen = Seen::default();
         let all = seen.clone();
-        let consumer = builder.shared(move |m: &Message<'_>| {
+        let consumer = builder.handler(move |m: &Message<'_>| {
             all.push((m.partition(), m.id()));
             thread::sleep(ms(3));
             Ok(())
@@ -324,7 +324,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
     let calls = Seen::default();
     let all = calls.clone();
     let a = short(builder)
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             let begun = Instant::now();
             if m.body() == b"spin" {
                 while begun.elapsed() < 5 * ttl {
@@ -366,7 +366,7 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     let all = calls.clone();
     let begun = Instant::now();
     let a = short(builder)
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             all.push((body, m.attempt(), m.is_cancelled()));
             let result = |is_ready| if is_ready { Ok(()) } else { Err("not yet") };
@@ -445,7 +445,7 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
     let calls = Seen::default();
     let all = calls.clone();
     let a = builder
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             all.push(body.clone());
             let gate = match &*body {
@@ -499,7 +499,7 @@ fn lane_outliving_shutdown_still_releases_lease() {
     let all = calls.clone();
     let a = builder
         .shutdown_timeout(ms(300))
-        .shared(move |_: &Message<'_>| {
+        .handler(move |_: &Message<'_>| {
             all.push(());
             testing::eventually(3 * WAIT_TIMEOUT, || GATE.load(SeqCst));
             Ok(())

@@ -24,7 +24,7 @@ fn new_partitions_are_balanced_and_read_from_start() {
         let builder = rare_renewals(streams.consumer("added").name("c"));
         let seen = Seen::default();
         let all = seen.clone();
-        let consumer = builder.shared(move |m: &Message<'_>| {
+        let consumer = builder.handler(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             all.push((m.partition(), body));
             Ok(())

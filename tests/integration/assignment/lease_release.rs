@@ -82,7 +82,7 @@ fn late_shutdown_does_not_release_new_owners_lease() {
         let builder = builder
             .shutdown_timeout(Duration::from_secs(1))
             .block(ms(100));
-        (builder.shared(handle).start().unwrap(), streams)
+        (builder.handler(handle).start().unwrap(), streams)
     };
     let claim = || run_command(&server, &["HGET", "re:o:{late-release}:c", "0"]);
     let (slow, first, second) = (Switch::default(), Seen::default(), Seen::default());

@@ -137,7 +137,7 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
     let (cancel_flag, done) = (cancelled.clone(), finish.clone());
     let calls = Arc::new(AtomicU32::new(0));
     let counted = calls.clone();
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         counted.fetch_add(1, SeqCst);
         testing::eventually(WAIT_TIMEOUT, || m.is_cancelled());
         cancel_flag.store(m.is_cancelled(), SeqCst);
@@ -368,7 +368,7 @@ fn stalled_partition_is_released_to_another_instance() {
         .stalled(Duration::from_secs(1))
         .hand_over_when_stalled(true);
     let a = builder
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             if m.body() == b"stuck" && !at.swap(true, SeqCst) {
                 testing::eventually(3 * WAIT_TIMEOUT, || release.load(SeqCst));
             }
@@ -605,7 +605,7 @@ fn start_without_script_permission_lists_required_acl() {
     server.command(&user).unwrap();
     let (_streams, builder) = member_builder(&server.url(), "a", "ungranted");
     let e = builder
-        .shared(|_: &Message<'_>| Ok(()))
+        .handler(|_: &Message<'_>| Ok(()))
         .start()
         .unwrap_err();
     for word in [

@@ -42,7 +42,7 @@ fn join_as(
     let builder = builder.persist_interval(ms(50)).block(ms(500));
     let seen = Seen::default();
     let all = seen.clone();
-    let consumer = configure(builder).shared(move |m: &Message<'_>| {
+    let consumer = configure(builder).handler(move |m: &Message<'_>| {
         let body = String::from_utf8_lossy(m.body()).into_owned();
         all.push((m.partition(), body));
         Ok(())
@@ -388,14 +388,14 @@ fn start_rejects_missing_permission_and_invalid_index() {
     let streams = Streams::open(settings(&url, "wrong", 2)).unwrap();
     let consumer = streams.consumer("wrong").name("c").instance_of(0, 1);
     let e = consumer
-        .shared(|_: &Message<'_>| Ok(()))
+        .handler(|_: &Message<'_>| Ok(()))
         .start()
         .unwrap_err();
     assert!(e.to_string().contains("+hgetall"), "{e}");
 
     let consumer = streams.consumer("wrong").name("c").instance_of(2, 2);
     let e = consumer
-        .shared(|_: &Message<'_>| Ok(()))
+        .handler(|_: &Message<'_>| Ok(()))
         .start()
         .unwrap_err();
     let all = e.to_string();
@@ -457,7 +457,7 @@ fn batch_progress_is_not_committed_after_conflict_stop() {
     let builder = builder.persist_interval(ms(50)).block(ms(500));
     let consumer = builder
         .contested_grace(Duration::ZERO)
-        .shared_batches(move |batch: &Batch<'_>| {
+        .batch_handler(move |batch: &Batch<'_>| {
             let releases = releases.lock().unwrap();
             while let Ok(done @ 1..) = releases.recv_timeout(WAIT_TIMEOUT) {
                 batch.done(done);

@@ -126,7 +126,7 @@ fn documented_rules_suffice_for_each_kind_of_client() {
                 }
                 Ok(())
             };
-            builder.shared(handler).start().unwrap()
+            builder.handler(handler).start().unwrap()
         };
         let consumer = start();
         let publishing = open(&[AclRole::Publisher]);

@@ -14,7 +14,7 @@ fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
     let seen = Seen::default();
     let record = seen.clone();
     let consumer = builder
-        .shared_batches(move |batch| {
+        .batch_handler(move |batch| {
             record.push(batch.len());
             Ok(())
         })

@@ -173,7 +173,7 @@ fn a_blocked_message_survives_more_clean_restarts_than_max_deliveries() {
         for _ in 0..5 {
             let builder = case.builder(&case.streams).max_deliveries(2);
             let consumer = builder
-                .shared(|_| Err("database is down").or_block())
+                .handler(|_| Err("database is down").or_block())
                 .start()
                 .unwrap();
             wait_until("the lane to block", || {
@@ -374,7 +374,7 @@ fn status_and_drain_report_waiting_retries() {
             .builder(&case.streams)
             .retry(1)
             .retry_delays(HOUR, HOUR);
-        let consumer = builder.shared(|_| Err("failed".into())).start().unwrap();
+        let consumer = builder.handler(|_| Err("failed".into())).start().unwrap();
         wait_until("the retries", || case.state() == ProgressState::Retrying);
         let e = consumer.drain(20 * SHORT).unwrap_err();
         assert!(e.to_string().contains("retries=3"), "{e}");

@@ -126,14 +126,14 @@ fn a_handler_may_stop_its_own_consumer() {
         };
         let builder = streams.consumer(topic).name("c").block(LONG_BLOCK);
         let consumer = if batches {
-            builder.shared_batches(move |batch| {
+            builder.batch_handler(move |batch| {
                 batch.each(|m| {
                     handle(m);
                     Ok(())
                 })
             })
         } else {
-            builder.shared(move |m| {
+            builder.handler(move |m| {
                 handle(m);
                 Ok(())
             })
@@ -161,7 +161,7 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
         .consumer("last")
         .name("c")
         .block(LONG_BLOCK)
-        .shared(move |_| {
+        .handler(move |_| {
             wait_until("the consumer handle", || me.get().is_some());
             record.push(());
             Ok(())
@@ -187,7 +187,7 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
     let (all, record, stopped) = (streams.clone(), seen.clone(), Arc::clone(&other));
     let publisher = streams.publisher("chatty").unwrap();
     let consumer = streams.consumer("chatty").name("c").block(LONG_BLOCK);
-    let consumer = consumer.shared(move |m| {
+    let consumer = consumer.handler(move |m| {
         let n: u32 = std::str::from_utf8(m.body())?.parse()?;
         if n < 5 {
             publisher.publish("k", "T", (n + 1).to_string())?;
@@ -301,7 +301,7 @@ fn stop_interrupts_block_backoff() {
     let consumer = streams
         .consumer("blocked-stop")
         .name("c")
-        .shared(move |m| {
+        .handler(move |m| {
             record.push(m.attempt());
             Err("not yet").or_block()
         })
@@ -331,7 +331,7 @@ fn stop_detaches_and_reports_stuck_handler() {
         .consumer("stuck")
         .name("c")
         .shutdown_timeout(Duration::from_secs(1))
-        .shared(move |_| {
+        .handler(move |_| {
             enter.push(());
             let _ = held.lock().unwrap().recv();
             Ok(())

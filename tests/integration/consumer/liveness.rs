@@ -207,7 +207,7 @@ fn consumers_stop_in_parallel() {
                 let (entered, held) = (entered.clone(), held.clone());
                 let consumer = streams.consumer(topic).delivery(mode).name(format!("c{n}"));
                 let consumer = consumer.shutdown_timeout(Duration::from_secs(1));
-                let consumer = consumer.shared(move |_| {
+                let consumer = consumer.handler(move |_| {
                     entered.push(n);
                     let _ = held.lock().unwrap().recv();
                     Ok(())

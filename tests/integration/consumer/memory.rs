@@ -71,7 +71,7 @@ fn entry() {
         .consumer("large")
         .name("c")
         .read_slack(WAIT_TIMEOUT);
-    let consumer = consumer.batch_size(100).shared(move |m: &Message<'_>| {
+    let consumer = consumer.batch_size(100).handler(move |m: &Message<'_>| {
         assert_eq!(m.body().len(), BODY);
         if lanes.wait().is_leader() {
             peak.fetch_max(resident_bytes() - before, Relaxed);

@@ -29,7 +29,7 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     let (enter, held) = (entered.clone(), Mutex::new(held));
     let consumer = streams.consumer("deleted").name("c").batch_size(1);
     let consumer = consumer.block(Duration::from_millis(50)).read_ahead(false);
-    let consumer = consumer.shared(move |m| {
+    let consumer = consumer.handler(move |m| {
         enter.push(m.id());
         if m.body() == b"0" {
             let _ = held.lock().unwrap().recv();
@@ -63,7 +63,7 @@ fn drain_error_names_partition_and_state() {
         let streams = open(&server.url(), topic, 2);
         publish_to(&streams, topic, 1, &["x"]);
         let consumer = streams.consumer(topic).name("c").block(LONG_BLOCK);
-        let consumer = consumer.shared(move |_| match kind {
+        let consumer = consumer.handler(move |_| match kind {
             ErrorKind::Stopped => Err("no more").or_stop(),
             _ => Err("not yet").or_block(),
         });
@@ -139,7 +139,7 @@ fn read_ahead_prefetches_one_batch() {
             .name("c")
             .batch_size(3)
             .read_ahead(ahead);
-        let consumer = consumer.shared_batches(move |batch| {
+        let consumer = consumer.batch_handler(move |batch| {
             enter.push(());
             let _ = held.lock().unwrap().recv();
             for m in batch.messages() {

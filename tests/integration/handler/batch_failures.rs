@@ -79,7 +79,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
             .consumer(topic)
             .name("c")
             .batch_size(5)
-            .shared_batches(move |batch| {
+            .batch_handler(move |batch| {
                 record.push(texts(batch));
                 if failed.load(SeqCst) {
                     return Ok(());
@@ -121,7 +121,7 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
         .consumer("half")
         .name("c")
         .persist_interval(Duration::from_millis(20))
-        .shared_batches(move |batch| {
+        .batch_handler(move |batch| {
             let attempt = batch.get(0).unwrap().attempt();
             record.push(format!("{} ({attempt})", texts(batch)));
             match record.len() {
@@ -150,7 +150,7 @@ fn panic_in_batch_preserves_progress() {
     let consumer = streams
         .consumer("batch-panics")
         .name("c")
-        .shared_batches(move |batch| {
+        .batch_handler(move |batch| {
             record.push(texts(batch));
             batch.each(|m| {
                 assert!(body_text(m) != "2");
@@ -174,7 +174,7 @@ fn cancelled_batch_commits_only_processed_messages() {
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .shared_batches(move |batch| {
+            .batch_handler(move |batch| {
                 // Message 1 blocks until the consumer is stopped.
                 let handle = |m: &Message<'_>| {
                     record.push(body_text(m));
@@ -262,7 +262,7 @@ fn malformed_entries_fail_for_message_handlers_but_reach_batch_handlers() {
     let consumer = streams
         .consumer("malformed")
         .name("batches")
-        .shared_batches(move |batch| {
+        .batch_handler(move |batch| {
             for m in batch.messages() {
                 record.push((body_text(&m), m.malformed().is_some()));
             }

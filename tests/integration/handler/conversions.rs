@@ -31,7 +31,7 @@ fn classify_finds_an_error_inside_anyhow() {
             let consumer = builder
                 .delivery(mode)
                 .classify(|e| e.is::<io::Error>().then_some(Action::Block))
-                .shared(move |_| {
+                .handler(move |_| {
                     let e = anyhow::Error::new(io::Error::other("disk full"));
                     Err(if context { e.context("saving") } else { e })?
                 })

@@ -26,7 +26,7 @@ fn best_effort_skips_only_the_failed_message() {
     let consumer = streams
         .consumer("skips")
         .name("c")
-        .shared(move |m| {
+        .handler(move |m| {
             calls.push(format!("{} {}", body_text(m), m.attempt()));
             match &*body_text(m) {
                 "3" => Err(LedgerDown)?,
@@ -67,7 +67,7 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
         let builder = || {
             let record = record.clone();
             let builder = streams.consumer(topic).name("c").on_error(policy);
-            builder.shared(move |m| {
+            builder.handler(move |m| {
                 record.push(body_text(m));
                 if body_text(m) == "poison" {
                     Err(fails())
@@ -133,7 +133,7 @@ fn fail_policy_stops_all_consumers_and_wait_returns_error() {
         .consumer("failing")
         .name("c")
         .on_error(OnError::Fail)
-        .shared(move |m| {
+        .handler(move |m| {
             record.push(body_text(m));
             if body_text(m) == "1" {
                 Err(LedgerDown)?;
@@ -183,7 +183,7 @@ fn on_fail_hook_runs_once_and_only_its_consumer_stops() {
         .name("c")
         .on_error(OnError::Fail)
         .on_fail(move |e| hook_errors.push(e.to_string()))
-        .shared(|_| Err(LedgerDown)?)
+        .handler(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     hooked.wait_for(1);
@@ -212,7 +212,7 @@ fn block_retries_message_while_other_partitions_continue() {
             builder = builder.classify(|e| e.is::<LedgerDown>().then_some(Action::Block));
         }
         let consumer = builder
-            .shared(move |m| {
+            .handler(move |m| {
                 if m.partition() == 1 {
                     flow.push(body_text(m));
                     return Ok(());
@@ -296,7 +296,7 @@ fn retry_after_retries_once_then_applies_policy() {
             .consumer(topic)
             .name("c")
             .on_error(policy)
-            .shared(move |m| {
+            .handler(move |m| {
                 record.push(format!("{} {}", body_text(m), m.attempt()));
                 clock.push(Instant::now());
                 let fails =
@@ -364,7 +364,7 @@ fn failure_log_includes_context_and_action() {
     let consumer = streams
         .consumer("logfields")
         .name("billing")
-        .shared(|_| Err(LedgerDown)?)
+        .handler(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -393,7 +393,7 @@ fn failure_logs_are_throttled() {
     let consumer = streams
         .consumer("noisy")
         .name("c")
-        .shared(|_| Err(LedgerDown)?)
+        .handler(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();

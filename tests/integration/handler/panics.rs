@@ -282,7 +282,7 @@ fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
         });
         let error = Arc::clone(&fault);
         let consumer =
-            consumer.shared(move |_: &Message<'_>| Err(PanickingError(Arc::clone(&error)))?);
+            consumer.handler(move |_: &Message<'_>| Err(PanickingError(Arc::clone(&error)))?);
         let consumer = consumer.start().unwrap();
         publish_to(&streams, topic, 0, &["fails"]);
         hook_calls.wait_for(1);
@@ -366,7 +366,7 @@ fn stack_overflow_entry() {
     let streams = open(&url, "f0", 1);
     publish_to(&streams, "f0", 0, &["deep"]);
     let consumer = streams.consumer("f0").name("c");
-    let consumer = consumer.shared(|m: &Message<'_>| {
+    let consumer = consumer.handler(|m: &Message<'_>| {
         assert_ne!(depth(m.body()), 0);
         Ok(())
     });

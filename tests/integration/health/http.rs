@@ -103,7 +103,7 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     let stop_guard = StopOnDrop(&go);
     let builder = streams.consumer(topic).name("c").block(SHORT);
     let builder = builder.stalled(ms(1000)).on_lane_start(begin);
-    let consumer = builder.shared(handle).start().unwrap();
+    let consumer = builder.handler(handle).start().unwrap();
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);
     }
@@ -166,7 +166,7 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
         Ok(())
     };
     let builder = idle.0.consumer("h-silent");
-    let silent = builder.shared(handle).start().unwrap();
+    let silent = builder.handler(handle).start().unwrap();
     publish_to(&idle.0, "h-silent", 0, &["done"]);
     wait_until("the message to be processed", || {
         silent.partitions()[0].handled == 1
@@ -214,7 +214,7 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
     let addr = http.addr();
     let probes = || (get(addr, "/healthz").0, get(addr, "/readyz").0);
     let consumer = streams.consumer(topic).name("c").block(SHORT);
-    let consumer = consumer.shared(|m: &Message<'_>| match m.body() {
+    let consumer = consumer.handler(|m: &Message<'_>| match m.body() {
         b"block" => Err("not yet").or_block(),
         b"stop" => Err("no more").or_stop(),
         _ => Ok(()),

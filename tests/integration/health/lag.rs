@@ -336,7 +336,7 @@ fn stopped_partition_is_still_sampled() {
     let consumer = streams
         .consumer("stopped-lag")
         .name("c")
-        .shared(|_: &Message<'_>| Err("it is over").or_stop())
+        .handler(|_: &Message<'_>| Err("it is over").or_stop())
         .start()
         .unwrap();
     wait_until_running(&consumer);

@@ -144,7 +144,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let behind = |c: ConsumerSettings| c.unhealthy_behind(2 * SECOND);
     let streams = streams(&server, "never-unhealthy", 2, behind);
     let busy = streams.consumer("never-unhealthy").lease_renew(ms(200));
-    let busy = busy.shared(|m: &Message<'_>| {
+    let busy = busy.handler(|m: &Message<'_>| {
         thread::sleep(ms(if m.body() == b"slow" { 100 } else { 0 }));
         Ok(())
     });
@@ -190,7 +190,7 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     let server = server();
     let streams = streams(&server, "all-stop", 2, |c| c);
     let builder = streams.consumer("all-stop");
-    let builder = builder.shared(|_: &Message<'_>| Err("it is over").or_stop());
+    let builder = builder.handler(|_: &Message<'_>| Err("it is over").or_stop());
     let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
@@ -495,7 +495,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     });
     let gate = HandlerGate::default();
     let inner = gate.clone();
-    let builder = streams.consumer("neglect").shared(move |m: &Message<'_>| {
+    let builder = streams.consumer("neglect").handler(move |m: &Message<'_>| {
         if m.body() == b"hopeless" {
             Err("no").or_dead_letter()?;
         }
@@ -589,7 +589,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
         handled.push(String::from_utf8_lossy(m.body()).into_owned());
         Ok(())
     };
-    let consumer = streams.consumer("held-up").shared(handle).start().unwrap();
+    let consumer = streams.consumer("held-up").handler(handle).start().unwrap();
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Rule::Blocked);
     publish(&streams, "held-up", 1..501);

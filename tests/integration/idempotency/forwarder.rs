@@ -59,7 +59,7 @@ fn redelivered_message_is_forwarded_once() {
             streams
                 .consumer("orders")
                 .name("c")
-                .shared(move |m: &Message<'_>| -> HandlerResult {
+                .handler(move |m: &Message<'_>| -> HandlerResult {
                     let out = [Record::new("Ship", m.body()).key("k")];
                     seen.push((
                         m.id(),

@@ -167,7 +167,7 @@ fn consuming(peaks: &mut Peaks) {
     let builder = streams.consumer(topic).name("c").filter(["T"]);
     let builder = builder.max_in_flight(1).max_partitions(2).block(SHORT);
     let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
-    let consumer = builder.shared(handle).start().unwrap();
+    let consumer = builder.handler(handle).start().unwrap();
     wait_until("two partitions", || consumer.owned().len() == 2);
     let own = consumer.owned();
     let publisher = streams.publisher(topic).unwrap();
@@ -281,7 +281,7 @@ fn dead_letters(peaks: &mut Peaks) {
         let never = AtomicBool::new(false);
         let builder = streams.consumer(topic).name(name).dead_letter_after(0);
         let builder = builder.dead_letter_retention(1000, age);
-        let consumer = builder.shared(move |m: &Message<'_>| scripted_handler(m, &never));
+        let consumer = builder.handler(move |m: &Message<'_>| scripted_handler(m, &never));
         consumer.start().unwrap()
     };
     let _short_retention = dead_lettering("d", ms(1000));
@@ -295,7 +295,7 @@ fn dead_letters(peaks: &mut Peaks) {
         .consumer("m-many")
         .name("c")
         .dead_letter_retention(1, HOUR);
-    let many = many.shared(|_| Err(LedgerDown).or_dead_letter());
+    let many = many.handler(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
     for letter in &all {
         let to = ReplayTo::AllConsumers;
@@ -333,7 +333,7 @@ fn queueing(peaks: &mut Peaks) {
     };
     let builder = worker(&streams, topic).persist_interval(SHORT);
     let builder = builder.retry(3).retry_delays(ms(20), ms(20));
-    let consumer = builder.claim_interval(ms(100)).shared(handle);
+    let consumer = builder.claim_interval(ms(100)).handler(handle);
     let _consumer = consumer.start().unwrap();
     publish_to(&streams, topic, 0, &["fails"]);
     begun.wait_for(2);
@@ -388,7 +388,7 @@ fn gaps(peaks: &mut Peaks) {
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "m-missing", 0, &["0"]);
     let builder = streams.consumer("m-missing").name("c").block(SHORT);
-    let builder = builder.shared(|_: &Message<'_>| Err(LedgerDown).or_block());
+    let builder = builder.handler(|_: &Message<'_>| Err(LedgerDown).or_block());
     let consumer = builder.start().unwrap();
     wait_until("the lane to block", || {
         consumer.partitions()[0].state == LaneState::Blocked
@@ -475,7 +475,7 @@ fn busy_gauge_grows_while_handler_is_stuck() {
     };
     let stop_guard = StopOnDrop(&go);
     let consumer = streams.consumer(topic).name("c").block(SHORT);
-    let consumer = consumer.shared(handle).start().unwrap();
+    let consumer = consumer.handler(handle).start().unwrap();
     wait_until_running(&consumer);
     publish_to(&streams, topic, 0, &["wait"]);
     publish_to(&streams, topic, 1, &["stop"]);
@@ -579,8 +579,8 @@ fn label_cardinality_is_bounded() {
         .block(SHORT)
         .lease_renew(ms(200))
         .lease_ttl(ms(2000));
-    let ordered = ordered.shared(handle).start().unwrap();
-    let queue = worker(&streams, topic).name("q").shared(handle);
+    let ordered = ordered.handler(handle).start().unwrap();
+    let queue = worker(&streams, topic).name("q").handler(handle);
     let queue = queue.start().unwrap();
     // Compare label sets only, because some instruments appear only while their value is known.
     let labels = || {

@@ -418,7 +418,7 @@ fn busy_or_paused_server_loses_no_messages() {
         let consumer = consumer
             .read_slack(10 * SECOND)
             .persist_interval(ms(20))
-            .shared(move |m| {
+            .handler(move |m| {
                 handled.push(String::from_utf8_lossy(m.body()).into_owned());
                 // Make the next read arrive while the script is running.
                 if m.body() == b"0" {

@@ -58,7 +58,7 @@ fn lanes_resume_after_crash_in_any_state() {
             .delivery(mode)
             .name("c")
             .persist_interval(ms(10))
-            .shared(move |m: &Message<'_>| {
+            .handler(move |m: &Message<'_>| {
                 let body = String::from_utf8_lossy(m.body()).into_owned();
                 calls.push(body.clone());
                 if body == "slow" {

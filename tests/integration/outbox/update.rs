@@ -35,7 +35,7 @@ fn concurrent_updates_are_serialized() {
             for _ in 0..4 {
                 let outbox = streams.outbox("t").unwrap();
                 scope.spawn(move || {
-                    (0..25).for_each(|_| increment(&outbox, thread::yield_now).unwrap())
+                    (0..25).for_each(|_| increment(&outbox, thread::yield_now).unwrap());
                 });
             }
         });

@@ -161,7 +161,7 @@ fn binary_payload_is_readable_by_every_consumer() {
     assert_eq!(payloads(&server, "bytes").len(), 1);
     let seen = Seen::default();
     let to = seen.clone();
-    let consumer = plain.consumer("bytes").name("fields").shared(move |m| {
+    let consumer = plain.consumer("bytes").name("fields").handler(move |m| {
         let own = |b: &[u8]| b.escape_ascii().to_string();
         to.push(
             m.fields()
@@ -623,7 +623,7 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
         .name("c")
         .dead_letter_after(1)
         .dead_letter_delays(Duration::ZERO, Duration::ZERO);
-    let consumer = consumer.shared(|_| Err("no".into())).start().unwrap();
+    let consumer = consumer.handler(|_| Err("no".into())).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         payloads(&server, topic).len(),
@@ -653,7 +653,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         assert_eq!(payloads(&server, "letters").len(), 2 * round);
         let seen = Seen::default();
         let to = seen.clone();
-        let consumer = streams.consumer("letters").name("c").shared(move |m| {
+        let consumer = streams.consumer("letters").name("c").handler(move |m| {
             let first = m.headers().get("streamlane-first-id")?.map(<[u8]>::to_vec);
             to.push((
                 m.body().to_vec(),
@@ -722,7 +722,7 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
     assert_eq!((done.replayed, done.already_replayed), (1, 1));
     let seen = Seen::default();
     let to = seen.clone();
-    let consumer = streams.consumer("gone").name("d").shared(move |m| {
+    let consumer = streams.consumer("gone").name("d").handler(move |m| {
         let marked = m.headers().get("streamlane-payload-missing")?;
         to.push((
             m.body().len(),
@@ -900,7 +900,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             let builder = builder
                 .retry(1)
                 .retry_delays(Duration::ZERO, Duration::ZERO);
-            let consumer = builder.shared(move |m: &Message<'_>| -> HandlerResult {
+            let consumer = builder.handler(move |m: &Message<'_>| -> HandlerResult {
                 let body = String::from_utf8_lossy(m.body()).into_owned();
                 to.push((body.clone(), m.attempt()));
                 if body.starts_with(r#"{"n":2,"#) && fails.load(Relaxed)

@@ -78,7 +78,7 @@ fn value_is_published_with_default_or_overridden_type() {
     let seen = Seen::default();
     let record = seen.clone();
     let builder = streams.consumer("values").name("c");
-    let builder = builder.filter([Placed::MESSAGE_TYPE]).shared(move |m| {
+    let builder = builder.filter([Placed::MESSAGE_TYPE]).handler(move |m| {
         let mut scratch = Scratch::default();
         record.push(m.decode_json::<Placed<'_>>(&mut scratch)? == placed(1));
         Ok(())

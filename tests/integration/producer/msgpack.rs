@@ -9,8 +9,8 @@ use serde::{
 use serde_json::{Value, json};
 use streamlane::{
     handler::Codec,
-    message::{Encode, MessagePack, Scratch},
-    producer::WithType,
+    message::{MessagePack, Scratch},
+    producer::{Encode, WithType},
 };
 
 use crate::support::*;

@@ -239,7 +239,7 @@ fn first_publisher_sets_the_partitioner_of_a_topic_that_a_consumer_created() {
             worker(&open(&server.url(), topic, 4), topic)
                 .start_polling()
                 .unwrap(),
-        )
+        );
     };
     let accepts = |topic, name| {
         let publisher = open_with_partitioner(&server.url(), topic, name).publisher(topic);

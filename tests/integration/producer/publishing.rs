@@ -46,7 +46,7 @@ fn all_message_fields_round_trip() {
     let _consumer = streams
         .consumer("orders")
         .name("c")
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     let (partition, at, m) = seen.wait_for(1).remove(0);

@@ -153,5 +153,5 @@ fn memory_publisher_refuses_existing_streams() {
     let settings =
         Settings::default().with_topic("t", TopicSettings::default().stream_keys(["cdc"]));
     let error = MemoryPublisher::with_settings(&settings, "t").unwrap_err();
-    assert!(error.to_string().contains("existing streams"), "{error}");
+    assert!(error.to_string().contains("StreamKeys"), "{error}");
 }

@@ -70,7 +70,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     };
     let seen = Seen::default();
     let calls = seen.clone();
-    let consumer = retrying.shared(move |m: &Message<'_>| {
+    let consumer = retrying.handler(move |m: &Message<'_>| {
         let extras = m.headers().iter().count() + m.correlation_id().as_bytes().len();
         let fields = m
             .fields()
@@ -133,7 +133,7 @@ fn every_mode_consumes_retries_and_replays() {
     for_modes("existing", ALL_MODES, |mode, _| {
         let server = server();
         check_consuming(&server.url(), mode, ["cdc", "cdc:2"], |key, fields| {
-            xadd(&server, key, fields)
+            xadd(&server, key, fields);
         });
     });
 }
@@ -173,7 +173,7 @@ fn entry_without_a_mapping_is_retried_with_its_raw_fields() {
         seen.clone(),
     );
     let builder = worker(&streams, "raw").retry(1).retry_delays(SHORT, SHORT);
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         calls.push(format!(
             "{}{}{}",
             m.message_type(),

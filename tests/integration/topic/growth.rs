@@ -40,7 +40,7 @@ fn create_topic(server: &PrivateServer, topic: &str, partitions: u32) {
 
 fn handling(builder: ConsumerBuilder, seen: &Handled) -> ConsumerBuilder<HasHandler> {
     let seen = seen.clone();
-    builder.shared(move |m| {
+    builder.handler(move |m| {
         let text = |t: Text<'_>| t.to_string();
         let body = String::from_utf8_lossy(m.body()).into_owned();
         seen.push((m.partition(), text(m.message_type()), text(m.key()), body));

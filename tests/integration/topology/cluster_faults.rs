@@ -362,7 +362,7 @@ fn half_migrated_slot_serves_single_key_commands() {
             // A scan would miss the consumers whose keys have moved.
             let e = streams.admin().delete("half").preview().unwrap_err();
             assert_eq!(e.server_code(), Some("TRYAGAIN"), "{e}");
-        })
+        });
     });
     consumer.drain(LONG).unwrap();
 }

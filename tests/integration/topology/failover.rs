@@ -139,7 +139,7 @@ fn run_failover(
     let calls = Seen::default();
     let all = calls.clone();
     let a = configure(builder.delivery(mode))
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             all.push((m.partition(), body));
             thread::sleep(work);

@@ -219,7 +219,7 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
     for_each("unflushed", &[unflushed, CONSUMERS[0], CONSUMERS[1]], |d| {
         let (_streams, builder) = d.builder(&d.address.url(), "a");
         let seen = d.seen.clone();
-        let consumer = builder.shared(move |m: &Message<'_>| {
+        let consumer = builder.handler(move |m: &Message<'_>| {
             seen.push(body_text(m));
             wait_until("the stop", || m.body() != b"5" || m.is_cancelled());
             Ok(())

@@ -69,7 +69,7 @@ fn every_publisher_and_mode_works_across_nodes() {
             builder
         };
         let (log, fixed) = (seen.clone(), is_fixed.clone());
-        let consumer = builder.shared(move |m: &Message<'_>| {
+        let consumer = builder.handler(move |m: &Message<'_>| {
             if m.body().starts_with(b"bad") && !fixed.is_on() {
                 return Err("not fixed".into());
             }
@@ -336,7 +336,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
     let publisher = streams.publisher("orders").unwrap();
     let consumer = worker(&streams, "orders").dead_letter_after(0);
     let consumer = consumer
-        .shared(|_: &Message<'_>| Err("bad".into()))
+        .handler(|_: &Message<'_>| Err("bad".into()))
         .start()
         .unwrap();
     for result in publisher.publish_batch(&to_each_partition("x")) {

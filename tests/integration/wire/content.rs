@@ -110,7 +110,7 @@ fn arbitrary_bytes_round_trip() {
     let consumer = streams
         .consumer("odd")
         .name("c")
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT * 2).unwrap();
@@ -152,7 +152,7 @@ fn raw_fields_include_repeated_and_unknown_fields() {
     let _consumer = streams
         .consumer("raw")
         .name("c")
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     let (body, raw) = &seen.wait_for(1)[0];
@@ -255,7 +255,7 @@ fn batch_handler_receives_malformed_entries_in_order() {
     let consumer = streams
         .consumer("places")
         .name("c")
-        .shared_batches(handle)
+        .batch_handler(handle)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();

@@ -53,7 +53,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
             .name(*name)
             .delivery(Delivery::WorkQueue);
         let builder = builder.retry(1).retry_delays(TICK, TICK).block(ms(500));
-        consumers.push((builder.shared(handle).start().unwrap(), seen));
+        consumers.push((builder.handler(handle).start().unwrap(), seen));
     }
     for topic in topics {
         let publisher = streams.publisher(topic).unwrap();
@@ -98,7 +98,7 @@ fn all_keys_use_configured_prefix() {
     let consumer = worker(&streams, "own-prefix")
         .retry(1)
         .retry_delays(TICK, TICK);
-    let consumer = consumer.shared(recording_handler(&seen, move |_| !broken.is_on()));
+    let consumer = consumer.handler(recording_handler(&seen, move |_| !broken.is_on()));
     let consumer = consumer.start().unwrap();
     publish(&streams, "own-prefix", 0..2);
     let dead = wait_for_dead_letters(&streams, "own-prefix", 2);
@@ -142,7 +142,7 @@ fn deletion_spares_similarly_named_keys() {
     let builder = worker(&streams, "similar-keys")
         .retry(0)
         .ack_delete(AckDelete::Immediate);
-    let consumer = builder.shared(|_| Err("never")?).start().unwrap();
+    let consumer = builder.handler(|_| Err("never")?).start().unwrap();
     let dead = wait_for_dead_letters(&streams, "similar-keys", 3);
     wait_until_drained(&server, "similar-keys", 1);
     assert_eq!(stream_len(&server, "similar-keys", 0), 0);

@@ -9,7 +9,7 @@ use crate::{
     consumer::{
         group::{
             context::{GroupContext, JoinedLane},
-            discovery::Discovery,
+            discovery::ConsumerDiscovery,
         },
         lane::LaneId,
     },
@@ -34,7 +34,7 @@ pub(super) struct AckDeleter {
     /// Consecutive attempts in which the low watermark was unknown.
     blocked_rounds: u32,
     /// The scan for other consumers that is in progress.
-    discovery: Option<Discovery>,
+    discovery: Option<ConsumerDiscovery>,
     next_discovery: Option<Instant>,
     discovery_throttle: LogThrottle,
     blocked_throttle: LogThrottle,
@@ -56,7 +56,7 @@ impl AckDeleter {
                 .filter_map(|(lane, ..)| lane.partition())
                 .any(|p| self.undeleted.contains(&p));
         if may_delete && self.discovery.is_none() && Some(clock::now()) >= self.next_discovery {
-            self.discovery = Some(Discovery::new(group));
+            self.discovery = Some(ConsumerDiscovery::new(group));
         }
     }
 
@@ -131,7 +131,7 @@ impl AckDeleter {
         client: &mut ReclaimerClient,
         lane: u32,
         stream: &[u8],
-        discovery: &Discovery,
+        discovery: &ConsumerDiscovery,
     ) -> Result<()> {
         let group = Arc::clone(client.group());
         let location = (&*group.topic, lane, stream);

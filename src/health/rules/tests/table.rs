@@ -228,7 +228,7 @@ pub(super) fn lane_cases() -> Vec<Row> {
         ),
         (
             vec![with(Blocked, |p| {
-                p.thresholds.unhealthy_block = Duration::ZERO
+                p.thresholds.unhealthy_block = Duration::ZERO;
             })],
             one(),
             Unhealthy,

@@ -25,7 +25,7 @@ fn entry_stays_pending_until_retry_is_stored() {
     let seen = Seen::default();
     let builder = retrying(&streams, "retry-first");
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     publish(&streams, "retry-first", 0..1);
     seen.wait_for(1);
     // The script writes this key before it fails.
@@ -52,7 +52,7 @@ fn entry_stays_pending_until_dead_letter_is_stored() {
     let seen = Seen::default();
     let builder = worker(&streams, "dlq-first").retry(0);
     let _consumer = builder
-        .shared(recording_handler(&seen, |_| true))
+        .handler(recording_handler(&seen, |_| true))
         .start()
         .unwrap();
     publish(&streams, "dlq-first", 0..1);
@@ -122,7 +122,7 @@ fn processed_entries_are_acknowledged_before_pausing() {
             Ok(())
         }
     };
-    let consumer = worker(&streams, topic).shared(handle).start().unwrap();
+    let consumer = worker(&streams, topic).handler(handle).start().unwrap();
     begun.wait_for(1);
     consumer.pause();
     go.store(true, SeqCst);
@@ -164,7 +164,7 @@ fn large_batches_are_acknowledged_in_chunks() {
     let consumer = worker
         .batch_size(many)
         .batch_bytes(16 << 20)
-        .shared_batches(handle);
+        .batch_handler(handle);
     let consumer = consumer.start().unwrap();
     wait_until("all to be handled", || {
         seen.all().iter().sum::<usize>() == many as usize
@@ -233,7 +233,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
         }
     };
     let consumer = worker(&streams, "lane-restart")
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     // After this, acknowledgements are deferred until the next read.
@@ -271,7 +271,7 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
         }
     };
     let worker = worker(&streams, topic).persist_interval(SHORT);
-    let consumer = worker.shared(handle).start().unwrap();
+    let consumer = worker.handler(handle).start().unwrap();
     let id = publish_to(&streams, topic, 0, &["held"])[0].to_string();
     begun.wait_for(1);
     let key = stream_key(topic, 0);
@@ -312,7 +312,7 @@ fn entry_stays_pending_until_dead_letter_is_written() {
     let (key, all) = ("re:d:{ack-wrongtype}:c", seen.clone());
     server.command(&["SET", key, "x"]).unwrap();
     let builder = member(&streams, topic).retry(0);
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(body_text(m));
         if body_text(m) == "bad" {
             Err("no such account")?;
@@ -357,7 +357,7 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
     let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
     let hold = Arc::clone(&held);
     let builder = member(&streams, topic).retry(1).retry_delays(SHORT, SHORT);
-    let builder = builder.shared_batches(batched(move |m| {
+    let builder = builder.batch_handler(batched(move |m| {
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
         }
@@ -412,7 +412,7 @@ fn lost_reply_creates_one_retry_or_dead_letter() {
             true
         });
         let builder = builder.retry_delays(TICK, TICK);
-        let consumer = builder.shared(handle).start().unwrap();
+        let consumer = builder.handler(handle).start().unwrap();
         publish_to(&direct, topic, 0, &["0", "1", "2"]);
         let dead = wait_for_dead_letters(&direct, topic, 3);
         wait_until_drained(&server, topic, 1);
@@ -444,7 +444,7 @@ fn processed_entries_are_acknowledged_when_heartbeat_expires() {
         false
     });
     let builder = member(&streams, topic).persist_interval(HOUR);
-    let consumer = builder.shared(handler).start().unwrap();
+    let consumer = builder.handler(handler).start().unwrap();
     seen.wait_for(3);
     // Renewals need HGETALL, but acknowledgements do not.
     run_command(&server, &["ACL", "SETUSER", "default", "-hgetall"]);

@@ -56,7 +56,7 @@ fn failed_message_is_retried_then_dead_lettered() {
     let consumer = worker(&streams, "retried")
         .retry(2)
         .retry_delays(SHORT, SHORT)
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     publish(&streams, "retried", 0..5);
@@ -150,7 +150,7 @@ fn forwarder_rejects_queue_messages() {
         }
     };
     let consumer = worker(&streams, "not-forwarded")
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     publish(&streams, "not-forwarded", 0..1);

@@ -18,7 +18,7 @@ fn position_and_group_checkpoint_round_trip() {
     let server = server();
     let streams = open(&server.url(), "round-trip", 1);
     let ids = publish_to(&streams, "round-trip", 0, &["0", "1", "2"]);
-    let consumer = streams.consumer("round-trip").name("c").shared(|_| Ok(()));
+    let consumer = streams.consumer("round-trip").name("c").handler(|_| Ok(()));
     let consumer = consumer.start().unwrap();
     wait_until("the last message", || {
         consumer.position(0).is_some_and(|p| p.id == ids[2])
@@ -80,7 +80,7 @@ fn group_checkpoint_never_moves_backwards() {
         let builder = worker(streams, "monotonic")
             .batch_size(7)
             .persist_interval(TICK);
-        builder.shared(uneven).start().unwrap()
+        builder.handler(uneven).start().unwrap()
     });
     consumers.iter().for_each(wait_until_running);
     let stop_flag = AtomicBool::new(false);
@@ -184,7 +184,7 @@ fn destroyed_group_resumes_from_checkpoint() {
         let hold = Arc::clone(&held);
         let start = || {
             let (hold, all) = (Arc::clone(&hold), all.clone());
-            let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
+            let consumer = member(&streams, topic).handler(move |m: &Message<'_>| {
                 if body_text(m) == "9" {
                     while hold.load(SeqCst) && !m.is_cancelled() {
                         thread::sleep(ms(2));

@@ -160,9 +160,9 @@ fn entry() {
         Ok(())
     };
     let builder = if job.batched {
-        builder.shared_batches(queue::batched(handle))
+        builder.batch_handler(queue::batched(handle))
     } else {
-        builder.shared(handle)
+        builder.handler(handle)
     };
     let _consumer = builder.start().unwrap();
     io::stdin().lock().lines().for_each(drop);

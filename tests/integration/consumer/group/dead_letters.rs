@@ -22,7 +22,7 @@ fn delivery_count_comes_from_server() {
         .claim_idle(ms(100))
         .claim_interval(ms(50));
     let _consumer = builder
-        .shared(recording_handler(&seen, |_| true))
+        .handler(recording_handler(&seen, |_| true))
         .start()
         .unwrap();
     let letter = wait_for_dead_letters(&streams, "server-count", 1).remove(0);
@@ -42,7 +42,7 @@ fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
         .claim_idle(ms(100))
         .claim_interval(ms(50));
     let _consumer = builder
-        .shared(recording_handler(&seen, |_| false))
+        .handler(recording_handler(&seen, |_| false))
         .start()
         .unwrap();
     let letter = wait_for_dead_letters(&streams, "over-limit", 1).remove(0);
@@ -73,7 +73,7 @@ fn claimed_malformed_entry_is_dead_lettered_once() {
         .claim_idle(ms(100))
         .claim_interval(ms(50));
     let _consumer = consumer
-        .shared(recording_handler(&seen, |_| false))
+        .handler(recording_handler(&seen, |_| false))
         .start()
         .unwrap();
     let letter = wait_for_dead_letters(&streams, "claimed-junk", 1).remove(0);
@@ -93,7 +93,7 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     let seen = Seen::default();
     let builder = retrying(&streams, "malformed-entry");
     let handle = recording_handler(&seen, |m| m.attempt() < 4);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     let letter = wait_for_dead_letters(&streams, "malformed-entry", 1).remove(0);
     let all = dead_letter_admin(&streams, "malformed-entry");
     all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
@@ -136,7 +136,7 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
     };
     let consumer = worker(&streams, "many-fields")
         .retry(3)
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     let mut add = vec!["XADD".to_owned(), stream_key("many-fields", 0), "*".into()];
@@ -202,7 +202,7 @@ fn forged_reference_reads_and_deletes_nothing() {
     let seen = Seen::default();
     let builder = retrying(&streams, "forged-ref");
     let consumer = builder
-        .shared(recording_handler(&seen, |m| m.attempt() == 1))
+        .handler(recording_handler(&seen, |m| m.attempt() == 1))
         .start()
         .unwrap();
     seen.wait_for(2 * forged.len());

@@ -175,7 +175,7 @@ fn busy_member_reclaims_once_its_handler_returns() {
     let builder = worker(&streams, topic)
         .lease_ttl(quick)
         .lease_renew(quick / 6);
-    let sibling = builder.shared(move |m: &Message<'_>| {
+    let sibling = builder.handler(move |m: &Message<'_>| {
         all.push(body_text(m));
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
@@ -288,7 +288,7 @@ fn crashes_do_not_consume_retries() {
     let seen = Seen::default();
     let all = seen.clone();
     let builder = member(&streams, topic).retry(3).retry_delays(SHORT, SHORT);
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(m.attempt());
         Err("no such account".into())
     });

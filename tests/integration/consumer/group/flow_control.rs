@@ -33,7 +33,7 @@ fn max_in_flight_and_pause_limit_handler_calls() {
     };
     let consumer = worker(&streams, "in-flight")
         .max_in_flight(2)
-        .shared(handle)
+        .handler(handle)
         .start()
         .unwrap();
     let publisher = streams.publisher("in-flight").unwrap();
@@ -82,7 +82,7 @@ fn low_max_in_flight_starves_no_partition() {
             .name(name)
             .delivery(delivery)
             .block(SHORT);
-        let consumer = builder.max_in_flight(2).shared(handle).start().unwrap();
+        let consumer = builder.max_in_flight(2).handler(handle).start().unwrap();
         assert_eq!(
             consumer
                 .partitions()
@@ -181,7 +181,7 @@ fn drain_polls_over_one_connection() {
     let server = server();
     let streams = open(&server.url(), "drain-polls", 1);
     let builder = worker(&streams, "drain-polls");
-    let consumer = builder.shared(|_| Err("down").or_block()).start().unwrap();
+    let consumer = builder.handler(|_| Err("down").or_block()).start().unwrap();
     wait_until_running(&consumer);
     publish_to(&streams, "drain-polls", 0, &["0"]);
     // Client IDs are consecutive.

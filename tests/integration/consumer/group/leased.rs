@@ -21,7 +21,7 @@ fn leased_queue_keeps_order_across_takeover() {
         let (seen, begun) = (seen.clone(), begun.clone());
         leased_worker(&pods[0], "leased-queue")
             .shutdown_timeout(Duration::from_secs(5))
-            .shared(move |m: &Message<'_>| {
+            .handler(move |m: &Message<'_>| {
                 let text = String::from_utf8_lossy(m.body()).into_owned();
                 if text == "20" {
                     begun.push(());
@@ -64,7 +64,7 @@ fn leased_queue_rebalances_on_join() {
             .block(SHORT);
         (
             builder
-                .shared(recording_handler(seen, |_| false))
+                .handler(recording_handler(seen, |_| false))
                 .start()
                 .unwrap(),
             streams,
@@ -118,7 +118,7 @@ fn disconnected_member_is_cancelled_and_fenced() {
         let builder = worker(&streams, "fenced-member")
             .lease_ttl(ms(1000))
             .lease_renew(ms(200));
-        let consumer = builder.claim_interval(ms(100)).shared(move |m| {
+        let consumer = builder.claim_interval(ms(100)).handler(move |m| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             calls.push(body.clone());
             if body == "slow" && calls.len() == 1 {

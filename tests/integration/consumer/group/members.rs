@@ -206,7 +206,7 @@ fn new_member_is_not_treated_as_dead() {
         }
     };
     thread::sleep(Duration::from_secs(1)); // Join in the middle of a pass.
-    let second = worker(&joining).shared(handle).start().unwrap();
+    let second = worker(&joining).handler(handle).start().unwrap();
     let publisher = joining.publisher(topic).unwrap();
     for n in 0..100 {
         let n = n.to_string();

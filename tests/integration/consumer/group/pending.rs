@@ -169,7 +169,7 @@ fn idle_entries_are_claimed_behind_active_ones() {
             let streams = open_as_pod(&server, topic, 1, pod);
             let builder = member(&streams, topic).claim_idle(ms(1000));
             let builder = builder.claim_interval(ms(250));
-            builder.shared(calls.handler(ms(1))).start().unwrap()
+            builder.handler(calls.handler(ms(1))).start().unwrap()
         });
         calls.0.wait_for(100);
         thread::sleep(ms(600));
@@ -210,7 +210,7 @@ fn check_slow_handler(members: usize) {
             let streams = open_as_pod(&server, topic, 1, pod);
             let builder = member(&streams, topic).claim_idle(ms(IDLE.cast_unsigned()));
             let builder = builder.claim_interval(ms(100));
-            builder.shared(calls.handler(ms(4200))).start().unwrap()
+            builder.handler(calls.handler(ms(4200))).start().unwrap()
         })
         .collect();
     all.iter().for_each(wait_until_running);
@@ -254,7 +254,7 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
         let builder = member(&streams, topic).claim_idle(ms(300));
         let builder = builder.claim_interval(ms(60));
         builder
-            .shared_batches(batched(calls.handler(ms(150))))
+            .batch_handler(batched(calls.handler(ms(150))))
             .start()
             .unwrap()
     };
@@ -288,7 +288,7 @@ fn concurrent_members_claim_each_entry_once() {
     let start = |n| {
         let streams = open_as_pod(&server, topic, 1, &format!("pod-{n}"));
         let builder = worker(&streams, topic).claim_interval(ms(50));
-        builder.shared(calls.handler(ms(2))).start().unwrap()
+        builder.handler(calls.handler(ms(2))).start().unwrap()
     };
     let members: Vec<_> = (0..8).map(start).collect();
     members.iter().for_each(wait_until_running);
@@ -312,7 +312,7 @@ fn zero_claim_idle_or_interval_is_rejected() {
     let server = server();
     let streams = open(&server.url(), "pending-zero", 1);
     let refused = |b: ConsumerBuilder| {
-        let e = b.shared(|_: &Message<'_>| Ok(())).start().unwrap_err();
+        let e = b.handler(|_: &Message<'_>| Ok(())).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
         e.to_string()
     };
@@ -345,7 +345,7 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
     let claims = |b: ConsumerBuilder| b.claim_idle(idle).claim_interval(SHORT / 2);
     publish(&pods[0], "kept-alive", 0..3); // Publish first so that one read returns all three.
     let slow = claims(worker(&pods[0], "kept-alive"))
-        .shared_batches(batched(handle))
+        .batch_handler(batched(handle))
         .start()
         .unwrap();
     begun.wait_for(1);
@@ -412,7 +412,7 @@ fn in_flight_entry_is_protected_without_claim_scan() {
             false
         });
         let builder = worker(&streams, "no-claim-scan").claim_idle(ms(700));
-        let builder = builder.claim_interval(scan_interval).shared(slow);
+        let builder = builder.claim_interval(scan_interval).handler(slow);
         (builder.start().unwrap(), streams)
     };
     // Disable the owner's claim scan, which would also reset the idle time.
@@ -501,7 +501,7 @@ fn entry_claimed_during_reread_keeps_its_delivery_count() {
         .claim_idle(SECOND)
         .claim_interval(SHORT);
     let _consumer = builder
-        .shared(recording_handler(&seen, |_| false))
+        .handler(recording_handler(&seen, |_| false))
         .start()
         .unwrap();
     assert_eq!(seen.wait_for(1)[0].attempt, 2);

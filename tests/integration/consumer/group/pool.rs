@@ -15,7 +15,7 @@ use crate::support::{queue::*, *};
 /// Starts a consumer whose handler passes `gate` and then records the body.
 fn start_gated(builder: ConsumerBuilder, gate: &HandlerGate, done: &Seen<String>) -> Consumer {
     let (gate, done) = (gate.clone(), done.clone());
-    let builder = builder.shared(move |m| gate.enter(m).map(|()| done.push(body_text(m))));
+    let builder = builder.handler(move |m| gate.enter(m).map(|()| done.push(body_text(m))));
     builder.start().unwrap()
 }
 
@@ -28,7 +28,7 @@ fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
         let streams = open(&server.url(), topic, partitions);
         let (gate, done) = (HandlerGate::default(), Seen::default());
         let (entry, record) = (gate.clone(), done.clone());
-        let builder = retrying(&streams, topic).concurrency(8).shared(move |m| {
+        let builder = retrying(&streams, topic).concurrency(8).handler(move |m| {
             if m.attempt() < attempts {
                 return Err("first attempt".into());
             }
@@ -87,9 +87,9 @@ fn fast_handlers_keep_large_reads() {
         add_many(&server, &stream_key("fast-jobs", 0), 0..5000);
         let builder = worker(&streams, "fast-jobs").block(LONG_BLOCK);
         let builder = match kind {
-            "lane" => builder.shared(|_| Ok(())),
-            "pool" => builder.concurrency(4).shared(|_| Ok(())),
-            _ => builder.concurrency(4).shared_batches(|_| Ok(())),
+            "lane" => builder.handler(|_| Ok(())),
+            "pool" => builder.concurrency(4).handler(|_| Ok(())),
+            _ => builder.concurrency(4).batch_handler(|_| Ok(())),
         };
         let consumer = builder.start().unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -233,7 +233,7 @@ fn workers_apply_the_error_policy() {
             ),
         };
         let handler = recording_handler(&Seen::default(), |m| m.body() == b"bad");
-        let consumer = builder.shared(handler).start().unwrap();
+        let consumer = builder.handler(handler).start().unwrap();
         wait_for_state(&consumer, 0, state);
         if state == LaneState::Running {
             wait_until("a dead letter", || {
@@ -279,7 +279,7 @@ fn workers_fetch_external_payloads() {
 fn invalid_combinations_are_refused_with_the_fix() {
     let (_server, streams, _) = topic_with_messages("pool-invalid", 0);
     let pool = || worker(&streams, "pool-invalid").concurrency(2);
-    let start = |builder: ConsumerBuilder| builder.shared(|_| Ok(())).start().unwrap_err();
+    let start = |builder: ConsumerBuilder| builder.handler(|_| Ok(())).start().unwrap_err();
     for (e, fix) in [
         (start(pool().delivery(Delivery::Ordered)), "change Delivery"),
         (

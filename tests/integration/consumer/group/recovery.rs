@@ -95,7 +95,7 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     let hold = Arc::clone(&held);
     let consumer = member(&streams, topic)
         .block(ms(5000))
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             all.push(body_text(m));
             while hold.load(SeqCst) {
                 thread::sleep(ms(2));
@@ -153,7 +153,7 @@ fn reused_id_in_recreated_stream_is_delivered() {
     let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
     let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
     let hold = Arc::clone(&held);
-    let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
+    let consumer = member(&streams, topic).handler(move |m: &Message<'_>| {
         all.push(body_text(m));
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
@@ -316,7 +316,7 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     let server = server();
     let topic = "recovery-restarted";
     let streams = open_as_pod(&server, topic, 1, "fixed");
-    let refuses = worker(&streams, topic).shared_batches(|_| Err("not now").or_block());
+    let refuses = worker(&streams, topic).batch_handler(|_| Err("not now").or_block());
     publish(&streams, topic, 0..3);
     let refuses = refuses.start().unwrap();
     wait_until("three pending entries", || {
@@ -422,7 +422,7 @@ fn scripts_are_reloaded_after_script_flush() {
             handled.push(body_text(m));
             Ok(())
         };
-        let consumer = kind(&streams, topic).batch_size(5).shared(handle);
+        let consumer = kind(&streams, topic).batch_size(5).handler(handle);
         let consumer = consumer.start().unwrap();
         wait_until_running(&consumer);
         for round in 0..2 {

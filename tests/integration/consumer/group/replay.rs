@@ -19,20 +19,20 @@ fn large_body_reaches_every_group_and_replay() {
     let server = server();
     let streams = open(&server.url(), "large-body", 1);
     second_group(&streams, "large-body")
-        .shared(|_| Ok(()))
+        .handler(|_| Ok(()))
         .start()
         .unwrap()
         .stop();
     let (seen, late) = (Seen::default(), Seen::default());
     let builder = worker(&streams, "large-body").retry(0);
-    let consumer = builder.shared(recording_handler(&seen, |m| m.body().starts_with(b"1")));
+    let consumer = builder.handler(recording_handler(&seen, |m| m.body().starts_with(b"1")));
     let consumer = consumer.start().unwrap();
     publish_to(&streams, "large-body", 0, &[&large(0), &large(1)]);
     let letter = wait_for_dead_letters(&streams, "large-body", 1).remove(0);
     wait_until_drained(&server, "large-body", 1);
     assert_eq!(letter.body(), Some(large(1).as_bytes()));
     consumer.stop();
-    let d = second_group(&streams, "large-body").shared(recording_handler(&late, |_| false));
+    let d = second_group(&streams, "large-body").handler(recording_handler(&late, |_| false));
     let d = d.start().unwrap();
     let all = dead_letter_admin(&streams, "large-body");
     late.wait_for(2);
@@ -55,13 +55,13 @@ fn replay_keeps_key_and_headers() {
     let broken = fixed.clone();
     let builder = worker(&streams, "replay-fields").retry(0);
     let handle = recording_handler(&seen, move |_| !broken.is_on());
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     let received = Seen::default();
     let others = received.clone();
     let ordered = streams
         .consumer("replay-fields")
         .name("e")
-        .shared(move |m: &Message<'_>| {
+        .handler(move |m: &Message<'_>| {
             let header = |name| m.headers().get(name).unwrap().map(<[u8]>::to_vec);
             let texts = [
                 m.key(),
@@ -108,7 +108,7 @@ fn failed_replay_writes_nothing() {
     let server = server();
     let streams = open(&server.url(), "replay-atomic", 1);
     let consumer = worker(&streams, "replay-atomic").retry(0);
-    let consumer = consumer.shared(|_| Err("never")?).start().unwrap();
+    let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     publish_to(&streams, "replay-atomic", 0, &[&large(0)]);
     let letter = wait_for_dead_letters(&streams, "replay-atomic", 1).remove(0);
     wait_until_drained(&server, "replay-atomic", 1);
@@ -148,7 +148,7 @@ fn dead_letter_is_replayed_to_original_partition() {
         .retry(1)
         .retry_delays(TICK, TICK);
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     publish_to(&streams, "same-partition", 2, &["body"]);
     let letter = wait_for_dead_letters(&streams, "same-partition", 1).remove(0);
     assert_eq!(
@@ -170,7 +170,7 @@ fn failed_replay_keeps_dead_letter() {
     let broken = fixed.clone();
     let _consumer = worker(&streams, "replay-fails")
         .retry(0)
-        .shared(recording_handler(&seen, move |_| !broken.is_on()))
+        .handler(recording_handler(&seen, move |_| !broken.is_on()))
         .start()
         .unwrap();
     publish(&streams, "replay-fails", 0..1);
@@ -218,7 +218,7 @@ fn retry_or_replay_creates_one_copy() {
     let fails = |m: &Message<'_>| m.attempt() == 1 || m.body() == b"1" && m.attempt() < 4;
     let consumer = retrying(&streams, "one-copy");
     let _consumer = consumer
-        .shared(recording_handler(&seen, fails))
+        .handler(recording_handler(&seen, fails))
         .start()
         .unwrap();
     publish(&streams, "one-copy", 0..2);

@@ -92,7 +92,7 @@ fn reset_does_not_drop_entries_delivered_after_it() {
             Ok(())
         }
     };
-    let _consumer = worker(&streams, topic).shared(handle).start().unwrap();
+    let _consumer = worker(&streams, topic).handler(handle).start().unwrap();
     publish(&streams, topic, 0..10);
     seen.wait_for(10);
     let key = stream_key(topic, 0);
@@ -179,7 +179,7 @@ fn reset_with_pending_entries_requires_policy() {
     let topic = "pending-policy";
     let key = stream_key(topic, 0);
     let streams = open(&server.url(), topic, 1);
-    let refuses = member(&streams, topic).shared_batches(|_| Err("not now").or_block());
+    let refuses = member(&streams, topic).batch_handler(|_| Err("not now").or_block());
     publish(&streams, topic, 0..5);
     let refuses = refuses.start().unwrap();
     wait_until("five pending entries", || pending_count(&server, &key) == 5);

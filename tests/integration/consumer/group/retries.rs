@@ -25,7 +25,7 @@ fn failing_retries_do_not_delay_other_messages() {
     let all = seen.clone();
     let builder = member(&streams, topic).retry(3).retry_jitter(0);
     let builder = builder.retry_delays(PAUSE, PAUSE * 2);
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((body_text(m), m.attempt(), Instant::now()));
         match body_text(m).split_once(' ') {
             Some(("bad", _)) => Err("no such account".into()),
@@ -92,7 +92,7 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
     let all = seen.clone();
     let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
     let builder = builder.claim_idle(ms(300)).claim_interval(ms(50));
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((m.attempt(), m.id(), m.partition()));
         // Long enough for an idle time reset, which must not count as a delivery.
         thread::sleep(ms(400));
@@ -135,7 +135,7 @@ fn retry_count_matches_setting() {
             .retry(attempts)
             .retry_delays(TICK, TICK);
         let _consumer = builder
-            .shared(recording_handler(&seen, |_| true))
+            .handler(recording_handler(&seen, |_| true))
             .start()
             .unwrap();
         publish(&streams, &topic, 0..1);
@@ -156,10 +156,10 @@ fn retries_are_not_visible_to_other_groups() {
     let (seen, others) = (Seen::default(), Seen::default());
     let builder = retrying(&streams, "private-retry");
     let _c = builder
-        .shared(recording_handler(&seen, |_| true))
+        .handler(recording_handler(&seen, |_| true))
         .start()
         .unwrap();
-    let d = second_group(&streams, "private-retry").shared(recording_handler(&others, |_| false));
+    let d = second_group(&streams, "private-retry").handler(recording_handler(&others, |_| false));
     let d = d.start().unwrap();
     publish(&streams, "private-retry", 0..3);
     wait_for_dead_letters(&streams, "private-retry", 3);
@@ -187,7 +187,7 @@ fn retries_and_delays_respect_max_len() {
     let seen = Seen::default();
     let builder = retrying(&streams, "retry-maxlen");
     let _consumer = builder
-        .shared(recording_handler(&seen, |_| true))
+        .handler(recording_handler(&seen, |_| true))
         .start()
         .unwrap();
     wait_for_dead_letters(&streams, "retry-maxlen", 10);
@@ -232,7 +232,7 @@ fn retry_due_time_uses_server_clock() {
         .retry_delays(hour, hour)
         .retry_jitter(0);
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     let before = clock();
     publish(&streams, "server-clock", 0..1);
     let due = || {
@@ -302,7 +302,7 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
     let consumer = worker(&streams, topic)
         .retry(3)
         .retry_delays(Duration::from_secs(1), Duration::from_secs(1));
-    let _consumer = consumer.shared(handle).start().unwrap();
+    let _consumer = consumer.handler(handle).start().unwrap();
     let mut all = seen.wait_for(2);
     all.sort();
     assert_eq!(all, ["new", "replayed"]);
@@ -380,7 +380,7 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
     publish_to(&streams, topic, 0, &["asks", "next"]); // Publish first so that one read returns both.
     let calls = TimedCalls::default();
     let all = calls.clone();
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         if rescheduled && m.attempt() > 1 {
             // Wait for the second message, to make the order deterministic.
             let other = || all.len() > 1;
@@ -463,7 +463,7 @@ fn custom_backoff_receives_attempt_number() {
         nth.push(n);
         pause(n)
     });
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((body_text(m), m.attempt(), Instant::now()));
         if m.attempt() < 4 {
             Err("not yet")?;
@@ -495,7 +495,7 @@ fn max_attempts_header_lowers_retry_limit() {
     let builder = worker(&streams, topic)
         .retry(5)
         .retry_delays(ms(20), ms(20));
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((body_text(m), m.attempt(), Instant::now()));
         match m.attempt() {
             1..4 => Err("not yet".into()),
@@ -533,7 +533,7 @@ fn max_attempts_header_lowers_retry_limit() {
 fn failure_logs_count_attempts_across_retries() {
     let topic = "logged-attempts";
     let (_server, streams, _) = topic_with_messages(topic, 1);
-    let consumer = retrying(&streams, topic).shared(|_| Err("failed".into()));
+    let consumer = retrying(&streams, topic).handler(|_| Err("failed".into()));
     let _consumer = consumer.start().unwrap();
     wait_for_dead_letters(&streams, topic, 1);
     let lines = logged(&[topic, "handler failed"]);

@@ -92,7 +92,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let seen = Seen::default();
     let given = seen.clone();
     let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         given.push((m.id(), Delivered::of(m)));
         Err("no such account".into())
     });
@@ -160,7 +160,7 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
     let all = seen.clone();
     let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(body_text(m));
         if body_text(m).starts_with("later") && m.attempt() == 1 {
             Err("not yet")?;
@@ -215,7 +215,7 @@ fn binary_fields_survive_delay_and_retry_queues() {
     let seen = Seen::default();
     let builder = retrying(&streams, "binary-fields");
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("binary-fields").unwrap();
     let draft = || {
         let draft = publisher.message(&all, &all).key(&all);
@@ -244,7 +244,7 @@ fn retry_and_replay_keep_id_and_timestamp() {
     let recorded = times.clone();
     let builder = retrying(&streams, "same-identity");
     let _consumer = builder
-        .shared(move |m| {
+        .handler(move |m| {
             recorded.push((m.id(), m.timestamp()));
             Err("never")?
         })
@@ -280,7 +280,7 @@ fn retry_adds_bounded_size_overhead() {
         }
         m.attempt() < 3
     });
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     publish_to(&streams, "retry-overhead", 0, &[&body]);
     seen.wait_for(2);
     let size = |key: &str| -> usize {
@@ -309,7 +309,7 @@ fn empty_and_absent_key_stay_distinct() {
         .retry(1)
         .retry_delays(TICK, TICK);
     let handle = recording_handler(&seen, move |_| !broken.is_on());
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("empty-key").unwrap();
     // This library always writes the key field; other publishers may omit it.
     publisher.message("T", "empty").publish().unwrap();
@@ -354,7 +354,7 @@ fn empty_and_absent_body_stay_distinct() {
     let seen = Seen::default();
     let builder = retrying(&streams, "empty-body");
     let _consumer = builder
-        .shared(recording_handler(&seen, |m| m.attempt() < 3))
+        .handler(recording_handler(&seen, |m| m.attempt() < 3))
         .start()
         .unwrap();
     let publisher = streams.publisher("empty-body").unwrap();
@@ -401,7 +401,7 @@ fn headers_survive_retry_dead_letter_and_replay() {
         .retry(1)
         .retry_delays(TICK, TICK);
     let _consumer = consumer
-        .shared(recording_handler(&seen, move |m| {
+        .handler(recording_handler(&seen, move |m| {
             assert_eq!(m.headers().get(CONTROL).unwrap(), Some(CONTROL.as_bytes()));
             !broken.is_on()
         }))
@@ -449,7 +449,7 @@ fn corrupt_retry_item_is_dead_lettered() {
     let seen = Seen::default();
     let builder = retrying(&streams, "corrupt-item");
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     assert_eq!(seen.wait_for(9).len(), 9);
     wait_until_drained(&server, "corrupt-item", 1);
     let dead = wait_for_dead_letters(&streams, "corrupt-item", 5);
@@ -499,7 +499,7 @@ fn reserved_looking_headers_do_not_affect_retries() {
     let seen = Seen::default();
     let builder = retrying(&streams, "reserved-names");
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
-    let _consumer = builder.shared(handle).start().unwrap();
+    let _consumer = builder.handler(handle).start().unwrap();
     let calls = seen.wait_for(4 * names.len());
     wait_until_drained(&server, "reserved-names", 1);
     for name in names {

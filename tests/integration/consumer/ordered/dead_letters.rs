@@ -66,7 +66,7 @@ fn message_is_dead_lettered_after_retries() {
     let (server, streams, ids) = topic_with_messages("tried-in-place", 5);
     let seen = Seen::default();
     let consumer = dead_lettering(&streams, "tried-in-place")
-        .shared(failing_at("2", &seen))
+        .handler(failing_at("2", &seen))
         .start()
         .unwrap();
     let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -135,7 +135,7 @@ fn successful_retry_creates_no_dead_letter() {
     let (_server, streams, _) = topic_with_messages("recovers", 3);
     let seen = Seen::default();
     let calls = seen.clone();
-    let consumer = dead_lettering(&streams, "recovers").shared(move |m| {
+    let consumer = dead_lettering(&streams, "recovers").handler(move |m| {
         calls.push(format!("{} {}", body_text(m), m.attempt()));
         // One requested retry, then two from the policy.
         match m.attempt() {
@@ -172,7 +172,7 @@ fn explicit_dead_letter_overrides_policy() {
         let builder = streams.consumer(topic).name("c").on_error(policy);
         let consumer = builder
             .classify(|e| e.is::<LedgerDown>().then_some(Action::DeadLetter))
-            .shared(move |m| {
+            .handler(move |m| {
                 calls.push(body_text(m));
                 match &*body_text(m) {
                     "handler" => Err("no").or_dead_letter(),
@@ -230,7 +230,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         let ids = odd_entries(&server, topic);
         let seen = Seen::default();
         let calls = seen.clone();
-        let consumer = configure(streams.consumer(topic).name("c")).shared(move |m| {
+        let consumer = configure(streams.consumer(topic).name("c")).handler(move |m| {
             calls.push(m.id());
             Err("no").or_dead_letter()
         });
@@ -269,7 +269,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
     let consumer = streams
         .consumer("odd-skip")
         .name("c")
-        .shared(|_| Ok(()))
+        .handler(|_| Ok(()))
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -297,7 +297,7 @@ fn dead_letter_keeps_fields_and_truncates_error() {
     let mut entry = vec!["XADD", "re:s:{parts}:0", "*", "b", "x", "t", "T"];
     entry.extend(many.iter().map(String::as_str));
     server.command(&entry).unwrap();
-    let consumer = dead_lettering(&streams, "parts").shared(|_| Err("ä".repeat(2000).into()));
+    let consumer = dead_lettering(&streams, "parts").handler(|_| Err("ä".repeat(2000).into()));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let letters = read_dead_letters(&streams, "parts");
     assert_eq!(letters.len(), 3);
@@ -336,7 +336,7 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
             }
             Ok(())
         };
-        let consumer = dead_lettering(&streams, topic).shared_batches(move |b| {
+        let consumer = dead_lettering(&streams, topic).batch_handler(move |b| {
             let bodies: Vec<_> = b.messages().map(|m| body_text(&m)).collect();
             calls.push(bodies.join(""));
             if marks {
@@ -380,7 +380,7 @@ fn dead_letter_commits_position_in_every_persist_mode() {
         if topic != "nowhere" {
             builder = builder.persist_interval(hour);
         }
-        let consumer = configure(builder).shared(move |m| {
+        let consumer = configure(builder).handler(move |m| {
             calls.push(body_text(m));
             match &*body_text(m) {
                 "1" => Err(LedgerDown)?,
@@ -429,7 +429,7 @@ fn lost_reply_does_not_duplicate_dead_letter() {
             .read_slack(Duration::from_millis(500))
             .read_ahead(false);
         let fault = Arc::clone(&relay);
-        let consumer = configure(builder).shared(move |m| {
+        let consumer = configure(builder).handler(move |m| {
             if body_text(m) == "1" {
                 // Message 0 has already cached the script.
                 fault.fault_existing(Direction::Replies, Fault::Swallow);
@@ -479,7 +479,7 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
                 _ => Duration::from_hours(1),
             }
         })
-        .shared(move |_| {
+        .handler(move |_| {
             count.fetch_add(1, SeqCst);
             Err(LedgerDown)?
         })
@@ -511,7 +511,7 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
 #[test]
 fn dead_letters_are_written_during_oom() {
     let (server, streams, _) = topic_with_messages("full-parks", 0);
-    let consumer = dead_lettering(&streams, "full-parks").shared(|_| Err(LedgerDown)?);
+    let consumer = dead_lettering(&streams, "full-parks").handler(|_| Err(LedgerDown)?);
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     consumer.pause();
@@ -535,7 +535,7 @@ fn failed_dead_letter_write_blocks_partition() {
         .command(&["SET", "re:d:{refused-parks}:c", "mine"])
         .unwrap();
     let consumer = dead_lettering(&streams, "refused-parks")
-        .shared(|_| Err(LedgerDown)?)
+        .handler(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     let gated_consumer = || {
@@ -568,7 +568,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         publish(&streams, topic, 0..150);
         let consumer = dead_lettering(&streams, topic).dead_letter_retention(max_len, age);
         let consumer = consumer
-            .shared(|_| Err(LedgerDown).or_dead_letter())
+            .handler(|_| Err(LedgerDown).or_dead_letter())
             .start()
             .unwrap();
         wait_until("the dead letters", || {
@@ -599,7 +599,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
 fn dead_letter_logs_and_keys_are_bounded() {
     let (server, streams, _) = topic_with_messages("litters", 100);
     let consumer = dead_lettering(&streams, "litters")
-        .shared(|_| Err(LedgerDown)?)
+        .handler(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -645,14 +645,14 @@ fn dead_letter_settings_are_applied_and_validated() {
     let seen = Seen::default();
     let consumer = streams
         .consumer("dlq-settings")
-        .shared(failing_at("0", &seen));
+        .handler(failing_at("0", &seen));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "0 2"]);
     assert_eq!(last_ids(&read_dead_letters(&streams, "dlq-settings")), ids);
     let e = streams
         .consumer("dlq-settings")
         .on_error(OnError::BestEffort)
-        .shared(|_| Ok(()))
+        .handler(|_| Ok(()))
         .start()
         .map(drop)
         .unwrap_err();
@@ -673,7 +673,7 @@ fn gated_consumer(
     let (go, calls) = (Arc::clone(go), calls.clone());
     let builder = streams.consumer(topic).name("c");
     let builder = builder.persist_interval(Duration::from_millis(20));
-    let consumer = builder.shared(move |m| {
+    let consumer = builder.handler(move |m| {
         calls.push(body_text(m));
         while go.load(SeqCst) == 0 {
             std::thread::sleep(Duration::from_millis(1));

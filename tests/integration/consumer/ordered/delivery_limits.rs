@@ -232,7 +232,7 @@ fn delivery_is_not_counted_while_message_is_blocked() {
     let (record, is_fixed) = (calls.clone(), Arc::clone(&fixed));
     let server = Arc::new(server);
     let handler_server = Arc::clone(&server);
-    let consumer = streams.consumer(topic).name("c").shared(move |m| {
+    let consumer = streams.consumer(topic).name("c").handler(move |m| {
         let field = delivery_record(&handler_server, topic);
         record.push(format!("{} {field}", body_text(m)));
         if is_fixed.load(SeqCst) {
@@ -309,7 +309,7 @@ fn max_attempts_header_lowers_retry_limit() {
         .name("c")
         .dead_letter_after(2)
         .dead_letter_delays(Duration::ZERO, Duration::ZERO);
-    let consumer = builder.shared(failing(&seen)).start().unwrap();
+    let consumer = builder.handler(failing(&seen)).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let letters = read_dead_letters(&streams, topic);
     let tried: Vec<_> = letters
@@ -359,7 +359,7 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
         .dead_letter_after(3);
     let consumer = builder
         .dead_letter_delays(Duration::ZERO, Duration::ZERO)
-        .shared_batches(move |b| {
+        .batch_handler(move |b| {
             record.push(b.messages().map(|m| m.max_attempts()).collect::<Vec<_>>());
             Err(LedgerDown)?
         });
@@ -379,7 +379,7 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
         .name("c")
         .dead_letter_after(3);
     let consumer = builder.dead_letter_delays(Duration::ZERO, Duration::ZERO);
-    let consumer = consumer.shared_batches(move |b| b.each(|m| one(m)));
+    let consumer = consumer.batch_handler(move |b| b.each(|m| one(m)));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let attempts: Vec<_> = read_dead_letters(&streams, "capped-marked")
         .iter()
@@ -392,7 +392,7 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
     let consumer = streams
         .consumer("capped-skips")
         .name("c")
-        .shared(failing(&seen));
+        .handler(failing(&seen));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "1 1", "2 1"]);
     assert!(read_dead_letters(&streams, "capped-skips").is_empty());

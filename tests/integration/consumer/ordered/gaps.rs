@@ -237,7 +237,7 @@ fn trim_under_slow_consumer_reports_gap() {
             .block(SOON)
             .on_gap(move |gap| gap_sink.push(gap.clone()))
             .on_lane_start(move |_| started.push(Instant::now()))
-            .shared(move |m| {
+            .handler(move |m| {
                 called.push(Instant::now());
                 record.push(String::from_utf8_lossy(m.body()).into_owned());
                 eventually(6 * WAIT_TIMEOUT, || !held.load(SeqCst));
@@ -713,7 +713,7 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     let (all, gap_sink) = (seen.clone(), gaps.clone());
     let builder = builder.name("c").block(SOON);
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
-    let consumer = builder.shared(move |m: &Message<'_>| {
+    let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(String::from_utf8_lossy(m.body()).into_owned());
         std::thread::sleep(Duration::from_millis(150));
         Ok(())

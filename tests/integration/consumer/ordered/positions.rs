@@ -76,12 +76,12 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
             record.push((id, at));
         };
         let consumer = if batches {
-            builder.shared_batches(move |batch| {
+            builder.batch_handler(move |batch| {
                 record_position(batch.get(0).unwrap().id());
                 Ok(())
             })
         } else {
-            builder.shared(move |m| {
+            builder.handler(move |m| {
                 record_position(m.id());
                 Ok(())
             })
