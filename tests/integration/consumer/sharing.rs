@@ -74,8 +74,8 @@ fn idle_consumers_send_few_commands() {
         wait_until(&format!("{delivery:?} to become quiet"), || {
             let (start, before) = (Instant::now(), total());
             thread::sleep(2 * SECOND);
-            let rate = (total() - before) as f64 / start.elapsed().as_secs_f64();
-            rate <= max_per_second * consumers.len() as f64
+            let rate = f64::from((total() - before) as u32) / start.elapsed().as_secs_f64();
+            rate <= max_per_second * f64::from(consumers.len() as u32)
         });
     }
 }

@@ -77,7 +77,7 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
             s.spawn(move || ids.push(unconfirmed(shared.publish("", "", "")).ids[0].to_string()));
         }
     });
-    let tail = entries(&pair.primary, "t", 0).split_off(stored as usize);
+    let tail = entries(&pair.primary, "t", 0).split_off(stored.try_into().unwrap());
     let tail = tail.into_iter().map(|entry| entry.0).collect();
     assert_eq!(sorted(ids.all()), sorted(tail));
     assert!(format!("{:?}", streams.health()).contains("not confirmed as durable"));

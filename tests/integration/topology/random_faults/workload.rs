@@ -162,7 +162,7 @@ impl History {
         let is_second = streams.settings().pod_name.as_deref() == Some("b");
         let ttl = if is_second { 4 * SECOND } else { 30 * SECOND };
         let builder = builder.lease_ttl(ttl).lease_renew(ms(1500));
-        let builder = builder.shared(move |m: &Message<'_>| {
+        let builder = builder.handler(move |m: &Message<'_>| {
             let n: usize = body_text(m).parse().unwrap();
             history.attempts.lock().unwrap()[n]
                 .deliveries
