@@ -441,7 +441,19 @@ fn repeated_disconnects_leak_no_sockets_or_threads() {
             .unwrap();
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("", "T", "first").unwrap();
-        let all = || connections(&server, topic).len() + connections(&server, "streams-pub").len();
+        let all = || {
+            let names = [
+                topic,
+                "streams-pub",
+                "streams-leases",
+                "streams-positions",
+                "streams-claims",
+            ];
+            names
+                .map(|name| connections(&server, name).len())
+                .iter()
+                .sum::<usize>()
+        };
         // The lanes, the flusher or reclaimer, the lease thread and the publisher.
         wait_until("all connections", || all() == total_lanes(mode, 4) + 3);
         wait_until_running(&consumer); // A disconnect during startup logs a different message.

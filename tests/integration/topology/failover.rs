@@ -164,7 +164,18 @@ fn run_failover(
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
     fill(other, topic, &["new"]);
-    let ours = || connections(one, topic).len();
+    let names = [
+        topic,
+        "streams-leases",
+        "streams-positions",
+        "streams-claims",
+    ];
+    let ours = || {
+        names
+            .map(|name| connections(one, name).len())
+            .iter()
+            .sum::<usize>()
+    };
     wait_until("all connections to the old primary to close", || {
         ours() == 0
     });

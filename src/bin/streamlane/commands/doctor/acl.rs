@@ -52,6 +52,7 @@ fn probe_arguments(command: &str) -> &'static str {
         "hsetnx" | "getrange" => "H x x",
         "xgroup|destroy" | "xinfo|consumers" => "S x",
         "xgroup|delconsumer" => "S x x",
+        "wait" => "0 1",
         "xread" => "STREAMS S x",
         "xreadgroup" => "GROUP x x STREAMS S x",
         // For every command that could create the key, these are a syntax error.
