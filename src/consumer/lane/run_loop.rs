@@ -162,6 +162,7 @@ impl<T: Tracker> Lane<T> {
             }
             Ok(Fetched::Empty { caught_up }) => {
                 control.on_empty_read(fetcher, requested_ms, caught_up);
+                fetcher.randomize_block();
             }
             Err(e) => control.back_off(fetcher, &e, tracker.error_state()),
         }

@@ -302,7 +302,7 @@ fn dead_link_is_detected_within_timeouts() {
 }
 
 #[test]
-fn xread_uses_exact_nonzero_block_time() {
+fn xread_blocks_for_the_configured_time_plus_jitter() {
     let server = server();
     let streams = open(&server.url(), "millis", 1);
     let mut monitor = server.client().unwrap();
@@ -318,19 +318,23 @@ fn xread_uses_exact_nonzero_block_time() {
             }
         };
         let wanted = block.as_millis().max(1);
+        let jittered = wanted..=wanted + (wanted / 10).min(100);
         let next_block_ms = || loop {
             let line = monitor.receive().unwrap().text();
             if let Some((_, rest)) = line.split_once("\"XREAD\" \"BLOCK\" \"") {
                 let block_ms: u128 = rest.split('"').next().unwrap().parse().unwrap();
                 // BLOCK is capped at one second until the first read succeeds.
-                assert!(block_ms == wanted || block_ms == wanted.min(1000), "{line}");
+                assert!(
+                    jittered.contains(&block_ms) || block_ms == wanted.min(1000),
+                    "{line}"
+                );
                 break block_ms;
             }
         };
         assert!(
             std::iter::repeat_with(next_block_ms)
-                .take(5)
-                .any(|t| t == wanted)
+                .take(10)
+                .any(|t| t > wanted || wanted < 10)
         );
         consumer.stop();
         // Discard the remaining MONITOR output of this consumer.

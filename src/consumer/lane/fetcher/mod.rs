@@ -45,6 +45,8 @@ pub(crate) enum FetchResult {
 
 /// Allowance for the parts of an entry that the size limit excludes: ID, field names and lengths.
 const FRAMING: usize = 64 * 1024;
+/// The default timer tick of Redis.
+const MAX_JITTER_MS: u64 = 100;
 /// The maximum `BLOCK` timeout of a brief request.
 const BRIEF_MS: u64 = 1000;
 /// An enlarged arena shrinks after this many consecutive small replies.
@@ -69,6 +71,8 @@ pub(crate) struct Fetcher {
     max_count: u32,
     /// A temporary upper bound on `BLOCK`.
     max_block: Duration,
+    /// Added to `BLOCK`; see [`Self::randomize_block`].
+    block_jitter: Duration,
     out: Vec<u8>,
     replies: ShortReplyReader,
     fetch_size: FetchSize,
@@ -119,6 +123,7 @@ impl Fetcher {
             reading_pending: false,
             max_count: u32::MAX,
             max_block: Duration::MAX,
+            block_jitter: Duration::ZERO,
             out: Vec::with_capacity(512),
             replies: ShortReplyReader::default(),
             cursor: StreamId::MIN,
@@ -256,7 +261,19 @@ impl Fetcher {
 
     /// Returns the `BLOCK` timeout for new entries, or `None` under `ReadMode::Poll`.
     pub(super) fn block_timeout(&self) -> Option<Duration> {
-        self.config.block.map(|block| block.min(self.max_block))
+        self.config
+            .block
+            .map(|block| (block + self.block_jitter).min(self.max_block))
+    }
+
+    /// Extends `BLOCK` by a new random amount. The deadline of a read does not change.
+    ///
+    /// An idle server expires all blocked reads on the same timer tick. Without jitter, idle lanes
+    /// would stay synchronized, and their bursts of commands would delay other clients.
+    pub(super) fn randomize_block(&mut self) {
+        let max = self.config.block.unwrap_or_default().min(self.config.slack) / 10;
+        let max_ms = (max.as_millis() as u64).min(MAX_JITTER_MS);
+        self.block_jitter = Duration::from_millis(fastrand::u64(..=max_ms));
     }
 
     /// Limits `BLOCK` for all following reads. With zero, they do not block.
