@@ -194,7 +194,7 @@ impl PlannedFault {
             }
             // The cluster bus does not use the relay, so the other nodes detect no failure.
             (_, None) | (Topology::Cluster, Some(Outage::Partition)) => {
-                deployment.force_failover(replica)
+                deployment.force_failover(replica);
             }
             _ => {}
         }

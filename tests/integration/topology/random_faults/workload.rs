@@ -439,7 +439,7 @@ fn retry<T>(step: impl Fn() -> Result<T>) -> T {
     loop {
         match step() {
             Err(e) if e.is_retryable() && start.elapsed() < PROGRESS_TIMEOUT => {
-                thread::sleep(SHORT)
+                thread::sleep(SHORT);
             }
             result => return result.unwrap(),
         }
