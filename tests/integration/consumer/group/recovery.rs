@@ -53,6 +53,15 @@ fn read_reply_later_than_block_time_is_tolerated() {
     assert_eq!(warned(topic), [""; 0]);
 }
 
+/// Waits until the only partition's lane and the retry lane are both blocked in a read.
+fn wait_until_lanes_block(server: &streamlane::testing::PrivateServer, topic: &str) {
+    wait_until("both lanes to block", || {
+        let clients = command_text(server, &["CLIENT", "LIST"]);
+        let is_blocked = |c: &&str| c.contains(topic) && c.contains(" flags=b");
+        clients.lines().filter(is_blocked).count() == 2
+    });
+}
+
 #[test]
 fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let server = server();
@@ -66,6 +75,7 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     publish(&direct, topic, 0..1);
     seen.wait_for(1);
     assert_drained(&server, topic, 1);
+    wait_until_lanes_block(&server, topic);
 
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     publish(&direct, topic, 1..4);
@@ -382,12 +392,17 @@ fn entries_of_lost_reply_precede_new_ones() {
         let streams = open(&relay.url(), &topic, 1);
         let seen = Seen::default();
         let builder = worker(&streams, &topic).delivery(delivery);
-        let builder = builder.read_slack(ms(300));
+        let builder = builder.block(4 * SECOND).read_slack(2 * SECOND);
         let consumer = recording(builder, &seen).start().unwrap();
         wait_until_running(&consumer);
         let publisher = open(&server.url(), &topic, 1);
+        // After this message the lane starts a new read, which is still blocked when "1" arrives.
+        publish_to(&publisher, &topic, 0, &["0"]);
+        seen.wait_for(1);
+        wait_until_drained(&server, &topic, 1);
+        wait_until_lanes_block(&server, &topic);
         relay.fault_existing(Direction::Replies, Fault::Swallow);
-        publish_to(&publisher, &topic, 0, &["0", "1", "2"]);
+        publish_to(&publisher, &topic, 0, &["1", "2"]);
         wait_until("an entry to become pending", || {
             pending_count(&server, &stream_key(&topic, 0)) > 0
         });
