@@ -95,6 +95,7 @@ const CASES: &[Case] = &[
 ];
 
 fn main() -> ExitCode {
+    grow_parking_table();
     let args: Vec<String> = env::args().skip(1).collect();
     if args.iter().any(|a| a == "--list") {
         for (name, _) in CASES {
@@ -768,4 +769,23 @@ fn metadata_updated_at(fixture: &Fixture) -> String {
         (updated_at.len() > 20 && !updated_at.starts_with("WRONGTYPE")).then_some(updated_at)
     });
     meta.expect("diagnostics of the live consumer")
+}
+
+/// `parking_lot` grows a global table when more threads have waited on its locks than ever before.
+/// A thread's first wait can happen during a measurement, so grow the table in advance.
+fn grow_parking_table() {
+    const THREADS: usize = 32;
+    let (lock, barrier) = (
+        parking_lot::Mutex::new(()),
+        std::sync::Barrier::new(THREADS),
+    );
+    let _held = lock.lock();
+    thread::scope(|s| {
+        for _ in 0..THREADS {
+            s.spawn(|| {
+                assert!(lock.try_lock_for(Duration::from_millis(10)).is_none());
+                barrier.wait();
+            });
+        }
+    });
 }
