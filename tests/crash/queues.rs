@@ -562,7 +562,9 @@ impl Groups<'_> {
                 let delivered = groups.iter().find(|[name, _]| name == group);
                 let last = self.query(&["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
                 let last = last.items().first().map(|e| e.items()[0].text());
-                if last.is_some() && last.as_deref() != delivered.map(|[_, id]| &**id) {
+                // The last delivered entry may have been deleted.
+                let parse = |id: &str| id.parse::<streamlane::StreamId>().unwrap();
+                if last.as_deref().map(parse) > delivered.map(|[_, id]| parse(id)) {
                     open.push(format!("{key} is read up to {delivered:?} of {last:?}"));
                 }
                 match pending(&key) {
