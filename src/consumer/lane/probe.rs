@@ -14,14 +14,16 @@ pub(crate) fn probe_stream(
     request.clear();
     StreamInfo::encode_request(request, control.key());
     let mut info = None;
-    replies.exchange(
-        connection,
-        request,
-        1,
-        control.config().read.slack,
-        |_, reply| {
-            info = StreamInfo::from_reply(reply).ok().flatten();
-        },
-    )?;
+    replies
+        .exchange(
+            connection,
+            request,
+            1,
+            control.config().read.slack,
+            |_, reply| {
+                info = StreamInfo::from_reply(reply).ok().flatten();
+            },
+        )
+        .map_err(|e| fetcher.with_context(e))?;
     Ok(info)
 }

@@ -286,11 +286,10 @@ fn dead_link_is_detected_within_timeouts() {
         let lines = warned(&format!("topic={topic} partition=0 "));
         assert_eq!(lines.len(), 1, "{lines:?}");
         let address = relay.addr().to_string();
-        for word in [
-            &format!("read on re:s:{{{topic}}}:0"),
-            &address,
-            "no reply within 1500 ms",
-        ] {
+        // The cut interrupts either the blocking read or the stream check before it.
+        let timeouts = ["no reply within 1500 ms", "no reply within 500 ms"];
+        assert!(timeouts.iter().any(|t| lines[0].contains(t)), "{lines:?}");
+        for word in [&format!("read on re:s:{{{topic}}}:0"), &address] {
             assert!(lines[0].contains(word), "{word}: {}", lines[0]);
         }
         let id = publisher.publish("k", "T", "after").unwrap();

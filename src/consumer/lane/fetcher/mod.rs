@@ -608,7 +608,7 @@ impl Fetcher {
     }
 
     /// Adds operation, key and endpoint. Reads are always reported as `NotApplied`.
-    fn with_context(&self, e: Error) -> Error {
+    pub(super) fn with_context(&self, e: Error) -> Error {
         let e = e.with_operation("read").with_outcome(Outcome::NotApplied);
         self.target.add_context(e.with_key(&self.key))
     }
