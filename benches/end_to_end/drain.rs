@@ -78,7 +78,7 @@ pub(crate) fn topic(body: usize) -> String {
 pub(crate) const DOCUMENTS: &str = "documents";
 pub(crate) const QUEUE: &str = "queue";
 
-const COLUMNS: [&str; 3] = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
+pub(crate) const COLUMNS: [&str; 3] = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     for &body in &bench.options.bodies {
@@ -420,6 +420,7 @@ impl DrainBench<'_> {
         if !self.filled.replace(true) {
             setup::fill(self.bench, &stream(self.topic), self.body, n)?;
         }
+        setup::destroy_groups(self.bench, &stream(self.topic))?;
         Meter::new(self.bench, 1, n)
     }
 

@@ -1,24 +1,28 @@
 //! Measures a service with many topics: its idle cost, its throughput and its tail latency.
 
-use std::{fs, thread, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs, thread,
+    time::{Duration, Instant},
+};
 
 use streamlane::{
-    Consumer, Message, Streams,
+    Consumer, Message, Publisher, Streams,
     config::{Delivery, TopicSettings},
     consumer::LaneState,
     testing::{PrivateServer, eventually},
 };
 
 use crate::{
-    Bench, BenchResult, KEY, TYPE, drain, latency,
-    machine::now_ns,
-    publish,
+    Bench, BenchResult, KEY, TYPE, drain, latency, load, publish,
     report::{self, Case, Samples, column, ratio, spread},
 };
 
 const BODY_BYTES: usize = 100;
 const PARTITIONS: usize = 4;
 const TOPICS_PER_CONSUMER: usize = 4;
+const DEFAULT_BLOCK: Duration = Duration::from_secs(1);
+const LONG_BLOCK: Duration = Duration::from_secs(10);
 const PERCENTILES: [f64; 7] = [50.0, 75.0, 90.0, 97.0, 99.0, 99.7, 99.9];
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
@@ -35,69 +39,129 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     Ok(())
 }
 
-/// Runs three idle services at once, each on its own server.
-fn idle_cost(bench: &Bench) -> BenchResult<()> {
-    let options = &bench.options;
-    let threads = || fs::read_dir("/proc/self/task").map(Iterator::count);
-    let (mut services, mut publishers, mut consumers) = (Vec::new(), Vec::new(), Vec::new());
-    for delivery in [None, Some(Delivery::Ordered), Some(Delivery::WorkQueue)] {
+/// An idle process and its server.
+struct IdleService {
+    label: String,
+    partitions: usize,
+    /// Excludes one thread per partition.
+    threads: usize,
+    _handles: (Vec<Publisher>, Vec<Consumer>, Streams),
+    server: PrivateServer,
+}
+
+impl IdleService {
+    /// Starts consumers with this delivery mode and `BlockMs`, or only publishers.
+    fn start(bench: &Bench, mode: Option<(Delivery, Duration)>) -> BenchResult<Self> {
+        let threads = || fs::read_dir("/proc/self/task").map(Iterator::count);
         let server = PrivateServer::builder().start()?;
         let before = threads()?;
         let streams = Streams::connect(server.url())?;
-        let count = options.idle_consumers;
-        let (label, partitions) = if let Some(delivery) = delivery {
+        let count = bench.options.idle_consumers;
+        let (mut publishers, mut consumers) = (Vec::new(), Vec::new());
+        let label = if let Some((delivery, block)) = mode {
             create_topics(bench, &streams)?;
-            consumers.push(start_consumers(bench, &streams, delivery)?);
-            (
-                format!("{count} {delivery:?} consumers x {PARTITIONS} partitions"),
-                count * PARTITIONS,
-            )
+            consumers = start_consumers(bench, &streams, delivery, block)?;
+            format!("{count} {delivery:?} consumers x {PARTITIONS} partitions, block {block:?}")
         } else {
             for n in 0..count * TOPICS_PER_CONSUMER {
                 let publisher = streams.publisher(topic(n))?;
                 publisher.publish(KEY, TYPE, "")?;
                 publishers.push(publisher);
             }
-            (format!("publishers of {} topics", publishers.len()), 0)
+            format!("publishers of {} topics", publishers.len())
         };
-        let threads = threads()?.saturating_sub(before + partitions);
-        services.push((streams, server, label, partitions, threads));
+        let partitions = consumers.len() * PARTITIONS;
+        Ok(Self {
+            label,
+            partitions,
+            threads: threads()?.saturating_sub(before + partitions),
+            _handles: (publishers, consumers, streams),
+            server,
+        })
     }
-    thread::sleep(options.idle_window / 2);
-    let mut readings = vec![Vec::new(); services.len()];
+}
+
+/// Runs the idle services at the same time, each on its own server.
+fn idle_cost(bench: &Bench) -> BenchResult<()> {
+    let options = &bench.options;
+    let mut services = vec![IdleService::start(bench, None)?];
+    for block in [DEFAULT_BLOCK, LONG_BLOCK] {
+        for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
+            services.push(IdleService::start(bench, Some((delivery, block)))?);
+        }
+    }
+    thread::sleep(options.idle_window);
+    for service in &services {
+        service.server.command(&["CONFIG", "RESETSTAT"])?;
+    }
+    let (start, mut readings) = (Instant::now(), vec![Vec::new(); services.len()]);
     for round in 0..=options.rounds {
         thread::sleep(options.idle_window * u32::from(round > 0));
-        for ((_, server, ..), readings) in services.iter().zip(&mut readings) {
-            readings.push((
-                info(server, "total_commands_processed")?,
-                now_ns() as f64 / 1e9,
-            ));
+        for (IdleService { server, .. }, readings) in services.iter().zip(&mut readings) {
+            let [commands, user, system] = info(
+                server,
+                ["total_commands_processed", "used_cpu_user", "used_cpu_sys"],
+            )?;
+            // Each `INFO` is itself a command.
+            readings.push([
+                start.elapsed().as_secs_f64(),
+                commands - round as f64,
+                (user + system) * 100.0,
+            ]);
         }
     }
     println!("\n**scale: idle**\n\nThreads and connections exclude one per consumed partition.\n");
     println!(
-        "| | threads | connections | commands/s, including those in scripts |\n|---|---|---|---|"
+        "| | threads | connections | commands/s, including those in scripts | server CPU, % | most frequent |"
     );
-    for ((_, server, label, partitions, threads), readings) in services.iter().zip(readings) {
-        // Each `INFO` is itself one command on one connection.
-        let connections = info(server, "connected_clients")? - 1.0 - *partitions as f64;
-        let rates = readings
-            .windows(2)
-            .map(|r| (r[1].0 - r[0].0 - 1.0) / (r[1].1 - r[0].1));
-        println!(
-            "| {label} | {threads} | {connections} | {} |",
+    println!("|---|---|---|---|---|---|");
+    for (service, readings) in services.iter().zip(readings) {
+        let [clients] = info(&service.server, ["connected_clients"])?;
+        let rate = |c: usize| {
+            let rates = readings
+                .windows(2)
+                .map(|r| (r[1][c] - r[0][c]) / (r[1][0] - r[0][0]));
             spread(&rates.collect::<Vec<_>>())
+        };
+        println!(
+            "| {} | {} | {} | {} | {} | {} |",
+            service.label,
+            service.threads,
+            clients - 1.0 - service.partitions as f64,
+            rate(1),
+            rate(2),
+            frequent_commands(&service.server, start.elapsed())?,
         );
     }
     Ok(())
 }
 
-fn info(server: &PrivateServer, name: &str) -> BenchResult<f64> {
-    let text = server.command(&["INFO"])?.text();
-    let value = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    Ok(value.ok_or("a field is missing from INFO")?.parse()?)
+fn info<const N: usize>(server: &PrivateServer, names: [&str; N]) -> BenchResult<[f64; N]> {
+    let (text, mut values) = (server.command(&["INFO"])?.text(), [0.0; N]);
+    for (name, value) in names.into_iter().zip(&mut values) {
+        let found = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        *value = found.ok_or("a field is missing from INFO")?.parse()?;
+    }
+    Ok(values)
+}
+
+/// Lists the most frequent commands with their calls per second.
+fn frequent_commands(server: &PrivateServer, elapsed: Duration) -> BenchResult<String> {
+    let text = server.command(&["INFO", "commandstats"])?.text();
+    let counts = text.lines().filter_map(|line| {
+        let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
+        let rate = rest.split(',').next()?.parse::<f64>().ok()? / elapsed.as_secs_f64();
+        (rate >= 0.5).then(|| (rate.round() as u64, name.replace('|', " ")))
+    });
+    let counts: BTreeSet<_> = counts.collect();
+    let top = counts
+        .iter()
+        .rev()
+        .take(6)
+        .map(|(rate, name)| format!("{name} {rate}"));
+    Ok(top.collect::<Vec<_>>().join(", "))
 }
 
 fn topic(n: usize) -> String {
@@ -120,10 +184,15 @@ fn start_consumers(
     bench: &Bench,
     streams: &Streams,
     delivery: Delivery,
+    block: Duration,
 ) -> BenchResult<Vec<Consumer>> {
     let mut consumers = Vec::new();
     for n in 0..bench.options.idle_consumers {
-        let builder = streams.consumer(topic(n)).name("idle").delivery(delivery);
+        let builder = streams
+            .consumer(topic(n))
+            .name("idle")
+            .delivery(delivery)
+            .block(block);
         consumers.push(builder.handler(|_: &Message<'_>| Ok(())).start()?);
     }
     let is_running = |c: &Consumer| {
@@ -151,7 +220,7 @@ fn start_consumers(
 
 fn throughput(bench: &Bench) -> BenchResult<()> {
     let body = &drain::body(BODY_BYTES);
-    print_header("throughput, k msg/s");
+    print_header("throughput");
     for &count in &bench.options.counts {
         let bare = || publish::untrimmed_pipeline(bench, body, count as usize);
         let mut cases = [
@@ -162,22 +231,19 @@ fn throughput(bench: &Bench) -> BenchResult<()> {
             }),
         ];
         let s = report::measure(bench.options.rounds, &mut cases)?;
-        print_row(
-            &format!("batches of {count} against an untrimmed pipeline"),
-            0,
-            &s[2],
-            &s[0],
-            &s[1],
-        );
+        for c in [0, 3, 4] {
+            let label = format!(
+                "batches of {count} against an untrimmed pipeline, {}",
+                load::COLUMNS[c]
+            );
+            print_row(&label, c, &s[2], &s[0], &s[1]);
+        }
         let s = drain::work_queue(bench, body, count)?;
         for (handler, samples) in [("batch", &s[2]), ("message", &s[3])] {
-            print_row(
-                &format!("work queue, batches of {count}, {handler} handler"),
-                0,
-                samples,
-                &s[0],
-                &s[1],
-            );
+            for (c, unit) in drain::COLUMNS.iter().enumerate() {
+                let label = format!("work queue, batches of {count}, {handler} handler, {unit}");
+                print_row(&label, c, samples, &s[0], &s[1]);
+            }
         }
     }
     Ok(())
@@ -227,7 +293,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
             percentiles(bench, Client::Streamlane)
         }),
         Case::new(&beside_idle, || {
-            let _idle = start_consumers(bench, &bench.streams, Delivery::Ordered)?;
+            let _idle = start_consumers(bench, &bench.streams, Delivery::Ordered, DEFAULT_BLOCK)?;
             percentiles(bench, Client::Streamlane)
         }),
         Case::new("redis crate", || percentiles(bench, Client::RedisCrate)),

@@ -36,3 +36,13 @@ pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> Benc
     }
     Ok(())
 }
+
+/// Removes the consumer groups of earlier rounds, which would slow down later ones.
+pub(crate) fn destroy_groups(bench: &Bench, key: &str) -> BenchResult<()> {
+    for group in bench.server.command(&["XINFO", "GROUPS", key])?.items() {
+        bench
+            .server
+            .command(&["XGROUP", "DESTROY", key, &group.items()[1].text()])?;
+    }
+    Ok(())
+}
