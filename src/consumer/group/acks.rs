@@ -17,11 +17,16 @@ use crate::{
 /// The maximum number of IDs per request, to avoid blocking the server.
 const MAX_ACKS_PER_REQUEST: usize = 5000;
 
+/// With fewer entries, acknowledging a range instead of a list of IDs saves little.
+const MIN_RANGE_ENTRIES: usize = 32;
+
 /// IDs of processed entries. Each stays buffered until the server confirms its acknowledgement.
 pub(super) struct AckBuffer {
     group: Arc<GroupContext>,
     lane: LaneId,
     ids: Vec<StreamId>,
+    /// The size of the last read, while `ids` can only contain consecutive entries from that read.
+    range_len: Option<usize>,
     /// The number of IDs in the outstanding request.
     in_flight: usize,
     /// A reply was lost, so some IDs may already be acknowledged.
@@ -52,12 +57,25 @@ impl AckBuffer {
             group,
             lane,
             ids: Vec::new(),
+            range_len: None,
             in_flight: 0,
             maybe_applied: false,
             has_acked: false,
             due_ms: 0,
             late_throttle: LogThrottle::default(),
         }
+    }
+
+    /// Records a read before its IDs are added. New entries are consecutive in the stream, so they
+    /// can be acknowledged as a range once all of them are processed.
+    pub(super) fn start_batch(&mut self, fetcher: &Fetcher) {
+        let len = fetcher.index().read() as usize;
+        let is_range = self.is_empty()
+            && !fetcher.is_reading_pending()
+            && (MIN_RANGE_ENTRIES..=MAX_ACKS_PER_REQUEST).contains(&len)
+            // `XDEL` needs the IDs.
+            && !self.group.deletes_from(self.lane);
+        self.range_len = is_range.then_some(len);
     }
 
     pub(super) fn add(&mut self, id: StreamId) {
@@ -96,6 +114,7 @@ impl AckBuffer {
 
     pub(super) fn on_reconnect(&mut self) {
         self.has_acked = false;
+        self.range_len = None; // Another server can have other entries in the range.
         self.abort_request(Outcome::Unknown);
     }
 
@@ -105,9 +124,20 @@ impl AckBuffer {
         self.ids.sort_unstable(); // The script requires ascending IDs.
         self.in_flight = self.ids.len().min(MAX_ACKS_PER_REQUEST);
         let source_key = (self.lane, stream);
-        self.group
-            .begin_script((&ACK, eval), out, source_key, &[], self.in_flight);
-        for id in &self.ids[..self.in_flight] {
+        let begin = |out: &mut Vec<u8>, args| {
+            self.group
+                .begin_script((&ACK, eval), out, source_key, &[], args)
+        };
+        let ids = if self.range_len.take() == Some(self.in_flight) {
+            begin(out, 4);
+            resp::arg(out, b"range");
+            resp::arg_number(out, self.in_flight as u64);
+            &[self.ids[0], self.ids[self.in_flight - 1]]
+        } else {
+            begin(out, self.in_flight);
+            &self.ids[..self.in_flight]
+        };
+        for id in ids {
             resp::arg(out, id.encode(&mut [0; MAX_ID_BYTES]));
         }
     }
@@ -165,6 +195,7 @@ impl AckBuffer {
 
     /// Acknowledges on a new connection, because the stop signal has closed the lane's own.
     pub(super) fn flush_on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
+        self.range_len = None;
         let (unacked, timeout) = (self.ids.len(), control.config().read.connect_timeout);
         let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
         let send = |mut connection| self.send(&mut connection, buffers, control, timeout);

@@ -335,8 +335,12 @@ impl GroupContext {
 
     /// Returns the script flag that selects whether acknowledged entries are deleted.
     fn deletes(&self, lane: LaneId) -> &'static str {
-        let deletes = lane == LaneId::Retry || self.deletes_on_ack();
-        if deletes { "x" } else { "k" }
+        if self.deletes_from(lane) { "x" } else { "k" }
+    }
+
+    /// Returns whether acknowledged entries are deleted from the lane's stream.
+    pub(super) fn deletes_from(&self, lane: LaneId) -> bool {
+        lane == LaneId::Retry || self.deletes_on_ack()
     }
 
     /// Returns the trim counters if acknowledging deletes entries. The retry stream is not counted.

@@ -303,6 +303,58 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
     assert!(named && warnings[0].contains(&id), "{warnings:?}");
 }
 
+#[test]
+fn large_batch_acknowledges_only_its_own_entries() {
+    // The positions in the batch that another member claims, the position outside it that this member
+    // gains, and an ACL rule.
+    let cases: [(&[i64], Option<i64>, &str); 8] = [
+        (&[], None, "-xack"),
+        (&[], None, "-xgroup|delconsumer"),
+        (&[0], None, "+xack"),
+        (&[7, 39], None, "+xack"),
+        (&[], Some(-1), "+xack"),
+        (&[], Some(40), "+xack"),
+        (&[7], Some(-1), "+xack"),
+        (&[7], Some(40), "+xack"),
+    ];
+    for case @ (lost, gained, rule) in cases {
+        let server = server();
+        let (streams, key) = (open(&server.url(), "range", 1), stream_key("range", 0));
+        let ids = publish_to(&streams, "range", 0, &["job"; 200]);
+        let builder = worker(&streams, "range").batch_size(40);
+        let mut consumer = builder.start_polling().unwrap();
+        let batch = loop {
+            let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+            if batch.len() == 40 {
+                break batch;
+            }
+            batch.commit();
+        };
+        let first = batch.messages().next().unwrap().id();
+        let start = ids.iter().position(|id| *id == first).unwrap() as i64;
+        let member = member_names(&server, &key).remove(0);
+        // Leave no new entries, so that only the acknowledgement changes the pending list.
+        run_command(&server, &["XGROUP", "SETID", &key, "c", "$"]);
+        let lost_to_tool = lost.iter().map(|at| (*at, "tool"));
+        for (at, owner) in lost_to_tool.chain(gained.map(|at| (at, &*member))) {
+            let id = ids[(start + at) as usize].to_string();
+            run_command(&server, &["XCLAIM", &key, "c", owner, "0", &id, "FORCE"]);
+        }
+        let mut expected = pending_entries(&server, &key);
+        let is_in_batch = |id: &str| batch.messages().any(|m| m.id().to_string() == id);
+        expected.retain(|(id, owner, _)| *owner != member || !is_in_batch(id));
+        assert_eq!(expected.len(), lost.len() + gained.iter().len());
+        run_command(&server, &["ACL", "SETUSER", "default", rule]);
+
+        batch.commit();
+        wait_until(&format!("the acknowledgement of {case:?}"), || {
+            pending_entries(&server, &key) == expected
+                && consumer.consumer().partitions()[0].late == lost.len() as u64
+        });
+        assert!(member_names(&server, &key).contains(&member), "{case:?}");
+    }
+}
+
 /// Other partitions must keep running in the meantime.
 #[test]
 fn entry_stays_pending_until_dead_letter_is_written() {
