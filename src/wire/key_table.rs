@@ -119,7 +119,8 @@ key_table! {
         "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
          ends in `:high-water`).";
     View: "{T}:view:NAME", "hash", Persistent, User,
-        "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With `:fence:T:C:P` appended, a write token.";
+        "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With \
+         `:fence:T:C:p` appended, a write token.";
     Dedupe: "dedupe:{SCOPE}:ID", "string", Expires, User,
         "An `Idempotency` marker or a forwarder's dedupe marker.";
 }
