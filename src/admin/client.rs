@@ -52,6 +52,12 @@ pub(super) struct StoredLayout {
     pub(super) field_map: Option<FieldMap>,
 }
 
+impl StoredLayout {
+    pub(super) fn has_existing_streams(&self) -> bool {
+        self.field_map.is_some()
+    }
+}
+
 /// A connection to a topic's server, with the time limit of the current call.
 pub(super) struct TopicClient<'a> {
     pub(super) context: &'a AdminContext,
@@ -189,7 +195,7 @@ impl<'a> TopicClient<'a> {
         })
     }
 
-    /// Detects co-location from the existing stream keys, falling back to the settings.
+    /// Detects co-location from the key of partition 0, falling back to the settings.
     pub(super) fn is_co_located(&mut self) -> Result<bool> {
         // One at a time, because the second key may be on an unrelated cluster node.
         for co_located in [true, false] {

@@ -37,7 +37,7 @@ pub(super) fn partitions(
 /// Counts the topic's delayed messages.
 pub(super) fn delayed(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
     let keys = client.keys;
-    let queues = if layout.co_located || layout.field_map.is_some() {
+    let queues = if layout.co_located || layout.has_existing_streams() {
         vec![keys.delays(client.topic)]
     } else {
         layout.streams.iter().map(|key| keys.delays(key)).collect()

@@ -134,6 +134,7 @@ impl Outbox {
     /// and `TTL` are rejected with a list of the supported commands.
     pub fn read(&self, command: &Command) -> Result<Reply> {
         command.check_read_only()?;
+        // Validate the keys like those of a condition.
         let condition = Condition::check(command.clone(), |_| true);
         self.transaction()
             .when(condition)

@@ -170,7 +170,7 @@ impl TransactionConnection {
         self.config.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
         let result = self.execute(parts, &routes, deadline);
-        // Unless it published, the result may depend on an earlier attempt that is not durable yet.
+        // A result without new messages may depend on an earlier attempt that is not durable yet.
         let partition = routes.partitions.first().copied().unwrap_or(0);
         let (ids, repeated_in) = match &result {
             Ok(CommitResult::Committed(done)) if !done.ids.is_empty() => (&done.ids[..], None),

@@ -28,7 +28,7 @@ impl Update {
         }
     }
 
-    /// Like [`Outbox::read`], and commits the update only if the reply is then still the same.
+    /// Like [`Outbox::read`], but the update commits only if the reply is unchanged at that time.
     ///
     /// The reply does not reflect commands added to this update.
     ///

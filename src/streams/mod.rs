@@ -121,7 +121,7 @@ impl Streams {
         let topic = topic.into();
         let settings = &self.context.settings;
         settings.producer_for(&topic, false, "streams.publisher")?;
-        let config = self.publish_config("streams-pub", topic)?;
+        let config = self.publish_config("streams-pub", AclRole::Publisher, topic)?;
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
             let name = client_name(&["streams-pub", &self.context.pod]);
@@ -150,7 +150,7 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
-        let config = self.publish_config("streams-sender", topic.clone())?;
+        let config = self.publish_config("streams-sender", AclRole::Publisher, topic.clone())?;
         let publisher = BufferedPublisher::start(config, producer)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
@@ -162,9 +162,10 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or in a cluster if the topic has `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid or the topic has `StreamKeys`. In a cluster, also fails if
+    /// the topic has `CoLocatePartitions: false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
-        let config = self.publish_config("streams-outbox", topic.into())?;
+        let config = self.publish_config("streams-outbox", AclRole::Outbox, topic.into())?;
         config.check_transactions()?;
         Ok(Outbox::new(config))
     }
@@ -175,13 +176,18 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid or the topic has `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(self.publish_config("streams-outbox", topic.into())?)
+        StateStore::new(self.publish_config("streams-outbox", AclRole::Outbox, topic.into())?)
     }
 
-    /// Builds a publisher's configuration. `role` is the prefix of its Redis client name.
-    fn publish_config(&self, role: &str, topic: String) -> Result<PublishConfig> {
+    /// Builds a publisher's configuration. `name` is the prefix of its Redis client name.
+    fn publish_config(
+        &self,
+        name: &str,
+        acl_role: AclRole,
+        topic: String,
+    ) -> Result<PublishConfig> {
         self.context.target.process().check()?;
         check_topic(&topic)?;
         let (context, settings) = (&*self.context, self.settings());
@@ -196,13 +202,9 @@ impl Streams {
             keys: context.keys.clone(),
             partitions: context.watch_topic(&topic, &topic_settings),
             settings: topic_settings,
-            client_name: client_name(&[role, &topic, &context.pod]),
+            client_name: client_name(&[name, &topic, &context.pod]),
             topic,
-            acl_role: match role {
-                "streams-outbox" => AclRole::Outbox,
-                "streams-forward" => AclRole::Forwarder,
-                _ => AclRole::Publisher,
-            },
+            acl_role,
             connect_timeout: settings.connect_timeout,
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
@@ -221,9 +223,9 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid or the topic has `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
-        Forwarder::new(self.publish_config("streams-forward", target.into())?)
+        Forwarder::new(self.publish_config("streams-forward", AclRole::Forwarder, target.into())?)
     }
 
     /// Creates an [`Idempotency`] store, which detects IDs that were already processed.

@@ -92,7 +92,7 @@ impl Keys {
         format!("{}p:{{{topic}}}:{consumer}{META}", self.prefix)
     }
 
-    /// The hash of a consumer group's checkpoints for `stream`, in the slot of that stream.
+    /// The hash of a consumer's checkpoints for `stream`, in the slot of that stream.
     pub(crate) fn checkpoints(&self, topic: &str, consumer: &str, stream: &[u8]) -> String {
         let tag = String::from_utf8_lossy(hash_tag(stream));
         match self.read(stream) {

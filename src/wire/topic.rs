@@ -23,7 +23,8 @@ pub(crate) mod field {
     pub(crate) const MAX_LEN: &str = "maxLen";
     /// The partitioner name. Other RedisEvents clients do not write it.
     pub(crate) const PARTITIONER: &str = "partitioner";
-    /// Allows the next publisher to set a missing partitioner: `new` while the topic is empty, `rebuilt` at any time.
+    /// Allows the next publisher to set a missing partitioner. The value `new` allows it while the
+    /// topic is empty, and `rebuilt` at any time.
     pub(crate) const PARTITIONER_OPEN: &str = "partitionerOpen";
 }
 

@@ -173,7 +173,7 @@ impl DeadLetters {
             ReplayTo::AllConsumers => {
                 let stream = existing
                     .unwrap_or_else(|| keys.stream(client.topic, letter.partition, !is_spread));
-                (fields(letter), stream)
+                (topic_fields(letter), stream)
             }
             ReplayTo::ThisConsumer => {
                 let stream = keys.retries(client.topic, self.operation.consumer());
@@ -278,24 +278,27 @@ fn retry_fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     let own = own
         .into_iter()
         .map(|(name, value)| (name.as_bytes(), value.into_bytes().into()));
-    Some(own.chain(message(letter, Vec::new())?).collect())
+    Some(own.chain(copy_fields(letter, Vec::new())?).collect())
 }
 
 /// Builds the fields of the new message, adding the original ID as a header. Returns `None` if the
 /// message is malformed.
-fn fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
+fn topic_fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     let mut added = Vec::new();
     // A message that is replayed repeatedly keeps its earliest ID.
     let block = letter.field(b"h").unwrap_or_default();
     if Headers::new(block).get(FIRST_ID).ok()?.is_none() {
         added.push((FIRST_ID, letter.first_id.to_string()));
     }
-    message(letter, added)
+    copy_fields(letter, added)
 }
 
 /// Copies the message fields, appending the `added` headers and a header for a lost payload.
 /// Returns `None` if the message is malformed.
-fn message<'a>(letter: &'a DeadLetter, mut added: Vec<(&str, String)>) -> Option<Vec<Field<'a>>> {
+fn copy_fields<'a>(
+    letter: &'a DeadLetter,
+    mut added: Vec<(&str, String)>,
+) -> Option<Vec<Field<'a>>> {
     let mut fields: Vec<_> = letter
         .fields
         .iter()

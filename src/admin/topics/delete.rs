@@ -287,6 +287,7 @@ impl DeleteTopic {
         let completed = scan_keys(client, layout, |c, ours| {
             let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);
             let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));
+            // Partition 0 is deleted last, because a retry detects a spread topic by that key.
             let ours = ours.filter(|(name, _)| {
                 (name.kind, name.partition) != (KeyKind::SpreadStream, Some(0))
             });
@@ -303,8 +304,7 @@ impl DeleteTopic {
         if !completed {
             return Ok(n);
         }
-        if !layout.co_located && layout.field_map.is_none() {
-            // This key identifies the layout for a retry.
+        if !layout.co_located && !layout.has_existing_streams() {
             n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
         }
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
@@ -341,7 +341,7 @@ fn scan_keys(
     };
     if !layout.co_located {
         // The checkpoints of existing streams are on the nodes of those streams.
-        let is_existing = layout.field_map.is_some();
+        let is_existing = layout.has_existing_streams();
         let pattern = if is_existing { &co_located } else { &spread };
         for node in client.context.target.nodes() {
             if !scan(

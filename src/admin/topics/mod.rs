@@ -179,7 +179,7 @@ impl Admin {
         Operation::new(self, topic).run("create a topic", |client| {
             let layout = client.layout()?;
             let is_new =
-                layout.partitions == 0 || layout.field_map.is_some() && !layout.has_metadata;
+                layout.partitions == 0 || layout.has_existing_streams() && !layout.has_metadata;
             if is_new {
                 ensure(client, &all.topic(topic))?;
             }
@@ -199,18 +199,18 @@ impl Admin {
     /// # Errors
     ///
     /// Fails if `partitions` is less than the current count; the error lists the excess partitions
-    /// that have unprocessed entries. Also fails if the topic does not exist, or if Redis is
-    /// unreachable or returns an error. Safe to retry.
+    /// that have unprocessed entries. Also fails if the topic does not exist or consists of
+    /// existing streams, or if Redis is unreachable or returns an error. Safe to retry.
     pub fn grow(&self, topic: impl AsRef<str>, partitions: u32) -> Result<u32> {
         let topic = topic.as_ref();
         let before = Operation::new(self, topic).run("grow a topic", |client| {
-            let existing = client.layout()?;
-            let previous = client.select(existing.partitions, None)?.end;
-            if existing.field_map.is_some() {
+            let layout = client.layout()?;
+            let previous = client.select(layout.partitions, None)?.end;
+            if layout.has_existing_streams() {
                 return Err(read_only_error(topic));
             }
             if partitions < previous {
-                let unread = unprocessed::partitions(client, &existing, partitions)?;
+                let unread = unprocessed::partitions(client, &layout, partitions)?;
                 let detail = match &unread[..] {
                     [] => "the excess partitions currently have no unprocessed entries".to_owned(),
                     unread => format!("unprocessed entries are in {}", PartitionList(unread)),
@@ -224,7 +224,7 @@ impl Admin {
             let settings = self.context.settings.topic(topic);
             let settings = settings
                 .partitions(partitions)
-                .co_locate_partitions(existing.co_located);
+                .co_locate_partitions(layout.co_located);
             ensure(client, &settings)?;
             client.run_on_registry(&register_topic(client.keys, topic))?;
             Ok(previous)
