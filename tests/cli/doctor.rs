@@ -261,3 +261,13 @@ fn bench_reports_results_and_deletes_its_keys() {
         assert_eq!(run(&server, &args).status, 64);
     }
 }
+
+#[test]
+fn doctor_reports_a_ttl_on_an_existing_stream() {
+    let server = server();
+    query(&server, "XADD cdc * value 1");
+    run(&server, &["topics", "create", "t", "--stream", "cdc"]).stdout(0);
+    query(&server, "EXPIRE cdc 3600");
+    let text = run(&server, &["doctor", "t"]).stdout(1);
+    assert!(text.contains("PERSIST cdc"), "{text}");
+}

@@ -188,15 +188,16 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
     for name in scope.topics {
         let (prefix, timeout) = (scope.prefix, scope.timeout);
         let meta = format!("{prefix}m:{{{name}}}");
-        let partitions = try_call(
-            session,
-            &Command::new("HGET").key(&meta).arg("partitions"),
-            timeout,
-        )?;
-        let partitions = partitions
+        let mut field =
+            |name| try_call(session, &Command::new("HGET").key(&meta).arg(name), timeout);
+        let partitions = field("partitions")?
             .and_then(|n| u32::try_from(n.int()?).ok())
             .unwrap_or(0);
+        let existing: Vec<String> = field("streamKeys")?
+            .and_then(|json| serde_json::from_slice(json.text()?).ok())
+            .unwrap_or_default();
         let mut keys = vec![meta];
+        keys.extend(existing);
         for p in 0..partitions {
             keys.push(format!("{prefix}s:{{{name}}}:{p}"));
             keys.push(format!("{prefix}s:{name}:{p}"));
