@@ -14,7 +14,7 @@ use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
     config::TopicSettings,
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt},
+    net::{Connection, Interrupt, ShortReplyReader},
     retention::{PartitionReader, readers},
     runtime::{
         Deadline,
@@ -22,8 +22,8 @@ use crate::{
         log,
     },
     topic::{
-        ClientRole, CommitMode, ConsumerScan, TopicRef, count_streams, infer_partition_count,
-        read_positions, registered,
+        ClientRole, CommitMode, ConsumerScan, RetentionRecord, TopicRef, count_streams,
+        infer_partition_count, read_positions, registered,
     },
     wire::{
         ExistingStreams, FieldMap, Keys, StreamId, slot_of,
@@ -206,6 +206,13 @@ impl<'a> TopicClient<'a> {
             }
         }
         Ok(self.context.settings.topic(self.topic).co_locate_partitions)
+    }
+
+    /// Reads the recorded retention limits.
+    pub(super) fn retention(&mut self) -> Result<RetentionRecord> {
+        let meta = self.keys.topic_meta(self.topic);
+        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
+        RetentionRecord::read(self.connection, &meta, buffers, self.deadline())
     }
 
     /// Returns the key of each partition. Fails if the topic does not exist.

@@ -1,4 +1,6 @@
-//! Finds the unprocessed messages that deleting a topic, partition or consumer would discard.
+//! Finds unprocessed messages, so that admin calls can report them and avoid discarding them.
+
+use std::collections::BTreeSet;
 
 use super::{
     Admin,
@@ -7,8 +9,10 @@ use super::{
 };
 use crate::{
     commands,
+    config::Trim,
     error::{Error, ErrorKind, Result},
     retention::slowest,
+    wire::StreamId,
 };
 
 /// Returns the partitions, starting at `first`, that have unprocessed entries. Without consumers,
@@ -34,15 +38,65 @@ pub(super) fn partitions(
     Ok(unprocessed)
 }
 
+/// Returns how many messages can be replayed to a partition before its backlog reaches half of
+/// `MaxLen`. The other half is left for publishers. Fails instead of returning 0.
+pub(super) fn replay_allowance(
+    client: &mut TopicClient<'_>,
+    partition: u32,
+    stream: &str,
+) -> Result<u64> {
+    let limits = client.retention()?.limits();
+    if limits.trim == Trim::None {
+        return Ok(u64::MAX);
+    }
+    let (max_len, max_backlog) = (limits.max_len, limits.max_len.div_ceil(2));
+    let length = client.run(&commands::xlen(stream))?;
+    if length < max_backlog {
+        return Ok(max_backlog - length);
+    }
+    let readers = client.readers(partition, stream, &BTreeSet::new())?;
+    let Some((position, names)) = slowest(&readers) else {
+        return Ok(max_backlog);
+    };
+    let (info, range) = (client.stream_info(stream)?, (position, StreamId::MAX));
+    let (backlog, is_exact) = client.count(stream, range, &info, max_backlog, client.deadline())?;
+    if is_exact && backlog < max_backlog {
+        return Ok(max_backlog - backlog);
+    }
+    let message = format!(
+        "replaying more could trim unread messages (topic={} partition={partition} consumer={} \
+         backlog={backlog} max_len={max_len}); let the consumer catch up or raise MaxLen, then \
+         repeat the replay",
+        client.topic,
+        names.join(",")
+    );
+    Err(Error::new(ErrorKind::Argument, "replay", message))
+}
+
 /// Counts the topic's delayed messages.
 pub(super) fn delayed(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
+    let queues = delay_queues(client, layout);
+    Ok(client.run_all(&queues, commands::zcard)?.iter().sum())
+}
+
+/// Returns the earliest due time of the topic's delayed messages, in Unix milliseconds.
+#[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
+pub(super) fn first_due_ms(
+    client: &mut TopicClient<'_>,
+    layout: &StoredLayout,
+) -> Result<Option<u64>> {
+    let queues = delay_queues(client, layout);
+    let heads = client.run_all(&queues, |queue| commands::zrange_with_scores(queue, 0))?;
+    Ok(heads.iter().flatten().map(|(_, due)| *due as u64).min())
+}
+
+fn delay_queues(client: &TopicClient<'_>, layout: &StoredLayout) -> Vec<String> {
     let keys = client.keys;
-    let queues = if layout.co_located || layout.has_existing_streams() {
+    if layout.co_located || layout.has_existing_streams() {
         vec![keys.delays(client.topic)]
     } else {
         layout.streams.iter().map(|key| keys.delays(key)).collect()
-    };
-    Ok(client.run_all(&queues, commands::zcard)?.iter().sum())
+    }
 }
 
 /// Describes a consumer's outstanding retries and, if requested, its unreplayed dead letters.

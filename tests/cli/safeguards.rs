@@ -171,3 +171,43 @@ fn deleting_unreplayed_dead_letters_needs_force() {
     .stdout(0);
     cli(&server, "dead-letters delete lost billing --all -y").stdout(0);
 }
+
+#[test]
+fn replay_stops_before_unread_messages_can_be_trimmed() {
+    let server = with_dead_letters(12);
+    query(&server, "HSET re:m:{lost} maxLen 10 trim Exact");
+    let replay = "dead-letters replay lost billing --to everyone --rate 1000 -y";
+    let last = &ids(&server, DEAD_LETTERS)[11];
+    for length in [17, 22] {
+        let error = cli(&server, &format!("{replay} --all")).stderr(2);
+        assert!(
+            error.contains("billing") && error.contains("MaxLen"),
+            "{error}"
+        );
+        refused(&server, &format!("{replay} {last}"), 2);
+        let stored = ids(&server, "re:s:{lost}:0");
+        assert_eq!(stored.len(), length);
+        // The consumer catches up.
+        query(
+            &server,
+            &format!("HSET re:p:{{lost}}:billing 0 {}", stored[length - 1]),
+        );
+    }
+    cli(&server, &format!("{replay} --all")).stdout(0);
+    assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 24);
+}
+
+#[test]
+fn reset_uses_the_stored_layout_of_a_configured_topic() {
+    let server = server();
+    cli(&server, "topics create t --partitions 1 --spread").stdout(0);
+    query(&server, "XADD re:s:t:0 5-0 b x t T");
+    query(&server, "HSET re:p:{t}:c 0 1-0");
+    let mut reset = program_for(&server, &["reset", "t", "c", "--to", "end", "--json"]);
+    let expected = CliOutput::of(&reset.output().unwrap());
+    let configured = reset.env("Streams__Topics__t__MaxLen", "10000").output();
+    assert_eq!(
+        CliOutput::of(&configured.unwrap()).stdout(0),
+        expected.stdout(0)
+    );
+}

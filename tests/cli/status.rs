@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamlane::{
-    HandlerResult, Message, OrAction,
-    config::Delivery,
+    HandlerResult, Message, OrAction, Settings, Streams,
+    config::{Delivery, TopicSettings},
     testing::{PrivateServer, eventually},
 };
 
@@ -297,5 +297,55 @@ fn status_endpoint_and_cli_agree() {
     let cli = run(&server, &["ownership", "t", "billing", "--json"]).object(0);
     for key in ["partitions", "members"] {
         assert_eq!(cli[key], get()["ownership"][0][key]);
+    }
+}
+
+#[test]
+fn overdue_delayed_messages_are_reported() {
+    for (stream, queue) in [
+        ("re:s:{t}:0", "re:dl:{t}"),
+        ("re:s:t:0", "re:dl:{re:s:t:0}"),
+    ] {
+        let server = server();
+        topic(&server, "t", 1);
+        query(
+            &server,
+            &format!("XGROUP CREATE {stream} billing $ MKSTREAM"),
+        );
+        query(&server, "HSET re:o:{t}:billing i:a a|pod");
+        query(&server, &format!("ZADD {queue} 9999999999999 future"));
+        assert!(status(&server, "t", 0)[0]["overdue_ms"].is_null());
+
+        query(&server, &format!("ZADD {queue} 1000 past"));
+        assert!(status(&server, "t", 1)[0]["overdue_ms"].as_u64() > Some(0));
+        let text = run(&server, &["status", "t"]).stdout(1);
+        assert!(text.contains("delayed messages overdue by"), "{text}");
+    }
+}
+
+#[test]
+fn status_reports_the_gap_of_a_queue_in_another_slot() {
+    for (stream, layout) in [
+        (
+            "re:s:t:0",
+            TopicSettings::default()
+                .partitions(1)
+                .co_locate_partitions(false),
+        ),
+        ("cdc", TopicSettings::default().stream_keys(["cdc"])),
+    ] {
+        let server = server();
+        let add = || query(&server, &format!("XADD {stream} MAXLEN 1 * b x t T"));
+        add();
+        let settings = Settings::default().connection_string(server.url());
+        let streams = Streams::open(settings.with_topic("t", layout)).unwrap();
+        let queue = streams
+            .consumer("t")
+            .name("billing")
+            .delivery(Delivery::WorkQueue);
+        queue.handler(noop).start().unwrap().drain(TIMEOUT).unwrap();
+        add();
+        add();
+        assert_eq!(states(&status(&server, "t", 1)), ["gap"], "{stream}");
     }
 }

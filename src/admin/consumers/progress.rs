@@ -11,6 +11,7 @@ use crate::{
         client::{ENTRY_PIPELINE_SIZE, TopicClient},
         members::Leases,
         operation::Operation,
+        unprocessed,
     },
     assignment::Member,
     commands::{self, GroupInfo, StreamInfo},
@@ -23,6 +24,8 @@ use crate::{
 /// Limits for counting lag: entries per partition, and total time.
 const COUNT_LIMIT: u64 = 10_000;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Longer than another process needs to take over from a crashed scheduler.
+const MIN_OVERDUE: Duration = Duration::from_secs(10);
 
 /// The progress of a consumer, returned by [`Admin::progress`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +47,9 @@ pub struct ConsumerProgress {
     pub retries: u64,
     /// The number of dead letters.
     pub dead_letters: u64,
+    /// How long the topic's earliest delayed message has been due, if for at least 10 s. Delayed
+    /// messages are published only while a streamlane publisher or consumer of the topic is running.
+    pub overdue: Option<Duration>,
 }
 
 /// An empty value dated at the Unix epoch, for use in tests.
@@ -58,6 +64,7 @@ impl Default for ConsumerProgress {
             members: Vec::new(),
             retries: 0,
             dead_letters: 0,
+            overdue: None,
         }
     }
 }
@@ -178,7 +185,9 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     let (keys, topic) = (client.keys, client.topic);
     let leases = Leases::load(client, consumer)?;
     let members: Vec<_> = leases.members.iter().map(Member::from).collect();
-    let streams = client.layout()?.streams;
+    let layout = client.layout()?;
+    let first_due = unprocessed::first_due_ms(client, &layout)?;
+    let streams = layout.streams;
     let (scheduled, due, dead_letters, now) = client.pipeline((
         commands::zcard(keys.retry_queue(topic, consumer)),
         commands::xlen(keys.retries(topic, consumer)),
@@ -221,6 +230,9 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         members,
         retries,
         dead_letters,
+        overdue: first_due
+            .map(|due| Duration::from_millis(now.saturating_sub(due)))
+            .filter(|late| *late >= MIN_OVERDUE),
     })
 }
 
@@ -247,7 +259,11 @@ fn load_stored(
             .flatten()
             .any(|g| g.name == consumer.as_bytes());
     }
-    let ordinals = client.position_metadata(consumer, n, "ordinal", Ordinal::parse)?;
+    let ordinals = if is_group {
+        group_ordinals(client, consumer, streams)?
+    } else {
+        client.position_metadata(consumer, n, "ordinal", Ordinal::parse)?
+    };
     let stored = ordinals.into_iter().enumerate().map(|(i, ordinal)| {
         if is_group {
             return group_of(&groups[i], consumer, ordinal);
@@ -260,6 +276,20 @@ fn load_stored(
         }
     });
     Ok((is_group, stored.collect()))
+}
+
+/// Reads the ordinals of a group, which are stored in the slot of each stream.
+fn group_ordinals(
+    client: &mut TopicClient<'_>,
+    group: &str,
+    streams: &[String],
+) -> Result<Vec<Option<Ordinal>>> {
+    let (keys, topic) = (client.keys, client.topic);
+    let partitions: Vec<_> = streams.iter().enumerate().collect();
+    client.run_all(&partitions, |(p, stream)| {
+        let key = keys.checkpoints(topic, group, stream.as_bytes());
+        commands::hget::<Vec<u8>>(key, format!("{p}:ordinal")).map(|value| Ordinal::parse(&value?))
+    })
 }
 
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies

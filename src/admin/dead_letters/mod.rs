@@ -10,6 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use self::replay::ReplayBudget;
 pub use self::replay::{ReplayRecord, ReplayResult, ReplayTo};
 use super::{
     Admin,
@@ -427,13 +428,16 @@ impl DeadLetters {
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
+    ///
+    /// A replay to the topic returns [`ErrorKind::Argument`] if a consumer's backlog in the partition
+    /// has reached half of `MaxLen`, because publishers could then trim unread messages.
     pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
         let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);
         };
 
         self.operation.run("replay a dead letter", |client| {
-            self.replay_counted(client, &letter, to)
+            self.replay_counted(client, &letter, to, &mut ReplayBudget::default())
         })
     }
 
@@ -460,7 +464,7 @@ impl DeadLetters {
             let mut cursor = self.bounded_cursor(client)?;
             let interval = Duration::from_secs(1) / per_second;
             let (pause, mut due) = (Interrupt::default(), clock::now());
-            let mut done = ReplaySummary::default();
+            let (mut done, mut budget) = (ReplaySummary::default(), ReplayBudget::default());
             while let Some(letter) = cursor.next(client)? {
                 let was_replayed = letter.replayed.is_some();
                 if !was_replayed {
@@ -473,7 +477,7 @@ impl DeadLetters {
                     done.already_replayed += 1;
                     continue;
                 }
-                match self.replay_counted(client, &letter, to)? {
+                match self.replay_counted(client, &letter, to, &mut budget)? {
                     ReplayResult::Replayed(_) => {
                         done.replayed += 1;
                         due = clock::now().max(due) + interval;

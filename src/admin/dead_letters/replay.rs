@@ -1,10 +1,10 @@
 //! Republishes dead letters.
 
-use std::{borrow::Cow, time::SystemTime};
+use std::{borrow::Cow, collections::BTreeMap, time::SystemTime};
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
-    admin::client::TopicClient,
+    admin::{client::TopicClient, unprocessed},
     commands,
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
@@ -19,6 +19,8 @@ use crate::{
 
 /// How long an interrupted replay to a spread topic can be retried without a duplicate.
 const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
+/// Publishers also add to the backlog, so a long replay checks it repeatedly.
+const MAX_UNCHECKED_REPLAYS: u64 = 1000;
 
 /// The recipients of a replayed dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -70,6 +72,28 @@ impl ReplayRecord {
     }
 }
 
+/// The number of replays that each partition accepts before its backlog is checked again.
+#[derive(Default)]
+pub(super) struct ReplayBudget(BTreeMap<u32, u64>);
+
+impl ReplayBudget {
+    /// Reserves one replay. Fails if the partition's backlog is too long.
+    fn reserve(
+        &mut self,
+        client: &mut TopicClient<'_>,
+        partition: u32,
+        stream: &str,
+    ) -> Result<()> {
+        let left = self.0.entry(partition).or_default();
+        if *left == 0 {
+            *left = unprocessed::replay_allowance(client, partition, stream)?
+                .min(MAX_UNCHECKED_REPLAYS);
+        }
+        *left -= 1;
+        Ok(())
+    }
+}
+
 impl DeadLetters {
     /// Also replays messages whose external payload was lost. By default they are skipped.
     ///
@@ -91,9 +115,10 @@ impl DeadLetters {
         client: &mut TopicClient<'_>,
         letter: &DeadLetter,
         to: ReplayTo,
+        budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
         let since = clock::now();
-        let done = self.replay_one(client, letter, to);
+        let done = self.replay_one(client, letter, to, budget);
         match done {
             Ok(ReplayResult::Replayed(_)) => {
                 let took = since.elapsed().as_nanos() as u64;
@@ -152,6 +177,7 @@ impl DeadLetters {
         client: &mut TopicClient<'_>,
         letter: &DeadLetter,
         to: ReplayTo,
+        budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
         if letter.lost_body().is_some() && !self.allow_missing_payload {
             return Ok(ReplayResult::PayloadMissing);
@@ -183,6 +209,10 @@ impl DeadLetters {
         let Some(mut fields) = fields else {
             return Ok(ReplayResult::Malformed);
         };
+        // Publishers do not trim retry streams or existing streams.
+        if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
+            budget.reserve(client, letter.partition, &stream)?;
+        }
         let tag = if is_spread { &stream } else { client.topic };
         let payload = externalize_body(client, tag, letter, &mut fields);
         let (letters, records) = self.keys();

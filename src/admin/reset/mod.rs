@@ -272,11 +272,9 @@ impl Reset {
             n => n,
         };
         let partitions = client.select(count, self.partition)?;
-        let configured = settings.topics.get(client.topic);
-        let co_located = configured.map_or(layout.co_located, |topic| topic.co_locate_partitions);
-        let key = |p| match layout.field_map {
-            Some(_) => layout.streams[p as usize].clone(),
-            None => keys.stream(client.topic, p, co_located),
+        let key = |p| match layout.streams.get(p as usize) {
+            Some(key) => key.clone(),
+            None => keys.stream(client.topic, p, layout.co_located),
         };
         let streams: Vec<_> = partitions.clone().map(key).collect();
         let positions = client.positions(consumer, partitions.clone())?;

@@ -7,7 +7,6 @@ use crate::{
     commands,
     config::{Settings, TopicSettings, Trim},
     error::{Error, ErrorKind, Result},
-    net::ShortReplyReader,
     retention::RetentionPolicy,
     runtime::{Deadline, log},
     topic::{RetentionLimits, RetentionRecord},
@@ -182,10 +181,7 @@ impl AlterTopic {
         Settings::default().with_topic(topic, ranges).check()?;
         self.operation.run(OPERATION, |client| {
             client.streams()?;
-            let meta = client.keys.topic_meta(topic);
-            let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
-            let stored =
-                RetentionRecord::read(client.connection, &meta, buffers, client.deadline())?;
+            let stored = client.retention()?;
             if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
                 changes.trim.get_or_insert(Trim::Approx);
             }

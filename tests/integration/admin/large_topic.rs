@@ -36,7 +36,7 @@ fn id(n: u64) -> StreamId {
 }
 
 fn create_topic(admin: &Admin, topic: &str) {
-    let settings = TopicSettings::default().partitions(1);
+    let settings = TopicSettings::default().partitions(1).max_len(4 * MILLION);
     admin.create(topic, settings).unwrap();
 }
 

@@ -192,6 +192,9 @@ pub(crate) struct Show {
 /// `--to consumer` redelivers it only to the consumer that failed, which must be
 /// a work queue. Each dead letter is replayed at most once.
 ///
+/// `--to everyone` fails once a consumer's backlog reaches half of MaxLen. Repeat
+/// the command after the consumer has caught up.
+///
 /// JSON output: one object with "replayed", "already_replayed", "malformed",
 /// "payload_missing", "not_found".
 #[derive(Debug, clap::Args)]

@@ -31,22 +31,22 @@ use crate::{
 ///   unassigned  no instance is reading the partition
 ///   new         no position is stored yet
 ///   behind      some entries are unprocessed
+///   retrying    all entries are read, but retries are waiting
 ///   caught up   all entries are processed
 ///
 /// `oldest age` is the age of the oldest unprocessed entry. If it keeps growing,
 /// check the consumer's log and its /status endpoint.
 ///
-/// Exits with status 1 if the topic does not exist or any state is `ahead`,
-/// `gap` or `unassigned`.
+/// Exits with status 1 if the topic does not exist, any state is `ahead`, `gap`
+/// or `unassigned`, or a delayed message is overdue by 10 s. Delayed messages
+/// need a running streamlane publisher or consumer of the topic.
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
 /// "state", "lag" (entries, or null if unknown), "lag_above" (a lower bound if
 /// counting stopped early), "pending" (groups only), "oldest" (the oldest
 /// unprocessed ID), "oldest_age_ms", "position", "tail", "length", "owner" (as
-/// for `ownership`), "at" (server time).
-///
-/// The state is `retrying` instead of `caught up` while retries are waiting. The
-/// JSON fields "retries" and "dead_letters" are totals for the whole consumer.
+/// for `ownership`), "at" (server time). "retries" and "dead_letters" apply to
+/// the whole consumer, and "overdue_ms" (or null) to the whole topic.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
@@ -67,6 +67,7 @@ fn to_json(progress: &ConsumerProgress, p: &PartitionProgress) -> Value {
         "pending": p.pending,
         "retries": progress.retries,
         "dead_letters": progress.dead_letters,
+        "overdue_ms": progress.overdue.map(json::millis),
         "oldest": json::id(p.oldest),
         "oldest_age_ms": oldest_age(p, progress.at).map(json::millis),
         "position": json::id(p.position),
@@ -115,6 +116,7 @@ impl Status {
 
 pub(super) fn is_healthy(progress: &ConsumerProgress) -> bool {
     !progress.partitions.is_empty()
+        && progress.overdue.is_none()
         && !progress
             .partitions
             .iter()
@@ -191,6 +193,10 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
             with_commas(progress.retries)
         );
         text += &more;
+    }
+    if let Some(overdue) = progress.overdue {
+        text += ", delayed messages overdue by ";
+        text += &format_duration(overdue);
     }
     text
 }
