@@ -147,6 +147,8 @@ impl SharedConnection {
     }
 
     /// Closes the connection, and the idle ones to its server, which could each cost another timeout.
+    ///
+    /// This affects all tasks. After a failed request, use [`Self::on_error`] instead.
     pub(crate) fn close(&mut self) {
         // An abort does not indicate a server failure.
         if let Some(failed) = self.borrowed.take()

@@ -22,8 +22,8 @@ const NO_DEADLINE: u64 = u64::MAX;
 /// Reads and writes the ownership hash, connecting on demand.
 #[derive(Debug)]
 pub(super) struct OwnerStore {
-    config: Arc<AssignmentConfig>,
-    me: Arc<LeaseHolder>,
+    config: AssignmentConfig,
+    me: LeaseHolder,
     connection: SharedConnection,
     /// The ID of the connection that `has_field_ttl` describes.
     probed: Option<u64>,
@@ -39,8 +39,8 @@ impl OwnerStore {
         interrupt: &Arc<Interrupt>,
     ) -> Self {
         Self {
-            config: Arc::new(config.clone()),
-            me: Arc::new(me.clone()),
+            config: config.clone(),
+            me: me.clone(),
             connection: config.tasks.connection(&config.target, interrupt),
             probed: None,
             has_field_ttl: false,
@@ -56,18 +56,22 @@ impl OwnerStore {
     ///
     /// Blocks for one round trip, or four without hash field expiry.
     pub(super) fn heartbeat(&mut self, held: &BTreeSet<u32>) -> Result<[OwnerEntries; 2]> {
-        let (config, me) = (&Arc::clone(&self.config), Arc::clone(&self.me));
-        let (me, fields) = (me.as_str(), self.fields(held, true));
-        let (key, ttl) = (&config.owners_key, clock::ceil_ms(config.ttl));
-        self.run("register ownership", |c, has_field_ttl| {
+        let fields = self.fields(held, true);
+        self.run("register ownership", |store, c| {
+            let (config, me) = (&store.config, store.me.as_str());
+            let (key, ttl) = (&config.owners_key, clock::ceil_ms(config.ttl));
             let read = || commands::hgetall(key).map(|all| Some(OwnerEntries::parse(all)));
             let pairs: Vec<_> = fields.iter().map(|field| (field, me)).collect();
             let write = commands::hset(key, pairs).map(|()| None);
-            let (requests, write_at, expire_at) = if has_field_ttl {
+            let (requests, write_at, expire_at) = if store.has_field_ttl {
                 let expire = commands::hpexpire(key, ttl, &fields).map(|()| None);
                 ([read(), write, expire, read()], 1, 2)
             } else {
-                let now = remove_expired(c, config)?;
+                let now = commands::time().run(c, config.timeout())?;
+                remove_expired(c, config, now).inspect_err(|_| {
+                    // Other tasks must not inherit an open transaction or a watched key.
+                    let _ = (commands::discard(), commands::unwatch()).run(c, config.timeout());
+                })?;
                 let scores: Vec<_> = fields.iter().map(|field| (now + ttl, field)).collect();
                 let expire = commands::zadd(&config.expiries_key, scores).map(|_| None);
                 // Write the expiry first, so that a crash cannot leave an entry without one.
@@ -86,10 +90,9 @@ impl OwnerStore {
     /// Deletes this instance's entries for `partitions`, and its heartbeat if `presence` is set.
     /// Entries overwritten by another instance are kept.
     pub(super) fn release(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let (config, me) = (&Arc::clone(&self.config), Arc::clone(&self.me));
-        let (me, timeout) = (me.as_str(), self.config.timeout());
         let mut fields = self.fields(partitions, presence);
-        self.run("release partitions", |c, has_field_ttl| {
+        self.run("release partitions", |store, c| {
+            let (config, me, timeout) = (&store.config, store.me.as_str(), store.config.timeout());
             let (owners, expiries) = (&config.owners_key, &config.expiries_key);
             match RELEASE_LEASES.invoke(c, (owners, expiries), (me, &fields, NO_DEADLINE), timeout)
             {
@@ -102,7 +105,7 @@ impl OwnerStore {
             fields.retain(|_| is_own.next() == Some(true));
             if !fields.is_empty() {
                 let mut requests = vec![commands::hdel(owners, &fields)];
-                requests.extend((!has_field_ttl).then(|| commands::zrem(expiries, &fields)));
+                requests.extend((!store.has_field_ttl).then(|| commands::zrem(expiries, &fields)));
                 run_all(c, requests, timeout)?;
             }
             Ok(())
@@ -114,25 +117,29 @@ impl OwnerStore {
         fields.chain(presence.then(|| self.me.presence())).collect()
     }
 
-    /// Calls `f` with a connection and whether its server supports hash field expiry.
+    /// Calls `f` with a connection whose server has been probed.
     fn run<T>(
         &mut self,
         operation: &'static str,
-        f: impl FnOnce(&mut Connection, bool) -> Result<T>,
+        f: impl FnOnce(&Self, &mut Connection) -> Result<T>,
     ) -> Result<T> {
-        let config = &self.config;
-        let mut connection = self.connection.take_or_connect(config.timeout())?;
-        if self.probed != Some(self.connection.id()) {
-            self.has_field_ttl = config.has_field_ttl(&mut connection, config.timeout())?;
-            self.probed = Some(self.connection.id());
-        }
-        let result = f(&mut connection, self.has_field_ttl);
+        let mut connection = self.connection.take_or_connect(self.config.timeout())?;
+        let result = self
+            .probe(&mut connection)
+            .and_then(|()| f(self, &mut connection));
         self.connection.restore(connection);
         result.map_err(|e| {
-            // Other tasks must not inherit an unfinished transaction.
-            self.connection.close();
+            self.connection.on_error(&e);
             self.with_acl_hint(e.with_operation(operation))
         })
+    }
+
+    fn probe(&mut self, c: &mut Connection) -> Result<()> {
+        if self.probed != Some(self.connection.id()) {
+            self.has_field_ttl = self.config.has_field_ttl(c, self.config.timeout())?;
+            self.probed = Some(self.connection.id());
+        }
+        Ok(())
     }
 
     /// Adds context to an error reply, and the required ACL rules to a permission error.
@@ -157,10 +164,9 @@ impl OwnerStore {
     }
 }
 
-/// Removes expired entries. Returns the server time in ms.
-fn remove_expired(c: &mut Connection, config: &AssignmentConfig) -> Result<u64> {
+/// Removes the entries that have expired at `now`, the server time in ms.
+fn remove_expired(c: &mut Connection, config: &AssignmentConfig, now: u64) -> Result<()> {
     let (expiries, timeout) = (&config.expiries_key, config.timeout());
-    let now = commands::time().run(c, timeout)?;
     // WATCH protects an entry that is renewed before the deletion.
     let list = commands::zrangebyscore(expiries, now);
     let ((), expired) = (commands::watch(expiries), list).run(c, timeout)?;
@@ -171,7 +177,7 @@ fn remove_expired(c: &mut Connection, config: &AssignmentConfig) -> Result<u64> 
         let delete_expiry = commands::zrem(expiries, &expired);
         (commands::multi(), delete, delete_expiry, commands::exec()).run(c, timeout)?;
     }
-    Ok(now)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Delivery, TopicSettings},
+    config::{Delivery, Instances, TopicSettings},
     testing::{PrivateCluster, PrivateServer},
     *,
 };
@@ -104,6 +104,59 @@ fn idle_consumers_report_a_message_that_no_read_could_return() {
         );
         assert_eq!(gaps.wait_for(1), [Some(1)]);
     }
+}
+
+#[test]
+fn error_replies_leave_shared_connections_open() {
+    use {Delivery::*, Instances::*};
+    let cases = [
+        (Ordered, Static, "-hgetall", "leases", "heartbeat_failed"),
+        (
+            Ordered,
+            Static,
+            "-zrangebyscore -hpexpire",
+            "leases",
+            "heartbeat_failed",
+        ),
+        (
+            Ordered,
+            Lease,
+            "-@scripting",
+            "leases",
+            "lease_renewal_failed",
+        ),
+        (Ordered, Lease, "-hmget", "positions", "reset_poll_failed"),
+        (WorkQueue, Lease, "-@scripting", "claims", "reclaim_failed"),
+    ];
+    let mut closed = Vec::new();
+    for (n, (delivery, instances, denied, task, event)) in cases.into_iter().enumerate() {
+        let (server, topic) = (server(), format!("rejected-task{n}"));
+        let streams = open(&server.url(), &topic, 1);
+        let mut builder = worker(&streams, &topic)
+            .delivery(delivery)
+            .instances(instances);
+        if delivery == WorkQueue {
+            builder = builder.claim_interval(SECOND);
+        }
+        let builder = builder.lease_ttl(HOUR).lease_renew(ms(200));
+        let consumer = builder.handler(|_| Ok(())).start().unwrap();
+        wait_until_running(&consumer);
+        let shared = || connections(&server, &format!("streams-{task}"));
+        wait_until("the task to connect", || !shared().is_empty());
+        let before = shared();
+        for rule in denied.split(' ') {
+            // HPEXPIRE is unknown before Redis 7.4.
+            let _ = server.command(&["ACL", "SETUSER", "default", rule]);
+        }
+        wait_until(event, || !logged(&[event, &topic]).is_empty());
+        // This write flags any connection that still watches the key.
+        run_command(&server, &["ZADD", &format!("re:e:{{{topic}}}:c"), "0", "x"]);
+        wait_until("no key to be watched", || {
+            !command_text(&server, &["CLIENT", "LIST"]).contains("flags=d")
+        });
+        closed.extend((shared() != before).then_some((task, denied)));
+    }
+    assert_eq!(closed, []);
 }
 
 fn start_leased(streams: &Streams, topic: &str, name: &str, ttl: Duration) -> Consumer {

@@ -68,10 +68,6 @@ impl ReclaimerClient {
         self.connection.get_or_connect(self.group.timeout)
     }
 
-    pub(super) fn disconnect(&mut self) {
-        self.connection.close();
-    }
-
     /// Returns `true` if any member may claim entries of this stream. Otherwise only the partition
     /// owner's lane does.
     pub(super) fn is_shared(&self, lane: LaneId) -> bool {

@@ -93,7 +93,7 @@ impl Reclaimer {
                 .try_for_each(|lane| skip_node_failure(self.checkpoint(lane)))?;
             self.deleter.start_discovery(self.client.group(), &lanes);
         }
-        // A failed deletion must not prevent claiming.
+        // An unreachable cluster node must not prevent claiming on the others.
         let deleted = self.deleter.continue_discovery(&mut self.client);
         if deleted.as_ref().is_err_and(|e| !e.is_node_failure()) {
             return deleted;
@@ -139,7 +139,7 @@ impl Task for Reclaimer {
         if self.assignor.fence().is_valid_strict()
             && let Err(e) = self.run_once()
         {
-            self.client.disconnect();
+            self.connection().on_error(&e);
             // Other consumers can appear unnoticed until the next scan succeeds.
             self.client.group().set_deletes_on_ack(false);
             if !self.client.interrupt().is_aborted() {
