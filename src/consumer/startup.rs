@@ -57,17 +57,8 @@ pub(super) fn start(
     handler: HandlerFactory,
     hooks: Hooks,
 ) -> Result<Consumer> {
-    let settings = validate(&context.settings, entry)?;
+    let settings = validate(&context.settings, entry, &hooks)?;
     let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(&settings));
-    check_topic(topic)?;
-    check_consumer(consumer)?;
-    if settings.delivery == Delivery::WorkQueue
-        && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())
-    {
-        let message = "on_assigned and on_revoked have no effect under Delivery WorkQueue, where every \
-                       instance reads every partition; remove them, or use LeasedQueue";
-        return Err(Error::new(ErrorKind::Config, "start", message));
-    }
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
     let startup = Startup {
         context,
@@ -106,7 +97,8 @@ pub(super) fn start(
     let config = lane_config(
         context,
         &settings,
-        (handler, &hooks),
+        handler,
+        &hooks,
         member,
         assignor.fence(),
     );
@@ -160,12 +152,11 @@ pub(super) fn start(
 pub(super) fn describe_lanes(
     context: &Context,
     entry: &ConsumerSettings,
-    user_code: (HandlerFactory, &Hooks),
+    handler: HandlerFactory,
+    hooks: &Hooks,
 ) -> Result<(LaneConfig, LaneSpecFactory)> {
-    let settings = validate(&context.settings, entry)?;
+    let settings = validate(&context.settings, entry, hooks)?;
     let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(&settings));
-    check_topic(topic)?;
-    check_consumer(consumer)?;
     let member = settings.delivery.is_queue().then(|| GroupIdentity {
         group: consumer.into(),
         name: context.pod.as_str().into(),
@@ -179,7 +170,7 @@ pub(super) fn describe_lanes(
         pod: context.pod.clone(),
     };
     let fence = Arc::new(Fence::never_expiring());
-    let mut config = lane_config(context, &settings, user_code, member, fence);
+    let mut config = lane_config(context, &settings, handler, hooks, member, fence);
     config.has_workers = false; // The caller runs the handler on its own thread.
     Ok((config, specs))
 }
@@ -187,7 +178,8 @@ pub(super) fn describe_lanes(
 fn lane_config(
     context: &Context,
     settings: &ConsumerSettings,
-    (handler, hooks): (HandlerFactory, &Hooks),
+    handler: HandlerFactory,
+    hooks: &Hooks,
     member: Option<GroupIdentity>,
     fence: Arc<Fence>,
 ) -> LaneConfig {
@@ -317,7 +309,6 @@ impl Startup<'_> {
     /// Creates the consumer group state for a queue consumer.
     fn group(&self, assignor: &Assignor) -> Result<GroupContext> {
         let (context, c, consumer) = (self.context, self.settings, self.consumer);
-
         let lease = assignor.lease().ok_or_else(|| {
             Error::new(
                 ErrorKind::Config,
@@ -387,8 +378,8 @@ impl Startup<'_> {
     }
 }
 
-/// Validates a consumer's settings with the same rules as a settings file.
-fn validate(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings> {
+/// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
+fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<ConsumerSettings> {
     let mut one = all.clone();
     one.consumers = vec![entry.clone()];
     one.check().map_err(|e| {
@@ -396,6 +387,15 @@ fn validate(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings
         let message = e.message().replace("Streams:Consumers[0]", &name);
         e.with_message(message)
     })?;
+    check_topic(&entry.topic)?;
+    check_consumer(&all.name_of(entry))?;
+    if entry.delivery == Delivery::WorkQueue
+        && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())
+    {
+        let message = "on_assigned and on_revoked have no effect under Delivery WorkQueue, where every \
+                       instance reads every partition; remove them, or use LeasedQueue";
+        return Err(Error::new(ErrorKind::Config, "start", message));
+    }
     let mut entry = entry.clone();
     // Warnings about configured consumers were logged when the settings were opened.
     let logged = all.check().unwrap_or_default();

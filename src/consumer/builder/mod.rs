@@ -579,6 +579,6 @@ impl ConsumerBuilder<HasHandler> {
         mut self,
     ) -> Result<(super::lane::LaneConfig, super::lane::LaneSpecFactory)> {
         let settings = self.take_settings()?;
-        startup::describe_lanes(&self.context, &settings, (self.handler.0, &self.hooks))
+        startup::describe_lanes(&self.context, &settings, self.handler.0, &self.hooks)
     }
 }

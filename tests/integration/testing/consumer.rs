@@ -138,6 +138,12 @@ fn settings_apply_and_delays_are_recorded() {
     let limited = TestMessage::from_record(&Record::new("T", "fail").max_attempts(1));
     assert_eq!(consumer.deliver(&limited).errors, ["no", "no"]);
 
+    let unused_hook = TestConsumer::new("t", |c| {
+        c.delivery(Delivery::WorkQueue)
+            .on_assigned(drop)
+            .handler(obey)
+    });
+    assert!(unused_hook.is_err_and(|e| e.to_string().contains("on_assigned")));
     let invalid = TestConsumer::new("t", |c| c.retry(1).handler(obey));
     assert_eq!(invalid.unwrap_err().kind(), ErrorKind::Config);
 }
