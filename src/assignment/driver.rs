@@ -65,7 +65,7 @@ struct Driver<S> {
     callbacks: AssignmentCallbacks,
     next_renewal: Instant,
     shutdown_deadline: Option<Instant>,
-    /// Set at shutdown: the time when the remaining leases have expired.
+    /// Set at shutdown: the time by which the remaining leases expire.
     release_deadline: Option<Instant>,
 }
 

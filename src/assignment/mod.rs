@@ -5,7 +5,7 @@
 //! - `assignor`: the consumer's handle to either strategy. `driver` is their shared task.
 //! - `mailbox`: callbacks to the consumer, and events from it.
 //! - `ownership`: the ownership hash and its public view.
-//! - `config`: settings and connection setup.
+//! - `config`: settings and server probes.
 
 mod assignor;
 mod config;

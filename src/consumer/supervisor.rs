@@ -40,7 +40,7 @@ use crate::{
     wire,
 };
 
-/// Signals the flusher that the lanes are shutting down.
+/// Signals the flusher or reclaimer that the lanes are shutting down.
 const CLOSING: u32 = 1 << 2;
 /// Signals the flusher that a lane has exited.
 const LANE_EXITED: u32 = 1 << 3;
@@ -51,7 +51,7 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(50);
 /// The time within which lanes with cooperative handlers normally exit.
 const PROMPT_EXIT: Duration = Duration::from_millis(10);
 /// How long the shutdown waits for a flusher with nothing to commit. Aborting it closes a shared connection.
-const POLL_GRACE: Duration = Duration::from_millis(100);
+const IDLE_FLUSHER_GRACE: Duration = Duration::from_millis(100);
 /// Extra time beyond the shutdown timeout for background threads to exit.
 const GRACE: Duration = Duration::from_millis(500);
 
@@ -60,7 +60,7 @@ pub(super) struct Supervisor {
     state: ConsumerState,
     resets: Arc<Resets>,
     /// Set under `Concurrency`.
-    pool: Option<Arc<WorkerPool>>,
+    workers: Option<Arc<WorkerPool>>,
     shutdown_timeout: Duration,
     /// The time of the first stop request, from which the shutdown timeout counts.
     stop_requested_at: OnceLock<Instant>,
@@ -98,7 +98,7 @@ impl Supervisor {
     ) -> Arc<Self> {
         Arc::new(Self {
             shutdown_timeout: state.settings.shutdown_timeout,
-            pool: state.settings.concurrency.map(|_| WorkerPool::new()),
+            workers: state.settings.concurrency.map(|_| WorkerPool::new()),
             state,
             resets,
             stop_requested_at: OnceLock::new(),
@@ -224,7 +224,7 @@ impl Supervisor {
             LaneId::Retry => format!("retries-{}", self.state.topic),
             LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.topic),
         };
-        let (group, pool) = (Arc::clone(group), self.pool.clone());
+        let (group, pool) = (Arc::clone(group), self.workers.clone());
         self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
             let factory = AckTracker::factory(&group, spec, pool.as_ref());
             let exit = Lane::run(&resources.config, spec, factory);
@@ -257,7 +257,7 @@ impl Supervisor {
 
     /// Spawns the threads of the worker pool, if there is one.
     fn spawn_workers(&self, group: &Arc<GroupContext>) -> Result<()> {
-        let (Some(pool), Some(resources)) = (&self.pool, self.state.lanes.resources()) else {
+        let (Some(pool), Some(resources)) = (&self.workers, self.state.lanes.resources()) else {
             return Ok(());
         };
         let (topic, consumer) = (&self.state.topic, &self.state.name);
@@ -476,7 +476,7 @@ impl Supervisor {
         let table = &self.state.table;
         let flush_until =
             if lanes_exited && (0..table.len()).all(|p| table.uncommitted(p).is_none()) {
-                until.min(clock::now() + POLL_GRACE)
+                until.min(clock::now() + IDLE_FLUSHER_GRACE)
             } else {
                 until
             };
@@ -674,7 +674,7 @@ impl RunningConsumer for Supervisor {
         }
         self.stop_requested_at.get_or_init(clock::now);
         self.state.lanes.stop_all();
-        if let Some(pool) = &self.pool {
+        if let Some(pool) = &self.workers {
             pool.close();
         }
         self.flush_interrupt.set(CLOSING);

@@ -33,12 +33,13 @@
 local owners_key, expiries_key = KEYS[1], KEYS[2]
 local token, ttl, partitions, presence = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
 local has_field_ttl, phase, max = ARGV[5] == 'f', ARGV[6], math.min(tonumber(ARGV[7]), partitions)
-local may_acquire = ARGV[8] == '1'
+local may_acquire, process_field = ARGV[8] == '1', ARGV[13]
 local function parse_set(text)
   local set = {}
   for p in string.gmatch(text, '%d+') do set[tonumber(p)] = true end
   return set
 end
+-- Only streamlane tokens end in an incarnation.
 local function is_native(value) return string.find(value, '#%x%x%x%x%x%x%x%x$') end
 local valid, adopted, excluded = parse_set(ARGV[9]), parse_set(ARGV[10]), ARGV[11]
 if not has_field_ttl then
@@ -71,11 +72,11 @@ if presence_token and presence_token ~= token and phase ~= 'first' then
 end
 if has_field_ttl then redis.call('DEL', expiries_key) end
 if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
-if ARGV[13] == '' then
+if process_field == '' then
   extend(presence)
 else
-  if not before[ARGV[13]] then redis.call('HSETNX', owners_key, ARGV[13], token) end
-  extend(presence, ARGV[13])
+  if not before[process_field] then redis.call('HSETNX', owners_key, process_field, token) end
+  extend(presence, process_field)
 end
 -- Free the leases of an earlier process with this instance ID, which fences its commits. A foreign
 -- member keeps its leases, because its commits are not fenced.

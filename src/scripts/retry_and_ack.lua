@@ -5,7 +5,7 @@
 -- Reply: `d` if the item is stored, now or by an earlier call, or `x` if this member does not own
 --   the entry.
 local queue_key, items_key, id, item_id = KEYS[4], KEYS[5], ARGV[7], ARGV[8]
--- Without the stream, the caller checks the owner and acknowledges.
+-- In a spread topic, the caller checks the owner and acknowledges.
 local has_stream = stream ~= KEYS[2]
 if has_stream and #redis.call('XPENDING', stream, group, id, id, 1, member) == 0 then
   return redis.call('HEXISTS', items_key, item_id) == 1 and 'd' or 'x'

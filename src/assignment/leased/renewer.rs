@@ -145,11 +145,11 @@ impl Strategy for Renewer {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence().extend(sent, self.lease.config().ttl);
+        self.lease.fence().extend(sent, self.config().ttl);
         if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
-            return Err(self.lease.config().with_context(e));
+            return Err(self.config().with_context(e));
         }
         (self.first, self.superseded) = (false, false);
         let failing_since = self.failing_since.take();
@@ -168,7 +168,7 @@ impl Strategy for Renewer {
     fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
         self.on_connection_error(e);
-        if !self.lease.mailbox().is_aborted()
+        if !self.mailbox().is_aborted()
             && let Some(suppressed) = self.log_throttle.permit()
         {
             self.failing_since.get_or_insert_with(clock::now);
@@ -194,9 +194,7 @@ impl Strategy for Renewer {
             .and_then(|()| self.delete_leases(&free, true));
         lease.fence().expire();
         self.rebalancer.clear();
-        self.lease
-            .mailbox()
-            .set_state(LeaseState::Joining, Vec::new());
+        self.mailbox().set_state(LeaseState::Joining, Vec::new());
         on_released();
         match result {
             Ok(()) => log::debug!(
@@ -206,7 +204,7 @@ impl Strategy for Renewer {
             Err(e) => log::warn!(
                 "cannot release leases, they expire within {:?}: {e} (event=release_failed \
                  {config})",
-                self.lease.config().ttl
+                self.config().ttl
             ),
         }
         self.unreleased = stuck;
@@ -235,7 +233,7 @@ impl Strategy for Renewer {
     fn poll(&mut self) -> bool {
         self.release_stalled();
         let (faults, now) = (self.lanes.faults(), clock::now());
-        self.faults.update(&faults, now, self.lease.config().ttl)
+        self.faults.update(&faults, now, self.config().ttl)
             || now >= self.next_poll && self.has_changed()
     }
 }
@@ -243,14 +241,14 @@ impl Strategy for Renewer {
 impl Renewer {
     fn timing(&self) -> LeaseTiming {
         LeaseTiming {
-            renew: self.lease.config().renew,
-            ttl: self.lease.config().ttl,
+            renew: self.config().renew,
+            ttl: self.config().ttl,
         }
     }
 
     /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
-        let max = self.lease.config().timeout();
+        let max = self.config().timeout();
         if self.rebalancer.held().is_empty() {
             return max;
         }
@@ -270,17 +268,17 @@ impl Renewer {
         actions.lost.iter().for_each(|p| lanes.on_lost(*p));
         for p in &actions.revoked {
             if !lanes.on_revoked(*p) {
-                self.lease.mailbox().mark_releasable(*p);
+                self.mailbox().mark_releasable(*p);
             }
         }
         // Start no lanes during shutdown. The final release covers these partitions.
         // If the previous reply was not applied, a partition can be both assigned and revoked.
         for &p in actions.assigned.difference(&actions.revoked) {
-            if !self.lease.mailbox().is_closing() && !lanes.on_assigned(p) {
+            if !self.mailbox().is_closing() && !lanes.on_assigned(p) {
                 self.on_start_failed(p);
             }
         }
-        let changed = self.lease.mailbox().update_ownership(|ownership| {
+        let changed = self.mailbox().update_ownership(|ownership| {
             let owner = |p| view.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
             ownership.members = view.members.iter().map(Member::from).collect();
@@ -320,10 +318,10 @@ impl Renewer {
 
     /// The partitions to leave to other instances because of read faults: all but those that are read here.
     fn declined(&self, adoptable: &BTreeSet<u32>) -> Vec<u32> {
-        let ownership = self.lease.mailbox().ownership();
+        let ownership = self.mailbox().ownership();
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
-            ownership.unowned_for > Some(2 * self.lease.config().renew.max(Duration::from_secs(1)));
+            ownership.unowned_for > Some(2 * self.config().renew.max(Duration::from_secs(1)));
         let accepts = |p: &u32| {
             let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
@@ -354,7 +352,7 @@ impl Renewer {
 
     /// Logs a warning while partitions are leased to a process that is gone.
     fn warn_of_orphans(&mut self, view: &RenewalView) {
-        let orphaned = self.lease.mailbox().ownership().orphaned();
+        let orphaned = self.mailbox().ownership().orphaned();
         let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
             return;
         };
@@ -379,9 +377,9 @@ impl Renewer {
     #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
         let request = if self.lease.has_field_ttl() {
-            commands::hpttl(&self.lease.config().owners_key, partition)
+            commands::hpttl(&self.config().owners_key, partition)
         } else {
-            commands::zscore(&self.lease.config().expiries_key, partition)
+            commands::zscore(&self.config().expiries_key, partition)
                 .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
         self.query(&request).map(Duration::from_millis)
@@ -398,9 +396,7 @@ impl Renewer {
         self.expire_all();
         let (lease, config, successor) =
             (&self.lease, self.lease.config(), Member::from(successor));
-        self.lease
-            .mailbox()
-            .set_state(LeaseState::Superseded, Vec::new());
+        self.mailbox().set_state(LeaseState::Superseded, Vec::new());
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
@@ -410,7 +406,7 @@ impl Renewer {
                 lease.token().incarnation()
             );
         }
-        self.lease.config().renew
+        self.config().renew
     }
 
     /// Polls the size of the ownership hash and the local members. A change, including a newly
@@ -423,7 +419,7 @@ impl Renewer {
         if self.connection.get().is_none() {
             return true; // The renewal connects.
         }
-        let length = self.query(&commands::hlen(&self.lease.config().owners_key));
+        let length = self.query(&commands::hlen(&self.config().owners_key));
         std::mem::replace(&mut self.length, length) != length
             || self.local_members.find_exited().is_some()
     }
@@ -432,17 +428,17 @@ impl Renewer {
     fn release_stalled(&mut self) {
         let stalled = &self.lanes.stalled() & self.rebalancer.held();
         // Skip those already being released.
-        let own = &stalled - &self.lease.mailbox().retain_releasable(|_| true);
+        let own = &stalled - &self.mailbox().retain_releasable(|_| true);
         if own.is_empty()
-            || self.lease.mailbox().is_closing()
-            || self.lease.mailbox().ownership().members.len() <= 1
+            || self.mailbox().is_closing()
+            || self.mailbox().ownership().members.len() <= 1
         {
             return;
         }
         for p in &own {
             self.lanes.on_lost(*p);
             self.rebalancer.begin_release(*p);
-            self.lease.mailbox().mark_releasable(*p);
+            self.mailbox().mark_releasable(*p);
         }
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
@@ -467,11 +463,10 @@ impl Renewer {
 
     fn expire_all(&mut self) {
         self.lease.fence().expire();
-        self.lease
-            .mailbox()
+        self.mailbox()
             .set_state(LeaseState::LeaseExpired, Vec::new());
         self.takeover_delay = TakeoverDelay::default();
-        self.lease.mailbox().retain_releasable(|_| false);
+        self.mailbox().retain_releasable(|_| false);
         for p in self.rebalancer.clear() {
             self.lanes.on_lost(p);
         }
@@ -480,25 +475,23 @@ impl Renewer {
     /// Releases a partition whose lane failed to start, so that another instance can take it.
     fn on_start_failed(&mut self, partition: u32) {
         self.rebalancer.begin_release(partition);
-        self.lease.mailbox().mark_releasable(partition);
+        self.mailbox().mark_releasable(partition);
         self.start_failures.insert(partition, clock::now());
     }
 
     /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
-        for p in self.lease.mailbox().take_start_failures() {
+        for p in self.mailbox().take_start_failures() {
             self.on_start_failed(p);
         }
         // Ignore stale events for partitions that were reacquired since.
         let released = self
-            .lease
             .mailbox()
             .retain_releasable(|p| self.rebalancer.is_releasing(p));
         if !released.is_empty() {
             self.delete_leases(&released, false)?;
             self.rebalancer.mark_released(&released);
-            self.lease
-                .mailbox()
+            self.mailbox()
                 .retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
@@ -513,10 +506,8 @@ impl Renewer {
     fn release_exited(&mut self) -> Result<bool> {
         let mut found = false;
         while let Some(member) = self.local_members.find_exited() {
-            let (token, partitions) = (
-                member.token,
-                (0..self.lanes.partitions()).collect::<Vec<_>>(),
-            );
+            let token = member.token;
+            let partitions: Vec<_> = (0..self.lanes.partitions()).collect();
             let args = (token.as_str(), partitions, token.presence(), member.field);
             if self.call(&RELEASE_LEASES, args, "release leases")? != Value::Int(0) {
                 log::info!(
@@ -592,8 +583,7 @@ impl Renewer {
         if self.faults.declines_more(now) {
             excluded.extend(self.declined(&adoptable));
         }
-        let may_acquire =
-            !self.lease.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing);
+        let may_acquire = !self.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing);
         let (phase, valid) = match (self.first, is_valid) {
             (true, _) => ("first", String::new()),
             (false, true) => ("again", space_separated(self.rebalancer.held())),

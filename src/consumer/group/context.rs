@@ -274,10 +274,8 @@ impl GroupContext {
         (lane, stream): (LaneId, &'a [u8]),
         stores_copy: bool,
     ) -> ([&'a [u8]; 3], (&'a str, &'static str, u32)) {
-        let (ownership, expiries) = (
-            self.keys.ownership.as_bytes(),
-            self.keys.expiries.as_bytes(),
-        );
+        let ownership = self.keys.ownership.as_bytes();
+        let expiries = self.keys.expiries.as_bytes();
         match (self.is_spread(lane), stores_copy) {
             (false, _) => ([stream, ownership, expiries], self.lease_args(lane)),
             (true, true) => ([ownership, ownership, expiries], self.lease_args(lane)),
@@ -304,7 +302,6 @@ impl GroupContext {
         }
         resp::arg(out, self.member.group.as_bytes());
         resp::arg(out, self.member.name.as_bytes());
-
         resp::arg(out, token.as_bytes());
         resp::arg(out, mode.as_bytes());
         resp::arg_number(out, u64::from(p));

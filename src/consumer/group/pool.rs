@@ -154,7 +154,7 @@ pub(super) struct PooledLane {
     read_limit: Arc<ReadLimit>,
     failure_log: SharedFailureLog,
     batch: Mutex<OfferedBatch>,
-    /// Only changed under the pool's lock.
+    /// The number of workers with a [`Checkout`] of this lane. Only changed under the pool's lock.
     checkouts: AtomicUsize,
 }
 
@@ -193,7 +193,7 @@ pub(super) struct PoolSender {
     lane: Arc<PooledLane>,
     has_backlog: bool,
     has_reservation: bool,
-    share: u32,
+    worker_share: u32,
 }
 
 impl PoolSender {
@@ -216,13 +216,13 @@ impl PoolSender {
             }),
             has_backlog: false,
             has_reservation: false,
-            share: 0,
+            worker_share: 0,
         }
     }
 
     /// Returns this lane's share of the workers that were idle before the read.
     pub(super) fn share(&self) -> u32 {
-        self.share
+        self.worker_share
     }
 
     pub(super) fn has_reservation(&self) -> bool {
@@ -253,7 +253,7 @@ impl PoolSender {
         self.lane.in_flight.set_waiting(false);
         let mut state = self.pool.state.lock();
         state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));
-        self.share = (state.available_workers() / state.lanes) as u32;
+        self.worker_share = (state.available_workers() / state.lanes) as u32;
         if is_ready && self.has_backlog && !self.has_reservation {
             self.has_reservation = true;
             state.reserved_workers += 1;
@@ -360,7 +360,7 @@ impl Checkout<'_> {
         control: &Control,
     ) -> bool {
         let (lane, mut batch) = (&self.lane, self.lane.batch.lock());
-        if !batch.is_offered || self.sequence.is_some_and(|g| g != batch.sequence) {
+        if !batch.is_offered || self.sequence.is_some_and(|held| held != batch.sequence) {
             return false;
         }
         let is_first = self.sequence.replace(batch.sequence).is_none();
@@ -390,7 +390,7 @@ impl Checkout<'_> {
             drop(batch);
             lane.spec.interrupt.wake();
         }
-        // Each worker wakes one more. Fast jobs are finished before many workers have copied the batch.
+        // Each worker wakes one more. Fast jobs are processed before many workers have copied the batch.
         if is_first && !self.pool.state.lock().offers.is_empty() {
             self.pool.offered.notify_one();
         }

@@ -49,10 +49,8 @@ pub(crate) fn run_worker(
         drop(checkout);
         if let Err(cause) = result {
             // Usually the handler factory. The dispatcher catches the panics of handlers.
-            let (description, stats) = (
-                format!("a worker panicked: {cause}"),
-                spec.stats.for_worker(index),
-            );
+            let description = format!("a worker panicked: {cause}");
+            let stats = spec.stats.for_worker(index);
             log::error_throttled!(
                 log_throttle,
                 "{description} (event=lane_panicked {spec}){suppressed}; the worker restarts"

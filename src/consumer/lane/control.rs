@@ -251,12 +251,9 @@ impl Control {
     /// If the server's history has changed, calls `discard` and reports lost messages.
     #[cold]
     pub(super) fn resolve_history(&self, discard: impl FnOnce(StreamId)) {
-        let spec = &self.spec;
-        let Some(divergence) = spec.history.resolve(discard) else {
-            return;
-        };
-        spec.history.start_generation();
-        self.report_history_change(divergence.lost, divergence.common);
+        if let Some(divergence) = self.spec.history.resolve(discard) {
+            self.report_history_change(divergence.lost, divergence.common);
+        }
     }
 
     /// Reports that the lane resumes on another server, which lacks the entry `lost`.

@@ -174,10 +174,6 @@ impl ReadHistory {
         self.generation.load(Relaxed)
     }
 
-    pub(super) fn start_generation(&self) {
-        self.generation.fetch_add(1, Relaxed);
-    }
-
     /// Records the last entry of a read.
     #[inline]
     pub(super) fn record_read(&self, fetcher: &Fetcher) {
@@ -264,6 +260,7 @@ impl ReadHistory {
         let mut state = self.state.lock();
         state.truncate(divergence.common);
         (state.server, state.flusher) = (Some(divergence.server), None);
+        self.generation.fetch_add(1, Relaxed);
         state.divergence.take()
     }
 

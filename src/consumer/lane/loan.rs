@@ -64,10 +64,8 @@ impl LoanQueue {
     /// Returns an empty loan to its lane and waits for the message that it announced.
     #[cold]
     fn take_announced(&self, mut announcement: Box<Loan>) -> Option<Box<Loan>> {
-        let (slot, deadline) = (
-            Arc::clone(&announcement.slot),
-            Deadline::after(ANNOUNCEMENT_TIMEOUT),
-        );
+        let slot = Arc::clone(&announcement.slot);
+        let deadline = Deadline::after(ANNOUNCEMENT_TIMEOUT);
         announcement.is_requested = true;
         announcement.give_back(0, None);
         let is_next = |loan: &Loan| Arc::ptr_eq(&loan.slot, &slot);

@@ -41,7 +41,7 @@ impl PositionCheckpoint {
         stored: CommittedPosition,
     ) -> Result<Option<StreamId>> {
         let timeout = control.config().read.slack;
-        let current = label(history_id(c, timeout)?);
+        let current = encode_history(history_id(c, timeout)?);
         let earlier: Option<u64> = hget(store.meta_key(), &self.history_field).run(c, timeout)?;
         let changed = earlier != Some(current);
         let is_entry = stored.id != StreamId::MIN && !stored.id.is_time_boundary();
@@ -72,15 +72,16 @@ impl PositionCheckpoint {
         store: &PositionStore,
         id: StreamId,
     ) -> Result<()> {
-        let (key, timeout) = (
-            control.spec().checkpoints_key.as_bytes(),
-            control.config().read.slack,
-        );
+        let key = control.spec().checkpoints_key.as_bytes();
+        let timeout = control.config().read.slack;
         let (server, mut buf) = (history_id(c, timeout)?, [0; MAX_ID_BYTES]);
         let (field, value) = (self.position_field.as_bytes(), id.encode(&mut buf));
         if self.saved.is_none_or(|(earlier, _)| earlier != server) {
             write_despite_oom(c, key, &[hset(key, (field, value)).into_cmd()], timeout)?;
-            let history = hset(store.meta_key(), (&self.history_field, label(server)));
+            let history = hset(
+                store.meta_key(),
+                (&self.history_field, encode_history(server)),
+            );
             write_despite_oom(c, store.meta_key(), &[history.into_cmd()], timeout)?;
         } else if self.saved != Some((server, id)) {
             out.clear();
@@ -92,7 +93,7 @@ impl PositionCheckpoint {
     }
 }
 
-fn label(history: HistoryId) -> u64 {
+fn encode_history(history: HistoryId) -> u64 {
     match history {
         HistoryId::Known(hash) => hash,
         HistoryId::Unknown(_) => UNKNOWN_HISTORY,

@@ -454,7 +454,7 @@ fn repeated_disconnects_leak_no_sockets_or_threads() {
                 .iter()
                 .sum::<usize>()
         };
-        // The lanes, the flusher or reclaimer, the lease thread and the publisher.
+        // The lanes, the flusher or reclaimer, the renewer and the publisher.
         wait_until("all connections", || all() == total_lanes(mode, 4) + 3);
         wait_until_running(&consumer); // A disconnect during startup logs a different message.
         for _ in 0..60 {

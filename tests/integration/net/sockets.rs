@@ -543,7 +543,7 @@ fn blocking_reads_do_not_delay_other_commands() {
     let other = streams.consumer("wait16").name("other");
     drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
-    // 16 lanes, the flusher and the lease thread.
+    // 16 lanes, the flusher and the renewer.
     wait_until("the same connections as before", || {
         connections(&server, "wait16") == before
     });

@@ -112,7 +112,7 @@ fn run(lease: &Arc<Lease>, lanes: &Arc<FakeLanes>) {
         .join(clock::now() + 3 * TIMEOUT);
 }
 
-/// Stops the renewer threads on drop, even if the test fails.
+/// Stops the renewers on drop, even if the test fails.
 struct Closing<'a>(&'a [Arc<Lease>]);
 
 impl Drop for Closing<'_> {

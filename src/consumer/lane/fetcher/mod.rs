@@ -45,7 +45,7 @@ pub(crate) enum FetchResult {
 
 /// Allowance for the parts of an entry that the size limit excludes: ID, field names and lengths.
 const FRAMING: usize = 64 * 1024;
-/// The default timer tick of Redis.
+/// The maximum jitter of `BLOCK`, which equals the default timer tick of Redis.
 const MAX_JITTER_MS: u64 = 100;
 /// The maximum `BLOCK` timeout of a brief request.
 const BRIEF_MS: u64 = 1000;
@@ -429,7 +429,7 @@ impl Fetcher {
         self.payloads.reset(&self.index, &self.arena);
     }
 
-    /// Selects messages of the [loaded](Self::copy_reply) reply for delivery.
+    /// Selects messages of the [copied](Self::copy_reply) reply for delivery.
     pub(crate) fn load_records(&mut self, records: &[IndexEntry]) {
         self.arena.truncate(self.payloads.reply_end());
         self.index.set_records(records);
