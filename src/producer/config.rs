@@ -139,6 +139,14 @@ impl PublishConfig {
         check_partition(p, partitions).map_err(|e| self.add_context(e))
     }
 
+    /// Counts a value that could not be encoded as a failed message, and adds context to its error.
+    #[cold]
+    pub(super) fn reject(&self, e: Error) -> Error {
+        let e = self.add_context(e);
+        self.counts.count_failure(&e);
+        e
+    }
+
     /// Connects to `target`. See [`dial`].
     pub(super) fn dial(
         &self,

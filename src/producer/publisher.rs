@@ -100,27 +100,23 @@ impl Drop for PooledConnection<'_> {
 /// Writing a larger message would delay other callers too long.
 const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 
-/// `WAIT` blocks its connection, so durable publishes cannot be multiplexed. The server combines
-/// concurrent waits into one request to its replicas.
-const MAX_DURABLE_CONNECTIONS: usize = 64;
-
-/// In a cluster, a call that waits for one slot must not block the calls for other slots.
-const MAX_CLUSTER_CONNECTIONS: usize = 64;
+/// The limit for a topic whose calls can block on `WAIT` or on one cluster slot. Other topics use one.
+const MAX_EXCLUSIVE_CONNECTIONS: usize = 64;
 
 impl Publisher {
     pub(crate) fn new(config: PublishConfig, connections: Arc<PublisherConnections>) -> Self {
         let config = Arc::new(config);
-        let (max_exclusive, min_exclusive_bytes) = if config.settings.is_durable() {
-            (MAX_DURABLE_CONNECTIONS, 0)
+        let is_durable = config.settings.is_durable();
+        let max_exclusive = if is_durable || config.target.is_in_cluster() {
+            MAX_EXCLUSIVE_CONNECTIONS
         } else {
-            (
-                if config.target.is_in_cluster() {
-                    MAX_CLUSTER_CONNECTIONS
-                } else {
-                    1
-                },
-                MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()) + 1,
-            )
+            1
+        };
+        // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
+        let min_exclusive_bytes = if is_durable {
+            0
+        } else {
+            MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()) + 1
         };
         Self {
             shared: Arc::new(PublisherShared {
@@ -348,7 +344,7 @@ impl PublisherShared {
         }
     }
 
-    /// Creates the topic, checks its length and follows changes, as far as necessary.
+    /// Rebuilds missing or stale routes, after any pending topic creation or length check.
     #[cold]
     fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
         let mut setup = self.check_out(self.lock(&self.setup, deadline)?);

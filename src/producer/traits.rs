@@ -15,7 +15,7 @@ use super::{
     delayed::{DeliveryTime, ScheduledMessage},
     publisher::Publisher,
     record::Record,
-    typed::{TypedMessage, record_rejection, with_record},
+    typed::{TypedMessage, with_record},
 };
 use crate::{
     error::{Error, Result},
@@ -105,13 +105,9 @@ pub trait Publish: Send + Sync {
         Self: Sized,
         V: TypedMessage + ?Sized,
     {
-        with_record(
-            codec,
-            key.as_ref(),
-            value,
-            |e| self.on_encode_error(e),
-            |m| Ok(self.send(m)?.id),
-        )
+        with_record(codec, key.as_ref(), value, |m| {
+            Ok(self.send(m.map_err(|e| self.on_encode_error(e))?)?.id)
+        })
     }
 
     /// Returns a builder for a message with headers or other options. See [`Publisher::message`].
@@ -187,13 +183,9 @@ pub trait Enqueue: Send + Sync {
         Self: Sized,
         V: TypedMessage + ?Sized,
     {
-        with_record(
-            codec,
-            key.as_ref(),
-            value,
-            |e| self.on_encode_error(e),
-            |m| self.enqueue(m),
-        )
+        with_record(codec, key.as_ref(), value, |m| {
+            self.enqueue(m.map_err(|e| self.on_encode_error(e))?)
+        })
     }
 }
 
@@ -209,7 +201,7 @@ impl PublishTarget for &dyn Publish {
 
 impl Publish for Publisher {
     fn on_encode_error(&self, error: Error) -> Error {
-        record_rejection(error, self.config())
+        self.config().reject(error)
     }
 
     fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
@@ -234,7 +226,7 @@ impl Publish for Publisher {
 impl Publish for std::sync::Mutex<DedicatedPublisher> {
     fn on_encode_error(&self, error: Error) -> Error {
         let publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        record_rejection(error, publisher.config())
+        publisher.config().reject(error)
     }
 
     fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
@@ -260,7 +252,7 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
 
 impl Enqueue for BufferedPublisher {
     fn on_encode_error(&self, error: Error) -> Error {
-        record_rejection(error, self.config())
+        self.config().reject(error)
     }
 
     fn enqueue(&self, message: &Record<'_>) -> Result<()> {

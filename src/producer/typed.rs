@@ -5,11 +5,11 @@ use std::{cell::Cell, mem, ops::Range};
 use serde::{Serialize, Serializer};
 
 use super::{
-    buffered::BufferedPublisher, config::PublishConfig, dedicated::DedicatedPublisher,
-    publisher::Publisher, record::Record,
+    buffered::BufferedPublisher, builder::PublishTarget, config::PublishConfig,
+    dedicated::DedicatedPublisher, publisher::Publisher, record::Record,
 };
 use crate::{
-    error::{Error, Result},
+    error::Result,
     message::{
         encode::{Encode, JsonEncoder, append_body},
         recycle_vec,
@@ -158,9 +158,9 @@ impl Publisher {
     where
         V: TypedMessage + ?Sized,
     {
-        BodyBuffers::with_local(|buffers| {
-            let (message_type, body) = buffers.encode(codec, value, self.config())?;
-            self.publish(key, message_type, body)
+        with_record(codec, key.as_ref(), value, |m| {
+            let m = m.map_err(|e| self.config().reject(e))?;
+            Ok(self.send(m)?.id)
         })
     }
 
@@ -240,9 +240,9 @@ impl DedicatedPublisher {
     where
         V: TypedMessage + ?Sized,
     {
-        BodyBuffers::with_local(|buffers| {
-            let (message_type, body) = buffers.encode(codec, value, self.config())?;
-            self.publish(key, message_type, body)
+        with_record(codec, key.as_ref(), value, |m| {
+            let m = m.map_err(|e| self.config().reject(e))?;
+            Ok(self.send(m)?.id)
         })
     }
 
@@ -349,26 +349,25 @@ impl BufferedPublisher {
     where
         V: TypedMessage + ?Sized,
     {
-        BodyBuffers::with_local(|buffers| {
-            let (message_type, body) = buffers.encode(codec, value, self.config())?;
-            self.enqueue(&Record::new(message_type, body).key(key.as_ref()))
+        with_record(codec, key.as_ref(), value, |m| {
+            self.enqueue(m.map_err(|e| self.config().reject(e))?)
         })
     }
 }
 
-/// Calls `send` with a record of the serialized value, for publishers without failure counters.
+/// Calls `send` with a record of the encoded value, or with the encoding error.
 pub(super) fn with_record<V: TypedMessage + ?Sized, R>(
     codec: &impl Encode<V::Value>,
     key: &[u8],
     value: &V,
-    reject: impl FnOnce(Error) -> Error,
-    send: impl FnOnce(&Record<'_>) -> Result<R>,
+    send: impl FnOnce(Result<&Record<'_>>) -> Result<R>,
 ) -> Result<R> {
     BodyBuffers::with_local(|buffers| {
         buffers.bodies.clear();
         let (message_type, value) = value.type_and_value();
-        append_body(codec, value, &mut buffers.bodies).map_err(reject)?;
-        send(&Record::new(message_type, &buffers.bodies).key(key))
+        let encoded = append_body(codec, value, &mut buffers.bodies);
+        let record = Record::new(message_type, &buffers.bodies).key(key);
+        send(encoded.map(|()| &record))
     })
 }
 
@@ -416,19 +415,6 @@ impl BodyBuffers {
             + self.messages.capacity() * size_of::<Record<'_>>()
     }
 
-    /// Returns the message type and the body.
-    fn encode<'a, V: TypedMessage + ?Sized>(
-        &'a mut self,
-        codec: &impl Encode<V::Value>,
-        value: &'a V,
-        config: &PublishConfig,
-    ) -> Result<(&'a str, &'a [u8])> {
-        self.bodies.clear();
-        let (message_type, value) = value.type_and_value();
-        append_body(codec, value, &mut self.bodies).map_err(|e| record_rejection(e, config))?;
-        Ok((message_type, &self.bodies))
-    }
-
     /// Serializes and publishes `values`, merging serialization errors into `results` in input
     /// order.
     fn publish_all<K: AsRef<[u8]>, V: TypedMessage>(
@@ -448,7 +434,7 @@ impl BodyBuffers {
             self.spans.push(match written {
                 Ok(()) => Some(start..self.bodies.len()),
                 Err(e) => {
-                    errors.push(record_rejection(e, config));
+                    errors.push(config.reject(e));
                     None
                 }
             });
@@ -471,14 +457,6 @@ impl BodyBuffers {
             }));
         }
     }
-}
-
-/// Counts a serialization failure as a rejected message.
-#[cold]
-pub(super) fn record_rejection(e: Error, config: &PublishConfig) -> Error {
-    let e = config.add_context(e);
-    config.counts.count_failure(&e);
-    e
 }
 
 #[cfg(test)]

@@ -340,7 +340,7 @@ impl BatchSender {
             return self.receive(encoder, by, deadline);
         }
         if let Some(slots) = self.exclusive.buffer_replies(by.io_timeout()) {
-            return self.set_aside(encoder, &slots, deadline);
+            return self.defer_chunk(encoder, &slots, deadline);
         }
         let by = Deadline::after(by.remaining().max(STALLED_READ_TIMEOUT));
         self.receive(encoder, by, deadline);
@@ -348,7 +348,7 @@ impl BatchSender {
 
     /// Moves the sent chunk and its connection to `stalled`, and defers the partitions on the nodes of `slots`.
     #[cold]
-    fn set_aside(&mut self, encoder: &Arc<Encoder>, slots: &[u16], deadline: Deadline) {
+    fn defer_chunk(&mut self, encoder: &Arc<Encoder>, slots: &[u16], deadline: Deadline) {
         let connection = self.exclusive.replace_connection(None);
         let nodes: Vec<_> = slots
             .iter()
@@ -367,11 +367,11 @@ impl BatchSender {
             blocked: (0..encoder.partitions()).filter(is_blocked).collect(),
             deadline,
         });
-        self.defer_stalled();
+        self.defer_blocked_partitions();
     }
 
     /// Defers the partitions that wait for a stalled chunk, and reports the outage.
-    fn defer_stalled(&mut self) {
+    fn defer_blocked_partitions(&mut self) {
         let config = &self.shared.config;
         for StalledChunk { blocked, .. } in &self.stalled {
             for partition in blocked {
@@ -421,7 +421,7 @@ impl BatchSender {
             );
             self.complete();
         }
-        self.defer_stalled();
+        self.defer_blocked_partitions();
     }
 
     /// Reads the replies to the sent chunk until `by`, and waits for durability until `deadline`.
