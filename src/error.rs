@@ -340,6 +340,12 @@ impl Error {
             )
     }
 
+    /// Returns `true` if a retry would fail too, but the connection is reusable. Typical causes are a
+    /// denied or unknown command.
+    pub(crate) fn is_permanent_rejection(&self) -> bool {
+        self.is_connection_reusable() && !self.is_retryable()
+    }
+
     /// Returns `true` if one cluster node failed, and the connection still serves the others.
     pub(crate) fn is_node_failure(&self) -> bool {
         self.0.is_node_failure

@@ -51,7 +51,8 @@ pub(crate) fn was_demoted(
 /// Returns `true` if a reader may have received this server's entries from a demoted primary.
 ///
 /// Outside a cluster, such a server keeps serving reads on open connections after a full
-/// synchronization has replaced its data. A reader's last entry then proves nothing about earlier ones.
+/// synchronization has replaced its data. The reader may then have missed
+/// entries although its last entry matches.
 pub(crate) fn may_have_resynced_replica(c: &mut Connection, timeout: Duration) -> Result<bool> {
     if c.is_in_cluster() {
         return Ok(false);
@@ -63,7 +64,7 @@ pub(crate) fn may_have_resynced_replica(c: &mut Connection, timeout: Duration) -
 /// Returns `None` if a command is denied or unsupported, or its reply has another format.
 pub(crate) fn if_available<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(None),
+        Err(e) if e.is_permanent_rejection() => Ok(None),
         Err(e) if e.kind() == ErrorKind::Protocol => Ok(None),
         result => result.map(Some),
     }

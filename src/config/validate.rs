@@ -179,10 +179,8 @@ fn check_existing_streams(
     ];
     let text = "with StreamKeys; remove it, and set limits with `streamlane topics alter`";
     v.no_effect(&keys, "StreamKeys", text);
-    let (own, mut seen) = (
-        Keys::with_prefix(&s.key_prefix).unwrap_or_default(),
-        BTreeSet::new(),
-    );
+    let own = Keys::with_prefix(&s.key_prefix).unwrap_or_default();
+    let mut seen = BTreeSet::new();
     for key in &topic.stream_keys {
         let problem = if key.is_empty() || !seen.insert(key) {
             "is empty or repeated; list each stream once"

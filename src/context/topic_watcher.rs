@@ -215,7 +215,7 @@ impl WatchLoop {
             // Limits come first: restoring lost metadata would otherwise record the defaults.
             let refreshed = self.refresh_limits();
             let refreshed = refreshed.and(self.check_tails());
-            let counted = self.refresh();
+            let counted = self.refresh_counts();
             let notified = self.notify_consumers().and(self.remove_deleted());
             self.topics.clear();
             self.consumers.clear();
@@ -256,7 +256,7 @@ impl WatchLoop {
 
     /// Reads the partition counts that may have changed. Restores the metadata if a count is missing
     /// or has decreased.
-    fn refresh(&mut self) -> Result<()> {
+    fn refresh_counts(&mut self) -> Result<()> {
         let (shared, commands, reader) = (&*self.shared, &mut self.commands, &mut self.reader);
 
         self.pool.for_each_server(
@@ -315,7 +315,7 @@ impl WatchLoop {
         )
     }
 
-    /// Checks whether a failover lost messages that this process published.
+    /// Checks whether a failover lost messages that this process published or read.
     fn check_tails(&mut self) -> Result<()> {
         let mut result = Ok(());
         for PolledTopic {
@@ -446,12 +446,9 @@ fn find_unrecorded(
             && (topic.settings.co_locate_partitions || !is_in_cluster)
     });
     commands.clear();
-    for PolledTopic {
-        topic, partitions, ..
-    } in topics.clone()
-    {
-        let mut probe = topic.probe.lock();
-        commands.extend(probe.command(|p| key(topic, p), partitions.readable()));
+    for t in topics.clone() {
+        let mut probe = t.topic.probe.lock();
+        commands.extend(probe.command(|p| key(&t.topic, p), t.partitions.readable()));
     }
     let mut found = Vec::new();
     let probed = reader.exchange(
@@ -469,13 +466,10 @@ fn find_unrecorded(
         return probed;
     }
     let deadline = Deadline::after(shared.timeout);
-    for PolledTopic {
-        topic, partitions, ..
-    } in found
-    {
-        let known = partitions.readable();
-        let streams = count_streams(connection, |p| key(topic, p), known, deadline)?;
-        partitions.note_streams(streams);
+    for t in found {
+        let known = t.partitions.readable();
+        let streams = count_streams(connection, |p| key(&t.topic, p), known, deadline)?;
+        t.partitions.note_streams(streams);
     }
     for PolledTopic {
         topic, partitions, ..

@@ -369,16 +369,14 @@ impl Scheduler {
             }
             resp::arg(&mut self.commands, queue.keys.queue.as_bytes());
         }
-        let (replies, timeout) = (
-            count.div_ceil(MAX_KEYS_PER_POLL),
-            self.shared.config.timeout,
-        );
+        let replies = count.div_ceil(MAX_KEYS_PER_POLL);
+        let timeout = self.shared.config.timeout;
         let mut are_empty = true;
+        let on_reply = |_, n: &[u8]| are_empty &= n == b"0";
         match self
             .reader
-            .exchange(c, &self.commands, replies, timeout, |_, n| {
-                are_empty &= n == b"0";
-            }) {
+            .exchange(c, &self.commands, replies, timeout, on_reply)
+        {
             // Separate commands show which queue is affected.
             Err(e) if e.kind() == ErrorKind::Server => Ok(false),
             result => result.map(|()| are_empty),

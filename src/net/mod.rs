@@ -7,7 +7,7 @@
 //!   authenticates. `server_bugs` lists version-specific workarounds, and `history_id` identifies
 //!   the data that a server holds.
 //! - Security: `tls` encrypts a socket, and `credentials` calls the application's provider.
-//! - Requests: `connection` sends commands, and `pool` caches connections.
+//! - Requests: `connection` sends commands. `lazy_connection` and `pool` cache connections.
 //! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
 //!   `short_reply_reader` reads scalars and `eliding_reader` discards long strings.
 //! - Threads: `interrupt` signals a blocked thread, and `worker` runs a background thread.
@@ -39,7 +39,7 @@ pub use self::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
 pub(crate) use self::tls::check_tls_options;
 pub(crate) use self::{
-    connection::{Connection, Duplex, Routing},
+    connection::{Connection, Duplex, IDLE_CHECK_MS, Routing},
     eliding_reader::ElidingReader,
     history_id::HistoryId,
     interrupt::{Interrupt, STOP},

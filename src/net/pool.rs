@@ -1,4 +1,4 @@
-//! Caches one connection per server.
+//! Connection pools: [`SharedPool`] for concurrent callers, and [`ConnectionPool`] for one thread.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,12 +10,12 @@ use crate::{error::Result, runtime::clock};
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
 const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Idle connections that any thread can take. No caller ever waits for another's connection.
+/// Idle connections that any thread can take. Callers never wait for a connection that is in use.
 #[derive(Debug, Default)]
-pub(crate) struct SharedPool(Mutex<Vec<IdleConnection>>);
+pub(crate) struct SharedPool(Mutex<Vec<PoolEntry>>);
 
 #[derive(Debug)]
-struct IdleConnection {
+struct PoolEntry {
     connection: Connection,
     /// Chosen by the caller. Only connections of the same class are interchangeable.
     class: u8,
@@ -39,7 +39,7 @@ impl SharedPool {
 
     /// Adds a connection. No reply may be outstanding.
     pub(crate) fn put(&self, class: u8, connection: Connection, used_ms: u64) {
-        self.0.lock().push(IdleConnection {
+        self.0.lock().push(PoolEntry {
             connection,
             class,
             used_ms,
@@ -53,10 +53,10 @@ impl SharedPool {
         }
     }
 
-    fn take_surplus(&self, age: Duration) -> Option<IdleConnection> {
+    fn take_surplus(&self, age: Duration) -> Option<PoolEntry> {
         let (mut idle, now_ms) = (self.0.lock(), clock::coarse_ms());
         let at = idle.iter().enumerate().position(|(i, c)| {
-            let is_substitute = |other: &IdleConnection| {
+            let is_substitute = |other: &PoolEntry| {
                 other.class == c.class && other.connection.address() == c.connection.address()
             };
             now_ms.saturating_sub(c.used_ms) >= clock::ceil_ms(age)

@@ -120,7 +120,10 @@ impl Encoder {
         let (max_inline, ttl) = (config.settings.max_inline(), config.settings.payload_ttl);
         // An external body must not expire before its message does.
         let ttl = ttl.max(limits.retention.unwrap_or_default());
-        let tails = config.partitions.tails.of(&streams, &config.target);
+        let tails = config
+            .partitions
+            .tails
+            .for_streams(&streams, &config.target);
         Self {
             is_spread: streams.iter().any(|key| config.target.is_cross_slot(key)),
             markers: prefixes(Keys::dedupe_marker_prefix),

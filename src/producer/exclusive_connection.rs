@@ -14,7 +14,7 @@ use super::{
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Connection, Interrupt, RedirectState, Routing, SharedPool, ShortReplyReader,
+        Connection, IDLE_CHECK_MS, Interrupt, RedirectState, Routing, SharedPool, ShortReplyReader,
         follow_redirects, is_redirect,
     },
     resp::Head,
@@ -35,10 +35,6 @@ pub(super) fn is_chunk_full(chunk: &[u8], messages: usize, next: usize) -> bool 
         || chunk.len() >= CHUNK_BYTES
         || next >= CHUNK_BYTES && !chunk.is_empty()
 }
-
-/// A connection idle for longer is checked before writing, because writing to a closed socket gives
-/// an unknown outcome.
-const IDLE_CHECK_MS: u64 = 5;
 
 /// After one cluster node has used up the timeout, the time for reading a reply of another node.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
@@ -675,7 +671,7 @@ impl ExclusiveConnection {
         self.connection = None;
     }
 
-    /// Connects, creates the topic and runs a deferred length check, as far as necessary.
+    /// Connects, creates the topic and runs a deferred length check, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         if let Some(c) = &mut self.connection
             && (!self.reader.is_drained()
@@ -742,7 +738,7 @@ impl ExclusiveConnection {
         Ok(Arc::clone(self.encoder.insert(encoder)))
     }
 
-    /// Connects to the topic's server. Once a spread topic is known to exist, any reachable node will do.
+    /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
     #[cold]
     fn dial(&self, deadline: Deadline) -> Result<Connection> {
         let (config, interrupt) = (&self.config, self.interrupt.as_ref());

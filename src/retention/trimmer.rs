@@ -413,7 +413,7 @@ impl Trimmer {
                 }
             }
             // Without SCAN, the sweep treats all entries as unread.
-            Err(e) if e.is_connection_reusable() && !e.is_retryable() => self.log_failure(&e),
+            Err(e) if e.is_permanent_rejection() => self.log_failure(&e),
             Err(e) => {
                 self.pool.clear();
                 return Err(e);

@@ -91,7 +91,7 @@ pub(crate) fn register(
     let reply = REGISTER_CONSUMER.invoke::<String>(connection, (&key, &positions), args, timeout);
     let reply = match reply {
         // Ordered consumers delete nothing, so they may run unregistered.
-        Err(e) if e.is_connection_reusable() && !e.is_retryable() && !mode.is_group() => {
+        Err(e) if e.is_permanent_rejection() && !mode.is_group() => {
             log::debug!("cannot register the consumer: {e} (topic={topic} consumer={consumer})");
             return Ok(());
         }

@@ -21,7 +21,8 @@ use crate::{
 /// Partitions are probed in windows of this size until a window is empty.
 const PROBE_WINDOW: u32 = 64;
 
-/// The values of [`field::PARTITIONER_OPEN`].
+/// The values of [`field::PARTITIONER_OPEN`]: a consumer created the topic or rebuilt its metadata,
+/// so the first publisher records the partitioner.
 const OPEN_NEW: &str = "new";
 const OPEN_REBUILT: &str = "rebuilt";
 
@@ -93,7 +94,7 @@ pub(crate) fn ensure_topic(
         }
     }
     if role == ClientRole::Publisher {
-        if record.partitioner.is_none() && claim_partitioner(connection, topic, &record, deadline)?
+        if record.partitioner.is_none() && record_partitioner(connection, topic, &record, deadline)?
         {
             record.partitioner = metadata.run(connection, deadline)?.partitioner;
         }
@@ -203,16 +204,14 @@ fn create_metadata(
 }
 
 /// Records a publisher's partitioner if the topic's creator left it open. Returns whether it was left open.
-fn claim_partitioner(
+fn record_partitioner(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     record: &TopicRecord,
     deadline: Deadline,
 ) -> Result<bool> {
-    let (meta, name) = (
-        topic.keys.topic_meta(topic.name),
-        &topic.settings.partitioner,
-    );
+    let meta = topic.keys.topic_meta(topic.name);
+    let name = &topic.settings.partitioner;
     let open: Option<Vec<u8>> =
         commands::hget(&meta, field::PARTITIONER_OPEN).run(connection, deadline)?;
     let Some(open) = open else {
@@ -308,7 +307,7 @@ fn check_layout(
     {
         Err(e) if e.is_node_failure() && !configured => Ok(false),
         // The ACL may cover only one layout.
-        Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
+        Err(e) if e.is_permanent_rejection() => Ok(false),
         exists => exists,
     };
     if exists(configured)? || !exists(!configured)? {

@@ -39,7 +39,7 @@ pub(crate) fn count_streams(
                         .contains(&true),
                 )
             }
-            Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
+            Err(e) if e.is_permanent_rejection() => Ok(false),
             exists => exists,
         }
     };

@@ -51,6 +51,7 @@ const MIN_SLACK: u64 = 200;
 
 /// The topic was published to since the last poll.
 const ACTIVE: u8 = 0;
+/// The topic was not published to since the last poll.
 const IDLE: u8 = 1;
 /// The topic is idle, and its stream lengths must be checked before the next publish.
 const UNCHECKED: u8 = 2;
@@ -553,9 +554,7 @@ impl LimitsCache {
                 );
                 Ok(longest)
             }
-            Err(e) if !e.is_connection_reusable() || e.is_retryable() => {
-                Err(e.with_operation("read stream lengths"))
-            }
+            Err(e) if !e.is_permanent_rejection() => Err(e.with_operation("read stream lengths")),
             // XADD reports a key of the wrong type.
             _ => Ok(longest),
         }

@@ -18,7 +18,7 @@ use crate::{
     error::Result,
     net::{Connection, ConnectionPool, HistoryId, Target},
     runtime::{clock, log},
-    wire::{StreamId, slot_of},
+    wire::StreamId,
 };
 
 /// An ID is packed into one word, with this many bits for its sequence number.
@@ -28,7 +28,7 @@ const PERIOD_BITS: u32 = SEQ_BITS + 8;
 /// Covers 16 s of continuous publishing.
 const MAX_SAMPLES: usize = 64;
 /// How long a loss degrades health.
-const REPORT_MS: u64 = 600_000;
+const LOSS_REPORT_MS: u64 = 600_000;
 
 /// Limits the samples that a burst of connects can displace before the next check.
 const MAX_CONNECT_SAMPLES: u64 = 16;
@@ -52,7 +52,7 @@ impl ClientTails {
                 let last = tail.last.load(Relaxed);
                 let is_new = last != 0 && tail.samples.lock().front() != Some(&last);
                 if is_new && tail.connect_samples.fetch_add(1, Relaxed) < MAX_CONNECT_SAMPLES {
-                    tail.keep(last);
+                    tail.add_sample(last);
                 }
             }
         }
@@ -87,7 +87,7 @@ pub(crate) struct PartitionTail {
 }
 
 impl TopicTails {
-    /// Call before the first publish.
+    /// Records the server's history ID. Call before the first publish.
     pub(crate) fn init(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
         if self.first_server.lock().is_none() {
             let server = history_id(c, timeout)?;
@@ -97,7 +97,11 @@ impl TopicTails {
     }
 
     /// Returns the tail of each stream.
-    pub(crate) fn of(&self, streams: &[Box<[u8]>], target: &Target) -> Vec<Arc<PartitionTail>> {
+    pub(crate) fn for_streams(
+        &self,
+        streams: &[Box<[u8]>],
+        target: &Target,
+    ) -> Vec<Arc<PartitionTail>> {
         let mut all = self.partitions.lock();
         for key in streams.iter().skip(all.len()) {
             let tail = self.watch(
@@ -124,7 +128,7 @@ impl TopicTails {
         let tail = Arc::new(PartitionTail {
             partition,
             key: key.into(),
-            target: target.for_slot(slot_of(key)),
+            target: target.for_key(key),
             last: AtomicU64::new(0),
             connect_samples: AtomicU64::new(0),
             samples: Mutex::new(VecDeque::with_capacity(MAX_SAMPLES)),
@@ -183,7 +187,7 @@ impl TopicTails {
     /// Describes a recent loss, for the health report.
     pub(crate) fn recent_loss(&self) -> Option<String> {
         let (at_ms, text) = self.loss.lock().clone()?;
-        (clock::coarse_ms().saturating_sub(at_ms) < REPORT_MS).then_some(text)
+        (clock::coarse_ms().saturating_sub(at_ms) < LOSS_REPORT_MS).then_some(text)
     }
 }
 
@@ -195,13 +199,13 @@ impl PartitionTail {
             let (previous, packed) = (self.last.load(Relaxed), id.ms() << SEQ_BITS | id.seq());
             self.last.store(packed, Relaxed);
             if (previous ^ packed) >> PERIOD_BITS != 0 {
-                self.keep(previous);
+                self.add_sample(previous);
             }
         }
     }
 
     #[cold]
-    fn keep(&self, packed: u64) {
+    fn add_sample(&self, packed: u64) {
         let mut samples = self.samples.lock();
         samples.truncate(MAX_SAMPLES - 1);
         samples.push_front(packed);

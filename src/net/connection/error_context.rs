@@ -36,13 +36,8 @@ pub(in crate::net) fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u
         "EVAL" | "EVALSHA" | "FCALL" => 3,
         "XREAD" | "XREADGROUP" => {
             // Skip the names of the group and the member, which could be `streams`.
-            let skipped = if name == "XREAD" { 1 } else { 4 };
-            skipped
-                + 1
-                + args
-                    .iter()
-                    .skip(skipped)
-                    .position(|a| a.eq_ignore_ascii_case(b"STREAMS"))?
+            let start = if name == "XREAD" { 1 } else { 4 };
+            1 + (start..args.len()).find(|&i| args[i].eq_ignore_ascii_case(b"STREAMS"))?
         }
         _ => 1,
     };

@@ -42,6 +42,10 @@ use crate::{
     runtime::{Deadline, clock, fork::Process},
 };
 
+/// A connection idle for longer is checked before writing, because writing to a closed socket gives
+/// an unknown outcome.
+pub(crate) const IDLE_CHECK_MS: u64 = 5;
+
 /// The maximum wait for the reply to a repeated `AUTH`, during which no stall hook runs.
 const MAX_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 

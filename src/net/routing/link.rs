@@ -5,7 +5,10 @@ use std::{mem, sync::Arc, time::Duration};
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{connection::Connection, interrupt::Interrupt},
+    net::{
+        connection::{Connection, IDLE_CHECK_MS},
+        interrupt::Interrupt,
+    },
     resp::{Cursor, ParseError, ReadBuffer},
     runtime::{Deadline, clock},
 };
@@ -13,8 +16,6 @@ use crate::{
 const MIN_BUFFER_BYTES: usize = 8 * 1024;
 /// Larger buffers are freed once empty.
 pub(super) const MAX_RETAINED_BYTES: usize = 1 << 20;
-/// A socket idle for longer is checked before writing.
-const IDLE_CHECK_MS: u64 = 5;
 /// After a failed connection attempt, commands fail immediately for this multiple of its duration.
 /// That leaves most of the caller's time for the other nodes.
 const BACKOFF_FACTOR: u64 = 4;
@@ -37,6 +38,7 @@ pub(super) struct Link {
     /// Commands whose reply or failure has not been returned.
     outstanding: usize,
     used_ms: u64,
+    /// The earliest coarse time for the next connection attempt.
     retry_ms: u64,
     /// The last attempt to buffer the replies timed out.
     is_stalled: bool,
@@ -176,9 +178,7 @@ impl Link {
                 }
             };
             while buffer.unread().len() < needed {
-                if buffer.spare().is_empty() {
-                    buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
-                }
+                reserve(buffer);
                 let n = connection.recv_by(buffer.spare(), Duration::ZERO, by.io_timeout(), by)?;
                 buffer.advance(n);
             }
@@ -203,9 +203,7 @@ impl Link {
             let Ok(connection) = self.state.connection(home) else {
                 return false;
             };
-            if buffer.spare().is_empty() {
-                buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
-            }
+            reserve(buffer);
             let timeout = by.io_timeout().max(Duration::from_millis(1));
             let received = connection.recv_or_stall(buffer.spare(), timeout, self.is_stalled);
             self.is_stalled = matches!(received, Ok(None));
@@ -297,6 +295,13 @@ impl Link {
         self.state = LinkState::Closed(e.duplicate());
         self.received.clear();
         self.is_stalled = false;
+    }
+}
+
+/// Doubles a full buffer.
+fn reserve(buffer: &mut ReadBuffer) {
+    if buffer.spare().is_empty() {
+        buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
     }
 }
 

@@ -8,7 +8,7 @@
 //! - `primary`: keeps all connections on the selected primary.
 //! - `cluster`: finds the Redis Cluster node that owns a hash slot.
 //! - `key_router`: routes each command of a cluster connection by its key, over one `link` per node.
-//! - `slot_map`: parses `CLUSTER SLOTS` and `MOVED`.
+//! - `slot_map`: parses `CLUSTER SLOTS`, `MOVED` and `ASK`.
 
 mod cluster;
 mod key_router;

@@ -75,12 +75,12 @@ pub(crate) enum TopologyProblem {
 /// The polling threads. Each host has its own, so that a silent host cannot delay a switch.
 #[derive(Debug)]
 pub(super) struct Monitor {
-    findings: Arc<Findings>,
+    state: Arc<MonitorState>,
     _workers: Vec<Worker>,
 }
 
 #[derive(Debug, Default)]
-struct Findings {
+struct MonitorState {
     primary: Primary,
     /// The last selected primary, even if none is selected now.
     last_primary: Mutex<Option<Address>>,
@@ -96,7 +96,7 @@ impl Monitor {
         options: &ConnectOptions,
         credentials: Option<&Arc<CredentialsCache>>,
     ) -> Self {
-        let findings = Arc::<Findings>::default();
+        let state = Arc::<MonitorState>::default();
         let hosts = options.addresses.iter().map(|address| Host {
             address: address.clone(),
             report: None,
@@ -112,7 +112,7 @@ impl Monitor {
                 credentials: credentials.cloned(),
                 index,
                 hosts: Arc::clone(&hosts),
-                findings: Arc::clone(&findings),
+                state: Arc::clone(&state),
                 interrupt: Arc::clone(&interrupts[index]),
                 all_interrupts: Arc::clone(&interrupts),
                 connection: LazyConnection::default(),
@@ -126,20 +126,20 @@ impl Monitor {
         };
         Self {
             _workers: (0..options.addresses.len()).map(start).collect(),
-            findings,
+            state,
         }
     }
 
     pub(super) fn primary(&self) -> &Primary {
-        &self.findings.primary
+        &self.state.primary
     }
 
     pub(super) fn problem(&self) -> Option<TopologyProblem> {
-        self.findings.problem()
+        self.state.problem()
     }
 }
 
-impl Findings {
+impl MonitorState {
     /// Applies a selection. Returns the old and the new primary after a switch.
     fn apply(&self, selection: PrimarySelection) -> Option<(Address, Address)> {
         self.primary.select(selection.primary);
@@ -174,7 +174,7 @@ impl Findings {
 }
 
 /// Polling connections are never redirected.
-impl ErrorListener for Findings {
+impl ErrorListener for MonitorState {
     fn on_error_reply(&self, _: &Error) {}
 }
 
@@ -185,7 +185,7 @@ struct HostPoller<D: Discovery> {
     /// The position of the host in `hosts` and in the addresses of `options`.
     index: usize,
     hosts: Arc<Mutex<Vec<Host<D::Report>>>>,
-    findings: Arc<Findings>,
+    state: Arc<MonitorState>,
     interrupt: Arc<Interrupt>,
     all_interrupts: Arc<[Arc<Interrupt>]>,
     connection: LazyConnection,
@@ -216,7 +216,7 @@ impl<D: Discovery> HostPoller<D> {
                      to={new})"
                 );
             }
-            self.findings.log_problem();
+            self.state.log_problem();
             if self
                 .interrupt
                 .next_round(clock::until(next_poll), POLL_NOW)
@@ -233,7 +233,7 @@ impl<D: Discovery> HostPoller<D> {
             credentials: self.credentials.as_ref(),
             client_name: "streams-monitor",
             interrupt: &self.interrupt,
-            listener: Arc::<Findings>::clone(&self.findings),
+            listener: Arc::<MonitorState>::clone(&self.state),
         };
         let address = &self.options.addresses[self.index];
         let connect = || connector.connect(address, D::ROLE, POLL_TIMEOUT);
@@ -248,7 +248,7 @@ impl<D: Discovery> HostPoller<D> {
         let mut hosts = self.hosts.lock();
         let host = &mut hosts[self.index];
         host.error = result.map(|report| host.report = Some(report)).err();
-        let selection = D::select(&hosts, self.findings.primary.address().as_ref());
+        let selection = D::select(&hosts, self.state.primary.address().as_ref());
         let is_complete = hosts
             .iter()
             .all(|h| h.report.is_some() || h.error.is_some());
@@ -256,6 +256,6 @@ impl<D: Discovery> HostPoller<D> {
         if !is_complete && !is_usable {
             return None;
         }
-        self.findings.apply(selection)
+        self.state.apply(selection)
     }
 }

@@ -45,12 +45,7 @@ impl Primary {
     /// Returns the reason why no primary is selected.
     pub(super) fn error(&self) -> Option<String> {
         let state = self.0.lock();
-        state
-            .selected
-            .as_ref()?
-            .as_ref()
-            .err()
-            .map(Error::to_string)
+        Some(state.selected.as_ref()?.as_ref().err()?.to_string())
     }
 
     /// Sets the primary. A change closes all connections and restarts all connection attempts.

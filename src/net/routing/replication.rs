@@ -7,7 +7,7 @@ use redis::{InfoDict, Value};
 use super::monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem};
 use crate::{
     config::Address,
-    error::{Error, ErrorKind, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Result},
     net::{connection::Connection, handshake::RequiredRole},
 };
 
@@ -42,22 +42,16 @@ impl RoleReport {
     /// Uses `HELLO`, which needs no permission. Hosts without it count as proxies for one server.
     fn from_hello(c: &mut Connection) -> Result<Self> {
         let hello = c.query::<HashMap<String, Value>>(redis::cmd("HELLO").arg(2), POLL_TIMEOUT);
-        let role = if_supported(hello)?.and_then(|mut fields| fields.remove("role"));
+        let role = match hello {
+            Err(e) if e.is_permanent_rejection() => None,
+            fields => fields?.remove("role"),
+        };
         let role = role.and_then(|role| redis::from_redis_value::<String>(role).ok());
         Ok(Self {
             is_primary: role.as_ref().is_none_or(|role| role == "master"),
             id: role.map_or_else(String::new, |_| c.endpoint().to_owned()),
             promoted_from: None,
         })
-    }
-}
-
-/// Returns `None` if the command is unknown or denied.
-fn if_supported<T>(reply: Result<T>) -> Result<Option<T>> {
-    use ServerErrorKind::{NoPermission, Other, UnknownCommand};
-    match reply.as_ref().err().and_then(Error::server_error_kind) {
-        Some(NoPermission | UnknownCommand | Other) => Ok(None),
-        _ => reply.map(Some),
     }
 }
 
@@ -69,8 +63,11 @@ impl Discovery for Replication {
     fn poll(&mut self, c: &mut Connection) -> Result<RoleReport> {
         if self.polls_until_info == 0 {
             let command = redis::cmd("INFO").arg("replication").arg("stats").take();
-            let info = if_supported(c.query(&command, POLL_TIMEOUT))?;
-            if let Some(report) = info.as_ref().and_then(RoleReport::from_info) {
+            let report = match c.query(&command, POLL_TIMEOUT) {
+                Err(e) if e.is_permanent_rejection() => None,
+                info => RoleReport::from_info(&info?),
+            };
+            if let Some(report) = report {
                 return Ok(report);
             }
             self.polls_until_info = INFO_RETRY_POLLS;

@@ -34,7 +34,7 @@ use self::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::ShortReplyReader,
+    net::{IDLE_CHECK_MS, ShortReplyReader},
     resp::Head,
     runtime::{
         Deadline, clock, sync,
@@ -65,10 +65,6 @@ pub(super) trait Transport {
     /// Parses a reply. The flag is `true` if the connection must not accept new calls.
     fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<Self::Reply>, bool);
 }
-
-/// A connection idle for longer is checked before writing, because writing to a closed socket gives
-/// an unknown outcome.
-const IDLE_CHECK_MS: u64 = 5;
 
 /// Larger queue buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
