@@ -178,6 +178,8 @@ struct PolledTopic {
     is_idle: bool,
     /// Whether the metadata had the known partition count.
     is_unchanged: bool,
+    /// Whether every partition was checked for lost messages.
+    are_tails_checked: bool,
 }
 
 struct WatchLoop {
@@ -245,6 +247,7 @@ impl WatchLoop {
                 partitions,
                 is_idle,
                 is_unchanged: false,
+                are_tails_checked: false,
             })
         });
         self.topics.extend(in_use);
@@ -273,10 +276,8 @@ impl WatchLoop {
                 reader.clear();
                 connection.send(commands, deadline.io_timeout())?;
                 let (mut rejected, mut damaged) = (None, Vec::new());
-                for PolledTopic {
-                    topic, partitions, ..
-                } in changed
-                {
+                for t in changed {
+                    let (topic, partitions) = (&t.topic, &t.partitions);
                     let head = reader.next(connection, deadline)?;
                     let text = reader.bytes_of(head);
                     if let resp::Head::Error(_) = head {
@@ -288,11 +289,15 @@ impl WatchLoop {
                     let found = TopicRecord::parse([Some(text), None, None]).partitions;
                     match found.filter(|n| *n >= partitions.count()) {
                         Some(n) => update_count(topic, partitions, n),
-                        None => damaged.push((topic, partitions)),
+                        None => damaged.push(t),
                     }
                 }
-                for (topic, partitions) in damaged {
-                    partitions.tails.clear();
+                for t in damaged {
+                    let (topic, partitions) = (&t.topic, &t.partitions);
+                    // Only the check distinguishes a deleted topic from a topic that a restart lost.
+                    if t.are_tails_checked {
+                        partitions.tails.clear();
+                    }
                     let topic_ref = TopicRef::new(&shared.keys, &topic.name, &topic.settings);
                     let n = restore_metadata(
                         connection,
@@ -318,15 +323,12 @@ impl WatchLoop {
     /// Checks whether a failover lost messages that this process published or read.
     fn check_tails(&mut self) -> Result<()> {
         let mut result = Ok(());
-        for PolledTopic {
-            topic, partitions, ..
-        } in &self.topics
-        {
-            result = result.and(partitions.tails.check(
-                &mut self.pool,
-                &topic.name,
-                self.shared.timeout,
-            ));
+        for t in &mut self.topics {
+            let tails = &t.partitions.tails;
+            match tails.check(&mut self.pool, &t.topic.name, self.shared.timeout) {
+                Ok(is_complete) => t.are_tails_checked = is_complete,
+                Err(e) => result = result.and(Err(e)),
+            }
         }
         result
     }

@@ -140,21 +140,25 @@ impl TopicTails {
     }
 
     /// Reports recorded messages that are missing. Sends no commands unless the server has changed.
+    ///
+    /// Returns `false` if a partition was skipped because its server is unreachable.
     pub(crate) fn check(
         &self,
         pool: &mut ConnectionPool,
         topic: &str,
         timeout: Duration,
-    ) -> Result<()> {
-        let mut first = None;
+    ) -> Result<bool> {
+        let (mut first, mut is_complete) = (None, true);
         self.watched.lock().retain(|tail| tail.strong_count() > 0);
         let all = (0..)
             .map_while(|i| self.watched.lock().get(i).map(Weak::upgrade))
             .flatten();
         let result = all
-            .filter(|tail| tail.last.load(Relaxed) != 0 && tail.target.outage().is_none())
+            .filter(|tail| tail.last.load(Relaxed) != 0)
             .try_for_each(|tail| {
-                if let Some(id) = tail.find_lost(pool.get(&tail.target)?, timeout)? {
+                if tail.target.outage().is_some() {
+                    is_complete = false;
+                } else if let Some(id) = tail.find_lost(pool.get(&tail.target)?, timeout)? {
                     first.get_or_insert((tail.partition, id));
                 }
                 Ok(())
@@ -167,7 +171,7 @@ impl TopicTails {
                  and set WaitForReplicas or WaitForFsync"
             );
         }
-        result.inspect_err(|_| pool.clear())
+        result.map(|()| is_complete).inspect_err(|_| pool.clear())
     }
 
     /// Forgets the published IDs of a deleted topic.

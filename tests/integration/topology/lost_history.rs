@@ -314,6 +314,31 @@ fn publisher_reports_a_lost_tail() {
     });
 }
 
+/// The topic watcher times out on the old server and reaches the new one in the same round.
+#[test]
+fn publisher_reports_the_loss_of_a_whole_topic() {
+    capture_logs();
+    let (old, empty) = (server(), server());
+    let address = Relay::to(&old).unwrap();
+    let settings = settings(&address.url(), "emptied", 1)
+        .topic_refresh(SECOND)
+        .connect_timeout(2 * SECOND)
+        .publish_timeout(2 * SECOND);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("emptied").unwrap();
+    publisher.publish("k", "T", "lost").unwrap();
+    wait_until("the end of a round", || {
+        let clients = command_text(&old, &["CLIENT", "LIST"]);
+        clients
+            .lines()
+            .any(|l| l.contains("streams-topics") && l.contains("cmd=exists"))
+    });
+    old.pause().unwrap();
+    address.redirect_to(&empty).unwrap();
+
+    wait_until("the report", || reports_loss(&streams));
+}
+
 #[test]
 fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
     let pool: Configure = |b| b.delivery(Delivery::WorkQueue).concurrency(4);
