@@ -48,13 +48,13 @@ pub(super) struct LaneIdentity {
 }
 
 impl LaneIdentity {
-    pub(super) fn new(spec: &LaneSpec, member: &str, checkpoints_key: &str) -> Self {
+    pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
         let [checkpoint, ordinal] = checkpoint_fields(spec.id);
         Self {
             name: spec.to_string().into(),
             interrupt: Arc::clone(&spec.interrupt),
             stats: Arc::clone(&spec.stats),
-            checkpoints_key: checkpoints_key.into(),
+            checkpoints_key: Arc::clone(&spec.checkpoints_key),
             fields: [checkpoint, ordinal, missed_field(spec.id, member)].into(),
         }
     }

@@ -74,8 +74,7 @@ impl AckTracker {
         spec: &LaneSpec,
         pool: Option<&Arc<WorkerPool>>,
     ) -> impl FnMut() -> Option<Self> {
-        let identity =
-            LaneIdentity::new(spec, &group.member.name, &group.checkpoints_key(&spec.key));
+        let identity = LaneIdentity::new(spec, &group.member.name);
         // Survives restarts, so that processed messages are not handled twice.
         let processed = Rc::default();
         move || {
@@ -89,11 +88,7 @@ impl AckTracker {
 
     /// Creates a tracker that only acknowledges. The lane's own tracker reads and registers the in-flight entries.
     pub(super) fn for_worker(group: &Arc<GroupContext>, spec: &LaneSpec) -> Self {
-        let in_flight = InFlight::new(LaneIdentity::new(
-            spec,
-            &group.member.name,
-            &group.checkpoints_key(&spec.key),
-        ));
+        let in_flight = InFlight::new(LaneIdentity::new(spec, &group.member.name));
         Self::new(group, spec.id, Arc::new(in_flight), Rc::default())
     }
 

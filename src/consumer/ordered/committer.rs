@@ -150,16 +150,18 @@ impl Committer {
         let is_unverified = std::mem::take(&mut self.has_unverified_commits);
         if common < self.position().id {
             self.writer.store_committed(common, None);
-            if is_unverified
-                || !self
-                    .store
-                    .shares_history(&control.config().target, control.key())
-            {
+            if is_unverified || !self.shares_history(control) {
                 self.max_loaded = Some(common);
             }
         }
         self.set_base(control, self.position().ordinal);
         fetcher.seek(self.position().id);
+    }
+
+    /// Returns whether a failover rolls back the stored position together with the stream.
+    fn shares_history(&self, control: &Control) -> bool {
+        self.store
+            .shares_history(&control.config().target, control.key())
     }
 
     /// Disconnects and fails if the server's data was replaced while the connection stayed open.
@@ -184,11 +186,7 @@ impl Committer {
         fetcher: &mut Fetcher,
         control: &Control,
     ) -> Result<()> {
-        if self.persist == Persist::None
-            || self
-                .store
-                .shares_history(&control.config().target, control.key())
-        {
+        if self.persist == Persist::None || self.shares_history(control) {
             return Ok(());
         }
         let (connection, buffers) = fetcher.connection_with_buffers("store a checkpoint")?;
@@ -227,11 +225,7 @@ impl Committer {
                 self.set(start.id, start.ordinal);
             }
             (None, LoadedPosition::At(stored)) => {
-                if self.max_loaded.is_none()
-                    && !self
-                        .store
-                        .shares_history(&control.config().target, control.key())
-                {
+                if self.max_loaded.is_none() && !self.shares_history(control) {
                     self.max_loaded = PositionCheckpoint::new(p).load_if_needed(
                         connection,
                         control,
