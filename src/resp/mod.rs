@@ -11,6 +11,6 @@ mod tests;
 pub(crate) use self::parser::value_end;
 pub(crate) use self::{
     buffer::ReadBuffer,
-    encoder::{arg, arg_joined, arg_number, command, encode_command, pair},
+    encoder::{arg, arg_joined, arg_number, arg_with, command, encode_command, pair},
     parser::{ByteRange, Cursor, Head, ParseError, ParseResult},
 };

@@ -2,12 +2,13 @@
 --
 -- KEYS: 1-3 see prelude/group.lua.
 -- ARGV: 1-6 see prelude/group.lua, 7.. entry IDs in ascending order. Consecutive entries of the
---   stream can instead be passed as 7 `range`, 8 their number, 9 the first ID and 10 the last ID.
+--   stream can instead be passed as 7 `range`, 8 their number, 9 the first ID, 10 the last ID and
+--   11 all IDs, separated by spaces.
 -- Reply: one character per entry: `d` acknowledged, `x` not owned. If the entries were not checked
 --   individually, each `y` stands for an unspecified entry that was not owned.
 local is_range = ARGV[7] == 'range'
 local count, first, last = #ARGV - 6, ARGV[7], ARGV[#ARGV]
-if is_range then count, first = tonumber(ARGV[8]), ARGV[9] end
+if is_range then count, first, last = tonumber(ARGV[8]), ARGV[9], ARGV[10] end
 local _, lowest, highest, members = unpack(redis.call('XPENDING', stream, group))
 members = members or {}
 local owned_count = 0
@@ -31,6 +32,7 @@ local function summary(acked)
   return string.rep('d', acked) .. string.rep('y', count - acked)
 end
 
+local args = ARGV
 if is_range then
   local function is_only(entries, id) return #entries == 1 and entries[1][1] == id end
   local owns_exactly_range = owned_count == count
@@ -39,13 +41,14 @@ if is_range then
   -- Deleting the member removes its pending entries without parsing and searching for each ID.
   if owns_exactly_range and not delete_on_ack
     and redis.pcall('XGROUP', 'DELCONSUMER', stream, group, member) == count then
-    -- Recreates the member. XGROUP CREATECONSUMER would need another ACL permission.
-    redis.pcall('XREADGROUP', 'GROUP', group, member, 'STREAMS', stream, '0')
+    -- Recreates the member. XGROUP CREATECONSUMER would need another ACL permission. Without
+    -- NOACK, most servers do not write the new member to replicas and the AOF.
+    redis.pcall('XREADGROUP', 'GROUP', group, member, 'NOACK', 'STREAMS', stream, '0')
     return summary(count)
   end
-  local ids = {}
-  for i, entry in ipairs(list_owned(first, last, count)) do ids[i] = entry[1] end
-  return summary(acknowledge(ids, 1))
+  -- The range can contain unprocessed entries, for example if the stream was recreated.
+  args = {unpack(ARGV, 1, 6)}
+  for id in string.gmatch(ARGV[11], '%S+') do args[#args + 1] = id end
 end
 
 local function is_only_owner()
@@ -58,13 +61,13 @@ local function is_only_owner()
   end
   return true
 end
-if is_only_owner() then return summary(acknowledge(ARGV, 7)) end
+if is_only_owner() then return summary(acknowledge(args, 7)) end
 
 local owned, pending = {}, list_owned(first, last, count)
 for _, entry in ipairs(pending) do owned[entry[1]] = true end
 local acked, results = {}, {}
-for i = 7, #ARGV do
-  local id = ARGV[i]
+for i = 7, #args do
+  local id = args[i]
   if owned[id] or #pending == count and #list_owned(id, id, 1) == 1 then
     acked[#acked + 1] = id
     results[#results + 1] = 'd'

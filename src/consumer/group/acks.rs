@@ -128,17 +128,25 @@ impl AckBuffer {
             self.group
                 .begin_script((&ACK, eval), out, source_key, &[], args)
         };
-        let ids = if self.range_len.take() == Some(self.in_flight) {
-            begin(out, 4);
+        let (ids, buf) = (&self.ids[..self.in_flight], &mut [0; MAX_ID_BYTES]);
+        if self.range_len.take() == Some(ids.len()) {
+            begin(out, 5);
             resp::arg(out, b"range");
-            resp::arg_number(out, self.in_flight as u64);
-            &[self.ids[0], self.ids[self.in_flight - 1]]
+            resp::arg_number(out, ids.len() as u64);
+            resp::arg(out, ids[0].encode(buf));
+            resp::arg(out, ids[ids.len() - 1].encode(buf));
+            // The script parses these only if it cannot use the range.
+            resp::arg_with(out, |out| {
+                for id in ids {
+                    out.extend_from_slice(id.encode(buf));
+                    out.push(b' ');
+                }
+            });
         } else {
-            begin(out, self.in_flight);
-            &self.ids[..self.in_flight]
-        };
-        for id in ids {
-            resp::arg(out, id.encode(&mut [0; MAX_ID_BYTES]));
+            begin(out, ids.len());
+            for id in ids {
+                resp::arg(out, id.encode(buf));
+            }
         }
     }
 

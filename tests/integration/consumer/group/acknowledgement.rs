@@ -11,11 +11,11 @@ use std::{
 
 use streamlane::{
     consumer::LaneState,
-    testing::{Direction, Fault, Relay},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
-use crate::support::{queue::*, *};
+use crate::support::{queue::*, replication::Replicated, *};
 
 #[test]
 fn entry_stays_pending_until_retry_is_stored() {
@@ -352,7 +352,84 @@ fn large_batch_acknowledges_only_its_own_entries() {
                 && consumer.consumer().partitions()[0].late == lost.len() as u64
         });
         assert!(member_names(&server, &key).contains(&member), "{case:?}");
+        if let Some(at) = lost.first() {
+            let field = format!("first={})", ids[(start + at) as usize]);
+            wait_until("the first late ID to be logged", || {
+                warned(&field).iter().any(|l| l.contains("topic=range "))
+            });
+        }
     }
+}
+
+/// Adds the entries `1-0` to `48-0`. A new member reads 16 of them, and then 32 as a range.
+fn add_two_batches(server: &PrivateServer, key: &str) {
+    let script = "for n = 1, 48 do redis.call('XADD', KEYS[1], n, 'b', n, 't', 'T') end";
+    run_command(server, &["EVAL", script, "1", key]);
+}
+
+#[test]
+fn range_does_not_acknowledge_entries_of_recreated_stream() {
+    let (server, topic) = (server(), "range-recreated");
+    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    add_two_batches(&server, &key);
+    let mut consumer = worker(&streams, topic).start_polling().unwrap();
+    consumer.poll(WAIT_TIMEOUT).unwrap().unwrap().commit();
+    let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+    assert_eq!(batch.len(), 32);
+    // The member claims a new entry whose ID is between those of its batch.
+    let recreate = "redis.call('DEL', KEYS[1])
+        redis.call('XADD', KEYS[1], '20-1', 'b', 'new', 't', 'T')
+        redis.call('XGROUP', 'CREATE', KEYS[1], 'c', '$')
+        redis.call('XCLAIM', KEYS[1], 'c', ARGV[1], 0, '20-1', 'FORCE')";
+    let member = member_names(&server, &key).remove(0);
+    run_command(&server, &["EVAL", recreate, "1", &key, &member]);
+
+    batch.commit();
+    wait_until("the acknowledgement", || {
+        consumer.consumer().partitions()[0].late > 0
+    });
+    assert_eq!(pending_count(&server, &key), 1);
+}
+
+#[test]
+fn range_acknowledgement_survives_lost_reply_and_failover() {
+    let (pair, topic) = (Replicated::start(), "range-failover");
+    let (primary, replica) = (&pair.primary, &pair.replica);
+    let relay = Relay::to(primary).unwrap();
+    let (streams, key) = (open(&relay.url(), topic, 1), stream_key(topic, 0));
+    add_two_batches(primary, &key);
+    let mut consumer = worker(&streams, topic).start_polling().unwrap();
+    consumer.poll(WAIT_TIMEOUT).unwrap().unwrap().commit();
+    let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+    let members = member_names(primary, &key);
+
+    relay.fault(Direction::Replies, Fault::Swallow);
+    batch.commit();
+    wait_until("the range to be acknowledged", || {
+        command_text(primary, &["INFO", "commandstats"]).contains("xgroup|delconsumer")
+    });
+    pair.catch_up();
+    assert_eq!(pending_count(replica, &key), 0);
+    assert_eq!(member_names(replica, &key), members);
+
+    // The repeated acknowledgement must not remove the entries of a read whose reply was also lost.
+    pair.promote();
+    add_pending_for(replica, &key, &members[0], 100..132);
+    relay.redirect_to(replica).unwrap();
+    relay.close();
+    relay.heal();
+    let mut bodies = Vec::new();
+    while bodies.len() < 32 {
+        let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+        bodies.extend(batch.messages().map(|m| body_text(&m)));
+        batch.commit();
+    }
+    assert_eq!(
+        bodies,
+        (100..132).map(|n| n.to_string()).collect::<Vec<_>>()
+    );
+    wait_until_drained(replica, topic, 1);
+    assert_eq!(consumer.consumer().partitions()[0].late, 0);
 }
 
 /// Other partitions must keep running in the meantime.
