@@ -21,7 +21,10 @@ impl PemSource {
         let text = self.0.to_string_lossy();
         // The last marker is the first in Base64, as in an undecoded Kubernetes secret.
         let markers = ["-----BEGIN", "\n", "LS0tLS1CRUdJT"];
-        let is_text = markers.iter().any(|marker| text.contains(marker));
+        // A key without its PEM header: Base64 of a DER sequence, at least as long as an Ed25519 key.
+        let is_base64 = |b: u8| b.is_ascii_alphanumeric() || b"+/= ".contains(&b);
+        let is_bare_key = text.starts_with('M') && text.len() >= 64 && text.bytes().all(is_base64);
+        let is_text = is_bare_key || markers.iter().any(|marker| text.contains(marker));
         (!is_text).then(|| Path::new(&self.0))
     }
 

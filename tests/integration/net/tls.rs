@@ -149,6 +149,11 @@ fn invalid_settings_are_refused_before_connecting() {
         (valid().tls_ca("/missing.pem"), "cannot read /missing.pem"),
         (valid().tls_ca("/dev/null"), "no PEM certificate"),
         (valid().tls_key(pki.ca()), "no unencrypted PEM private key"),
+        // A key without its PEM header must not be printed as a path.
+        (
+            valid().tls_key("MC4CAQAwBQYDK2Vw".repeat(4)),
+            "no unencrypted PEM private key",
+        ),
         (valid().tls_certificate(pki.ca()), "cannot be used with"),
         (valid().tls_server_name("a b"), "not a host name"),
     ] {
