@@ -10,7 +10,7 @@ use streamlane::{
     *,
 };
 
-use super::{SHORT, Seen, open, recording, settings, wait_until};
+use super::{SHORT, Seen, command_text, open, recording, settings, wait_until};
 
 /// Returns a builder for a work queue member of group `c`.
 pub fn worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
@@ -63,6 +63,18 @@ pub fn wait_for_state(consumer: &Consumer, partition: usize, state: LaneState) -
         consumer.partitions()[partition].state == state
     });
     consumer.partitions().swap_remove(partition)
+}
+
+/// Waits until `lanes` lanes of `topic` are blocked in a read, so that a fault hits no other command.
+///
+/// The lanes must be running and have a long block time. The first read of a lane is always short.
+#[track_caller]
+pub fn wait_until_lanes_block(server: &PrivateServer, topic: &str, lanes: usize) {
+    wait_until("the lanes to block", || {
+        let clients = command_text(server, &["CLIENT", "LIST"]);
+        let is_blocked = |c: &&str| c.contains(topic) && c.contains(" flags=b");
+        clients.lines().filter(is_blocked).count() == lanes
+    });
 }
 
 /// The minimum sample interval.

@@ -65,6 +65,15 @@ pub fn logged(texts: &[&str]) -> Vec<String> {
     })
 }
 
+/// Waits for a matching line and returns all of them. A state change is often visible before it is logged.
+#[track_caller]
+pub fn wait_for_log(texts: &[&str]) -> Vec<String> {
+    super::wait_until(&format!("a log line with {texts:?}"), || {
+        !logged(texts).is_empty()
+    });
+    logged(texts)
+}
+
 /// Returns the warnings and errors that contain `text`.
 pub fn warned(text: &str) -> Vec<String> {
     let lines = logged(&[text]).into_iter();

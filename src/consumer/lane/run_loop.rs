@@ -164,7 +164,10 @@ impl<T: Tracker> Lane<T> {
                 control.on_empty_read(fetcher, requested_ms, caught_up);
                 fetcher.randomize_block();
             }
-            Err(e) => control.back_off(fetcher, &e, tracker.error_state()),
+            Err(e) => {
+                let e = fetcher.with_default_context(e);
+                control.back_off(fetcher, &e, tracker.error_state());
+            }
         }
         Ok(())
     }

@@ -248,11 +248,10 @@ fn dead_link_is_detected_within_timeouts() {
         let relay = Relay::to(&server).unwrap();
         let settings = settings(&relay.url(), topic, 1)
             .connect_timeout(2 * SECOND)
-            .publish_timeout(ms(700));
+            .publish_timeout(2 * SECOND);
         let streams = Streams::open(settings).unwrap();
-        let (block, slack) = (ms(1000), ms(500));
+        let (block, slack) = (3 * SECOND, SECOND);
         let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("k", "T", "before").unwrap();
         let seen = Seen::default();
         let consumer = recording(
             streams
@@ -265,8 +264,11 @@ fn dead_link_is_detected_within_timeouts() {
         )
         .start()
         .unwrap();
-        seen.wait_for(1);
         wait_until_running(&consumer);
+        // After this message the lane starts a new read, which is still blocked at the cut.
+        publisher.publish("k", "T", "before").unwrap();
+        seen.wait_for(1);
+        wait_until_lanes_block(&server, topic, total_lanes(mode, 1));
 
         relay.fault_existing(Direction::Requests, Fault::BlackHole);
         relay.fault_existing(Direction::Replies, Fault::BlackHole);
@@ -275,7 +277,7 @@ fn dead_link_is_detected_within_timeouts() {
             .command(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "direct"])
             .unwrap();
         let e = publisher.publish("k", "T", "swallowed").unwrap_err();
-        assert!(cut.elapsed() < ms(700) + SECOND, "{:?}", cut.elapsed());
+        assert!(cut.elapsed() < 2 * SECOND + SECOND, "{:?}", cut.elapsed());
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::Timeout, Outcome::Unknown)
@@ -286,10 +288,11 @@ fn dead_link_is_detected_within_timeouts() {
         let lines = warned(&format!("topic={topic} partition=0 "));
         assert_eq!(lines.len(), 1, "{lines:?}");
         let address = relay.addr().to_string();
-        // The cut interrupts either the blocking read or the stream check before it.
-        let timeouts = ["no reply within 1500 ms", "no reply within 500 ms"];
-        assert!(timeouts.iter().any(|t| lines[0].contains(t)), "{lines:?}");
-        for word in [&format!("read on re:s:{{{topic}}}:0"), &address] {
+        for word in [
+            &format!("read on re:s:{{{topic}}}:0"),
+            &address,
+            "no reply within 4000 ms",
+        ] {
             assert!(lines[0].contains(word), "{word}: {}", lines[0]);
         }
         let id = publisher.publish("k", "T", "after").unwrap();
@@ -298,6 +301,25 @@ fn dead_link_is_detected_within_timeouts() {
             is_committed(&server, mode, topic, 0, id)
         });
     });
+}
+
+#[test]
+fn failed_command_between_reads_is_logged_as_a_read_error() {
+    for (command, stream) in [("XINFO", "s"), ("XPENDING", "s"), ("ZRANGE", "rt")] {
+        let (server, topic) = (server(), &format!("between-{command}"));
+        let mut is_started = false;
+        let front = proxy::intercepting_proxy(&server, move |args, _| {
+            is_started |= args.iter().any(|arg| arg.starts_with(b"streams-rd:"));
+            (is_started && proxy::is_command(args, command)).then_some(StubResponse::Close)
+        });
+        let streams = open(&front.url(), topic, 1);
+        let _consumer = recording(worker(&streams, topic), &Seen::default())
+            .start()
+            .unwrap();
+        let operation = format!("read on re:{stream}:{{{topic}}}:");
+        let lines = wait_for_log(&["event=read_failed", &operation]);
+        assert!(!lines[0].contains("applied"), "{lines:?}");
+    }
 }
 
 #[test]
@@ -481,8 +503,9 @@ fn read_error_does_not_mention_an_outcome() {
         .consumer("read-outcome")
         .name("c")
         .block(10 * SECOND);
-    let _consumer = recording(builder, &Seen::default()).start().unwrap();
-    wait_until("a blocked XREAD", || has_blocked_client(&server, "xread"));
+    let consumer = recording(builder, &Seen::default()).start().unwrap();
+    wait_until_running(&consumer);
+    wait_until_lanes_block(&server, "read-outcome", 1);
     server.kill();
     let errors = || logged(&["topic=read-outcome ", ": read on re:s:"]);
     wait_until("the read error", || !errors().is_empty());

@@ -613,6 +613,16 @@ impl Fetcher {
         self.target.add_context(e.with_key(&self.key))
     }
 
+    /// Reports a failed command between two reads as a failed read, unless `e` has its own operation.
+    #[cold]
+    pub(super) fn with_default_context(&self, e: Error) -> Error {
+        if e.operation() == "call" && e.kind() != ErrorKind::Server {
+            self.with_context(e)
+        } else {
+            e
+        }
+    }
+
     pub(super) fn payload_prefix(&self) -> &[u8] {
         self.payloads.prefix()
     }
