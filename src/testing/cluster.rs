@@ -68,23 +68,7 @@ impl PrivateCluster {
                 node.command(&["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
         }
-        let all_known = format!("cluster_known_nodes:{}\r", self.nodes.len());
-        let knows_all = |node: &PrivateServer| {
-            let info = node.command(&["CLUSTER", "INFO"]);
-            info.is_ok_and(|i| i.text().contains(&all_known) && i.text().contains("state:ok"))
-        };
-        // On a busy machine, a handshake can exceed the node timeout. Redis does not retry it.
-        wait("waiting for the nodes to meet", || {
-            let meet_others = |node: &PrivateServer| {
-                let ports = self.nodes.iter().map(PrivateServer::port);
-                ports.filter(|&port| port != node.port()).all(|port| {
-                    node.command(&["CLUSTER", "MEET", "127.0.0.1", &port.to_string()])
-                        .is_ok()
-                })
-            };
-            self.nodes.iter().all(meet_others)
-                && eventually(TIMEOUT / 10, || self.nodes.iter().all(knows_all))
-        })?;
+        self.meet()?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {
             let id = node_id(&self.nodes[i % primaries])?;
             let follows = || replica.command(&["CLUSTER", "REPLICATE", &id]).is_ok();
@@ -97,6 +81,43 @@ impl PrivateCluster {
         let linked = || self.nodes[primaries..].iter().all(is_linked);
         wait("waiting for the replication links", linked)?;
         self.wait_converged(|_| true)
+    }
+
+    /// Connects every node to all others.
+    fn meet(&self) -> io::Result<()> {
+        const SETTING: &str = "cluster-node-timeout";
+        let set_timeout = |ms: &str| {
+            self.nodes
+                .iter()
+                .try_for_each(|node| node.command(&["CONFIG", "SET", SETTING, ms]).map(drop))
+        };
+        let Some(first) = self.nodes.first() else {
+            return Ok(());
+        };
+        let configured = first.command(&["CONFIG", "GET", SETTING])?;
+        // Redis abandons a handshake after the node timeout, which is too short for TLS on a busy machine.
+        set_timeout(&TIMEOUT.as_millis().to_string())?;
+        for (i, node) in self.nodes.iter().enumerate() {
+            for other in &self.nodes[..i] {
+                node.command(&["CLUSTER", "MEET", "127.0.0.1", &other.port().to_string()])?;
+            }
+        }
+        let knows_all = |node: &PrivateServer| {
+            let known = node
+                .command(&["CLUSTER", "NODES"])
+                .map(|reply| reply.text());
+            known.is_ok_and(|k| k.lines().count() == self.nodes.len() && !k.contains("handshake"))
+        };
+        wait("waiting for the nodes to meet", || {
+            self.nodes.iter().all(knows_all)
+        })?;
+        set_timeout(
+            &configured
+                .items()
+                .get(1)
+                .map(Reply::text)
+                .unwrap_or_default(),
+        )
     }
 
     /// Waits until every running node reports `cluster_state:ok` and its `CLUSTER INFO` satisfies
@@ -221,8 +242,13 @@ fn node_id(node: &PrivateServer) -> io::Result<String> {
     Ok(node.command(&["CLUSTER", "MYID"])?.text())
 }
 
-fn wait(activity: &str, is_done: impl FnMut() -> bool) -> io::Result<()> {
-    if eventually(TIMEOUT, is_done) {
+fn wait(activity: &str, mut is_done: impl FnMut() -> bool) -> io::Result<()> {
+    // Each check connects to every node, so frequent checks would slow the nodes down.
+    let poll = || {
+        super::sleep(Duration::from_millis(20));
+        is_done()
+    };
+    if eventually(TIMEOUT, poll) {
         return Ok(());
     }
     Err(io_error(format!("timed out {activity}")))

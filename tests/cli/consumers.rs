@@ -210,7 +210,13 @@ fn reset_with_pending_messages_requires_pending_flag() {
         .consumer("hands")
         .name("sender")
         .delivery(Delivery::WorkQueue);
-    drop(consumer.messages(|_| noop).start().unwrap());
+    // A stop could leave entries pending.
+    consumer
+        .messages(|_| noop)
+        .start()
+        .unwrap()
+        .drain(TIMEOUT)
+        .unwrap();
     query(&server, "XGROUP SETID re:s:{hands}:0 sender 0");
     query(
         &server,

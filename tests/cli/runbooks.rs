@@ -346,7 +346,9 @@ fn full(runbook: &mut Runbook) {
     unread.push(add(&server, 0, "*", "young"));
     let memory = query(&server, "INFO memory").text();
     let used = memory.lines().find_map(|l| l.strip_prefix("used_memory:"));
-    query(&server, &format!("CONFIG SET maxmemory {}", used.unwrap()));
+    // The usage still includes client buffers that are about to be freed.
+    let limit = used.unwrap().parse::<u64>().unwrap() * 9 / 10;
+    query(&server, &format!("CONFIG SET maxmemory {limit}"));
     let publish = ["publish", "orders", "--type", "T", "--key", "k", "x"];
     let refused = run(&server, &publish);
     assert_eq!(refused.status, 2, "{refused:?}");

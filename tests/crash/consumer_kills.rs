@@ -69,10 +69,10 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     let publisher = streams.publisher(TOPIC).unwrap();
     // Wait for two flushes, which gives both flushers time to connect.
     for _ in 0..2 {
-        publisher.publish("key", "T", "body").unwrap();
         let key = positions_key();
         let stored = || server.command(&["HGETALL", &key]).unwrap();
         let before = stored();
+        publisher.publish("key", "T", "body").unwrap();
         let flushed = || stored() != before;
         assert!(eventually(WAIT_TIMEOUT, flushed), "{:?}", lazy.partitions());
     }

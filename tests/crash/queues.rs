@@ -374,7 +374,11 @@ return {n, missing}";
             // A worker frozen at the end of a call cannot detect the takeover. It may finish
             // before or after the new owner.
             let was_resumed = ended.contains(&*duplicate.again_by.instance)
-                || frozen.contains(&(duplicate.message.partition, duplicate.message.id));
+                || frozen.contains(&(
+                    duplicate.first_by.instance.to_string(),
+                    duplicate.message.partition,
+                    duplicate.message.id,
+                ));
             assert!(!late || was_resumed, "{description}: {duplicate}");
         }
 
@@ -401,8 +405,8 @@ return {n, missing}";
         all
     }
 
-    /// Returns the messages whose handler call started before a freeze and finished after it.
-    fn calls_spanning_a_freeze(&self) -> BTreeSet<(u32, (u64, u64))> {
+    /// Returns the instance and message of each call that started before a freeze and finished after it.
+    fn calls_spanning_a_freeze(&self) -> BTreeSet<(String, u32, (u64, u64))> {
         let mut freezes = BTreeMap::new();
         let (mut at_start, mut spanning) = (BTreeMap::new(), BTreeSet::new());
         self.logs.each_handled(|e| {
@@ -413,7 +417,7 @@ return {n, missing}";
             } else if e.kind == Kind::Started {
                 at_start.insert(call, *count);
             } else if e.kind == Kind::Handled && at_start[&call] < *count {
-                spanning.insert((e.partition, e.id));
+                spanning.insert(call);
             }
         });
         spanning

@@ -42,8 +42,14 @@ fn rolling_restart(keeps: CommitPolicy) {
         let stopped = fleet.leave(pod);
         let owned = stopped + fleet.await_balanced(2);
         fleet.join(pod);
-        fleet.workers[pod].await_ready(); // Process startup is not part of the rebalance.
-        let joined = fleet.await_balanced(3);
+        fleet.await_balanced(3);
+        // The time includes the start of the consumer, but not the loading of the test binary.
+        let (now, log) = (
+            Duration::from_nanos(now_ns()),
+            fleet.workers[pod].log_output(),
+        );
+        let first_line_ms = log.split(' ').next().unwrap().parse().unwrap();
+        let joined = now.saturating_sub(Duration::from_millis(first_line_ms));
         eprintln!("{pod} ended in {stopped:?}; all owned after {owned:?}; back after {joined:?}");
         assert!(owned < HANDOVER_LIMIT + SLACK, "{owned:?}");
         // Other members detect a new process at their next lease renewal.

@@ -109,6 +109,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
     eprintln!("reacquired after {took:?}");
     assert!(took < DETECTION_LIMIT + SLACK, "{took:?}");
 
+    fleet.await_published(1001);
     fleet.settle();
     fleet.end();
     let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
@@ -165,6 +166,7 @@ fn resumed_instance_and_its_replacement_both_log_the_conflict() {
     // The killed process may have committed an older position. Let the replacement commit again.
     thread::sleep(5 * INTERVAL);
 
+    fleet.await_published(1001);
     fleet.settle();
     fleet.end();
     let report = fleet.logs.check(Rules {

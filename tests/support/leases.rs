@@ -8,7 +8,9 @@ use std::{
 
 use streamlane::{consumer::ConsumerBuilder, testing::PrivateServer, *};
 
-use super::{Seen, WAIT_TIMEOUT, ms, open, publish_to, settings, wait_until};
+use super::{
+    Seen, WAIT_TIMEOUT, ms, open, publish_to, run_command, settings, stream_key, wait_until,
+};
 
 /// Long enough for renewals on a busy machine, short enough to wait for expiry.
 pub const TTL: Duration = ms(2500);
@@ -165,6 +167,24 @@ pub fn slow_member_with(
 /// Publishes `each` messages to each of the eight partitions.
 pub fn fill_backlog(server: &PrivateServer, topic: &str, each: usize) {
     let bodies: Vec<_> = (0..each).map(|n| n.to_string()).collect();
-    let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
-    fill(server, topic, &bodies);
+    let publisher = open(&server.url(), topic, 8).publisher(topic).unwrap();
+    for p in 0..8 {
+        let record = |body| producer::Record::new("T", body).key("k").partition(p);
+        let batch: Vec<_> = bodies.iter().map(record).collect();
+        for result in publisher.publish_batch(&batch) {
+            result.unwrap();
+        }
+    }
+}
+
+/// Returns the ID of the last entry in each of the eight partitions.
+pub fn last_ids(server: &PrivateServer, topic: &str) -> Vec<Option<StreamId>> {
+    let last = |p| {
+        let reply = run_command(
+            server,
+            &["XREVRANGE", &stream_key(topic, p), "+", "-", "COUNT", "1"],
+        );
+        reply.items().first()?.items()[0].text().parse().ok()
+    };
+    (0..8).map(last).collect()
 }

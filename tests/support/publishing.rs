@@ -20,6 +20,18 @@ pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
     }
 }
 
+/// Like [`publish`], but without a round trip per message, which is slow on a busy machine.
+pub fn publish_batch(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
+    let bodies = super::numbers(range);
+    let batch: Vec<_> = bodies
+        .iter()
+        .map(|body| Record::new("T", body).key("key"))
+        .collect();
+    for result in streams.publisher(topic).unwrap().publish_batch(&batch) {
+        result.unwrap();
+    }
+}
+
 /// Publishes bodies to one partition, in order.
 pub fn publish_to(
     streams: &Streams,

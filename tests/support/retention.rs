@@ -4,11 +4,11 @@ use std::{thread, time::Duration};
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    testing::{PrivateServer, eventually},
+    testing::PrivateServer,
     *,
 };
 
-use super::{PAST_MS, SECOND, stream_key};
+use super::{PAST_MS, SECOND, stream_key, wait_up_to};
 
 /// Timeout that allows for lease expiry and several trim passes.
 pub const TRIM_TIMEOUT: Duration = Duration::from_secs(40);
@@ -91,10 +91,7 @@ pub fn open_trimmer(
 
 #[track_caller]
 pub fn wait_for_trim(description: &str, condition: impl FnMut() -> bool) {
-    assert!(
-        eventually(TRIM_TIMEOUT, condition),
-        "timed out waiting for: {description}"
-    );
+    wait_up_to(TRIM_TIMEOUT, description, condition);
 }
 
 /// Sleeps for several trim intervals.

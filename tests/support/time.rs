@@ -48,7 +48,12 @@ pub fn assert_prompt<T>(description: &str, f: impl FnOnce() -> T) -> T {
 }
 
 #[track_caller]
-pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
+    wait_up_to(WAIT_TIMEOUT, description, condition);
+}
+
+#[track_caller]
+pub fn wait_up_to(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     // Back off during long waits, so that polling does not starve the server.
     let poll = || {
@@ -56,7 +61,7 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
         condition()
     };
     assert!(
-        eventually(WAIT_TIMEOUT, poll),
+        eventually(timeout, poll),
         "timed out waiting for: {description}"
     );
 }

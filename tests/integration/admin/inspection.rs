@@ -322,8 +322,11 @@ fn group_lag_is_counted_after_trim_or_delete() {
         .unwrap();
     // Counting has a time limit, after which it returns a lower bound.
     let read_lag = || {
+        let started = std::time::Instant::now();
         let p = admin.progress("behind", "g").unwrap().partitions.remove(0);
         assert!(p.lag.is_none() || p.lag_above.is_none());
+        let is_complete = p.lag.is_some() || p.lag_above == Some(10_000);
+        assert!(is_complete || started.elapsed() >= ms(500), "{p:?}");
         (p.lag, p.lag_above)
     };
     let assert_lag = |entries: u64| {
@@ -348,6 +351,9 @@ fn group_lag_is_counted_after_trim_or_delete() {
     // Counting stops at 10,000 entries, or earlier at the time limit.
     let lag = read_lag();
     assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
+    // This call has no separate time limit for counting.
+    let p = &admin.group("behind", "g").unwrap().unwrap().partitions[0];
+    assert_eq!((p.lag, p.lag_exact), (10_000, false));
     // Trim past the last delivered ID, then delete some later entries.
     trim(18_500);
     assert_lag(1_500);

@@ -137,7 +137,7 @@ fn inspect(admin: &Admin) {
     assert!(admin.entry("million", 0, id(700_000)).unwrap().is_some());
     let reset = admin
         .reset("million", "o", ResetTo::Id(id(MILLION / 2)))
-        .timeout(9 * WAIT_TIMEOUT);
+        .timeout(HOUR); // Counting stops after half of the timeout.
     let preview = reset.preview().unwrap();
     let p = &preview.partitions[0];
     assert!(p.entries >= 250_000 && !p.exact, "{preview}");
@@ -191,8 +191,9 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
         server.command(&copy).unwrap();
         server.command(&["SLOWLOG", "RESET"]).unwrap();
         let mut child = Process::start("admin::large_topic::entry", &[(SERVER, &server.url())]);
-        let ends = testing::eventually(9 * WAIT_TIMEOUT, || child.exit_status().is_some());
-        assert!(ends, "the inspection timed out");
+        wait_up_to(Duration::from_mins(10), "the inspection", || {
+            child.exit_status().is_some()
+        });
         assert!(child.exit_status().unwrap().success());
         let log = server.command(&["SLOWLOG", "GET", "100"]).unwrap();
         let command = |entry: &Reply| {

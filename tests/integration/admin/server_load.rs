@@ -96,8 +96,8 @@ fn trim_and_delete_use_bounded_reads() {
     let ranges = log.items().iter().filter_map(|entry| {
         let args: Vec<String> = entry.items()[3].items().iter().map(Reply::text).collect();
         let at = args.iter().position(|a| a == "COUNT");
-        args[0]
-            .contains("RANGE")
+        // Background threads can send ZRANGE at any time.
+        matches!(&*args[0], "XRANGE" | "XREVRANGE")
             .then(|| args[at.unwrap() + 1].parse::<u32>().unwrap())
     });
     let ranges: Vec<u32> = ranges.collect();

@@ -131,7 +131,7 @@ fn tail_adapts_fetch_size_to_entry_size() {
     }
     assert!(sizes[1..].iter().all(|n| *n <= 2), "{sizes:?}");
     // The fetch size grows again for small entries.
-    publish(&streams, "followed-large", 0..3000);
+    publish_batch(&streams, "followed-large", 0..3000);
     let mut largest = 0;
     let mut left = 3000;
     while left > 0 {

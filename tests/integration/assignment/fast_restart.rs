@@ -89,7 +89,7 @@ fn frozen_process_keeps_its_leases_until_it_is_a_zombie() {
     child.0.kill().unwrap();
     assert_eq!(seen.wait_for(1), ["in flight"]);
     assert_eq!(
-        logged(&["event=dead_process_released topic=zombie"]).len(),
+        wait_for_log(&["event=dead_process_released topic=zombie"]).len(),
         1
     );
 }

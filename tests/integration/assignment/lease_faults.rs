@@ -116,7 +116,7 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
         all.collect::<Vec<_>>()
     };
     wait_until("the positions to be committed", || {
-        at().iter().all(|p| *p > Some(StreamId::MIN))
+        at() == last_ids(&server, "deleted37")
     });
     let (before, lanes) = (at(), (a.lanes(), b.lanes()));
     let (handled_a, handled_b) = (a.seen.len(), b.seen.len());

@@ -79,10 +79,12 @@ fn rebalance_does_not_wait_for_next_renewal() {
     let b = join_as(&server.url(), "b", "seldom", rare_renewals);
     wait_until_balanced(&[&a, &b]);
     println!("shared after {:?}", joined.elapsed());
+    // Half of the messages wait for the takeover.
+    b.consumer.pause();
+    fill(&server, "seldom", &["0"]);
     let stopped_at = Instant::now();
     b.consumer.stop();
     wait_until_balanced(&[&a]);
-    fill(&server, "seldom", &["0"]);
     a.seen.wait_for(8);
     println!("all read after {:?}", stopped_at.elapsed());
     assert!(
@@ -131,22 +133,25 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     fill_backlog(&server, "slowly", 20);
-    // The lanes cannot fetch after the cut, so they save their first 16 messages until then.
-    let cut = Switch::default();
-    let is_cut = cut.clone();
+    let (calls, cancellations, expired) = (Seen::default(), Seen::default(), Switch::default());
+    let (started, results, is_expired) = (calls.clone(), cancellations.clone(), expired.clone());
+    let (_streams, builder) = member_builder(&relay.url(), "slow", "slowly");
     // The TTL must cover three delayed replies: two renewals and a poll between them.
-    let configure = |b: consumer::ConsumerBuilder| b.lease_ttl(ms(3500));
-    let a = slow_member_with(&relay.url(), "slowly", configure, move || {
-        testing::eventually(WAIT_TIMEOUT, || is_cut.is_on());
-        thread::sleep(ms(250));
+    // Each lane stays in the first call of its batch until the lease has expired on the server.
+    let builder = builder.lease_ttl(ms(3500)).handler(move |m| {
+        started.push(());
+        wait_until("either expiry", || m.is_cancelled() || is_expired.is_on());
+        results.push(m.is_cancelled().then(Instant::now));
+        wait_until("the expiry on the server", || is_expired.is_on());
+        Ok(())
     });
-    a.calls.wait_for(8);
+    let consumer = builder.start().unwrap();
+    calls.wait_for(8);
     relay.fault(Direction::Replies, Fault::Delay(ms(700)));
     // Allow some delayed renewals.
     thread::sleep(ms(4000));
-    assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
+    assert_eq!(consumer.ownership().lease_state, LeaseState::Held);
     relay.fault(Direction::Requests, Fault::BlackHole);
-    cut.turn_on();
     let has_ended = || {
         let end = server.command(&["ZSCORE", "re:e:{slowly}:c", "0"]).unwrap();
         let Ok(end) = end.text().parse::<f64>() else {
@@ -156,18 +161,22 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
         let [seconds, micros] = [0, 1].map(|i| now.items()[i].text().parse::<f64>().unwrap());
         end <= seconds * 1e3 + micros / 1e3
     };
-    assert!(
-        testing::eventually(WAIT_TIMEOUT, has_ended),
-        "the leases should expire on the server"
-    );
-    let ended = Instant::now();
-    thread::sleep(ms(1000));
-    let late = a.calls_between(ended + SCHEDULING_SLACK, Instant::now());
-    assert_eq!(late, 0, "handler calls started after the leases expired");
-    let before = ended.checked_sub(ms(500) + SCHEDULING_SLACK).unwrap();
-    assert!(
-        a.calls_between(before, ended) > 0,
-        "the lanes should have been busy"
+    let (mut last_held, mut checked) = (Instant::now(), Instant::now());
+    wait_until("the leases to expire on the server", || {
+        last_held = std::mem::replace(&mut checked, Instant::now());
+        has_ended()
+    });
+    expired.turn_on();
+    for cancelled in cancellations.wait_for(8) {
+        let early = last_held
+            .saturating_duration_since(cancelled.expect("the local lease should expire first"));
+        assert!(early < ms(500), "cancelled {early:?} before the expiry");
+    }
+    wait_until("the lanes to stop", || consumer.partitions().is_empty());
+    assert_eq!(
+        calls.len(),
+        8,
+        "handler calls started after the leases expired"
     );
 }
 

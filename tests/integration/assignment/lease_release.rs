@@ -16,7 +16,7 @@ local persistent = {}
 for _, f in ipairs(redis.call('HKEYS', KEYS[1])) do
   if not redis.call('ZSCORE', KEYS[2], f) then
     local left = redis.pcall('HPTTL', KEYS[1], 'FIELDS', 1, f)
-    if left.err or left[1] < 0 then persistent[#endless + 1] = f end
+    if left.err or left[1] < 0 then persistent[#persistent + 1] = f end
   end
 end
 return persistent";

@@ -282,10 +282,10 @@ fn deleted_positions_are_restored_for_all_partitions() {
     let a = join(&server.url(), "a", "wiped");
     a.seen.wait_for(16);
     let at = |p| stored_position(&server, "wiped", "c", p);
+    let before = last_ids(&server, "wiped");
     wait_until("the positions to be committed", || {
-        (0..8).all(|p| at(p) > Some(StreamId::MIN))
+        (0..8).map(at).collect::<Vec<_>>() == before
     });
-    let before: Vec<_> = (0..8).map(at).collect();
     server
         .command(&["DEL", "re:p:{wiped}:c", "re:p:{wiped}:c:meta"])
         .unwrap();
@@ -582,7 +582,7 @@ fn stolen_lease_stops_only_that_lane() {
         stored_position(&server, "robbed", "c", 5),
         Some(StreamId::MIN)
     );
-    let lost = logged(&[
+    let lost = wait_for_log(&[
         "ERROR",
         "topic=robbed consumer=c",
         "event=partition_lost",

@@ -87,16 +87,16 @@ fn errors(topic: &str) -> Vec<String> {
 #[test]
 fn partitions_are_divided_by_index() {
     let server = server();
-    let a = join(&server, "svc-0", "numbers", [0, 2]);
-    let b = join(&server, "svc-1", "numbers", [1, 2]);
+    // The second instance must start within one interval, or its partitions are reported as unassigned.
+    let renew = 3 * SECOND;
+    let configure = |b: ConsumerBuilder| b.lease_ttl(4 * renew).lease_renew(renew);
+    let a = join_as(&server, "svc-0", ("numbers", 8), [0, 2], configure);
+    let b = join_as(&server, "svc-1", ("numbers", 8), [1, 2], configure);
     assert_eq!(a.consumer.owned(), [0, 1, 2, 3], "before start returns");
     assert_eq!(b.consumer.owned(), [4, 5, 6, 7]);
     wait_until("all partitions to be assigned", || {
         a.map().is_fully_assigned() && b.map().is_fully_assigned()
     });
-    // The first instance rightly reports unassigned partitions if the second is slow to start.
-    let mut startup_errors = errors("numbers");
-    startup_errors.retain(|l| l.contains("event=partitions_unassigned"));
     let line = "instance 0/2 (pod svc-0) owns partitions [0,1,2,3] of 8 | full map: 0->svc-0";
     assert_eq!(logged(&["INFO", "topic=numbers consumer=c", line]).len(), 1);
     for (pod, own) in [("svc-0", "0,1,2,3"), ("svc-1", "4,5,6,7")] {
@@ -121,9 +121,9 @@ fn partitions_are_divided_by_index() {
         publish_to(&publisher, "numbers", p, &["0", "1"]);
     }
     wait_until("all to be handled", || a.seen.len() + b.seen.len() >= 16);
-    thread::sleep(3 * RENEW);
+    thread::sleep(renew);
     assert_eq!((a.seen.len(), b.seen.len()), (8, 8));
-    assert_eq!(errors("numbers"), startup_errors);
+    assert_eq!(errors("numbers"), [""; 0]);
     assert_eq!(a.streams.health().status, Status::Healthy);
     drop((a, b));
     assert_eq!(ownership_fields(&server, "numbers"), BTreeSet::new());

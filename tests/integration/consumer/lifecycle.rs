@@ -285,7 +285,8 @@ fn stop_interrupts_reconnect() {
         if hangs {
             server.resume().unwrap();
         }
-        assert!(took < Duration::from_secs(3), "{topic}: {took:?}");
+        // The stop also waits 100 ms for the reset poll.
+        assert!(took < SECOND + ms(100), "{topic}: {took:?}");
         assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
         wait_until_stopped(&consumer);
     }

@@ -68,6 +68,11 @@ fn drain_error_names_partition_and_state() {
             _ => Err("not yet").or_block(),
         });
         let consumer = consumer.start().unwrap();
+        let state = match kind {
+            ErrorKind::Stopped => consumer::LaneState::Stopped,
+            _ => consumer::LaneState::Blocked,
+        };
+        wait_for_state(&consumer, 1, state);
         if topic == "drain-paused" {
             consumer.pause();
         }

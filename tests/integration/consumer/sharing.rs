@@ -42,9 +42,11 @@ fn fifty_consumers_need_twelve_extra_threads_and_connections() {
         let before = thread_names().len();
         let consumers = start_idle(&server, 50, Delivery::Ordered);
         let max = consumers.len() * PARTITIONS + 12;
-        let is_small =
-            || thread_names().len() - before <= max && connections(&server, "streams").len() <= max;
-        wait_until("threads and connections to be shared", is_small);
+        wait_until("threads and connections to be shared", || {
+            // Listing 200 clients delays the background tasks, and delayed tasks get more threads.
+            thread::sleep(2 * SHORT);
+            thread_names().len() - before <= max && connections(&server, "streams").len() <= max
+        });
     });
 }
 

@@ -6,7 +6,6 @@ use streamlane::{
     config::Delivery,
     consumer::{ConsumerBuilder, LaneState},
     health::{Rule, Status},
-    testing::PrivateServer,
     *,
 };
 
@@ -23,15 +22,6 @@ fn either(streams: &Streams, topic: &str, is_queue: bool) -> ConsumerBuilder {
     } else {
         streams.consumer(topic).name("c").block(SHORT)
     }
-}
-
-/// Waits until the server has no blocked clients.
-#[track_caller]
-fn wait_for_no_blocked_reads(server: &PrivateServer) {
-    wait_until("reads to end", || {
-        let info = server.command(&["INFO", "clients"]).unwrap().text();
-        info.contains("blocked_clients:0\r\n")
-    });
 }
 
 #[test]
@@ -104,12 +94,14 @@ fn unread_and_pending_counts_are_exact() {
         let streams = open_with_fast_sampling(&server, topic, 1);
         let gate = HandlerGate::default();
         let builder = either(&streams, topic, is_queue);
-        let builder = builder.batch_size(1);
+        let builder = builder.batch_size(1).block(2 * SECOND);
         let consumer = gate.on(builder).start().unwrap();
         wait_until_running(&consumer);
         // one unread, none pending
+        // A lane that is paused between two reads can still send the second.
+        wait_until_lanes_block(&server, topic, 1 + usize::from(is_queue));
         consumer.pause();
-        wait_for_no_blocked_reads(&server);
+        wait_until_lanes_block(&server, topic, 0);
         publish(&streams, topic, 0..1);
         let s = fresh_sample(&streams, topic, 0);
         let of_queue = |n| is_queue.then_some(n);
@@ -128,7 +120,7 @@ fn unread_and_pending_counts_are_exact() {
         assert_eq!(s.pending, of_queue(1), "{s:?}");
         assert!(s.handler_elapsed.is_some() && s.attempt == 1, "{s:?}");
         // Step through 1000 messages.
-        publish(&streams, topic, 1..1000);
+        publish_batch(&streams, topic, 1..1000);
         let mut done = 0;
         for more in [0, 1, 499, 498] {
             gate.release(more);

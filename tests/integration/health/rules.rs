@@ -604,7 +604,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     assert_eq!(status().missing, 400);
     assert!(gap.message.contains("400 unread messages"), "{gap:?}");
     assert_eq!(
-        logged(&[
+        wait_for_log(&[
             "ERROR",
             "event=unread_trimmed topic=held-up partition=0 consumer=c"
         ])

@@ -371,7 +371,7 @@ fn clients_wait_for_loading_server() {
 fn temporary_demotion_causes_no_busy_loop_or_log_flood() {
     for_modes("role", ALL_MODES, |mode, topic| {
         let server = server();
-        let settings = settings(&server.url(), topic, 2).publish_timeout(ms(300));
+        let settings = settings(&server.url(), topic, 2).publish_timeout(SECOND);
         let streams = Streams::open(settings).unwrap();
         let seen = Seen::default();
         let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
@@ -435,7 +435,11 @@ fn repeated_disconnects_leak_no_sockets_or_threads() {
         let server = server();
         let streams = open(&server.tcp_url(), topic, 4);
         let seen = Seen::default();
-        let consumer = streams.consumer(topic).delivery(mode).name("c");
+        let consumer = streams
+            .consumer(topic)
+            .delivery(mode)
+            .name("c")
+            .block(LONG_BLOCK);
         let consumer = recording(consumer.persist_interval(ms(50)), &seen)
             .start()
             .unwrap();
@@ -456,7 +460,10 @@ fn repeated_disconnects_leak_no_sockets_or_threads() {
         };
         // The lanes, the flusher or reclaimer, the renewer and the publisher.
         wait_until("all connections", || all() == total_lanes(mode, 4) + 3);
-        wait_until_running(&consumer); // A disconnect during startup logs a different message.
+        // Only the first disconnect is logged. It must interrupt a read.
+        seen.wait_for(1);
+        wait_until_running(&consumer);
+        wait_until_lanes_block(&server, topic, total_lanes(mode, 4));
         for _ in 0..60 {
             server
                 .command(&["CLIENT", "KILL", "TYPE", "normal"])

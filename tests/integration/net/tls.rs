@@ -67,7 +67,12 @@ fn threads_share_one_session() {
 #[test]
 fn discovered_nodes_use_tls_and_the_server_name() {
     let pki = Pki::new();
-    let nodes = PrivateCluster::start_with(&pki.server_for(&["db.test"], 2999), 2, 1).unwrap();
+    // With a short node timeout, slow nodes repeat their TLS handshakes and fail over.
+    let builder = pki
+        .server_for(&["db.test"], 2999)
+        .arg("--cluster-node-timeout")
+        .arg("10000");
+    let nodes = PrivateCluster::start_with(&builder, 2, 1).unwrap();
     // The only seed is a replica, so the topic's node must be discovered.
     let seed = format!(
         "127.0.0.1:{},ssl=true,sslHost=db.test",

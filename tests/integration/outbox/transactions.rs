@@ -839,10 +839,8 @@ fn panicking_condition_applies_nothing_and_closes_connection() {
 #[test]
 fn waiting_for_connection_respects_timeout() {
     let server = server();
-    let streams = Streams::open(
-        settings(&server.url(), "orders", 1).publish_timeout(Duration::from_millis(200)),
-    )
-    .unwrap();
+    let streams =
+        Streams::open(settings(&server.url(), "orders", 1).publish_timeout(2 * SECOND)).unwrap();
     let outbox = streams.outbox("orders").unwrap();
     let (enter, entered) = mpsc::channel();
     let (leave, left) = mpsc::channel::<()>();

@@ -553,6 +553,7 @@ fn transient_rejections_are_retried_in_order() {
         let m = Record::new("T", &body).partition(n % 2);
         orders.enqueue(&m).unwrap();
     }
+    wait_for_log(&["event=buffered_publish_retry topic=later "]);
     let waiting = orders.flush(Duration::from_millis(200));
     assert_eq!(report_counts(&waiting), [0, 0, 0, 0, 0, 100], "{waiting:?}");
     memory("0");

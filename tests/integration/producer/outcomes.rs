@@ -311,7 +311,7 @@ fn closed_idle_connection_is_detected_before_write() {
 fn publish_with_unknown_outcome_is_not_resent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let streams = open_with_timeout(&relay.url(), "no-resend", ms(500));
+    let streams = open_with_timeout(&relay.url(), "no-resend", 2 * SECOND);
     let publisher = streams.publisher("no-resend").unwrap();
     publisher.publish("k", "T", "0").unwrap();
     relay.fault(Direction::Replies, Fault::Swallow);

@@ -283,7 +283,8 @@ fn one_process_trims_and_another_takes_over_on_stop() {
     );
     assert!((1..=6000).contains(&ttl), "{ttl}");
     drop(one);
-    assert_eq!(held(), Reply::Nil, "the lease is released");
+    // The second process can take the lease as soon as it is released.
+    assert_ne!(held(), before, "the lease is released");
     add_old_entries(&server, "two", 20..30);
     wait_for_trim("the second process to take over", || {
         stream_len(&server, "two", 0) == 0
@@ -469,6 +470,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
             .unwrap();
         seen.len() > 900 && pending.items()[0].int() == Some(0)
     });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let status = &consumer.partitions()[0];
     assert_eq!(
         status.handled,

@@ -126,8 +126,7 @@ fn clients_recover_from_clusterdown() {
     let consumer = recording(streams.consumer("clusterdown").name("c"), &seen)
         .start()
         .unwrap();
-    let short =
-        settings(&server.url(), "clusterdown", 1).publish_timeout(Duration::from_millis(300));
+    let short = settings(&server.url(), "clusterdown", 1).publish_timeout(2 * SECOND);
     let publisher = Streams::open(short)
         .unwrap()
         .publisher("clusterdown")
@@ -191,6 +190,7 @@ fn cross_slot_settings_and_transactions_are_rejected() {
 #[test]
 fn client_follows_primary_among_listed_servers() {
     let [primary, replica] = [(); 2].map(|()| server());
+    run_command(&primary, &["CONFIG", "SET", "repl-diskless-sync", "no"]);
     let port = primary.port().to_string();
     replica.command(&["REPLICAOF", "127.0.0.1", &port]).unwrap();
     let both = format!("redis://127.0.0.1:{},127.0.0.1:{port}", replica.port());

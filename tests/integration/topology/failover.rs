@@ -134,24 +134,28 @@ fn run_failover(
 ) {
     let pair = Pair::start();
     let [one, other] = &pair.0;
+    pair.set_replica(1, true);
+    pair.wait_for_link(1);
     let relay = Relay::to(one).unwrap();
     let (streams, builder) = member_builder(&relay.url(), "a", topic);
-    let calls = Seen::default();
-    let all = calls.clone();
+    let (calls, new, has_moved) = (Seen::default(), Seen::default(), Switch::default());
+    let (all, all_new, is_fast) = (calls.clone(), new.clone(), has_moved.clone());
     let a = configure(builder.delivery(mode))
         .handler(move |m: &Message<'_>| {
-            let body = String::from_utf8_lossy(m.body()).into_owned();
-            all.push((m.partition(), body));
-            thread::sleep(work);
+            all.push(());
+            if m.body() == b"new" {
+                all_new.push(m.partition());
+            }
+            if !is_fast.is_on() {
+                thread::sleep(work);
+            }
             Ok(())
         })
         .start()
         .unwrap();
     let is_busy = !work.is_zero();
-    fill_backlog(one, topic, if is_busy { 400 } else { 1 });
+    fill_backlog(one, topic, if is_busy { 800 } else { 1 });
     calls.wait_for(8);
-    pair.set_replica(1, true);
-    pair.wait_for_link(1);
     let last = publish_to(&open(&one.url(), topic, 8), topic, 0, &["last"])[0];
     let stream = format!("re:s:{{{topic}}}:0");
     let read = ["XRANGE", &stream, &last.to_string(), "+"];
@@ -163,7 +167,6 @@ fn run_failover(
     pair.set_replica(1, false);
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
-    fill(other, topic, &["new"]);
     let names = [
         topic,
         "streams-leases",
@@ -184,19 +187,19 @@ fn run_failover(
     assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
     if is_busy {
         assert!(
-            calls.len() < 8 * 400,
+            calls.len() < 8 * 800,
             "{topic}: the lanes should still have a backlog"
         );
     }
+    has_moved.turn_on();
+    fill(other, topic, &["new"]);
     wait_until("the messages from the new primary", || {
-        let all = calls.all();
-        (0..8).all(|p| all.contains(&(p, "new".to_owned())))
+        (0..8).all(|p| new.all().contains(&p))
     });
     assert_eq!(a.owned().len(), 8);
-    let last = |p| entries(other, topic, p).pop().unwrap().0.parse().unwrap();
-    let last: Vec<StreamId> = (0..8).map(last).collect();
+    let last = last_ids(other, topic);
     wait_until("the positions to be committed", || {
-        (0..8).all(|p| is_committed(other, mode, topic, p, last[p as usize]))
+        (0..8).all(|p| is_committed(other, mode, topic, p, last[p as usize].unwrap()))
     });
     drop((a, streams));
 }

@@ -321,6 +321,7 @@ fn entry() {
         .open(&job.log_output);
     log::set_logger(Box::leak(Box::new(FileLogger(log_output.unwrap())))).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
+    log::debug!("worker started");
     let (ready, min_partitions) = (job.ready.clone(), job.min_partitions as usize);
     let consumer = job.start();
     let owns = || consumer.owned().len() >= min_partitions;

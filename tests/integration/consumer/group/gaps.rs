@@ -24,7 +24,7 @@ const KEPT: u32 = 100;
 
 /// Publishes messages and trims the stream to `KEPT`.
 fn flood(server: &PrivateServer, topic: &str, bodies: Range<u32>) {
-    publish(&open(&server.url(), topic, 1), topic, bodies);
+    publish_batch(&open(&server.url(), topic, 1), topic, bodies);
     trim_to(server, topic, KEPT);
 }
 
@@ -146,6 +146,7 @@ fn trim_during_one_handler_call_is_counted() {
     let flooded = Arc::clone(&server);
     let member = Member::start(worker(&streams, "burst"), move || {
         flood(&flooded, "burst", 1..2001);
+        std::thread::sleep(SOON); // Gap checks are at least 10 ms apart.
     });
     wait_until_running(&member.consumer);
     publish(&streams, "burst", 0..1);
@@ -377,7 +378,7 @@ fn trim_during_delayed_read_reply_is_counted() {
     let proxied = open(&relay.url(), topic, 1);
     let member = Member::start(worker(&proxied, topic).block(WAIT_TIMEOUT), || ());
     wait_until_running(&member.consumer);
-    std::thread::sleep(Duration::from_millis(1500)); // Let the lane enter its blocking read.
+    wait_until_lanes_block(&server, topic, 2);
     for way in [Direction::Requests, Direction::Replies] {
         relay.fault(way, Fault::BlackHole);
     }
@@ -387,6 +388,7 @@ fn trim_during_delayed_read_reply_is_counted() {
         pending_count(&server, &stream_key(topic, 0)) == 1
     });
     flood(&server, topic, 1..501);
+    std::thread::sleep(SOON); // Gap checks are at least 10 ms apart.
     relay.heal();
     assert_eq!(lost_after_drain(&member, 101), 400);
 }
@@ -417,6 +419,7 @@ fn on_gap_runs_before_stop_completes() {
     let member = Member::start(worker(&streams, topic), held);
     wait_until_running(&member.consumer);
     publish(&streams, topic, 0..1);
+    wait_until("the handler to block", || member.consumer.in_flight() == 1);
     flood(&server, topic, 1..501);
     wait_until("the loss to be counted", || lost(&[&member.consumer]) > 0);
     std::thread::scope(|scope| {
@@ -443,15 +446,14 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
         Member::start(builder.claim_interval(soon), move || held())
     });
     publish(&pods[0], topic, 0..1);
-    wait_until("a handler to block", || pending_count(&server, &key) == 1);
+    wait_until("a handler to block", || {
+        members.iter().any(|m| m.consumer.in_flight() == 1)
+    });
     let all = members.each_ref();
     for member in all {
         member.consumer.pause();
     }
-    std::thread::sleep(soon); // Let the other member's read finish.
-    publish(&pods[0], topic, 1..11);
-    let read = ["XREADGROUP", "GROUP", "c", "x", "STREAMS", &key, ">"];
-    server.command(&read).unwrap();
+    queue::add_pending_for(&server, &key, "x", 1..11);
     assert_eq!(pending_count(&server, &key), 11);
     trim_to(&server, topic, 10);
     for member in all {

@@ -261,7 +261,7 @@ fn restart_leaks_no_threads_or_connections() {
         let consumer = recording(builder, &seen).start().unwrap();
         publish(&streams, "noleak", 0..1);
         seen.wait_for(round + 1);
-        thread::sleep(ms(700)); // Let lazy connections open.
+        wait_until_running(&consumer);
         let (threads, connections) = (lane_threads("noleak").0, connected());
         if round == 0 {
             first = (threads, connections);

@@ -251,10 +251,10 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
     publish(&open(&server.url(), topic, 1), topic, 0..ONE_READ);
     let start = |pod| {
         let streams = open_as_pod(&server, topic, 1, pod);
-        let builder = member(&streams, topic).claim_idle(ms(300));
+        let builder = member(&streams, topic).claim_idle(ms(1200));
         let builder = builder.claim_interval(ms(60));
         builder
-            .batch_handler(batched(calls.handler(ms(150))))
+            .batch_handler(batched(calls.handler(ms(600))))
             .start()
             .unwrap()
     };

@@ -53,15 +53,6 @@ fn read_reply_later_than_block_time_is_tolerated() {
     assert_eq!(warned(topic), [""; 0]);
 }
 
-/// Waits until the only partition's lane and the retry lane are both blocked in a read.
-fn wait_until_lanes_block(server: &streamlane::testing::PrivateServer, topic: &str) {
-    wait_until("both lanes to block", || {
-        let clients = command_text(server, &["CLIENT", "LIST"]);
-        let is_blocked = |c: &&str| c.contains(topic) && c.contains(" flags=b");
-        clients.lines().filter(is_blocked).count() == 2
-    });
-}
-
 #[test]
 fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let server = server();
@@ -75,7 +66,7 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     publish(&direct, topic, 0..1);
     seen.wait_for(1);
     assert_drained(&server, topic, 1);
-    wait_until_lanes_block(&server, topic);
+    wait_until_lanes_block(&server, topic, 2);
 
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     publish(&direct, topic, 1..4);
@@ -400,7 +391,7 @@ fn entries_of_lost_reply_precede_new_ones() {
         publish_to(&publisher, &topic, 0, &["0"]);
         seen.wait_for(1);
         wait_until_drained(&server, &topic, 1);
-        wait_until_lanes_block(&server, &topic);
+        wait_until_lanes_block(&server, &topic, 2);
         relay.fault_existing(Direction::Replies, Fault::Swallow);
         publish_to(&publisher, &topic, 0, &["1", "2"]);
         wait_until("an entry to become pending", || {

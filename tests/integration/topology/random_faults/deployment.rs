@@ -203,10 +203,14 @@ impl Deployment {
                 let _ = self.sentinels[0].command(&["SENTINEL", "FAILOVER", SERVICE]);
                 announced_port(&self.sentinels[0]) == replica.port()
             }),
-            Topology::Cluster => drop(run_command(
-                replica.server,
-                &["CLUSTER", "FAILOVER", "FORCE"],
-            )),
+            // The replica abandons the election if the votes take more than five seconds.
+            Topology::Cluster => wait_for("the failover", || {
+                let _ = replica.server.command(&["CLUSTER", "FAILOVER", "FORCE"]);
+                eventually(ms(6000), || {
+                    thread::sleep(ms(40));
+                    replica.is_primary()
+                })
+            }),
         }
     }
 
