@@ -305,18 +305,27 @@ fn dead_link_is_detected_within_timeouts() {
 
 #[test]
 fn failed_command_between_reads_is_logged_as_a_read_error() {
-    for (command, stream) in [("XINFO", "s"), ("XPENDING", "s"), ("ZRANGE", "rt")] {
+    // The idle check of a queue, and the failover check of an ordered lane.
+    for (command, mode) in [
+        ("XINFO", config::Delivery::WorkQueue),
+        ("INFO", config::Delivery::Ordered),
+    ] {
         let (server, topic) = (server(), &format!("between-{command}"));
-        let mut is_started = false;
+        let mut has_read = false;
         let front = proxy::intercepting_proxy(&server, move |args, _| {
-            is_started |= args.iter().any(|arg| arg.starts_with(b"streams-rd:"));
-            (is_started && proxy::is_command(args, command)).then_some(StubResponse::Close)
+            has_read |=
+                args[0].starts_with(b"XREAD") && args.iter().any(|arg| arg.starts_with(b"re:s:"));
+            (has_read && proxy::is_command(args, command)).then_some(StubResponse::Close)
         });
         let streams = open(&front.url(), topic, 1);
-        let _consumer = recording(worker(&streams, topic), &Seen::default())
+        let _consumer = recording(worker(&streams, topic).delivery(mode), &Seen::default())
             .start()
             .unwrap();
-        let operation = format!("read on re:{stream}:{{{topic}}}:");
+        wait_until("a read", || {
+            front.count("XREAD") + front.count("XREADGROUP") > 0
+        });
+        publish(&open(&server.url(), topic, 1), topic, 0..1);
+        let operation = format!("read on {}", stream_key(topic, 0));
         let lines = wait_for_log(&["event=read_failed", &operation]);
         assert!(!lines[0].contains("applied"), "{lines:?}");
     }
