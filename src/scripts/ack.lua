@@ -3,7 +3,7 @@
 -- KEYS: 1-3 see prelude/group.lua.
 -- ARGV: 1-6 see prelude/group.lua, 7.. entry IDs in ascending order. Consecutive entries of the
 --   stream can instead be passed as 7 `range`, 8 their number, 9 the first ID, 10 the last ID and
---   11 all IDs, separated by spaces.
+--   11 all IDs, separated by spaces. There, `5-0..5-2` is short for `5-0 5-1 5-2`.
 -- Reply: one character per entry: `d` acknowledged, `x` not owned. If the entries were not checked
 --   individually, each `y` stands for an unspecified entry that was not owned.
 local is_range = ARGV[7] == 'range'
@@ -48,7 +48,14 @@ if is_range then
   end
   -- The range can contain unprocessed entries, for example if the stream was recreated.
   args = {unpack(ARGV, 1, 6)}
-  for id in string.gmatch(ARGV[11], '%S+') do args[#args + 1] = id end
+  for run in string.gmatch(ARGV[11], '%S+') do
+    local prefix, from, to = string.match(run, '^(%d+%-)(%d+)%.%.%d+%-(%d+)')
+    if prefix then
+      for seq = tonumber(from), tonumber(to) do args[#args + 1] = prefix .. seq end
+    else
+      args[#args + 1] = run
+    end
+  end
 end
 
 local function is_only_owner()

@@ -126,7 +126,7 @@ impl AckBuffer {
         let source_key = (self.lane, stream);
         let begin = |out: &mut Vec<u8>, args| {
             self.group
-                .begin_script((&ACK, eval), out, source_key, &[], args)
+                .begin_script((&ACK, eval), out, source_key, &[], args);
         };
         let (ids, buf) = (&self.ids[..self.in_flight], &mut [0; MAX_ID_BYTES]);
         if self.range_len.take() == Some(ids.len()) {
@@ -136,12 +136,7 @@ impl AckBuffer {
             resp::arg(out, ids[0].encode(buf));
             resp::arg(out, ids[ids.len() - 1].encode(buf));
             // The script parses these only if it cannot use the range.
-            resp::arg_with(out, |out| {
-                for id in ids {
-                    out.extend_from_slice(id.encode(buf));
-                    out.push(b' ');
-                }
-            });
+            resp::arg_with(out, |out| encode_runs(out, ids));
         } else {
             begin(out, ids.len());
             for id in ids {
@@ -274,5 +269,44 @@ impl AckBuffer {
                  processed twice (event=ack_too_late {control} count={late} first={first}){suppressed}; \
                  check whether this process was suspended, or raise Claim:IdleMs",
         );
+    }
+}
+
+/// Encodes ascending IDs, shortening each run of consecutive sequence numbers to `first..last`.
+fn encode_runs(out: &mut Vec<u8>, ids: &[StreamId]) {
+    let buf = &mut [0; MAX_ID_BYTES];
+    // Lua cannot count through large sequence numbers exactly.
+    let is_next = |a: &StreamId, b: &StreamId| {
+        a.ms() == b.ms() && a.seq() < u32::MAX.into() && a.seq() + 1 == b.seq()
+    };
+    for run in ids.chunk_by(is_next) {
+        out.extend_from_slice(run[0].encode(buf));
+        if let [_, .., last] = run {
+            out.extend_from_slice(b"..");
+            out.extend_from_slice(last.encode(buf));
+        }
+        out.push(b' ');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_cover_only_consecutive_small_sequence_numbers() {
+        let ids = [
+            (1, 0),
+            (1, 1),
+            (1, 2),
+            (1, 4),
+            (2, 5),
+            (2, 6),
+            (2, 1 << 32),
+            (2, (1 << 32) + 1),
+        ];
+        let mut out = Vec::new();
+        encode_runs(&mut out, &ids.map(|(ms, seq)| StreamId::new(ms, seq)));
+        assert_eq!(out, b"1-0..1-2 1-4 2-5..2-6 2-4294967296 2-4294967297 ");
     }
 }

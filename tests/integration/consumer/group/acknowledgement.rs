@@ -320,7 +320,15 @@ fn large_batch_acknowledges_only_its_own_entries() {
     for case @ (lost, gained, rule) in cases {
         let server = server();
         let (streams, key) = (open(&server.url(), "range", 1), stream_key("range", 0));
-        let ids = publish_to(&streams, "range", 0, &["job"; 200]);
+        // Alternates single IDs with runs of three sequence numbers.
+        let id = |n: u64| StreamId::new(1 + n / 4, [0, 9, 10, 11][n as usize % 4]);
+        let ids: Vec<_> = (0..200).map(id).collect();
+        for id in &ids {
+            run_command(
+                &server,
+                &["XADD", &key, &id.to_string(), "b", "job", "t", "T"],
+            );
+        }
         let builder = worker(&streams, "range").batch_size(40);
         let mut consumer = builder.start_polling().unwrap();
         let batch = loop {
