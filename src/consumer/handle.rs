@@ -42,7 +42,7 @@ pub struct Consumer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// The ID of the last processed message, indexed by partition.
+    /// The ID of the last processed message, indexed by partition. Queues have no positions and report `0-0`.
     pub positions: Vec<StreamId>,
     /// Partitions whose position could not be committed. Their latest messages will be redelivered.
     pub uncommitted: Vec<u32>,
