@@ -153,7 +153,7 @@ fn frequent_commands(server: &PrivateServer, elapsed: Duration) -> BenchResult<S
     let counts = text.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
         let rate = rest.split(',').next()?.parse::<f64>().ok()? / elapsed.as_secs_f64();
-        (rate >= 0.5).then(|| (rate.round() as u64, name.replace('|', " ")))
+        (rate >= 0.5).then(|| (rate.round() as i64, name.replace('|', " ")))
     });
     let counts: BTreeSet<_> = counts.collect();
     let top = counts

@@ -312,6 +312,10 @@ impl log::Log for FileLogger {
 
 /// Entry point of the child process. Does nothing in a normal test run.
 #[test]
+#[allow(
+    clippy::disallowed_macros,
+    reason = "tests cannot use the library's log macros"
+)]
 fn entry() {
     let Ok(job) = env::var(JOB) else { return };
     let job: WorkerConfig = serde_json::from_str(&job).unwrap();

@@ -307,7 +307,7 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
 fn large_batch_acknowledges_only_its_own_entries() {
     // The positions in the batch that another member claims, the position outside it that this member
     // gains, and an ACL rule.
-    let cases: [(&[i64], Option<i64>, &str); 8] = [
+    let cases: [(&[isize], Option<isize>, &str); 8] = [
         (&[], None, "-xack"),
         (&[], None, "-xgroup|delconsumer"),
         (&[0], None, "+xack"),
@@ -339,13 +339,14 @@ fn large_batch_acknowledges_only_its_own_entries() {
             batch.commit();
         };
         let first = batch.messages().next().unwrap().id();
-        let start = ids.iter().position(|id| *id == first).unwrap() as i64;
+        let start = ids.iter().position(|id| *id == first).unwrap();
+        let id_at = |at| ids[start.strict_add_signed(at)];
         let member = member_names(&server, &key).remove(0);
         // Leave no new entries, so that only the acknowledgement changes the pending list.
         run_command(&server, &["XGROUP", "SETID", &key, "c", "$"]);
         let lost_to_tool = lost.iter().map(|at| (*at, "tool"));
         for (at, owner) in lost_to_tool.chain(gained.map(|at| (at, &*member))) {
-            let id = ids[(start + at) as usize].to_string();
+            let id = id_at(at).to_string();
             run_command(&server, &["XCLAIM", &key, "c", owner, "0", &id, "FORCE"]);
         }
         let mut expected = pending_entries(&server, &key);
@@ -360,8 +361,8 @@ fn large_batch_acknowledges_only_its_own_entries() {
                 && consumer.consumer().partitions()[0].late == lost.len() as u64
         });
         assert!(member_names(&server, &key).contains(&member), "{case:?}");
-        if let Some(at) = lost.first() {
-            let field = format!("first={})", ids[(start + at) as usize]);
+        if let Some(&at) = lost.first() {
+            let field = format!("first={})", id_at(at));
             wait_until("the first late ID to be logged", || {
                 warned(&field).iter().any(|l| l.contains("topic=range "))
             });
