@@ -19,7 +19,7 @@ def parse(lines):
         if line.startswith("**"):
             table = {}
             if title := TITLE.match(line):
-                servers[title[1]] = table
+                servers[title[1].title()] = table
         elif row := ROW.match(line):
             table[row[1]] = float(row[2])
     return servers
