@@ -113,6 +113,15 @@ impl Deliveries {
         }
     }
 
+    /// Ends a reread batch before the first entry that was claimed after the delivery counts were loaded.
+    /// Returns `true` if it removed records, which must then be read again.
+    pub(super) fn truncate_at_unknown_count(&self, records: &mut Vec<IndexEntry>) -> bool {
+        let find = |id| self.pending_counts.binary_search_by_key(&id, |(id, _)| *id);
+        let unknown = records.iter().position(|record| find(record.id).is_err());
+        records.truncate(unknown.unwrap_or(records.len()));
+        unknown.is_some()
+    }
+
     /// Collects the history of newly fetched entries, and gives retried messages their original IDs.
     pub(super) fn start_batch(&mut self, fetcher: &mut Fetcher, lane: LaneId) {
         let is_reread = fetcher.is_reading_pending();

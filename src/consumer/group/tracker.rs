@@ -330,6 +330,14 @@ impl AckTracker {
         self.processed
             .borrow_mut()
             .filter(fetcher.records_mut().1, |id| self.acks.add(id));
+        if fetcher.is_reading_pending()
+            && self
+                .deliveries
+                .truncate_at_unknown_count(fetcher.records_mut().1)
+        {
+            self.must_read_pending = true; // Flushes the acknowledgements before the next read.
+            fetcher.reread_pending();
+        }
         self.deliveries.start_batch(fetcher, self.lane);
         let records = fetcher.records();
         self.in_flight
