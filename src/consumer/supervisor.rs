@@ -136,7 +136,17 @@ impl Supervisor {
             self.spawn_flusher(&context.flushers, store, timeout.min(self.shutdown_timeout))?;
         }
         context.register(self);
-        self.spawn_assignor(2 * timeout)?;
+        match self.start_lanes(2 * timeout) {
+            // The first lane can stop the consumer before the last one starts. `wait` or `on_fail` reports the cause.
+            Err(e) if e.kind() == ErrorKind::Stopped && state.lanes.resources().is_none() => Ok(()),
+            started => started,
+        }
+    }
+
+    /// Starts the assignment task, and the lanes that need no assignment.
+    fn start_lanes(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let state = &self.state;
+        self.spawn_assignor(timeout)?;
         if state.is_work_queue() {
             (0..state.table.len()).try_for_each(|p| self.start_lane(p))?;
         }

@@ -262,6 +262,23 @@ fn panic_in_handler_drop_does_not_restart_failed_lane() {
 }
 
 #[test]
+fn handler_failure_during_start_is_returned_by_wait() {
+    for_modes("early", ALL_MODES, |mode, topic| {
+        let server = server();
+        // The first lane can fail while the others are still being started.
+        let streams = open(&server.url(), topic, 64);
+        publish_to(&streams, topic, 0, &["x"]);
+        let builder = streams
+            .consumer(topic)
+            .delivery(mode)
+            .name("c")
+            .on_error(OnError::Fail);
+        let _consumer = builder.handler(|_| Err("no".into())).start().unwrap();
+        assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
+    });
+}
+
+#[test]
 fn malformed_position_reply_fails_start() {
     for odd in [
         Reply::Status("OK".into()),
