@@ -362,6 +362,10 @@ impl OrphanClaimer {
         let (group, range) = (&client.group().member.group, (StreamId::MIN, upto));
         let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
         let gone = client.query(&gone)?.unwrap_or_default();
+        if !gone.is_empty() {
+            // The owner may have joined since the last check.
+            self.has_changed |= self.refresh_members(client)?;
+        }
         let has_live_owner = |entry: &commands::PendingEntry| {
             *entry.member == *client.group().member.name || self.live.contains(&entry.member)
         };
