@@ -10,8 +10,9 @@ use super::secret::MASK;
 
 /// Certificates or a private key in PEM format: the path of a file, or the PEM text itself.
 ///
-/// A value that contains `-----BEGIN` or a line break is PEM text, which `Display` and `Debug` print
-/// as `***`. A file is read for each new connection, so it can be replaced without a restart.
+/// A value that contains `-----BEGIN` or a line break, or that looks like a Base64 key, is treated as
+/// PEM text, which `Display` and `Debug` print as `***`. A file is read for each new connection, so it
+/// can be replaced without a restart.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct PemSource(OsString);
 

@@ -1,4 +1,4 @@
-//! Buffers the IDs of processed entries until the next `XACK`.
+//! Buffers the IDs of processed entries until they are acknowledged.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ pub(super) struct AckBuffer {
     group: Arc<GroupContext>,
     lane: LaneId,
     ids: Vec<StreamId>,
-    /// The size of the last read, while `ids` can only contain consecutive entries from that read.
+    /// The number of entries in the last read, if they can be acknowledged as a range.
     range_len: Option<usize>,
     /// The number of IDs in the outstanding request.
     in_flight: usize,

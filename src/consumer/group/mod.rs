@@ -8,7 +8,7 @@
 //! consumer's retry stream, which has its own lane.
 //!
 //! - `tracker`: connects the parts below to a lane. `context` holds the state that all lanes share.
-//! - `acks`: buffers and sends `XACK`. `reject` acknowledges with a dead letter or a delayed retry.
+//! - `acks`: buffers and sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
 //! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their history.
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
