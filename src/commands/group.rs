@@ -63,18 +63,6 @@ pub(crate) fn xack(key: impl AsRef<[u8]>, group: &str, ids: &[StreamId]) -> Requ
     request("XACK", (key.as_ref(), group, id_args(ids)))
 }
 
-/// Claims idle entries. The reply holds the next cursor, the claimed IDs and the deleted IDs.
-pub(crate) fn xautoclaim(
-    key: &[u8],
-    (group, member): (&str, &str),
-    min_idle: Duration,
-    cursor: StreamId,
-    count: usize,
-) -> Request<Value> {
-    let (idle, cursor) = (min_idle.as_millis() as u64, cursor.to_string());
-    request("XAUTOCLAIM", (key, group, member, idle, cursor)).arg(("COUNT", count, "JUSTID"))
-}
-
 /// Creates a group, and its stream if necessary. `start` is an ID or `$`.
 pub(crate) fn xgroup_create(key: &[u8], group: &str, start: &str) -> Request<()> {
     request("XGROUP", ("CREATE", key, group, start, "MKSTREAM"))

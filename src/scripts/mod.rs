@@ -94,6 +94,7 @@ scripts! {
         "+time +hget +zscore +xpending +xack +xdel +hset +hexists +zadd";
     CLAIM = "claim", "allow-oom", ["clock", "lease", "group"],
         "+time +hget +zscore +xpending +xclaim";
+    CLAIM_IDLE = "claim_idle", "allow-oom", ["map", "stream_id"], "+xpending +xinfo +xautoclaim";
     KEEP_ALIVE = "keep_alive", "allow-oom", ["map", "stream_id"], "+xpending +xinfo +xclaim";
     SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", ["map", "stream_id"],
         "+xpending +xinfo +xclaim";

@@ -23,7 +23,7 @@ use crate::{
     error::Result,
     net::KnownServerBug,
     runtime::{LogThrottle, clock, log},
-    scripts::{LIVE_MEMBERS, REMOVE_MEMBER},
+    scripts::{CLAIM_IDLE, LIVE_MEMBERS, REMOVE_MEMBER},
     wire::{LeaseHolder, StreamId},
 };
 
@@ -255,7 +255,7 @@ impl OrphanClaimer {
         lane: LaneId,
         stream: &[u8],
         in_flight: &InFlight,
-        from: StreamId,
+        mut cursor: StreamId,
     ) -> Result<()> {
         // A known XAUTOCLAIM bug was already logged at startup.
         let bug = client
@@ -265,10 +265,11 @@ impl OrphanClaimer {
         if bug.is_some_and(|t| t.no_autoclaim) {
             return Ok(());
         }
-        let mut cursor = from.max(self.first_to_claim(client, stream)?.unwrap_or_default());
+        let min_live = self.min_live_id(client, stream)?;
         let mut total = 0;
         for _ in 0..MAX_SCAN_CALLS {
-            let Some((next, claimed)) = Self::claim_page(client, lane, stream, in_flight, cursor)?
+            let Some((next, claimed)) =
+                Self::claim_page(client, lane, stream, in_flight, cursor, min_live)?
             else {
                 return Ok(());
             };
@@ -289,19 +290,20 @@ impl OrphanClaimer {
         stream: &[u8],
         in_flight: &InFlight,
         cursor: StreamId,
+        min_live: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
         let group = Arc::clone(client.group());
-        let member = (&*group.member.group, &*group.member.name);
-        let cmd = commands::xautoclaim(
-            stream,
-            member,
-            client.config().idle,
-            cursor,
-            AUTOCLAIM_COUNT,
-        );
+        let args = [
+            &*group.member.group,
+            &group.member.name,
+            &client.config().idle.as_millis().to_string(),
+            &cursor.to_string(),
+            &AUTOCLAIM_COUNT.to_string(),
+            &min_live.to_string(),
+        ];
         // Entries may have been claimed even if the reply is lost.
         let reply = client
-            .query(&cmd)
+            .run_script(&CLAIM_IDLE, &[stream], &args)
             .inspect_err(|_| in_flight.signal_claimed())?;
         let Some(Value::Array(reply)) = reply else {
             return Ok(None);
@@ -347,19 +349,15 @@ impl OrphanClaimer {
             .map(|id| (id, claimed)))
     }
 
-    /// Returns the stream's first ID if a live member is processing a trimmed entry.
-    ///
-    /// `XAUTOCLAIM` must start there. It drops trimmed entries from the pending list, which would
-    /// make their acknowledgement fail.
-    fn first_to_claim(
-        &mut self,
-        client: &mut ReclaimerClient,
-        stream: &[u8],
-    ) -> Result<Option<StreamId>> {
+    /// Returns a lower bound for the IDs that live members own. Trimmed entries below it are lost.
+    fn min_live_id(&mut self, client: &mut ReclaimerClient, stream: &[u8]) -> Result<StreamId> {
         let timeout = client.group().timeout;
         let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
-        let upto = info.first.map_or(StreamId::MAX, StreamId::before);
-        let (group, range) = (&client.group().member.group, (StreamId::MIN, upto));
+        let first = info.first.unwrap_or(info.last.next());
+        let (group, range) = (
+            &client.group().member.group,
+            (StreamId::MIN, first.before()),
+        );
         let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
         let gone = client.query(&gone)?.unwrap_or_default();
         if !gone.is_empty() {
@@ -370,7 +368,7 @@ impl OrphanClaimer {
             *entry.member == *client.group().member.name || self.live.contains(&entry.member)
         };
         let is_in_flight = gone.iter().any(has_live_owner);
-        Ok(is_in_flight.then(|| info.first.unwrap_or(StreamId::MAX)))
+        Ok(if is_in_flight { StreamId::MIN } else { first })
     }
 
     /// Returns `true` if a live member has the same pod name.

@@ -13,7 +13,7 @@ use streamlane::{
     },
     consumer::{ConsumerBuilder, Gap, GapCause},
     health::{PartitionStatus, Rule},
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, StubResponse, eventually},
     *,
 };
 
@@ -438,27 +438,17 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let (topic, key) = ("left-behind", stream_key("left-behind", 0));
     let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
     let (go, held) = gate();
-    let held = Arc::new(held);
-    let soon = Duration::from_millis(600);
-    let members = pods.each_ref().map(|streams| {
-        let held = Arc::clone(&held);
-        let builder = worker(streams, topic).claim_idle(soon);
-        Member::start(builder.claim_interval(soon), move || held())
-    });
+    let scanning = |streams| worker(streams, topic).claim_interval(SHORT);
+    let owner = Member::start(scanning(&pods[0]).claim_idle(2 * HOUR), held);
     publish(&pods[0], topic, 0..1);
-    wait_until("a handler to block", || {
-        members.iter().any(|m| m.consumer.in_flight() == 1)
-    });
-    let all = members.each_ref();
-    for member in all {
-        member.consumer.pause();
-    }
-    queue::add_pending_for(&server, &key, "x", 1..11);
-    assert_eq!(pending_count(&server, &key), 11);
+    wait_until("the handler to block", || owner.consumer.in_flight() == 1);
+    let all = [&owner, &Member::start(scanning(&pods[1]), || {})];
+    queue::add_pending_for(&server, &key, "tool", 1..11);
+    let pending = queue::pending_entries(&server, &key).into_iter();
+    let ids: Vec<_> = pending.map(|(id, ..)| id).collect();
+    assert_eq!(ids.len(), 11);
     trim_to(&server, topic, 10);
-    for member in all {
-        member.consumer.resume();
-    }
+    queue::make_idle(&server, &key, &ids[1..]);
     let handled = || all.iter().map(|m| m.seen.len()).sum::<usize>();
     wait_until("the remaining messages to be processed", || handled() == 10);
     drop(go);
@@ -467,5 +457,47 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
         member.consumer.drain(WAIT_TIMEOUT).unwrap();
         let parts = member.consumer.partitions();
         assert_eq!((parts[0].lost, parts[0].late), (0, 0));
+    }
+}
+
+/// A member joins and receives an entry, which is trimmed while another member scans for idle entries.
+#[test]
+fn trim_during_idle_scan_keeps_in_flight_entry_pending() {
+    // The scan is interrupted after it has listed the members, or up to 2,000 trimmed entries.
+    for (topic, command) in [
+        ("scan-a", "XINFO CONSUMERS re:rt:{scan-a}:c"),
+        ("scan-b", "XPENDING re:s:{scan-b}:0 2000"),
+    ] {
+        let (server, key) = (server(), stream_key(topic, 0));
+        let (scans, (resume_scan, hold_scan)) = (Seen::<()>::default(), gate());
+        let started = Switch::default();
+        let proxy = proxy::intercepting_proxy(&server, {
+            let (started, scans) = (started.clone(), scans.clone());
+            move |args, client| {
+                let has_arg = |arg| proxy::has_arg(args, arg);
+                if !started.is_on() || !command.split(' ').all(has_arg) {
+                    return None;
+                }
+                let reply = proxy::forward(client, args);
+                scans.push(());
+                hold_scan(); // Blocks all connections of the proxy.
+                Some(StubResponse::Reply(reply))
+            }
+        });
+        let streams = open(&proxy.url(), topic, 1);
+        let scanner = Member::start(worker(&streams, topic).claim_interval(SHORT), || {});
+        started.turn_on();
+        scans.wait_for(1);
+        let (streams, handler) = (open_as_pod(&server, topic, 1, "b"), HandlerGate::default());
+        let owner = handler.on(worker(&streams, topic)).start().unwrap();
+        publish(&streams, topic, 0..1);
+        handler.wait_for(0);
+        trim_to(&server, topic, 0);
+        drop(resume_scan);
+        scans.wait_for(2);
+        assert_eq!(pending_count(&server, &key), 1, "{topic}");
+        handler.open();
+        owner.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(lost(&[&scanner.consumer, &owner]), 0, "{topic}");
     }
 }

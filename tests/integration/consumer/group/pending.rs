@@ -55,15 +55,26 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
     let (seen_cursors, of) = (cursors.clone(), key.clone());
     let gone = ids[1..].to_vec();
     let front = intercepting_proxy(&server, move |args, client| {
-        if !is_command(args, "XAUTOCLAIM") || args[1] != of.as_bytes() {
+        // Only the script that runs `XAUTOCLAIM` has one key and six arguments, of which the third is the idle time.
+        if !is_command(args, "EVALSHA")
+            || args.len() != 10
+            || args[3] != of.as_bytes()
+            || args[6] != b"100"
+        {
             return None;
         }
-        seen_cursors.push(String::from_utf8_lossy(&args[5]).into_owned());
+        seen_cursors.push(String::from_utf8_lossy(&args[7]).into_owned());
         let nil = || Reply::Nil;
         let (next, entries) = match seen_cursors.len() {
             1 => ("7-0", vec![nil(), nil()]),
             2 => {
-                let claimed = forward(client, args).items()[1].items().to_vec();
+                let claim = [
+                    &[b"XAUTOCLAIM".to_vec()],
+                    &args[3..8],
+                    &[b"JUSTID".to_vec()],
+                ]
+                .concat();
+                let claimed = forward(client, &claim).items()[1].items().to_vec();
                 let mut delete = vec![b"XDEL".to_vec(), of.clone().into_bytes()];
                 delete.extend(gone.iter().map(|id| id.clone().into_bytes()));
                 forward(client, &delete);
