@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, mem,
+    mem,
     sync::Arc,
     thread,
     time::Duration,
@@ -15,8 +15,7 @@ use streamlane::{
     admin::dead_letters::ReplayTo,
     config::Delivery,
     testing::{
-        Aof, Direction, Duplicate, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules,
-        eventually,
+        Aof, Direction, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules, eventually,
     },
 };
 
@@ -155,12 +154,8 @@ fn outages_lose_nothing_and_respect_retry_limit() {
     }
     fixture.settle(all);
     let report = fixture.check("workers through outages");
-    // No worker was killed, so no other duplicates are allowed.
-    let mut duplicates = report.duplicates.iter();
-    assert!(
-        duplicates.all(|d| fixture.is_discarded_retry(d)),
-        "{report}"
-    );
+    // No worker was killed, so no duplicates are allowed.
+    assert!(report.duplicates.is_empty(), "{report}");
 }
 
 #[test]
@@ -384,10 +379,7 @@ return {n, missing}";
                     duplicate.message.partition,
                     duplicate.message.id,
                 ));
-            assert!(
-                !late || was_resumed || self.is_discarded_retry(duplicate),
-                "{description}: {duplicate}"
-            );
+            assert!(!late || was_resumed, "{description}: {duplicate}");
         }
 
         self.replay(&groups, &letters);
@@ -400,21 +392,6 @@ return {n, missing}";
         drop(self.control.stop());
         key_audit::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
         report
-    }
-
-    /// Counts the server restarts after which an instance discarded its unacknowledged retries. It does so if
-    /// it cannot verify their IDs, because the last retry that it read is already deleted.
-    fn retry_discards(&self, instance: &str) -> usize {
-        let log = fs::read_to_string(self.job(instance.into()).log_output).unwrap_or_default();
-        log.matches(&format!(
-            "event=history_changed topic={TOPIC} partition=retry"
-        ))
-        .count()
-    }
-
-    fn is_discarded_retry(&self, duplicate: &Duplicate) -> bool {
-        HandlerOutcome::of(&duplicate.message.key) == HandlerOutcome::FailsOnce
-            && self.retry_discards(&duplicate.first_by.instance) > 0
     }
 
     /// Returns the messages with a matching key, including trimmed ones.
@@ -458,7 +435,7 @@ return {n, missing}";
     }
 
     /// Asserts that each failing message was attempted `1 + RETRIES` times, plus at most once per
-    /// killed or frozen member that received it and once per discard of its retries.
+    /// killed or frozen member that received it.
     #[track_caller]
     fn check_attempts(&self, description: &str) {
         let ended = self.ended();
@@ -478,9 +455,7 @@ return {n, missing}";
             let by = calls.get(entry_key).map_or(&[][..], |by| by);
             let interrupted: BTreeSet<_> = by.iter().filter(|by| ended.contains(*by)).collect();
             let fewest = 1 + RETRIES as usize;
-            let repeaters: BTreeSet<_> = by.iter().filter(|_| by.len() > fewest).collect();
-            let discards: usize = repeaters.iter().map(|by| self.retry_discards(by)).sum();
-            let right = fewest..=fewest + interrupted.len() + discards;
+            let right = fewest..=fewest + interrupted.len();
             assert!(
                 right.contains(&by.len()),
                 "{description}: {entry_key:?} was tried by {by:?}"

@@ -522,7 +522,16 @@ impl Tracker for AckTracker {
         self.mark_processed(fetcher, message.index);
         let info = self.deliveries.info(self.lane, message);
         let mut maybe_applied = false;
+        // After a server restart, buffered acknowledgements are valid only if the last entry still exists.
+        let must_flush =
+            self.group.deletes_from(self.lane) && message.index + 1 == fetcher.records().len();
         let result = retry(self, fetcher, control, |tracker, fetcher| {
+            if must_flush
+                && let Err(e) = tracker.acks.flush(fetcher, control)
+                && !e.is_connection_reusable()
+            {
+                return Err(e);
+            }
             send_reject(&tracker.group, fetcher, control, message, &info)
                 .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied)
         })?;

@@ -1,6 +1,7 @@
 //! Queue retries: isolation, delays and attempt counts.
 
 use std::{
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -9,7 +10,7 @@ use streamlane::{
     admin::dead_letters::{DeadLetterReason, ReplayResult, ReplayTo},
     config::{Delivery, OnError, TopicSettings, Trim},
     health::PartitionStatus,
-    testing::{PrivateServer, Reply, eventually},
+    testing::{Aof, PrivateServer, Reply, eventually},
     *,
 };
 
@@ -541,4 +542,50 @@ fn failure_logs_count_attempts_across_retries() {
     for (attempt, line) in (1..).zip(&lines) {
         assert!(line.contains(&format!("attempt={attempt})")), "{line}");
     }
+}
+
+/// Dead-lettering deletes the last retry of a batch, so the lane cannot look it up after the restart.
+#[test]
+fn server_restart_does_not_redeliver_processed_retries() {
+    capture_logs();
+    for_modes("retries-restart", QUEUE_MODES, |mode, topic| {
+        let server = Arc::new(PrivateServer::builder().aof(Aof::Always).start().unwrap());
+        let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+        let restarts = Seen::<()>::default();
+        let (hook_server, hook_restarts) = (Arc::downgrade(&server), restarts.clone());
+        let event = format!("event=message_dead_lettered topic={topic} ");
+        // Runs on the lane's thread, before its next acknowledgement.
+        on_log(move |line| {
+            if line.contains(&event)
+                && let Some(server) = hook_server.upgrade()
+            {
+                server.kill();
+                server.restart().unwrap();
+                hook_restarts.push(());
+            }
+        });
+        let _consumer = worker(&streams, topic)
+            .delivery(mode)
+            .retry(1)
+            .retry_delays(HOUR, HOUR)
+            .retry_jitter(0)
+            .handler(recording_handler(&seen, |m| {
+                m.attempt() == 1 || m.body() == b"2"
+            }))
+            .start()
+            .unwrap();
+        publish(&streams, topic, 0..3);
+        let queue = format!("re:r:{{{topic}}}:c");
+        wait_until("the retries", || {
+            command_int(&server, &["ZCARD", &queue]) == 3
+        });
+        // Halves the due times, so that all retries become due together and in order.
+        run_command(
+            &server,
+            &["ZUNIONSTORE", &queue, "1", &queue, "WEIGHTS", "0.5"],
+        );
+        restarts.wait_for(1);
+        wait_until_drained(&server, topic, 1);
+        assert_eq!(bodies(&seen.all()), ["0", "1", "2", "0", "1", "2"]);
+    });
 }
