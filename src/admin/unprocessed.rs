@@ -44,6 +44,7 @@ pub(super) fn replay_allowance(
     client: &mut TopicClient<'_>,
     partition: u32,
     stream: &str,
+    scanned: &mut Option<BTreeSet<String>>,
 ) -> Result<u64> {
     let limits = client.retention()?.limits();
     if limits.trim == Trim::None {
@@ -54,7 +55,11 @@ pub(super) fn replay_allowance(
     if length < max_backlog {
         return Ok(max_backlog - length);
     }
-    let readers = client.readers(partition, stream, &BTreeSet::new())?;
+    let scanned = match scanned {
+        Some(names) => names,
+        None => scanned.insert(client.discover_consumers()?),
+    };
+    let readers = client.readers(partition, stream, scanned)?;
     let Some((position, names)) = slowest(&readers) else {
         return Ok(max_backlog);
     };

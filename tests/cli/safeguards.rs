@@ -174,27 +174,32 @@ fn deleting_unreplayed_dead_letters_needs_force() {
 
 #[test]
 fn replay_stops_before_unread_messages_can_be_trimmed() {
-    let server = with_dead_letters(12);
-    query(&server, "HSET re:m:{lost} maxLen 10 trim Exact");
-    let replay = "dead-letters replay lost billing --to everyone --rate 1000 -y";
-    let last = &ids(&server, DEAD_LETTERS)[11];
-    for length in [17, 22] {
-        let error = cli(&server, &format!("{replay} --all")).stderr(2);
-        assert!(
-            error.contains("billing") && error.contains("MaxLen"),
-            "{error}"
-        );
-        refused(&server, &format!("{replay} {last}"), 2);
-        let stored = ids(&server, "re:s:{lost}:0");
-        assert_eq!(stored.len(), length);
-        // The consumer catches up.
-        query(
-            &server,
-            &format!("HSET re:p:{{lost}}:billing 0 {}", stored[length - 1]),
-        );
+    // RedisEvents consumers, such as `legacy`, are not registered.
+    for consumer in ["billing", "legacy"] {
+        let server = with_dead_letters(12);
+        query(&server, "HSET re:m:{lost} maxLen 10 trim Exact");
+        let catch_up = |id: &str| {
+            for name in ["billing", consumer] {
+                query(&server, &format!("HSET re:p:{{lost}}:{name} 0 {id}"));
+            }
+        };
+        catch_up(&ids(&server, "re:s:{lost}:0")[11]);
+        let replay = "dead-letters replay lost billing --to everyone --rate 1000 -y";
+        let last = &ids(&server, DEAD_LETTERS)[11];
+        for length in [17, 22] {
+            let error = cli(&server, &format!("{replay} --all")).stderr(2);
+            assert!(
+                error.contains(consumer) && error.contains("MaxLen"),
+                "{error}"
+            );
+            refused(&server, &format!("{replay} {last}"), 2);
+            let stored = ids(&server, "re:s:{lost}:0");
+            assert_eq!(stored.len(), length);
+            catch_up(&stored[length - 1]);
+        }
+        cli(&server, &format!("{replay} --all")).stdout(0);
+        assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 24);
     }
-    cli(&server, &format!("{replay} --all")).stdout(0);
-    assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 24);
 }
 
 #[test]

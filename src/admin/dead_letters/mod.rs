@@ -430,7 +430,8 @@ impl DeadLetters {
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     ///
     /// A replay to the topic returns [`ErrorKind::Argument`] if a consumer's backlog in the partition
-    /// has reached half of `MaxLen`, because publishers could then trim unread messages.
+    /// has reached half of `MaxLen`, because publishers could then trim unread messages. If the
+    /// stream is that long, the call scans the keyspace for RedisEvents consumers.
     pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
         let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);

@@ -1,6 +1,10 @@
 //! Republishes dead letters.
 
-use std::{borrow::Cow, collections::BTreeMap, time::SystemTime};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    time::SystemTime,
+};
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
@@ -74,7 +78,11 @@ impl ReplayRecord {
 
 /// The number of replays that each partition accepts before its backlog is checked again.
 #[derive(Default)]
-pub(super) struct ReplayBudget(BTreeMap<u32, u64>);
+pub(super) struct ReplayBudget {
+    remaining: BTreeMap<u32, u64>,
+    /// The consumers found in the keyspace, which is scanned at most once.
+    scanned: Option<BTreeSet<String>>,
+}
 
 impl ReplayBudget {
     /// Reserves one replay. Fails if the partition's backlog is too long.
@@ -84,9 +92,9 @@ impl ReplayBudget {
         partition: u32,
         stream: &str,
     ) -> Result<()> {
-        let left = self.0.entry(partition).or_default();
+        let left = self.remaining.entry(partition).or_default();
         if *left == 0 {
-            *left = unprocessed::replay_allowance(client, partition, stream)?
+            *left = unprocessed::replay_allowance(client, partition, stream, &mut self.scanned)?
                 .min(MAX_UNCHECKED_REPLAYS);
         }
         *left -= 1;
