@@ -74,13 +74,15 @@ fn running_consumer_applies_reset_marker() {
         wait_until("the position to be stored", || {
             stored_position(&server, topic, "c", 0) == Some(ids[19])
         });
-        // Like other RedisEvents tools, write the marker and then the position.
+        // Like other RedisEvents tools, write the marker and the position. A separate write of the
+        // position could arrive after the replay and overwrite its commit.
         let marker = format!("{}|2026-11-29T20:21:00.1945215+00:00", ids[9]);
-        set_marker(&server, topic, 0, &marker);
         let position = format!("{}|{TOOL_INSTANCE}", ids[9]);
-        server
-            .command(&["HSET", &positions_key(topic), "0", &position])
-            .unwrap();
+        let key = positions_key(topic);
+        run_command(
+            &server,
+            &["HSET", &key, "__reset:0", &marker, "0", &position],
+        );
 
         assert_eq!(seen.wait_for(30)[20..], numbers(10..20));
         wait_until_cleared(&server, topic);
@@ -396,6 +398,8 @@ fn unapplied_reset_waits_for_next_start() {
         before,
         "the position is unchanged"
     );
+    // The lane reports `Stopped` before it exits. The consumer name is reserved until then.
+    wait_until("the lane thread to exit", || lane_threads("later").0 == 0);
     drop(consumer);
     let next = recording(quick(&streams, "later"), &seen).start().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
