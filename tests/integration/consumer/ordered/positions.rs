@@ -349,6 +349,12 @@ fn sync_commit_failure_blocks_lane() {
         wait_until("the lane to resume", || {
             consumer.partitions()[0].state == LaneState::Running
         });
+        // The handshake ends with `PING`, and the lane can resume before the first reset poll.
+        wait_until("the flusher's first command", || {
+            let clients = command_text(&server, &["CLIENT", "LIST"]);
+            let is_used = |l: &str| l.contains("streams-positions:") && !l.contains("cmd=ping");
+            clients.lines().any(is_used)
+        });
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
         let writes = |l: &str| l.contains("streams-positions:") && !l.contains("cmd=hmget");
         assert!(
