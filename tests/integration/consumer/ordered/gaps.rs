@@ -390,10 +390,12 @@ fn xinfo_precedes_first_read_on_each_connection() {
         publish_to(&streams, "before", 0, &["x"]);
         recorder.seen.wait_for(connects as usize - 1);
         let commands = monitor.commands(&server, &[]);
-        let mut words = commands.iter().map(|c| c[0].to_uppercase());
-        let sent_hello = words.any(|w| w == "HELLO");
+        // Background threads also connect, so find the lane's handshake by its client name.
+        let mut commands = commands.iter();
+        let connected = commands.any(|c| c.iter().any(|w| w.starts_with("streams-rd")));
+        let mut words = commands.map(|c| c[0].to_uppercase());
         let first = words.find(|w| w == "XINFO" || w == "XREAD");
-        assert_eq!((sent_hello, first.as_deref()), (true, Some("XINFO")));
+        assert_eq!((connected, first.as_deref()), (true, Some("XINFO")));
     }
 }
 
@@ -720,11 +722,12 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     });
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
-    let bodies = numbers(0..40);
+    // The backlog lasts longer than the wait for the warning.
+    let bodies = numbers(0..150);
     let ids = publish_to(&streams, "expires38", 0, &refs(&bodies));
     seen.wait_for(2);
     let key = stream_key("expires38", 0);
-    server.command(&["PEXPIRE", &key, "3000"]).unwrap();
+    server.command(&["EXPIRE", &key, "3600"]).unwrap();
     wait_until("a warning", || {
         !logged(&[
             "WARN",
@@ -734,11 +737,12 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
         ])
         .is_empty()
     });
+    server.command(&["PEXPIRE", &key, "1"]).unwrap();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!(gap.cause, GapCause::Recreated);
     let handled = seen.len();
     assert!(
-        (2..40).contains(&handled),
+        (2..ids.len()).contains(&handled),
         "the stream should expire mid-backlog"
     );
     let reported = (gap.position, gap.lost);
