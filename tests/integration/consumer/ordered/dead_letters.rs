@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicU32, Ordering::SeqCst},
     },
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use streamlane::{
@@ -463,8 +463,8 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
     let (_server, streams, ids) = topic_with_messages("pauses-parks", 1);
     let backoff_calls = Seen::default();
     let pauses = backoff_calls.clone();
-    let calls = Arc::new(AtomicU32::new(0));
-    let count = Arc::clone(&calls);
+    let calls = Seen::<Instant>::default();
+    let record = calls.clone();
     let consumer = streams
         .consumer("pauses-parks")
         .name("c")
@@ -480,19 +480,22 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
             }
         })
         .handler(move |_| {
-            count.fetch_add(1, SeqCst);
+            record.push(Instant::now());
             Err(LedgerDown)?
         })
         .start()
         .unwrap();
-    backoff_calls.wait_for(1);
-    assert_eq!(calls.load(SeqCst), 1, "no retry during the backoff");
+    let times = calls.wait_for(2);
+    assert!(
+        times[1] - times[0] >= ms(300),
+        "no retry during the backoff"
+    );
     assert_eq!(backoff_calls.wait_for(4), [1, 2, 3, 4]);
     let begun = SystemTime::now();
     let stopped = consumer.stop();
     assert!(begun.elapsed().unwrap() < WAIT_TIMEOUT && stopped.still_running.is_empty());
     assert_eq!(
-        (calls.load(SeqCst), &stopped.positions[..]),
+        (calls.len(), &stopped.positions[..]),
         (4, &[StreamId::MIN][..])
     );
     assert!(
@@ -579,6 +582,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         wait_until("the dead letters", || {
             consumer.partitions()[0].dead_lettered == 300
         });
+        consumer.stop(); // The lane counts evictions after it counts the dead letter.
         // Approximate trimming removes whole nodes of 100 entries.
         let kept = read_dead_letters(&streams, topic);
         assert!((100..=200).contains(&kept.len()), "{topic}: {}", kept.len());
