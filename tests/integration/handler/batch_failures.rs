@@ -117,6 +117,8 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
     let (server, streams, ids) = topic_with_messages("half", 5);
     let seen = Seen::default();
     let record = seen.clone();
+    let committed = Switch::default();
+    let may_advance = committed.clone();
     let consumer = streams
         .consumer("half")
         .name("c")
@@ -126,7 +128,10 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
             record.push(format!("{} ({attempt})", texts(batch)));
             match record.len() {
                 1 => batch.done(2),
-                2 => batch.done(1),
+                2 => {
+                    wait_until("the test to read the position", || may_advance.is_on());
+                    batch.done(1);
+                }
                 _ => return Ok(()),
             }
             Err(LedgerDown).or_block()
@@ -137,6 +142,7 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
     wait_until("the partial progress to be committed", || {
         stored_position(&server, "half", "c", 0) == Some(ids[1])
     });
+    committed.turn_on();
     assert_eq!(seen.wait_for(3), ["0 1 2 3 4 (1)", "2 3 4 (2)", "3 4 (2)"]);
     assert_eq!(consumer.drain(WAIT_TIMEOUT).unwrap().positions, [ids[4]]);
     assert_eq!(consumer.partitions()[0].handled, 5);
