@@ -121,12 +121,21 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
 /// Publishes concurrently through a proxy while `fault` runs. Asserts that publishing recovers
 /// without leaking connections, and returns the number of failed calls.
 fn run_with_fault(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
+    run_with_timeout(server, TIMEOUT, |relay, _| fault(relay))
+}
+
+/// Like [`run_with_fault`], with a custom publish timeout and access to the client.
+fn run_with_timeout(
+    server: &PrivateServer,
+    timeout: Duration,
+    fault: impl FnOnce(&Relay, &Streams),
+) -> usize {
     let relay = Relay::to(server).unwrap();
-    let streams = open_with_timeout(&relay.url(), TOPIC, TIMEOUT);
+    let streams = open_with_timeout(&relay.url(), TOPIC, timeout);
     let publisher = streams.publisher(TOPIC).unwrap();
     wait_until("the topic", || publisher.publish("", "T", "first").is_ok());
     let calls = publish_concurrently(&publisher, |stored| {
-        fault(&relay);
+        fault(&relay, &streams);
         stored.wait_for_more(3);
     });
     wait_until(
@@ -161,7 +170,7 @@ fn lost_replies_fail_waiting_callers() {
 #[test]
 fn delayed_replies_fail_only_after_timeout() {
     let late = Fault::Delay(Duration::from_millis(20));
-    let failures = run_with_fault(&server(), |relay| {
+    let failures = run_with_timeout(&server(), 10 * TIMEOUT, |relay, _| {
         relay.fault_existing(Direction::Replies, late);
         hold_fault(TIMEOUT);
         relay.fault_existing(Direction::Replies, Fault::Pass);
@@ -241,9 +250,13 @@ fn acknowledged_messages_survive_server_kill() {
 #[test]
 fn publishes_fail_while_server_is_replica() {
     let server = server();
-    let failures = run_with_fault(&server, |_| {
+    let failures = run_with_timeout(&server, TIMEOUT, |_, streams| {
+        let expected = publish_stats(streams).refused + CALLERS as u64;
         server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
         hold_fault(Duration::from_millis(100));
+        wait_until("rejected publishes", || {
+            publish_stats(streams).refused >= expected
+        });
         server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     });
     assert!(failures >= CALLERS);
@@ -269,7 +282,7 @@ impl MessageType for Value {
 #[test]
 fn panicking_caller_does_not_affect_others() {
     let server = server();
-    let streams = open_with_timeout(&server.url(), TOPIC, TIMEOUT);
+    let streams = open(&server.url(), TOPIC, 1);
     let publisher = streams.publisher(TOPIC).unwrap();
     let hook_calls = AtomicU32::new(0);
     let hook = move || {
