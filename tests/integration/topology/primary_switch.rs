@@ -112,15 +112,13 @@ fn all_connections_follow_a_promotion_while_the_old_primary_accepts_writes() {
     promote(new);
     application.assert_leaves(old);
     application.assert_reports_conflict();
-    assert_eq!(
-        warned(&format!(
-            "primary_changed from={} to={}",
-            host_list([old]),
-            host_list([new])
-        ))
-        .len(),
-        1
+    let line = format!(
+        "primary_changed from={} to={}",
+        host_list([old]),
+        host_list([new])
     );
+    wait_for_log(&[&line]);
+    assert_eq!(warned(&line).len(), 1);
 
     publish_to(&open(&host_list(&servers), "t", 1), "t", 0, &["new client"]);
     assert_eq!(stored_bodies(new, "t", 0).pop().unwrap(), "new client");
