@@ -208,7 +208,9 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     );
     let status = status(&streams, "times");
     assert_eq!((status.scheduled, status.refused), (5, 5));
-    assert!(keys(&server).is_empty(), "{:?}", keys(&server));
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
 }
 
 #[test]
@@ -424,8 +426,9 @@ fn competing_schedulers_publish_each_message_once() {
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
-    let moved = all.iter().flat_map(Streams::publish_stats).map(|s| s.moved);
-    assert_eq!(moved.sum::<u64>(), 600);
+    let moved = || all.iter().flat_map(Streams::publish_stats).map(|s| s.moved);
+    wait_until("the moves to be counted", || moved().sum::<u64>() >= 600);
+    assert_eq!(moved().sum::<u64>(), 600);
     consumer.stop();
 }
 
@@ -504,12 +507,15 @@ fn scheduler_lease_always_expires_or_is_released() {
     assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
     assert!(publisher.cancel(&far).unwrap());
     // Shutdown releases the lease.
+    let renewals = call_count(&server, "pexpire");
     let m = publisher.message("T", "B");
     m.deliver_after(ms(1900)).publish().unwrap();
     wait_until("the scheduler to acquire the lease", || {
         command_int(&server, &["PTTL", lease]) > 0
     });
-    std::thread::sleep(ms(300)); // Let the scheduler poll once.
+    wait_until("the scheduler to renew the lease", || {
+        call_count(&server, "pexpire") > renewals
+    });
     drop((publisher, streams));
     assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
 }
@@ -524,11 +530,11 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     command_text(&server, &["SET", "re:s:{bad-delays}:1", "no stream"]);
     command_text(
         &server,
-        &["ZADD", "re:dl:{bad-delays}", "1", "broken", "2", "gone"],
+        &["HSET", "re:di:{bad-delays}", "broken", "\u{fffd}"],
     );
     command_text(
         &server,
-        &["HSET", "re:di:{bad-delays}", "broken", "\u{fffd}"],
+        &["ZADD", "re:dl:{bad-delays}", "1", "broken", "2", "gone"],
     );
     draft("stuck", 1)
         .deliver_after(SHORT_DELAY)
@@ -549,7 +555,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
         2,
         "the item without a payload is removed"
     );
-    let log_lines = logged(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
+    let log_lines = wait_for_log(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
     assert_eq!(log_lines.len(), 1, "errors are throttled: {log_lines:?}");
     assert!(log_lines[0].contains("id=broken"), "{log_lines:?}");
     // Fix the stream and skip the one-minute retry delay.
