@@ -33,6 +33,13 @@ fn due_ms(delayed: &ScheduledMessage) -> u64 {
         .as_millis() as u64
 }
 
+/// Returns the command that makes a scheduled message due immediately.
+fn make_due_command(queue: &str, delayed: &ScheduledMessage) -> [String; 4] {
+    let handle = delayed.to_string();
+    let id = handle.rsplit(' ').next().unwrap();
+    ["ZADD", queue, "1", id].map(String::from)
+}
+
 fn total(server: &PrivateServer, topic: &str, partitions: u32) -> i64 {
     (0..partitions).map(|p| stream_len(server, topic, p)).sum()
 }
@@ -218,12 +225,12 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     let server = server();
     let streams = open(&server.url(), "withdrawn", 2);
     let publisher = streams.publisher("withdrawn").unwrap();
-    let delay = |key: &str| {
+    let delay = |key: &str, after: Duration| {
         let m = publisher.message("T", key).key(key);
-        m.deliver_after(ms(600)).publish().unwrap()
+        m.deliver_after(after).publish().unwrap()
     };
-    let keys_of = ["a", "b", "c", "d"];
-    let [first, second, third, fourth] = keys_of.map(delay);
+    let [first, second] = ["a", "b"].map(|key| delay(key, HOUR));
+    let [third, fourth] = ["c", "d"].map(|key| delay(key, ms(600)));
     assert!(publisher.cancel(&first).unwrap());
     assert!(!publisher.cancel(&first).unwrap(), "already cancelled");
     let written = second.to_string();
@@ -321,7 +328,8 @@ fn non_colocated_partitions_have_separate_delay_queues() {
     for n in 0..40 {
         let (key, id) = (n.to_string(), format!("id-{n}"));
         let m = publisher.message("T", &key).key(&key).dedupe(&id, HOUR);
-        let delayed = m.deliver_after(ms(300)).publish().unwrap();
+        let delay = if n == 0 { HOUR } else { ms(300) };
+        let delayed = m.deliver_after(delay).publish().unwrap();
         let stream = format!("re:s:apart:{}", delayed.partition());
         if n == 0 {
             assert_eq!(
@@ -336,6 +344,8 @@ fn non_colocated_partitions_have_separate_delay_queues() {
                 command_int(&server, &["EXISTS", &format!("re:once:{{{stream}}}:id-0")]),
                 1
             );
+            let make_due = make_due_command(&format!("re:dl:{{{stream}}}"), &delayed);
+            server.command(&make_due).unwrap();
         }
     }
     let streams_of = |p: u32| format!("re:s:apart:{p}");
@@ -444,8 +454,10 @@ fn consumer_only_process_publishes_due_messages() {
         stream_len(&server, "left", 0) == 1
     });
     let m = publisher.message("T", "after it");
-    m.deliver_after(ms(300)).publish().unwrap();
+    let delayed = m.deliver_after(HOUR).publish().unwrap();
     drop(publisher);
+    let make_due = make_due_command("re:dl:{left}", &delayed);
+    server.command(&make_due).unwrap();
     let seen = Seen::default();
     let streams = open(&server.url(), "left", 1);
     let consumer = recording(streams.consumer("left").name("c"), &seen);
@@ -600,8 +612,16 @@ fn delayed_messages_survive_restart_and_oom() {
     wait_until("the messages that fell due during the outage", || {
         stream_len(&server, "restarted", 0) == 3
     });
-    delay("when it was full", 700);
-    command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    let delayed = delay("when it was full", 3_600_000);
+    // The transaction prevents the scheduler from publishing before the memory limit applies.
+    let mut client = server.client().unwrap();
+    client.command(&["MULTI"]).unwrap();
+    let make_due = make_due_command("re:dl:{restarted}", &delayed);
+    client.command(&make_due).unwrap();
+    client
+        .command(&["CONFIG", "SET", "maxmemory", "1"])
+        .unwrap();
+    client.command(&["EXEC"]).unwrap();
     let e = publisher
         .message("T", "no")
         .deliver_after(SHORT_DELAY)
