@@ -16,7 +16,7 @@ use streamlane::{
     consumer::LaneState,
     metrics::{Metrics, Value},
     producer::Record,
-    testing::{Direction, Fault, Relay},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
@@ -154,6 +154,16 @@ fn scripted_handler(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
     }
 }
 
+/// Adds a message and waits for its lane to read it. A filtered entry in the same batch is counted
+/// before the handler is called.
+fn publish_and_wait_for_read(server: &PrivateServer, streams: &Streams, key: &str) {
+    let before = values(streams, "streams.filtered");
+    let add = "redis.call('XADD', KEYS[1], '*', 'b', '', 't', 'U')
+        redis.call('XADD', KEYS[1], '*', 'b', 'fine', 't', 'T')";
+    run_command(server, &["EVAL", add, "1", key]);
+    wait_until("the read", || values(streams, "streams.filtered") != before);
+}
+
 fn consuming(peaks: &mut Peaks) {
     let server = server();
     let topic = "m-consume";
@@ -217,6 +227,7 @@ fn consuming(peaks: &mut Peaks) {
     assert_eq!(errors("park", "LedgerDown"), Some(1.0));
 
     publish_to(&streams, topic, own[1], &["wait"]);
+    wait_until("the call", || consumer.in_flight() == 1);
     let behind = [
         "streams.in_flight",
         "streams.handler.busy_ms",
@@ -226,8 +237,8 @@ fn consuming(peaks: &mut Peaks) {
         "streams.sample.age_ms",
     ];
     peaks.wait_for_nonzero(&streams, &behind);
-    publish_to(&streams, topic, own[0], &["block"]);
-    // The second call waits for the in-flight permit.
+    publish_and_wait_for_read(&server, &streams, &stream_key(topic, own[0]));
+    // The second call waits for the in-flight permit. The wait is not observable until it ends.
     thread::sleep(SHORT);
     go.store(true, SeqCst);
     peaks.wait_for_nonzero(&streams, &["streams.backpressure.wait"]);
@@ -491,7 +502,9 @@ fn busy_gauge_grows_while_handler_is_stuck() {
     assert_eq!((busy("1"), of("streams.stopped", "0")), (0.0, Some(0.0)));
     drop(stop_guard);
     wait_until("the call to end", || busy("0") == 0.0);
-    assert_eq!(of("streams.consumed", "0"), Some(1.0));
+    wait_until("the message to be counted", || {
+        of("streams.consumed", "0") == Some(1.0)
+    });
     consumer.stop();
     // A normal stop removes a lane's series. A lane stopped by an error keeps them until the handle
     // is dropped.
