@@ -122,7 +122,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
             .consumer("gone")
             .name(name)
             .delivery(Delivery::WorkQueue);
-        let c = c.on_error(on).lease_ttl(ms(900)).lease_renew(ms(300));
+        let c = c.on_error(on).lease_ttl(5 * SECOND).lease_renew(ms(300));
         c.messages(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match m.body() {

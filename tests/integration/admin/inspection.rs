@@ -295,6 +295,10 @@ fn group_inspection_includes_retries() {
     publish(&streams, "retrying", 0..2);
     entered.wait_for(3);
     let admin = streams.admin();
+    wait_until("the second retry to be scheduled", || {
+        let group = admin.group("retrying", "c").unwrap().unwrap();
+        group.scheduled_retries > 0
+    });
     let page = admin.pending("retrying", "c").page(None, 10).unwrap();
     let of: BTreeSet<_> = page.messages.iter().map(|m| m.partition).collect();
     assert!(of.contains(&PartitionStatus::RETRIES), "{page:?}");

@@ -125,7 +125,8 @@ fn registry_is_restored_after_flushall() {
 #[test]
 fn describe_matches_server_state() {
     let server = server();
-    let settings = settings(&server.url(), "described", 3);
+    // A refresh would restore the metadata that this test deletes.
+    let settings = settings(&server.url(), "described", 3).topic_refresh(NEVER);
     let streams = Streams::open(settings.pod_name("svc-0")).unwrap();
     let admin = streams.admin();
     assert_eq!(admin.describe("described").unwrap(), None);
