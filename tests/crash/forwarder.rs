@@ -17,13 +17,17 @@ use crate::{
     PARTITIONS, TOPIC, WAIT_TIMEOUT, expire_leases,
     load::Load,
     serial_guard, settings,
-    support::{history::Logs, number_from_env, process::Process, rng::Rng},
+    support::{history::Logs, number_from_env, process::Process, rng::Rng, stream_len},
     untrimmed,
 };
 
 /// The target topic and the key of its high-water marks.
 const TARGET: &str = "shipping";
 const MARKS: &str = "re:{shipping}:state:forward:high-water";
+
+/// The load pauses above this backlog. Forwarding takes one round trip per message, so it is slower
+/// than the load on a busy machine.
+const MAX_BACKLOG: i64 = 2000;
 
 /// Environment variables with the server URL and the consumer name.
 const URL: &str = "STREAMLANE_FORWARD_URL";
@@ -49,8 +53,21 @@ fn forwarders_produce_one_copy_despite_kills() {
         let mark = |p| get(p).unwrap().text().parse().unwrap_or(StreamId::MIN);
         (0..PARTITIONS).map(mark).collect::<Vec<_>>()
     };
+    let length =
+        |topic: &str| -> i64 { (0..PARTITIONS).map(|p| stream_len(&server, topic, p)).sum() };
+    let backlog = || length(TOPIC) - length(TARGET);
+    let wait_until_forwarded = || {
+        let initial = backlog();
+        let is_done = eventually(WAIT_TIMEOUT, || backlog() <= 0);
+        assert!(is_done, "{} of {initial} not forwarded", backlog());
+    };
     let mut before = marks();
     for n in 0..kills {
+        if backlog() > MAX_BACKLOG {
+            load.pause();
+            wait_until_forwarded();
+            load.resume();
+        }
         rng.wait_ms(100..300);
         // Kill as soon as a batch is being forwarded.
         let idle = marks();
@@ -75,17 +92,9 @@ fn forwarders_produce_one_copy_despite_kills() {
         let entries = range.items().iter();
         entries.map(|e| e.items()[1].items()[1].text()).collect()
     };
-    let length = |topic: &str, p: u32| {
-        let key = format!("re:s:{{{topic}}}:{p}");
-        server.command(&["XLEN", &key]).unwrap().int().unwrap()
-    };
     let all: Vec<_> = (0..PARTITIONS).map(|p| content(TOPIC, p)).collect();
-    let total: i64 = (0..PARTITIONS).map(|p| length(TOPIC, p)).sum();
-    let all_forwarded = || (0..PARTITIONS).map(|p| length(TARGET, p)).sum::<i64>() >= total;
-    assert!(
-        eventually(WAIT_TIMEOUT, all_forwarded),
-        "everything is forwarded"
-    );
+    let total = length(TOPIC);
+    wait_until_forwarded();
     drop(workers);
     assert!(
         before.iter().all(|mark| *mark > StreamId::MIN),
