@@ -217,13 +217,16 @@ impl LaneStats {
 
     /// Sets the state. Re-entering the current state does not restart its timer.
     pub(crate) fn set_state(&self, state: LaneState, reason: &str) {
-        if self.state() != state {
+        let has_changed = self.state() != state;
+        if !has_changed && reason.is_empty() {
+            return;
+        }
+        // Locking first ensures that a reader who sees the new state also sees its reason.
+        let mut r = self.reason.lock();
+        if has_changed {
             self.since_ms.store(clock::coarse_ms(), Relaxed);
             self.state.store(state as u8, Relaxed);
-        } else if reason.is_empty() {
-            return; // Fast path: nothing changed.
         }
-        let mut r = self.reason.lock();
         r.clear();
         r.push_str(reason);
     }
