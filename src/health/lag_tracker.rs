@@ -13,7 +13,7 @@ use crate::{
     commands::StreamInfo,
     metrics::{LaneState, LaneStats},
     position::Position,
-    runtime::clock,
+    runtime::{CheckBackoff, clock},
     wire::StreamId,
 };
 
@@ -39,6 +39,7 @@ struct LagState {
     sample: Option<(LagSample, u64)>,
     /// When the next sample is due.
     due_ms: u64,
+    backoff: CheckBackoff,
     /// Whether a sampling error was already logged.
     error_logged: bool,
     /// Whether the current run of rejected group queries was already logged.
@@ -116,6 +117,11 @@ impl LagTracker {
 
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         now_ms >= self.state.lock().due_ms
+    }
+
+    /// Records the duration of a sample and returns the minimum delay until the next one.
+    pub(crate) fn next_delay_ms(&self, took_ms: u64) -> u64 {
+        self.state.lock().backoff.next_delay_ms(took_ms)
     }
 
     /// Records a sample, given the position at the time of the request.

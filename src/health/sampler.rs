@@ -31,9 +31,6 @@ const INITIAL_PIPELINE: usize = 4;
 /// Round-trip times that halve or double the number of streams per round trip.
 const SLOW_MS: u64 = 250;
 const FAST_MS: u64 = 25;
-/// The sampling interval is at least this multiple of the round-trip time, which limits server
-/// load.
-const MIN_INTERVAL_FACTOR: u64 = 100;
 /// The `XPENDING` count.
 const PENDING_COUNT: &[u8] = b"100";
 
@@ -189,12 +186,13 @@ impl SamplerLoop {
         } else if took < FAST_MS {
             self.pipeline_size = (self.pipeline_size * 2).min(MAX_PIPELINE);
         }
-        let due_ms = now_ms + (config.interval.as_millis() as u64).max(took * MIN_INTERVAL_FACTOR);
+        let interval_ms = config.interval.as_millis() as u64;
         let mut retryable = None;
         for (target, parsed) in chunk.iter().zip(replies) {
             let endpoint = connection.endpoint();
             let add_context = |e: Error| e.with_key(&*target.key).with_endpoint(endpoint);
             let tracker = &target.lag_tracker;
+            let due_ms = now_ms + interval_ms.max(tracker.next_delay_ms(took));
             match parsed.error {
                 Some(e) if e.is_retryable() || !e.is_connection_reusable() => {
                     retryable = Some(add_context(e));

@@ -1,6 +1,6 @@
 //! Backoff schedules. They only compute delays and never sleep or read a clock.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 /// Retry delays for a blocked message: 1, 2, 4, 8, 16, then 30 s indefinitely.
 #[derive(Clone, Debug, Default)]
@@ -11,6 +11,22 @@ impl BlockBackoff {
         let wait = 1u64.checked_shl(self.0).map_or(30, |s| s.min(30));
         self.0 = self.0.saturating_add(1);
         Duration::from_secs(wait)
+    }
+}
+
+/// Limits a periodic check to about 1% of the server's time.
+#[derive(Debug, Default)]
+pub(crate) struct CheckBackoff {
+    previous_ms: u64,
+}
+
+impl CheckBackoff {
+    /// Returns the minimum delay after a check that took `took_ms`.
+    ///
+    /// Uses the shorter of the last two checks. Otherwise a stall of two seconds would suspend the
+    /// checks for over three minutes.
+    pub(crate) fn next_delay_ms(&mut self, took_ms: u64) -> u64 {
+        100 * took_ms.min(mem::replace(&mut self.previous_ms, took_ms))
     }
 }
 
@@ -117,5 +133,12 @@ mod tests {
         let waits: Vec<_> = (0..100).map(|_| jittered(base)).collect();
         assert!(waits.iter().all(|w| *w >= base && *w <= base.mul_f64(1.25)));
         assert!(waits.iter().any(|w| *w != waits[0]));
+    }
+
+    #[test]
+    fn only_repeated_slow_checks_are_delayed() {
+        let mut backoff = CheckBackoff::default();
+        let delays = [2000, 1, 50, 60, 0].map(|took| backoff.next_delay_ms(took));
+        assert_eq!(delays, [0, 100, 100, 5000, 0]);
     }
 }

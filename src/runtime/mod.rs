@@ -20,7 +20,7 @@ pub(crate) mod thread;
 pub(crate) mod unwind;
 
 pub(crate) use self::{
-    backoff::{BlockBackoff, IdleBackoff, exponential, jittered},
+    backoff::{BlockBackoff, CheckBackoff, IdleBackoff, exponential, jittered},
     deadline::Deadline,
     log_throttle::{LogThrottle, Suppressed, SuppressedLosses},
 };

@@ -15,15 +15,12 @@ use crate::{
     metrics::TrimCounters,
     net::ElidingReader,
     resp::{self, Cursor, Head},
-    runtime::{LogThrottle, SuppressedLosses, clock, log},
+    runtime::{CheckBackoff, LogThrottle, SuppressedLosses, clock, log},
     wire::StreamId,
 };
 
 /// The interval between checks. A check also runs after connecting.
 const CHECK_INTERVAL_MS: u64 = 2000;
-/// The interval is at least this multiple of a check's duration, which can be long if entries are
-/// large.
-const COST_FACTOR: u64 = 100;
 /// The number of checks of an unchanged stream between queries of its TTL.
 const MAX_IDLE_CHECKS: u32 = 14;
 /// The number of checks to skip between saves of the stream info.
@@ -57,6 +54,8 @@ pub(super) struct GapDetector {
     replies: ElidingReader,
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
+    /// Checks are slow if the entries are large.
+    backoff: CheckBackoff,
     /// The stream info from the last check, or saved by an earlier lane.
     last_info: Option<StreamInfo>,
     /// Checks remaining until the stream info is saved again.
@@ -93,6 +92,7 @@ impl GapDetector {
             encoded_for: None,
             replies: ElidingReader::default(),
             due_ms: 0,
+            backoff: CheckBackoff::default(),
             last_info: None,
             checks_until_save: 0,
             idle_checks_left: 0,
@@ -147,7 +147,7 @@ impl GapDetector {
     fn schedule_next(&mut self, began_ms: u64) {
         let now = clock::coarse_ms();
         let took = now.saturating_sub(began_ms);
-        self.due_ms = now + CHECK_INTERVAL_MS.max(took * COST_FACTOR);
+        self.due_ms = now + CHECK_INTERVAL_MS.max(self.backoff.next_delay_ms(took));
     }
 
     /// Checks the stream for all of these problems. No read may be outstanding. Usually blocks for one

@@ -374,3 +374,32 @@ fn sampling_works_with_large_messages() {
     gate.open();
     drop(consumer);
 }
+
+/// Both checks space out slow requests. A single stall of the server must not have that effect.
+#[test]
+fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
+    // The lane checks for gaps unless its handler is blocked.
+    for (topic, sample_interval, blocked) in [("stall-lag", SECOND, 1), ("stall-gap", NEVER, 0)] {
+        let (server, started, checks) = (server(), Switch::default(), Seen::default());
+        let proxy = proxy::intercepting_proxy(&server, {
+            let (started, checks) = (started.clone(), checks.clone());
+            move |args, _| {
+                if started.is_on() && proxy::has_arg(args, "STREAM") {
+                    checks.push(topic);
+                    if checks.len() == 2 {
+                        thread::sleep(ms(500));
+                    }
+                }
+                None
+            }
+        });
+        let settings = settings(&proxy.url(), topic, 1).sample_interval(sample_interval);
+        let streams = Streams::open(settings).unwrap();
+        publish(&streams, topic, 0..blocked);
+        let builder = streams.consumer(topic).name("c").block(SHORT);
+        let consumer = HandlerGate::default().on(builder).start().unwrap();
+        wait_until_running(&consumer);
+        started.turn_on();
+        checks.wait_for(3);
+    }
+}
