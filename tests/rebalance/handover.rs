@@ -35,7 +35,7 @@ fn rolling_restart(keeps: CommitPolicy) {
     }
     fleet.await_balanced(3);
     let mut leaves = Vec::new();
-    for pod in pods.repeat(2) {
+    for pod in pods.repeat(4) {
         let owned = LeaseTable::read(&fleet.server).of(pod);
         let instance = fleet.workers[pod].job.instance.clone();
         leaves.push((now_ns(), instance, owned));
