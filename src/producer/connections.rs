@@ -177,6 +177,7 @@ impl Transport for XaddTransport {
         self.connection.shutdown();
     }
 
+    #[inline]
     fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<StreamId>, bool) {
         let id = parse_xadd_reply(reply, text);
         let should_close = id.as_ref().is_err_and(|e| {

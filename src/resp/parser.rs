@@ -24,6 +24,7 @@ pub(crate) struct ByteRange {
 }
 
 impl ByteRange {
+    #[inline]
     pub(crate) fn of(self, bytes: &[u8]) -> &[u8] {
         &bytes[self.at as usize..][..self.len as usize]
     }

@@ -438,7 +438,11 @@ impl<T: Transport> Multiplexer<T> {
 }
 
 impl<A> ReaderState<A> {
+    #[inline]
     fn wake(&mut self) {
+        if self.to_wake.is_empty() {
+            return; // Saves a single caller the cost of `drain`.
+        }
         for waiter in self.to_wake.drain(..) {
             waiter.condvar.notify_one();
         }

@@ -96,6 +96,9 @@ impl<A> MultiplexerState<A> {
     /// waiter must be woken.
     pub(super) fn pass_reader_role(&mut self) -> Option<Arc<Waiter<A>>> {
         self.has_reader = false;
+        if self.pending.is_empty() {
+            return None;
+        }
         let sent = self.pending.iter().take_while(|t| t.end <= self.submitted);
         let mut waiters = sent.filter_map(|t| t.waiter.as_ref());
         let next = waiters.find(|waiter| waiter.is_parked()).cloned()?;
