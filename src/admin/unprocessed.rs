@@ -1,6 +1,11 @@
 //! Finds unprocessed messages, so that admin calls can report them and avoid discarding them.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
 
 use super::{
     Admin,
@@ -12,8 +17,28 @@ use crate::{
     config::Trim,
     error::{Error, ErrorKind, Result},
     retention::slowest,
+    runtime::clock,
     wire::StreamId,
 };
+
+const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
+
+/// The result of a recent keyspace scan, so that a series of replays does not repeat it.
+#[derive(Debug, Default)]
+pub(super) struct ScanCache(Mutex<Option<(Instant, BTreeSet<String>)>>);
+
+impl ScanCache {
+    fn consumers(&self, client: &mut TopicClient<'_>) -> Result<BTreeSet<String>> {
+        if let Some((at, names)) = &*self.0.lock()
+            && at.elapsed() < MAX_SCAN_AGE
+        {
+            return Ok(names.clone());
+        }
+        let names = client.scan_consumers("")?;
+        *self.0.lock() = Some((clock::now(), names.clone()));
+        Ok(names)
+    }
+}
 
 /// Returns the partitions, starting at `first`, that have unprocessed entries. Without consumers,
 /// every entry counts as unprocessed.
@@ -44,7 +69,7 @@ pub(super) fn replay_allowance(
     client: &mut TopicClient<'_>,
     partition: u32,
     stream: &str,
-    scanned: &mut Option<BTreeSet<String>>,
+    scan: &ScanCache,
 ) -> Result<u64> {
     let limits = client.retention()?.limits();
     if limits.trim == Trim::None {
@@ -55,11 +80,8 @@ pub(super) fn replay_allowance(
     if length < max_backlog {
         return Ok(max_backlog - length);
     }
-    let scanned = match scanned {
-        Some(names) => names,
-        None => scanned.insert(client.discover_consumers()?),
-    };
-    let readers = client.readers(partition, stream, scanned)?;
+    let scanned = scan.consumers(client)?;
+    let readers = client.readers(partition, stream, &scanned)?;
     let Some((position, names)) = slowest(&readers) else {
         return Ok(max_backlog);
     };

@@ -197,6 +197,15 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
             assert_eq!(stored.len(), length);
             catch_up(&stored[length - 1]);
         }
+        query(&server, "ACL SETUSER default -scan");
+        let error = cli(&server, &format!("{replay} --all")).stderr(2);
+        assert!(error.contains("NOPERM"), "{error}");
+        query(&server, "ACL SETUSER default +scan");
+        query(&server, "CONFIG RESETSTAT");
+        let rest = ids(&server, DEAD_LETTERS)[10..].join(" ");
+        cli(&server, &format!("{replay} {rest}")).stdout(0);
+        let stats = query(&server, "INFO commandstats").text();
+        assert!(stats.contains("cmdstat_scan:calls=1,"), "{stats}");
         cli(&server, &format!("{replay} --all")).stdout(0);
         assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 24);
     }

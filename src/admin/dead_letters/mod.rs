@@ -18,6 +18,7 @@ use super::{
     entries::PayloadState,
     operation::Operation,
     paging::{MAX_PAGE_BYTES, fields_size, next_count},
+    unprocessed::ScanCache,
 };
 pub use crate::wire::DeadLetterReason;
 use crate::{
@@ -67,6 +68,7 @@ impl Admin {
             operation: operation.per_round_trip(),
             filter: DeadLetterFilter::default(),
             allow_missing_payload: false,
+            scan: Arc::default(),
         }
     }
 }
@@ -81,6 +83,7 @@ pub struct DeadLetters {
     operation: Operation,
     filter: DeadLetterFilter,
     allow_missing_payload: bool,
+    scan: Arc<ScanCache>,
 }
 
 #[derive(Clone, PartialEq, Default, Debug)]
@@ -431,7 +434,8 @@ impl DeadLetters {
     ///
     /// A replay to the topic returns [`ErrorKind::Argument`] if a consumer's backlog in the partition
     /// has reached half of `MaxLen`, because publishers could then trim unread messages. If the
-    /// stream is that long, the call scans the keyspace for RedisEvents consumers.
+    /// stream is that long, the call needs `SCAN` to find RedisEvents consumers. This handle reuses
+    /// the result of the scan for one minute.
     pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
         let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);

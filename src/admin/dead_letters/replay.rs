@@ -1,10 +1,6 @@
 //! Republishes dead letters.
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-    time::SystemTime,
-};
+use std::{borrow::Cow, collections::BTreeMap, time::SystemTime};
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
@@ -78,11 +74,7 @@ impl ReplayRecord {
 
 /// The number of replays that each partition accepts before its backlog is checked again.
 #[derive(Default)]
-pub(super) struct ReplayBudget {
-    remaining: BTreeMap<u32, u64>,
-    /// The consumers found in the keyspace, which is scanned at most once.
-    scanned: Option<BTreeSet<String>>,
-}
+pub(super) struct ReplayBudget(BTreeMap<u32, u64>);
 
 impl ReplayBudget {
     /// Reserves one replay. Fails if the partition's backlog is too long.
@@ -91,10 +83,11 @@ impl ReplayBudget {
         client: &mut TopicClient<'_>,
         partition: u32,
         stream: &str,
+        scan: &unprocessed::ScanCache,
     ) -> Result<()> {
-        let left = self.remaining.entry(partition).or_default();
+        let left = self.0.entry(partition).or_default();
         if *left == 0 {
-            *left = unprocessed::replay_allowance(client, partition, stream, &mut self.scanned)?
+            *left = unprocessed::replay_allowance(client, partition, stream, scan)?
                 .min(MAX_UNCHECKED_REPLAYS);
         }
         *left -= 1;
@@ -219,7 +212,7 @@ impl DeadLetters {
         };
         // Publishers do not trim retry streams or existing streams.
         if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
-            budget.reserve(client, letter.partition, &stream)?;
+            budget.reserve(client, letter.partition, &stream, &self.scan)?;
         }
         let tag = if is_spread { &stream } else { client.topic };
         let payload = externalize_body(client, tag, letter, &mut fields);
