@@ -285,8 +285,7 @@ fn stop_interrupts_reconnect() {
         if hangs {
             server.resume().unwrap();
         }
-        // The stop also waits 100 ms for the reset poll.
-        assert!(took < SECOND + ms(100), "{topic}: {took:?}");
+        assert!(took < SECOND, "{topic}: {took:?}");
         assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
         wait_until_stopped(&consumer);
     }

@@ -306,8 +306,7 @@ fn lost_reply_on_cluster_reports_unknown() {
 #[test]
 fn half_migrated_slot_serves_single_key_commands() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
-    let streams =
-        Streams::open(settings(&cluster.url(), "half", 8).publish_timeout(2 * SECOND)).unwrap();
+    let streams = open(&cluster.url(), "half", 8);
     let seen = Seen::default();
     let consumer = recording(
         streams
