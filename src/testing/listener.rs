@@ -3,9 +3,10 @@
 use std::{
     io,
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    ops::Range,
     sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
+        Arc, LazyLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{Builder, JoinHandle},
     time::Duration,
@@ -14,6 +15,8 @@ use std::{
 use socket2::{Domain, Socket, Type};
 
 use super::{io_error, sleep};
+
+const PORTS: Range<u16> = 20_000..22_700;
 
 /// A loopback TCP port, reserved across processes even while nothing listens on it. Otherwise
 /// another test could take the port of a stopped server.
@@ -29,8 +32,12 @@ pub(super) struct Port {
 
 impl Port {
     pub(super) fn free() -> io::Result<Self> {
-        for _ in 0..1000 {
-            let number = fastrand::u16(20_000..22_700);
+        // Ports are used in rotation. A reused port inherits the circuit breaker of its previous server,
+        // and any client that is still reconnecting to it.
+        static NEXT: LazyLock<AtomicUsize> =
+            LazyLock::new(|| fastrand::usize(..PORTS.len()).into());
+        for _ in PORTS {
+            let number = PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len()) as u16;
             let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else {
                 continue;
             };
@@ -46,7 +53,7 @@ impl Port {
                 });
             }
         }
-        Err(io_error("no free port between 20000 and 22699"))
+        Err(io_error(format!("no free port in {PORTS:?}")))
     }
 
     pub(super) fn number(&self) -> u16 {
@@ -118,6 +125,8 @@ impl Drop for Listener {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
@@ -144,5 +153,11 @@ mod tests {
                 .windows(2)
                 .all(|two| two[0].number() < two[1].number())
         );
+    }
+
+    #[test]
+    fn released_ports_are_not_reused_soon() {
+        let numbers: BTreeSet<_> = (0..300).map(|_| Port::free().unwrap().number()).collect();
+        assert_eq!(numbers.len(), 300);
     }
 }

@@ -3,7 +3,10 @@
 use std::{
     collections::BTreeMap,
     fs,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -914,11 +917,15 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     let streams = Streams::open(all.with_producer(settings)).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
-    let lines = streams.buffered("lines").unwrap();
-    let (log, retry_logs) = (lines.clone(), std::sync::Arc::new(AtomicU64::new(0)));
+    let lines = Arc::new(streams.buffered("lines").unwrap());
+    // The listener outlives this test, so it must not keep the client running.
+    let (log, retry_logs) = (Arc::downgrade(&lines), Arc::new(AtomicU64::new(0)));
     let counter = retry_logs.clone();
     on_log(move |line| {
-        if line.contains("event=buffered_") && line.contains("topic=lines") {
+        if line.contains("event=buffered_")
+            && line.contains("topic=lines")
+            && let Some(log) = log.upgrade()
+        {
             for _ in 0..10 {
                 // Fails only after the publisher is closed.
                 let _ = log.enqueue(&message(line));
