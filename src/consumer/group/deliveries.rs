@@ -115,11 +115,51 @@ impl Deliveries {
 
     /// Ends a reread batch before the first entry that was claimed after the delivery counts were loaded.
     /// Returns `true` if it removed records, which must then be read again.
-    pub(super) fn truncate_at_unknown_count(&self, records: &mut Vec<IndexEntry>) -> bool {
-        let find = |id| self.pending_counts.binary_search_by_key(&id, |(id, _)| *id);
-        let unknown = records.iter().position(|record| find(record.id).is_err());
-        records.truncate(unknown.unwrap_or(records.len()));
-        unknown.is_some()
+    pub(super) fn truncate_at_unknown_count(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+    ) -> bool {
+        let find = |id: &StreamId| self.pending_counts.binary_search_by_key(id, |(id, _)| *id);
+        let ids = fetcher.records().iter().map(|record| record.id);
+        let unknown: Vec<_> = ids.filter(|id| find(id).is_err()).collect();
+        let Some(&first) = unknown.first() else {
+            return false;
+        };
+        fetcher.records_mut().1.retain(|record| record.id < first);
+        let restored = fetcher
+            .connection("set delivery counts")
+            .and_then(|c| self.restore_counts(c, control, &unknown));
+        if let Err(e) = restored {
+            log::debug!("cannot update delivery counts: {e} ({control})");
+            fetcher.disconnect_if_broken(&e);
+        }
+        true
+    }
+
+    /// Undoes the read's increment for the `unknown` entries, and the decrement for the entries that they displaced.
+    fn restore_counts(
+        &mut self,
+        connection: &mut Connection,
+        control: &Control,
+        unknown: &[StreamId],
+    ) -> Result<()> {
+        let (member, mut counts) = (&self.group.member, self.pending_counts.clone());
+        let range = (unknown[0], StreamId::MAX);
+        let pending = commands::xpending(
+            control.key(),
+            &member.group,
+            range,
+            counts.len(),
+            Some(&member.name),
+        );
+        for entry in pending.run(connection, self.group.timeout)? {
+            if unknown.binary_search(&entry.id).is_ok() {
+                let count = u32::try_from(entry.deliveries.saturating_sub(1));
+                counts.push((entry.id, count.unwrap_or(u32::MAX)));
+            }
+        }
+        self.store_counts(connection, control, &counts, true)
     }
 
     /// Collects the history of newly fetched entries, and gives retried messages their original IDs.

@@ -331,9 +331,7 @@ impl AckTracker {
             .borrow_mut()
             .filter(fetcher.records_mut().1, |id| self.acks.add(id));
         if fetcher.is_reading_pending()
-            && self
-                .deliveries
-                .truncate_at_unknown_count(fetcher.records_mut().1)
+            && self.deliveries.truncate_at_unknown_count(fetcher, control)
         {
             self.must_read_pending = true; // Flushes the acknowledgements before the next read.
             fetcher.reread_pending();

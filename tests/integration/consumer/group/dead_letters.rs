@@ -56,38 +56,44 @@ fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
 
 #[test]
 fn entry_claimed_during_a_reread_keeps_its_delivery_count() {
-    let (server, topic) = (server(), "claim-race");
-    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
-    publish(&streams, topic, 0..2);
-    let ids = orphan(&server, &key, 2);
-    // The member gains the second entry before it lists its pending entries, and the first before it reads them.
-    let mut steps = vec![("XREADGROUP", 3, 0, "1000"), ("XPENDING", 6, 1, "1")];
-    let front = proxy::intercepting_proxy(&server, move |args, client| {
-        let (_, member, entry, count) = steps.pop_if(|(command, member, ..)| {
-            proxy::is_command(args, command)
-                && args.len() > *member
-                && args.contains(&key.clone().into_bytes())
-        })?;
-        let member = str::from_utf8(&args[member]).unwrap();
-        let claim = [
-            "XCLAIM",
-            &key,
-            "c",
-            member,
-            "0",
-            &ids[entry],
-            "RETRYCOUNT",
-            count,
-        ];
-        proxy::forward(client, &claim.map(Vec::from));
-        None
-    });
-    let seen = Seen::default();
-    let builder = retrying(&open(&front.url(), topic, 1), topic);
-    let _consumer = recording(builder, &seen).start().unwrap();
-    assert_eq!(seen.wait_for(1), ["1"]);
-    let letter = wait_for_dead_letters(&streams, topic, 1).remove(0);
-    assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
+    for (deliveries, delivered, dead) in [
+        ("2", 1..2, Some(DeadLetterReason::Deliveries)),
+        ("1", 0..2, None),
+    ] {
+        let (server, topic) = (server(), "claim-race");
+        let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+        publish(&streams, topic, 0..2);
+        let ids = orphan(&server, &key, 2);
+        // The member gains the second entry before it lists its pending entries, and the first before it reads them.
+        let mut steps = vec![("XREADGROUP", 3, 0, deliveries), ("XPENDING", 6, 1, "1")];
+        let front = proxy::intercepting_proxy(&server, move |args, client| {
+            let (_, member, entry, count) = steps.pop_if(|(command, member, ..)| {
+                proxy::is_command(args, command)
+                    && args.len() > *member
+                    && args.contains(&key.clone().into_bytes())
+            })?;
+            let member = str::from_utf8(&args[member]).unwrap();
+            let claim = [
+                "XCLAIM",
+                &key,
+                "c",
+                member,
+                "0",
+                &ids[entry],
+                "RETRYCOUNT",
+                count,
+            ];
+            proxy::forward(client, &claim.map(Vec::from));
+            None
+        });
+        let seen = Seen::default();
+        let builder = retrying(&open(&front.url(), topic, 1), topic).max_deliveries(2);
+        let _consumer = recording(builder, &seen).start().unwrap();
+        wait_until_drained(&server, topic, 1);
+        assert_eq!(seen.all(), numbers(delivered));
+        let letter = read_dead_letters(&streams, topic).pop();
+        assert_eq!(letter.and_then(|letter| letter.reason), dead);
+    }
 }
 
 #[test]
