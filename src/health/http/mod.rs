@@ -177,6 +177,13 @@ impl HttpLoop {
     }
 }
 
+impl Drop for HttpLoop {
+    fn drop(&mut self) {
+        // A child process with a copy of the descriptor would keep the port open. Fails on macOS.
+        let _ = socket2::SockRef::from(&self.listener).shutdown(Shutdown::Both);
+    }
+}
+
 /// Renders a response, turning a panic into a 503.
 fn route(routes: &dyn Routes, path: &str) -> HttpResponse {
     unwind::catch(|| routes.route(path)).unwrap_or_else(|_| {

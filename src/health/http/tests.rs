@@ -123,3 +123,21 @@ fn incomplete_request_times_out() {
     let _ = stream.read_to_string(&mut text); // closed, or reset
     assert_eq!(text, "");
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn port_is_released_while_a_child_process_has_the_descriptor() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let inherited = listener.try_clone().unwrap();
+    let addr = inherited.local_addr().unwrap();
+    let (stop, stopped) = UnixStream::pair().unwrap();
+    stop.shutdown(Shutdown::Both).unwrap();
+    HttpLoop {
+        listener,
+        stopped,
+        routes: Arc::new(TestRoutes),
+        clients: Vec::new(),
+    }
+    .run();
+    assert!(TcpStream::connect(addr).is_err());
+}
