@@ -198,10 +198,10 @@ mod tests {
         (ours.unwrap(), listener.accept().unwrap().0)
     }
 
-    /// Returns the address of a closed port.
+    /// Returns the address of a closed port. A dropped listener can stay open in a process that
+    /// another test is spawning.
     fn dead_address() -> SockAddr {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().into()
+        std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into()
     }
 
     #[test]

@@ -358,20 +358,20 @@ fn growth_reassigns_partition_without_duplicates() {
 fn static_assignment_survives_panicking_logger() {
     let server = server();
     on_log(|line| {
-        assert!(!line.contains("topic=panics consumer=c") || !line.contains("partition"));
+        assert!(!line.contains("topic=bad-logger consumer=c") || !line.contains("partition"));
     });
-    let a = join_as(&server, "panics-0", ("panics", 2), [0, 1], |b| b);
+    let a = join_as(&server, "bad-logger-0", ("bad-logger", 2), [0, 1], |b| b);
     wait_until("the ownership map", || a.map().owners.len() == 2);
     assert_eq!(a.consumer.owned(), [0, 1]);
-    let hash = ["HSET", "re:o:{panics}:c", "0", "other"];
+    let hash = ["HSET", "re:o:{bad-logger}:c", "0", "other"];
     server.command(&hash).unwrap();
     wait_until("the conflict", || !a.map().contested.is_empty());
-    let publisher = open(&server.url(), "panics", 2);
-    publish_to(&publisher, "panics", 0, &["x"]);
+    let publisher = open(&server.url(), "bad-logger", 2);
+    publish_to(&publisher, "bad-logger", 0, &["x"]);
     a.seen.wait_for(1);
     wait_until("the conflict to clear", || a.map().is_fully_assigned());
     drop(a);
-    assert_eq!(ownership_fields(&server, "panics"), BTreeSet::new());
+    assert_eq!(ownership_fields(&server, "bad-logger"), BTreeSet::new());
 }
 
 #[test]
