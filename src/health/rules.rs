@@ -201,7 +201,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     reasons.sort_by_key(|r| r.rule);
     let rule = reasons.first().map_or(Rule::Healthy, |r| r.rule);
     let mut liveness_failures = context.liveness_failures.clone();
-    if context.connection_error.is_none() {
+    if !reasons.iter().any(|r| r.rule == Rule::ConnectionDown) {
         let behind = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
         liveness_failures.extend(behind.map(|r| r.message.clone()));
     }

@@ -364,6 +364,9 @@ fn outage_and_idleness_do_not_fail_liveness() {
     let worst = [behind(Running, 9999), in_state(Stopped, 9)];
     assert_eq!(live(&worst, &down()), (true, false), "Redis is unreachable");
     assert_eq!(live(&worst, &one), (false, false));
+    // A lane can detect an outage before any connection attempt has failed.
+    let disconnected = [behind(Running, 9999), in_state(Disconnected, 0)];
+    assert_eq!(live(&disconnected, &one), (true, false));
     assert_eq!(live(&[in_state(Stopped, 9)], &one), (true, false));
     let dead = HealthContext {
         liveness_failures: vec!["its thread has ended".into()],
