@@ -409,7 +409,7 @@ fn busy_or_paused_server_loses_no_messages() {
             .consumer(topic)
             .delivery(mode)
             .name("c")
-            .block(ms(300));
+            .block(10 * SECOND);
         let consumer = if mode == Delivery::Ordered {
             consumer.read_ahead(false)
         } else {
@@ -430,6 +430,12 @@ fn busy_or_paused_server_loses_no_messages() {
             .unwrap();
         let publisher = streams.publisher(topic).unwrap();
         wait_until_running(&consumer);
+        // Idle lanes must stay in their reads, because a rejected gap check requires a reconnect.
+        let blocked = format!("blocked_clients:{}\r", consumer.partitions().len());
+        wait_until("all lanes to block", || {
+            let info = server.command(&["INFO", "clients"]).unwrap();
+            info.text().contains(&blocked)
+        });
         publisher.publish("k", "T", "0").unwrap();
         seen.wait_for(1);
 
