@@ -9,7 +9,7 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, expire_leases,
+    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
     load::Load,
     open, positions_key, serial_guard,
     support::{history::Logs, number_from_env, rng::Rng},
@@ -118,11 +118,13 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
                 eventually(WAIT_TIMEOUT, busy),
                 "the worker should make progress"
             );
+        } else {
+            let has_started = || !worker.log_output().is_empty();
+            assert!(eventually(WAIT_TIMEOUT, has_started), "no log output");
         }
         rng.wait_ms(0..20);
         worker.kill();
         load.pause();
-        expire_leases(&server, CONSUMER);
     }
     eprintln!("{description}: {}", load.finish());
     Worker::start(worker_config(kills)).drain();

@@ -8,7 +8,7 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, SLACK, TOPIC, expire_leases,
+    CONSUMER, PARTITIONS, SLACK, TOPIC,
     load::Load,
     open, positions_key, serial_guard,
     support::{history::Logs, number_from_env, rng::Rng},
@@ -57,7 +57,6 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         }
         publish();
         worker.kill();
-        expire_leases(&server, CONSUMER);
         let letters = assert_consistent(&server);
         assert!(letters >= before);
         before = letters;

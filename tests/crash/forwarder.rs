@@ -14,7 +14,7 @@ use streamlane::{
 };
 
 use crate::{
-    PARTITIONS, TOPIC, WAIT_TIMEOUT, expire_leases,
+    PARTITIONS, TOPIC, WAIT_TIMEOUT,
     load::Load,
     serial_guard, settings,
     support::{history::Logs, number_from_env, process::Process, rng::Rng, stream_len},
@@ -78,7 +78,6 @@ fn forwarders_produce_one_copy_despite_kills() {
         assert!(eventually(WAIT_TIMEOUT, busy), "stuck at {idle:?}");
         let i = n as usize % 2;
         workers[i].take().unwrap().kill();
-        expire_leases(&server, names[i]);
         workers[i] = Some(start(names[i]));
         let now = marks();
         let behind = before.iter().zip(&now).any(|(before, now)| now < before);

@@ -10,8 +10,7 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT, expire_leases, load, open, positions_key,
-    serial_guard,
+    CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key, serial_guard,
     support::history::Logs,
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
@@ -85,7 +84,6 @@ fn slow_message_survives_five_kills_with_default_settings() {
             });
             fixture.await_started(ids[0], n + 1);
             worker.kill();
-            expire_leases(&fixture.server, CONSUMER);
         }
         Worker::start(job.replacement("last")).drain();
         assert!(fixture.letters().is_empty());
@@ -243,7 +241,6 @@ impl Fixture {
             .filter_map(|p| Some((p, self.last(p)?)))
             .collect();
         for run in 0..50 {
-            expire_leases(&self.server, CONSUMER);
             let mut worker = Worker::start(job(run));
             let all_committed = || last.iter().all(|(p, id)| self.stored(*p) == Some(*id));
             if !worker.await_death(all_committed) {

@@ -46,28 +46,13 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
         pod: format!("pod-{at}-{}", n / 3),
         ..fixture.job(format!("life-{n}"))
     };
-    // Random kills can all hit idle members, so first kill a worker inside its handler.
-    let stuck = Worker::start(WorkerConfig {
-        hangs_at: Some("body".into()),
-        ..fixture.job("stuck".into())
-    });
-    let started = || {
-        fixture
-            .logs
-            .handled
-            .metadata()
-            .is_ok_and(|log| log.len() > 0)
-    };
-    assert!(
-        eventually(WAIT_TIMEOUT, started),
-        "the handler should start"
-    );
-    stuck.kill();
     let mut all: Vec<_> = (0..members)
         .map(|at| Worker::start(worker_config(1_000_000 + at as u64, at)))
         .collect();
     all.iter().for_each(Worker::await_ready);
-    for n in 0..kills {
+    // A kill can hit an idle member, so continue until one has caused a redelivery.
+    for n in (0..).take_while(|n| *n < kills || !fixture.has_repeated_call()) {
+        assert!(n < kills + 100, "the kills should interrupt busy lanes");
         rng.wait_ms(100..500);
         let at = rng.below(members as u64) as usize;
         mem::replace(&mut all[at], Worker::start(worker_config(n, at))).kill();
@@ -75,21 +60,6 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
     }
     fixture.settle(all);
     fixture.check("workers");
-    // Compare per message, because a claimed `FailsOnce` entry can need fewer calls than usual.
-    let (mut calls, mut repeated) = (BTreeMap::new(), false);
-    fixture.logs.each_handled(|e| {
-        if e.kind == Kind::Started {
-            let needed = match HandlerOutcome::of(&e.key) {
-                HandlerOutcome::Succeeds | HandlerOutcome::DeadLetters => 1,
-                HandlerOutcome::FailsOnce => 2,
-                HandlerOutcome::AlwaysFails => 1 + RETRIES,
-            };
-            let count = calls.entry((e.partition, e.id)).or_insert(0);
-            *count += 1;
-            repeated |= *count > needed;
-        }
-    });
-    assert!(repeated, "the kills should interrupt busy lanes");
 }
 
 #[test]
@@ -266,6 +236,24 @@ impl Fixture {
             lease: (TTL, RENEW),
             ..WorkerConfig::new(&self.server, &self.logs, instance)
         }
+    }
+
+    /// Returns `true` if a message was delivered more often than its handler results require.
+    fn has_repeated_call(&self) -> bool {
+        let (mut calls, mut repeated) = (BTreeMap::new(), false);
+        self.logs.each_handled(|e| {
+            if e.kind == Kind::Started {
+                let needed = match HandlerOutcome::of(&e.key) {
+                    HandlerOutcome::Succeeds | HandlerOutcome::DeadLetters => 1,
+                    HandlerOutcome::FailsOnce => 2,
+                    HandlerOutcome::AlwaysFails => 1 + RETRIES,
+                };
+                let count = calls.entry((e.partition, e.id)).or_insert(0);
+                *count += 1;
+                repeated |= *count > needed;
+            }
+        });
+        repeated
     }
 
     /// Asserts that every failing message is unread, pending, scheduled for retry or dead-lettered.

@@ -19,7 +19,10 @@ use streamlane::{
 };
 
 use super::{TOPIC, WAIT_TIMEOUT};
-use crate::{PARTITIONS, support::history::Logs};
+use crate::{
+    PARTITIONS,
+    support::{history::Logs, number_from_env},
+};
 
 /// Keys per partition.
 const KEYS: u32 = 5;
@@ -90,6 +93,7 @@ struct Shared {
 impl Load {
     /// Publishes a batch of two messages per key every `pause`. Each key has a fixed partition.
     pub fn start(streams: &Streams, log: &PathBuf, pause: Duration) -> Self {
+        let pause = pause / number_from_env("STREAMLANE_LOAD_FACTOR").unwrap_or(1) as u32;
         let (stop, stopped) = mpsc::channel();
         let shared = Arc::new(Shared::default());
         let publisher = streams.publisher(TOPIC).unwrap();

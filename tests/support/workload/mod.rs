@@ -7,7 +7,7 @@ pub mod worker;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use streamlane::{Settings, Streams, config::TopicSettings, testing::PrivateServer};
+use streamlane::{Settings, Streams, config::TopicSettings};
 
 use crate::{MAX_PARALLEL_TESTS, PARTITIONS};
 
@@ -36,13 +36,6 @@ pub fn positions_key() -> String {
 
 pub fn ownership_key() -> String {
     format!("re:o:{{{TOPIC}}}:{CONSUMER}")
-}
-
-/// Removes the leases of a consumer whose only process has died, as their expiry would. This lets
-/// tests use a TTL that survives CPU contention without waiting for it after each kill.
-pub fn expire_leases(server: &PrivateServer, consumer: &str) {
-    let [owners, expiries] = ["o", "e"].map(|kind| format!("re:{kind}:{{{TOPIC}}}:{consumer}"));
-    server.command(&["DEL", &owners, &expiries]).unwrap();
 }
 
 /// Connects with trimming effectively disabled, so that a missing message is a real loss.
