@@ -19,26 +19,21 @@ pub struct CommittedPosition {
 /// partition. The server must be stopped and must not have rewritten its AOF.
 #[track_caller]
 pub fn positions_only_rise(server: &PrivateServer) -> Vec<CommittedPosition> {
-    in_order(server, |before, stored| before < stored)
+    positions_in_order(server, |before, stored| before.id < stored.id)
 }
 
-/// Like `positions_only_rise`, but allows committing the same position again.
+/// Like [`positions_only_rise`], with a custom rule for consecutive positions of a partition.
 #[track_caller]
-pub fn positions_never_fall(server: &PrivateServer) -> Vec<CommittedPosition> {
-    in_order(server, |before, stored| before <= stored)
-}
-
-#[track_caller]
-fn in_order(
+pub fn positions_in_order(
     server: &PrivateServer,
-    is_ordered: impl Fn(StreamId, StreamId) -> bool,
+    is_ordered: impl Fn(&CommittedPosition, &CommittedPosition) -> bool,
 ) -> Vec<CommittedPosition> {
-    let mut latest: BTreeMap<u32, StreamId> = BTreeMap::new();
+    let mut latest = BTreeMap::new();
     let all = positions(server);
     for stored in &all {
-        let before = latest.insert(stored.partition, stored.id);
+        let before = latest.insert(stored.partition, stored);
         assert!(
-            before.is_none_or(|before| is_ordered(before, stored.id)),
+            before.is_none_or(|before| is_ordered(before, stored)),
             "{stored:?} was stored after {before:?}"
         );
     }

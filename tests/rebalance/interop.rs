@@ -91,7 +91,9 @@ fn partitions_rebalance_between_rust_and_python_members() {
     fleet.server.stop().unwrap();
     exclusive_ownership::assert_exclusive(&fleet);
     // A new owner stores the position of a foreign member again to add its ordinal.
-    aof::positions_never_fall(&fleet.server);
+    aof::positions_in_order(&fleet.server, |before, stored| {
+        before.id < stored.id || before.id == stored.id && before.writer != stored.writer
+    });
 }
 
 /// Asserts that the partitions are balanced over `members` members within `bound`.

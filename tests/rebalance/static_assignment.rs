@@ -125,7 +125,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
     });
     assert_eq!(early, 0, "static partitions must not be taken over");
     fleet.server.stop().unwrap();
-    aof::positions_never_fall(&fleet.server);
+    aof::positions_in_order(&fleet.server, |before, stored| before.id <= stored.id);
 }
 
 /// Static assignment does not fence a replaced process, so duplicates are expected but loss is not.

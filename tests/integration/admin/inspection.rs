@@ -356,8 +356,14 @@ fn group_lag_is_counted_after_trim_or_delete() {
     let lag = read_lag();
     assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
     // This call has no separate time limit for counting.
+    let before = call_count(&server, "xrange");
     let p = &admin.group("behind", "g").unwrap().unwrap().partitions[0];
     assert_eq!((p.lag, p.lag_exact), (10_000, false));
+    let reads = call_count(&server, "xrange") - before;
+    assert!(
+        reads <= 15,
+        "pages should hold 1,000 entries: {reads} reads"
+    );
     // Trim past the last delivered ID, then delete some later entries.
     trim(18_500);
     assert_lag(1_500);

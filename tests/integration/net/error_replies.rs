@@ -23,19 +23,13 @@ fn assert_rejected(e: &Error, class: ServerErrorKind, code: &str, retryable: boo
     assert_eq!(e.is_retryable(), retryable, "{e}");
 }
 
-/// Asserts that each partition logged at most `at_most` warnings or errors.
+/// Asserts that each partition logged at most one warning or error, besides the `expected` events.
 #[track_caller]
-fn assert_few_warnings(topic: &str, partitions: u32, at_most: usize) {
+fn assert_few_warnings(topic: &str, partitions: u32, expected: &[&str]) {
     for p in 0..partitions {
         let mut lines = warned(&format!("topic={topic} partition={p} "));
-        // Reports of lost data are separate from the throttled read errors.
-        let losses = [
-            "event=gap_detected",
-            "event=unread_trimmed",
-            "event=group_lost",
-        ];
-        lines.retain(|l| !losses.iter().any(|event| l.contains(event)));
-        assert!(lines.len() <= at_most, "{lines:#?}");
+        lines.retain(|l| !expected.iter().any(|event| l.contains(event)));
+        assert!(lines.len() <= 1, "{lines:#?}");
     }
 }
 
@@ -244,7 +238,7 @@ fn maxclients_is_reported_without_reconnect_storm() {
             "{:?}",
             raised_at.elapsed()
         );
-        assert_few_warnings(topic, 16, 1);
+        assert_few_warnings(topic, 16, &[]);
     });
 }
 
@@ -331,7 +325,13 @@ fn rejected_reads_back_off_and_resume() {
             "WRONGTYPE",
             "retyped",
         );
-        assert_few_warnings(topic, 4, 1);
+        // Replacing the stream is also reported as a loss.
+        let losses = [
+            "event=gap_detected",
+            "event=unread_trimmed",
+            "event=group_lost",
+        ];
+        assert_few_warnings(topic, 4, &losses);
         for p in 0..4 {
             let lane = format!("event=read_recovered topic={topic} partition={p} consumer=c");
             let log_lines = logged(&["INFO", &lane]);
@@ -389,7 +389,7 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["kept"; 4]);
-        assert_few_warnings(&topic, 4, 1);
+        assert_few_warnings(&topic, 4, &[]);
         let lines = warned(&format!("topic={topic} consumer=c"));
         assert!(lines.len() <= 1, "{lines:#?}");
     }
@@ -405,15 +405,13 @@ fn busy_or_paused_server_loses_no_messages() {
         let streams = open(&server.url(), topic, 4);
         let seen = Seen::default();
         let handled = seen.clone();
-        let consumer = streams
-            .consumer(topic)
-            .delivery(mode)
-            .name("c")
-            .block(10 * SECOND);
+        let consumer = streams.consumer(topic).delivery(mode).name("c");
         let consumer = if mode == Delivery::Ordered {
-            consumer.read_ahead(false)
+            consumer.block(ms(300)).read_ahead(false)
         } else {
-            consumer
+            // Idle queue lanes must stay in their reads. They pipeline a gap check with each read,
+            // and reconnect to cancel the read if the check is rejected.
+            consumer.block(10 * SECOND)
         };
         let consumer = consumer
             .read_slack(10 * SECOND)
@@ -430,7 +428,6 @@ fn busy_or_paused_server_loses_no_messages() {
             .unwrap();
         let publisher = streams.publisher(topic).unwrap();
         wait_until_running(&consumer);
-        // Idle lanes must stay in their reads, because a rejected gap check requires a reconnect.
         let blocked = format!("blocked_clients:{}\r", consumer.partitions().len());
         wait_until("all lanes to block", || {
             let info = server.command(&["INFO", "clients"]).unwrap();
@@ -475,7 +472,7 @@ fn busy_or_paused_server_loses_no_messages() {
         for p in consumer.partitions() {
             assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
         }
-        assert_few_warnings(topic, 4, 1);
+        assert_few_warnings(topic, 4, &[]);
         let log_lines = warned(&format!("topic={topic} partition="));
         assert!(
             log_lines.iter().any(|l| l.contains("BUSY")),
@@ -521,7 +518,7 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit() {
         );
         let p = &consumer.partitions()[0];
         assert!(p.connects > 1, "the limit should have closed a connection");
-        assert_few_warnings(topic, 1, 1);
+        assert_few_warnings(topic, 1, &[]);
     });
 }
 

@@ -121,21 +121,21 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
 /// Publishes concurrently through a proxy while `fault` runs. Asserts that publishing recovers
 /// without leaking connections, and returns the number of failed calls.
 fn run_with_fault(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
-    run_with_timeout(server, TIMEOUT, |relay, _| fault(relay))
+    run_with_timeout(server, TIMEOUT, |relay, _, _| fault(relay))
 }
 
-/// Like [`run_with_fault`], with a custom publish timeout and access to the client.
+/// Like [`run_with_fault`], with a custom publish timeout and access to the client and the callers' progress.
 fn run_with_timeout(
     server: &PrivateServer,
     timeout: Duration,
-    fault: impl FnOnce(&Relay, &Streams),
+    fault: impl FnOnce(&Relay, &Streams, &SuccessCounts),
 ) -> usize {
     let relay = Relay::to(server).unwrap();
     let streams = open_with_timeout(&relay.url(), TOPIC, timeout);
     let publisher = streams.publisher(TOPIC).unwrap();
     wait_until("the topic", || publisher.publish("", "T", "first").is_ok());
     let calls = publish_concurrently(&publisher, |stored| {
-        fault(&relay, &streams);
+        fault(&relay, &streams, stored);
         stored.wait_for_more(3);
     });
     wait_until(
@@ -170,9 +170,9 @@ fn lost_replies_fail_waiting_callers() {
 #[test]
 fn delayed_replies_fail_only_after_timeout() {
     let late = Fault::Delay(Duration::from_millis(20));
-    let failures = run_with_timeout(&server(), 10 * TIMEOUT, |relay, _| {
+    let failures = run_with_timeout(&server(), 10 * TIMEOUT, |relay, _, stored| {
         relay.fault_existing(Direction::Replies, late);
-        hold_fault(TIMEOUT);
+        stored.wait_for_more(10);
         relay.fault_existing(Direction::Replies, Fault::Pass);
     });
     assert_eq!(failures, 0);
@@ -250,7 +250,7 @@ fn acknowledged_messages_survive_server_kill() {
 #[test]
 fn publishes_fail_while_server_is_replica() {
     let server = server();
-    let failures = run_with_timeout(&server, TIMEOUT, |_, streams| {
+    let failures = run_with_timeout(&server, TIMEOUT, |_, streams, _| {
         let expected = publish_stats(streams).refused + CALLERS as u64;
         server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
         hold_fault(Duration::from_millis(100));

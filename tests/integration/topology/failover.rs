@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout)]
 
 use std::{
+    collections::BTreeSet,
     thread,
     time::{Duration, Instant},
 };
@@ -143,8 +144,8 @@ fn run_failover(
     let a = configure(builder.delivery(mode))
         .handler(move |m: &Message<'_>| {
             all.push(());
-            if m.body() == b"new" {
-                all_new.push(m.partition());
+            if matches!(m.body(), b"early" | b"late") {
+                all_new.push((m.partition(), m.body().to_vec()));
             }
             if !is_fast.is_on() {
                 thread::sleep(work);
@@ -167,6 +168,7 @@ fn run_failover(
     pair.set_replica(1, false);
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
+    fill(other, topic, &["early"]);
     let names = [
         topic,
         "streams-leases",
@@ -192,9 +194,9 @@ fn run_failover(
         );
     }
     has_moved.turn_on();
-    fill(other, topic, &["new"]);
+    fill(other, topic, &["late"]);
     wait_until("the messages from the new primary", || {
-        (0..8).all(|p| new.all().contains(&p))
+        BTreeSet::from_iter(new.all()).len() == 2 * 8
     });
     assert_eq!(a.owned().len(), 8);
     let last = last_ids(other, topic);

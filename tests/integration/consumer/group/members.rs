@@ -273,6 +273,7 @@ fn restart_leaks_no_threads_or_connections() {
         assert!(connections <= first.1 + 1, "{connections}, first {first:?}");
         consumer.stop();
         wait_until("no thread to be left", || lane_threads("noleak").0 == 0);
+        wait_until("no connection to be left", || connected() == 0);
     }
     wait_until_drained(&server, "noleak", 2);
     assert_eq!(seen.len(), 4);
