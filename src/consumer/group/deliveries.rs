@@ -114,7 +114,7 @@ impl Deliveries {
     }
 
     /// Ends a reread batch before the first entry that was claimed after the delivery counts were loaded.
-    /// Returns `true` if it removed records, which must then be read again.
+    /// Returns `true` if there is such an entry. The rest must then be read again.
     pub(super) fn truncate_at_unknown_count(
         &mut self,
         fetcher: &mut Fetcher,
@@ -123,13 +123,16 @@ impl Deliveries {
         let find = |id: &StreamId| self.pending_counts.binary_search_by_key(id, |(id, _)| *id);
         let ids = fetcher.records().iter().map(|record| record.id);
         let unknown: Vec<_> = ids.filter(|id| find(id).is_err()).collect();
-        let Some(&first) = unknown.first() else {
+        // A skipped entry needs no count, but it may have displaced an entry that does.
+        let skipped = fetcher.index().skipped().iter().map(|(id, _)| id);
+        let unknown_skipped = skipped.filter(|id| find(id).is_err());
+        let Some(&first) = unknown_skipped.chain(unknown.first()).min() else {
             return false;
         };
         fetcher.records_mut().1.retain(|record| record.id < first);
         let restored = fetcher
             .connection("set delivery counts")
-            .and_then(|c| self.restore_counts(c, control, &unknown));
+            .and_then(|c| self.restore_counts(c, control, first, &unknown));
         if let Err(e) = restored {
             log::debug!("cannot update delivery counts: {e} ({control})");
             fetcher.disconnect_if_broken(&e);
@@ -142,10 +145,11 @@ impl Deliveries {
         &mut self,
         connection: &mut Connection,
         control: &Control,
+        first: StreamId,
         unknown: &[StreamId],
     ) -> Result<()> {
         let (member, mut counts) = (&self.group.member, self.pending_counts.clone());
-        let range = (unknown[0], StreamId::MAX);
+        let range = (first, StreamId::MAX);
         let pending = commands::xpending(
             control.key(),
             &member.group,

@@ -56,18 +56,26 @@ fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
 
 #[test]
 fn entry_claimed_during_a_reread_keeps_its_delivery_count() {
-    for (deliveries, delivered, dead) in [
-        ("2", 1..2, Some(DeadLetterReason::Deliveries)),
-        ("1", 0..2, None),
+    for (first_type, counts, delivered, dead) in [
+        ("T", ["2", "1"], 1..2, Some(DeadLetterReason::Deliveries)),
+        ("T", ["1", "1"], 0..2, None),
+        (
+            "Filtered",
+            ["1", "2"],
+            0..0,
+            Some(DeadLetterReason::Deliveries),
+        ),
     ] {
         let (server, topic) = (server(), "claim-race");
         let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
-        publish(&streams, topic, 0..2);
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("key", first_type, "0").unwrap();
+        publisher.publish("key", "T", "1").unwrap();
         let ids = orphan(&server, &key, 2);
         // The member gains the second entry before it lists its pending entries, and the first before it reads them.
-        let mut steps = vec![("XREADGROUP", 3, 0, deliveries), ("XPENDING", 6, 1, "1")];
+        let mut steps = vec![("XREADGROUP", 3, 0), ("XPENDING", 6, 1)];
         let front = proxy::intercepting_proxy(&server, move |args, client| {
-            let (_, member, entry, count) = steps.pop_if(|(command, member, ..)| {
+            let (_, member, entry) = steps.pop_if(|(command, member, ..)| {
                 proxy::is_command(args, command)
                     && args.len() > *member
                     && args.contains(&key.clone().into_bytes())
@@ -81,14 +89,14 @@ fn entry_claimed_during_a_reread_keeps_its_delivery_count() {
                 "0",
                 &ids[entry],
                 "RETRYCOUNT",
-                count,
+                counts[entry],
             ];
             proxy::forward(client, &claim.map(Vec::from));
             None
         });
         let seen = Seen::default();
         let builder = retrying(&open(&front.url(), topic, 1), topic).max_deliveries(2);
-        let _consumer = recording(builder, &seen).start().unwrap();
+        let _consumer = recording(builder.filter(["T"]), &seen).start().unwrap();
         wait_until_drained(&server, topic, 1);
         assert_eq!(seen.all(), numbers(delivered));
         let letter = read_dead_letters(&streams, topic).pop();
