@@ -76,7 +76,7 @@ impl Admin {
 /// A filtered view of a consumer's dead letters, created by [`Admin::dead_letters`].
 ///
 /// Each call opens its own connection, and the timeout (default 30 s) applies to each round trip.
-/// No call scans the keyspace.
+/// Only a [replay](Self::replay) to the topic can scan the keyspace.
 #[derive(Clone, Debug)]
 #[must_use = "this handle does nothing until one of its methods is called"]
 pub struct DeadLetters {
