@@ -33,11 +33,16 @@ impl Process {
     /// Runs only the test `entry`, with the environment variables `vars`. Stdout is discarded.
     /// Stdin is a pipe that closes when the parent exits.
     pub fn start(entry: &str, vars: &[(&str, &str)]) -> Self {
+        Self::start_with_stderr(entry, vars, Stdio::inherit())
+    }
+
+    pub fn start_with_stderr(entry: &str, vars: &[(&str, &str)], stderr: Stdio) -> Self {
         let child = Command::new(env::current_exe().unwrap())
             .args(["--exact", entry, "--nocapture"])
             .envs(vars.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
+            .stderr(stderr)
             .spawn();
         Self(child.unwrap())
     }

@@ -1,7 +1,7 @@
 //! A panic in user code never kills a library thread or stalls another partition.
 
 use std::{
-    env, fmt,
+    env, fmt, fs,
     hint::black_box,
     panic::{self, panic_any},
     process::ExitStatus,
@@ -304,12 +304,16 @@ const SERVER: &str = "STREAMLANE_FOREIGN_SERVER";
 
 /// Runs the test `entry` in a child process and returns its exit status.
 fn run_child(entry: &str, server: &PrivateServer) -> ExitStatus {
-    let mut child = Process::start(entry, &[(SERVER, &server.url())]);
+    let path = server.dir().join("stderr");
+    let stderr = fs::File::create(&path).unwrap().into();
+    let mut child = Process::start_with_stderr(entry, &[(SERVER, &server.url())], stderr);
     let mut ended = None;
     let in_time = testing::eventually(3 * WAIT_TIMEOUT, || {
         ended = child.exit_status();
         ended.is_some()
     });
+    // The child panics on purpose. The test harness shows this output only after a failure.
+    eprint!("{}", fs::read_to_string(path).unwrap());
     assert!(in_time, "the child should exit");
     let found = server.command(&["EXISTS", "re:s:{f0}:0"]).unwrap();
     assert_eq!(found.int(), Some(1), "the child should have published");
