@@ -97,7 +97,7 @@ impl PublishConfig {
     }
 
     /// Builds the entry and validates its dedupe options.
-    #[inline]
+    #[inline(always)]
     pub(super) fn entry_with_dedupe<'a>(
         &self,
         m: &'a Record<'_>,

@@ -85,7 +85,7 @@ impl Deadline {
     }
 
     /// Like [`io_timeout`](Self::io_timeout), but fails with a timeout error after expiry.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn reply_timeout(self) -> Result<Duration> {
         let io_timeout = self.io_timeout();
         if io_timeout.is_zero() {
