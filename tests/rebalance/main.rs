@@ -8,6 +8,7 @@
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes | 16 |
+//! | `STREAMLANE_LOAD_FACTOR` | multiplies the publish rate | 1 |
 //! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, unreachable_pub)]
