@@ -61,6 +61,7 @@
 
 pub mod admin;
 mod assignment;
+mod background;
 mod commands;
 pub mod config;
 pub mod consumer;

@@ -21,6 +21,7 @@ const LAYERS: &[&str] = &[
     "net",
     "scripts",
     "commands",
+    "background",
     "position",
     "metrics",
     "message",

@@ -8,7 +8,7 @@ use super::{
     mailbox::Mailbox,
     static_range::{ConflictingWriters, StaticAssignor},
 };
-use crate::{error::Result, net::TaskHandle, runtime::fence::Fence};
+use crate::{background::TaskHandle, error::Result, runtime::fence::Fence};
 
 /// The partition assignment strategy of one consumer instance.
 #[derive(Clone, Debug)]

@@ -3,9 +3,10 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
+    background::TaskPool,
     commands,
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, Target, TaskPool},
+    net::{Connection, Target},
     wire::PRESENCE,
 };
 

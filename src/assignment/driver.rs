@@ -10,8 +10,9 @@ use super::{
     mailbox::{CLOSE, Mailbox, NOTIFY, RENEW_NOW, RebalanceListener},
 };
 use crate::{
+    background::{NextStep, Task, TaskHandle},
     error::{Error, Result},
-    net::{NextStep, STOP, SharedConnection, Task, TaskHandle},
+    net::{STOP, SharedConnection},
     runtime::clock,
 };
 

@@ -33,7 +33,7 @@ use crate::{
     position::PositionTable,
     runtime::{Deadline, fence::Fence, log},
     topic::{
-        ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,
+        ClientRole, CommitMode, Topic, TopicRef, count_streams, ensure_topic, register,
         warn_of_stream_with_topic_name,
     },
     wire::{LeaseHolder, StreamId, check_consumer, check_topic},
@@ -238,11 +238,7 @@ struct Startup<'a> {
 impl Startup<'_> {
     /// Creates the topic if needed and registers the consumer. Returns the recorded partition count
     /// and the keys of all streams, which may be more.
-    fn join_topic(
-        &self,
-        c: &mut Connection,
-        partitions: &PartitionCount,
-    ) -> Result<(u32, Vec<Box<[u8]>>)> {
+    fn join_topic(&self, c: &mut Connection, partitions: &Topic) -> Result<(u32, Vec<Box<[u8]>>)> {
         let (keys, settings, name) = (&self.context.keys, self.settings, &self.settings.topic);
         let deadline = || Deadline::after(self.timeout);
         let topic = TopicRef::new(keys, name, &self.topic_settings);

@@ -20,7 +20,7 @@ use crate::{
     net::Target,
     position::{Position, PositionTable},
     runtime::log,
-    topic::PartitionCount,
+    topic::Topic,
 };
 
 /// The parts that a consumer's threads and its handle share. Each part synchronizes itself.
@@ -30,7 +30,7 @@ pub(super) struct ConsumerState {
     pub(super) settings: ConsumerSettings,
     /// The server that stores the topic.
     pub(super) target: Arc<Target>,
-    pub(super) partition_count: Arc<PartitionCount>,
+    pub(super) partition_count: Arc<Topic>,
     /// Positions of the partitions known to this consumer.
     pub(super) table: Arc<PositionTable>,
     pub(super) lanes: LaneSet,

@@ -29,12 +29,13 @@ use super::{
 };
 use crate::{
     assignment::{AssignmentCallbacks, ReadFault, RebalanceListener},
+    background::{NextStep, Task, TaskHandle, TaskPool},
     config::Persist,
     context::{ConsumerStatus, Context, RunningConsumer},
     error::{Error, ErrorKind, Result},
     health::ThreadStatus,
     metrics::LaneState,
-    net::{Connection, Interrupt, NextStep, STOP, SharedConnection, Task, TaskHandle, TaskPool},
+    net::{Connection, Interrupt, STOP, SharedConnection},
     position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
     wire,

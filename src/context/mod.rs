@@ -15,15 +15,16 @@ use std::{env, sync::Arc, time::Duration};
 pub(crate) use self::consumers::{ConsumerSet, ConsumerStatus, RunningConsumer};
 use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
 use crate::{
+    background::TaskPool,
     commands,
     config::{AclRole, ConsumerSettings, Settings, TopicSettings, with_acl_rules},
     delay::SchedulerHandle,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     health::Sampler,
-    net::{Connection, Target, TaskPool},
+    net::{Connection, Target},
     retention::Retention,
     runtime::{clock, jittered, log},
-    topic::PartitionCount,
+    topic::Topic,
     trace::Tracing,
     wire::{InstanceId, Keys, client_name, pod_name, slot_of},
 };
@@ -181,7 +182,7 @@ impl Context {
     }
 
     /// Starts the background services for a topic. They run for as long as the result exists.
-    pub(crate) fn watch_topic(&self, topic: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
+    pub(crate) fn watch_topic(&self, topic: &str, settings: &TopicSettings) -> Arc<Topic> {
         let partitions = self.topics.watch(topic, settings);
         if !settings.has_existing_streams() {
             self.delays.watch(topic, settings, &partitions);

@@ -21,7 +21,7 @@ use crate::{
     resp,
     runtime::{Deadline, LogThrottle, log},
     topic::{
-        ClientTails, GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry,
+        ClientTails, GROWN, LimitsCache, StreamProbe, Topic, TopicRef, TopicRegistry,
         count_streams, restore_metadata,
     },
     wire::{
@@ -71,7 +71,7 @@ struct WatchedTopic {
     meta: String,
     settings: TopicSettings,
     /// Dropped when the topic is no longer in use.
-    partitions: Weak<PartitionCount>,
+    partitions: Weak<Topic>,
     probe: Mutex<StreamProbe>,
     unrecorded_throttle: Mutex<LogThrottle>,
 }
@@ -108,7 +108,7 @@ impl TopicWatcher {
     }
 
     /// Returns a topic's partition count, which is refreshed for as long as the handle exists.
-    pub(super) fn watch(&self, name: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
+    pub(super) fn watch(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
         let shared = &self.shared;
         let mut topics = shared.topics.lock();
         if let Some(p) = topics.get(name).and_then(|t| t.partitions.upgrade()) {
@@ -118,7 +118,7 @@ impl TopicWatcher {
         let create = || Arc::new(LimitsCache::new(&shared.keys, name, settings));
         let entry = name.to_owned();
         let limits = Arc::clone(shared.limits.lock().entry(entry).or_insert_with(create));
-        let partitions = PartitionCount::new(Arc::clone(watcher), Arc::clone(registry), limits);
+        let partitions = Topic::new(Arc::clone(watcher), Arc::clone(registry), limits);
         let partitions = Arc::new(partitions);
         self.tails.add(&partitions.tails);
         let topic = WatchedTopic {
@@ -173,7 +173,7 @@ impl TopicWatcher {
 /// A topic in the current round.
 struct PolledTopic {
     topic: Arc<WatchedTopic>,
-    partitions: Arc<PartitionCount>,
+    partitions: Arc<Topic>,
     /// Whether to read only the metadata.
     is_idle: bool,
     /// Whether the metadata had the known partition count.
@@ -491,7 +491,7 @@ fn find_unrecorded(
     probed.map_err(|e| e.with_operation("look up partitions"))
 }
 
-fn update_count(topic: &WatchedTopic, partitions: &PartitionCount, n: u32) {
+fn update_count(topic: &WatchedTopic, partitions: &Topic, n: u32) {
     if topic.settings.has_existing_streams() {
         if n > partitions.count() && topic.unrecorded_throttle.lock().permit().is_some() {
             log::warn!(

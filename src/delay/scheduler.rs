@@ -20,7 +20,7 @@ use crate::{
     resp,
     runtime::{Deadline, LogThrottle, clock, jittered, log, random},
     scripts::PUBLISH_DUE,
-    topic::{ActiveTopic, ActiveTopics, MAX_PARTITIONS, PartitionCount, StreamKeys, TopicRef},
+    topic::{ActiveTopic, ActiveTopics, MAX_PARTITIONS, StreamKeys, Topic, TopicRef},
     wire::{
         Keys,
         topic::{TopicRecord, field},
@@ -90,12 +90,7 @@ impl SchedulerHandle {
     }
 
     /// Publishes the topic's delayed messages for as long as `partitions` is alive.
-    pub(crate) fn watch(
-        &self,
-        name: &str,
-        settings: &TopicSettings,
-        partitions: &Arc<PartitionCount>,
-    ) {
+    pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Topic>) {
         let (config, topics) = (&self.shared.config, &self.shared.topics);
         let server = config.target.for_slot(config.keys.slot(name));
         if topics.insert(name, server, settings, partitions) {

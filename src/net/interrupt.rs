@@ -101,7 +101,7 @@ impl Interrupt {
     }
 
     /// [Wakes](Self::wake) `observer` whenever bits are set, so that a thread can wait for many interrupts.
-    pub(super) fn forward_wakeups(&self, observer: &Arc<Self>) {
+    pub(crate) fn forward_wakeups(&self, observer: &Arc<Self>) {
         self.state.lock().observer = Some(Arc::clone(observer));
     }
 

@@ -10,8 +10,7 @@
 //! - Requests: `connection` sends commands. `lazy_connection` and `pool` cache connections.
 //! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
 //!   `short_reply_reader` reads scalars and `eliding_reader` discards long strings.
-//! - Threads: `interrupt` signals a blocked thread, and `worker` runs a background thread.
-//!   `task_pool` runs many tasks on few threads, and `shared_connection` lends them connections.
+//! - Threads: `interrupt` signals a blocked thread. `shared_connection` lends connections to background tasks.
 
 mod circuit_breaker;
 mod connection;
@@ -29,11 +28,9 @@ mod server_bugs;
 mod shared_connection;
 mod short_reply_reader;
 mod socket;
-mod task_pool;
 #[cfg(feature = "tls")]
 mod tls;
 mod transport;
-mod worker;
 
 pub use self::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
@@ -45,9 +42,7 @@ pub(crate) use self::{
     interrupt::{Interrupt, STOP},
     lazy_connection::LazyConnection,
     pool::{ConnectionPool, SharedPool},
-    routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
-    shared_connection::SharedConnection,
+    routing::{RedirectState, Target, TopologyProblem, Worker, follow_redirects, is_redirect},
+    shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
     short_reply_reader::ShortReplyReader,
-    task_pool::{NextStep, Task, TaskHandle, TaskPool},
-    worker::Worker,
 };

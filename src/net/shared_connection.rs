@@ -17,11 +17,11 @@ use crate::{
 };
 
 /// How long the additional connections and threads of a busy period stay unused before they are released.
-pub(super) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The connections that no task is using.
 #[derive(Debug)]
-pub(super) struct IdleConnections {
+pub(crate) struct IdleConnections {
     client_name: Box<str>,
     next_id: AtomicU64,
     /// The most recently used is last.
@@ -36,7 +36,7 @@ struct IdleConnection {
 }
 
 impl IdleConnections {
-    pub(super) fn new(client_name: &str) -> Self {
+    pub(crate) fn new(client_name: &str) -> Self {
         Self {
             client_name: client_name.into(),
             next_id: AtomicU64::new(0),
@@ -44,7 +44,7 @@ impl IdleConnections {
         }
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.idle.lock().clear();
     }
 
@@ -78,7 +78,7 @@ pub(crate) struct SharedConnection {
 }
 
 impl SharedConnection {
-    pub(super) fn new(
+    pub(crate) fn new(
         pool: &Arc<IdleConnections>,
         target: &Arc<Target>,
         interrupt: &Arc<Interrupt>,
@@ -169,7 +169,7 @@ impl SharedConnection {
     }
 
     /// Makes the connection available to other tasks.
-    pub(super) fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         if let Some(connection) = self.borrowed.take() {
             self.interrupt.detach_all();
             if !self.interrupt.is_aborted() {

@@ -16,7 +16,7 @@ use crate::{
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target, Worker},
     runtime::Deadline,
-    topic::{ClientRole, ClientTails, PartitionCount, StreamKeys, TopicRef, ensure_topic},
+    topic::{ClientRole, ClientTails, StreamKeys, Topic, TopicRef, ensure_topic},
     trace::Tracing,
     wire::{Entry, Keys, Traceparent},
 };
@@ -37,7 +37,7 @@ pub(crate) struct PublishConfig {
     /// Shared by all publishers of the topic.
     pub(crate) counts: Arc<PublishCounts>,
     /// Shared by all publishers and consumers of the topic.
-    pub(crate) partitions: Arc<PartitionCount>,
+    pub(crate) partitions: Arc<Topic>,
     pub(crate) tails: Arc<ClientTails>,
     pub(crate) trace: Tracing,
     /// Keeps the scheduler thread alive while a publisher exists.

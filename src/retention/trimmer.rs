@@ -23,7 +23,7 @@ use crate::{
     metrics::TrimCounters,
     net::{ConnectionPool, Interrupt, STOP, Target, Worker},
     runtime::{Deadline, LogThrottle, clock, jittered, log},
-    topic::{ActiveTopic, ActiveTopics, ConsumerScan, MAX_PARTITIONS, PartitionCount},
+    topic::{ActiveTopic, ActiveTopics, ConsumerScan, MAX_PARTITIONS, Topic},
     wire::{Keys, StreamId, topic::field},
 };
 
@@ -94,7 +94,7 @@ struct DeadLetterRetention {
     due: Instant,
     age: Duration,
     /// Dropped when the topic is no longer in use.
-    partitions: Weak<PartitionCount>,
+    partitions: Weak<Topic>,
 }
 
 impl Retention {
@@ -112,12 +112,7 @@ impl Retention {
     }
 
     /// Trims the topic by age, if configured, for as long as `partitions` is alive.
-    pub(crate) fn watch(
-        &self,
-        name: &str,
-        settings: &TopicSettings,
-        partitions: &Arc<PartitionCount>,
-    ) {
+    pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Topic>) {
         if settings.background_trim_interval.is_zero() || settings.trim == Trim::None {
             return;
         }
@@ -133,7 +128,7 @@ impl Retention {
         &self,
         (topic, consumer): (&str, &str),
         age: Duration,
-        partitions: &Arc<PartitionCount>,
+        partitions: &Arc<Topic>,
     ) {
         if age.is_zero() {
             return;

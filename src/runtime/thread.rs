@@ -1,9 +1,15 @@
 //! Spawns the library's threads.
 
 use std::{
-    io,
+    fmt, io,
     thread::{Builder, JoinHandle},
+    time::Duration,
 };
+
+use super::{log, log_throttle::LogThrottle};
+
+/// The delay before background work restarts after a panic. Prevents a busy loop.
+pub(crate) const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// A fixed size, so that the stack available to a handler does not depend on `RUST_MIN_STACK`.
 const HANDLER_STACK_BYTES: usize = 2 * 1024 * 1024;
@@ -20,4 +26,12 @@ pub(crate) fn spawn_consumer(
 ) -> io::Result<JoinHandle<()>> {
     let builder = Builder::new().name(name);
     builder.stack_size(HANDLER_STACK_BYTES).spawn(run)
+}
+
+/// Logs a panic of background work that restarts after [`RESTART_DELAY`].
+pub(crate) fn log_panic(throttle: &mut LogThrottle, reason: &str, context: impl fmt::Display) {
+    log::error_throttled!(
+        throttle,
+        "background thread panicked, restarting: {reason} (event=worker_panicked {context}){suppressed}"
+    );
 }

@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::partitions::PartitionCount;
+use super::state::Topic;
 use crate::{config::TopicSettings, net::Target};
 
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct ActiveTopic {
     pub(crate) server: Arc<Target>,
     pub(crate) settings: TopicSettings,
     /// Dropped when the topic is no longer in use.
-    pub(crate) partitions: Weak<PartitionCount>,
+    pub(crate) partitions: Weak<Topic>,
 }
 
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl ActiveTopics {
         name: &str,
         server: Arc<Target>,
         settings: &TopicSettings,
-        partitions: &Arc<PartitionCount>,
+        partitions: &Arc<Topic>,
     ) -> bool {
         let (mut topics, partitions) = (self.0.lock(), Arc::downgrade(partitions));
         let known = topics.get(name);

@@ -1,7 +1,7 @@
 //! Topic metadata: creation, partition counts, and the topic and consumer registries.
 //!
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
-//! - `partitions` caches the partition count. `extra_partitions` finds streams beyond it, and
+//! - `state` has `Topic`, which caches the partition count. `extra_partitions` finds streams beyond it, and
 //!   `shrink_check` reports the entries that a lower count would lose.
 //! - `existing` records topics that consist of another application's streams.
 //! - `active` tracks the topics that background workers serve.
@@ -17,9 +17,9 @@ mod existing;
 mod extra_partitions;
 mod limits;
 mod metadata;
-mod partitions;
 mod registry;
 mod shrink_check;
+mod state;
 mod tail;
 
 pub use self::limits::RetentionLimits;
@@ -32,8 +32,8 @@ pub(crate) use self::{
     extra_partitions::{StreamProbe, count_streams},
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},
-    partitions::{GROWN, PartitionCount},
     registry::TopicRegistry,
     shrink_check::PartitionList,
+    state::{GROWN, Topic},
     tail::{ClientTails, PartitionTail, TopicTails},
 };

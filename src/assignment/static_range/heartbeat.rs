@@ -21,9 +21,10 @@ use crate::{
         mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, OwnerEntries},
     },
+    background::TaskHandle,
     config::Instances,
     error::{Error, Result},
-    net::{SharedConnection, TaskHandle},
+    net::SharedConnection,
     runtime::{LogThrottle, Suppressed, clock, log},
     wire::{InstanceId, LeaseHolder},
 };

@@ -198,7 +198,7 @@ mod tests {
             topic: "t".into(),
             consumer: "c".into(),
             target: Arc::new(Target::parse(&server.url()).unwrap()),
-            tasks: crate::net::TaskPool::new("leases", "leases"),
+            tasks: crate::background::TaskPool::new("leases", "leases"),
             connect_timeout: Duration::from_secs(20),
             owners_key: HASH.into(),
             expiries_key: "re:e:{t}:c".into(),

@@ -14,11 +14,12 @@ use super::{
 };
 use crate::{
     assignment::Lease,
+    background::NextStep,
     config::ConsumerSettings,
     consumer::lane::ReadHistories,
     error::{Error, ErrorKind, Result},
     metrics::ConsumerCounters,
-    net::{Connection, Interrupt, NextStep, SharedConnection, ShortReplyReader},
+    net::{Connection, Interrupt, SharedConnection, ShortReplyReader},
     position::{Position, PositionTable},
     runtime::{LogThrottle, Suppressed, clock, log},
 };

@@ -22,9 +22,11 @@ mod sentinel;
 mod slot_map;
 mod standalone;
 mod target;
+mod worker;
 
 pub(crate) use self::{
     monitor::TopologyProblem,
     redirect::{RedirectState, follow_redirects, is_redirect},
     target::Target,
+    worker::Worker,
 };

@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::primary::Primary;
+use super::{primary::Primary, worker::Worker};
 use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
@@ -17,7 +17,6 @@ use crate::{
         handshake::RequiredRole,
         interrupt::Interrupt,
         lazy_connection::LazyConnection,
-        worker::Worker,
     },
     runtime::{LogThrottle, clock, log},
 };

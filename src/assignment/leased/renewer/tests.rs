@@ -84,7 +84,7 @@ fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Arc<Lease> {
         topic: "t".into(),
         consumer: "c".into(),
         target: Arc::new(Target::parse(url).unwrap()),
-        tasks: crate::net::TaskPool::new("leases", "leases"),
+        tasks: crate::background::TaskPool::new("leases", "leases"),
         connect_timeout: TIMEOUT,
         owners_key: keys.ownership("t", "c"),
         expiries_key: keys.expiries("t", "c"),

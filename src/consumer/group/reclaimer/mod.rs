@@ -20,8 +20,9 @@ use super::{
 };
 use crate::{
     assignment::Assignor,
+    background::{NextStep, Task},
     error::Result,
-    net::{NextStep, STOP, SharedConnection, ShortReplyReader, Task},
+    net::{STOP, SharedConnection, ShortReplyReader},
     runtime::{LogThrottle, clock, log},
     scripts::KEEP_ALIVE,
     wire::StreamId,

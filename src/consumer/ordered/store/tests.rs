@@ -62,7 +62,7 @@ fn lease(server: &PrivateServer) -> Arc<Lease> {
         topic: "t".into(),
         consumer: "c".into(),
         target: Arc::new(Target::parse(&server.url()).unwrap()),
-        tasks: crate::net::TaskPool::new("leases", "leases"),
+        tasks: crate::background::TaskPool::new("leases", "leases"),
         connect_timeout: LONG,
         owners_key: keys.ownership("t", "c"),
         expiries_key: keys.expiries("t", "c"),

@@ -19,7 +19,7 @@ pub(crate) const GROWN: u32 = 1 << 1;
 /// decreases.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
-pub(crate) struct PartitionCount {
+pub(crate) struct Topic {
     /// 0 until the metadata is first read.
     count: AtomicU32,
     /// One more than the highest partition found to have a stream.
@@ -33,7 +33,7 @@ pub(crate) struct PartitionCount {
     pub(crate) tails: Arc<TopicTails>,
 }
 
-impl PartitionCount {
+impl Topic {
     pub(crate) fn new(
         watcher: Arc<Interrupt>,
         registry: Arc<TopicRegistry>,
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn count_never_decreases_and_growth_wakes_watcher() {
         let watcher = Arc::<Interrupt>::default();
-        let p = PartitionCount::new(Arc::clone(&watcher), Arc::default(), Arc::default());
+        let p = Topic::new(Arc::clone(&watcher), Arc::default(), Arc::default());
         p.update_and_notify(4);
         assert_eq!(
             (p.count(), watcher.bits()),

@@ -15,15 +15,14 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{
-    interrupt::{Interrupt, STOP},
-    routing::Target,
-    shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
-    worker::{RESTART_DELAY, log_panic},
-};
 use crate::{
     error::{Error, Result},
-    runtime::{LogThrottle, clock, log, thread::spawn_consumer, unwind},
+    net::{IdleConnections, Interrupt, STOP, SURPLUS_TIMEOUT, SharedConnection, Target},
+    runtime::{
+        LogThrottle, clock, log,
+        thread::{RESTART_DELAY, log_panic, spawn_consumer},
+        unwind,
+    },
 };
 
 /// A step that takes longer no longer holds up the next task.

@@ -11,11 +11,16 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use parking_lot::Mutex;
 
-use super::interrupt::{Interrupt, STOP};
-use crate::runtime::{LogThrottle, fork, fork::Process, log, thread::spawn, unwind};
-
-/// Prevents a repeating panic from becoming a busy loop.
-pub(super) const RESTART_DELAY: Duration = Duration::from_secs(1);
+use crate::{
+    net::interrupt::{Interrupt, STOP},
+    runtime::{
+        LogThrottle, fork,
+        fork::Process,
+        log,
+        thread::{RESTART_DELAY, log_panic, spawn},
+        unwind,
+    },
+};
 
 /// Runs `work` until it returns. After a panic, logs it and restarts `work` unless [`STOP`] is set.
 ///
@@ -28,13 +33,6 @@ fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut work: impl F
             return;
         }
     }
-}
-
-pub(super) fn log_panic(throttle: &mut LogThrottle, reason: &str, context: impl fmt::Display) {
-    log::error_throttled!(
-        throttle,
-        "background thread panicked, restarting: {reason} (event=worker_panicked {context}){suppressed}"
-    );
 }
 
 /// A lazily started thread. Dropping this stops and joins it.
