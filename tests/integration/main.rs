@@ -10,6 +10,7 @@
 mod admin;
 mod assignment;
 mod config;
+mod conformance;
 mod consumer;
 mod delay;
 #[cfg(feature = "event-sourcing")]

@@ -90,7 +90,7 @@ pub fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|n| n.to_string()).collect()
 }
 
-pub fn sorted(mut all: Vec<String>) -> Vec<String> {
+pub fn sorted<T: Ord>(mut all: Vec<T>) -> Vec<T> {
     all.sort();
     all
 }

@@ -1,14 +1,105 @@
 //! Runs a test in each delivery mode.
 
-use std::thread;
+use std::{
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    thread,
+};
 
 use streamlane::{
-    StreamId,
+    HandlerResult, Message, StreamId,
     config::Delivery::{self, LeasedQueue, Ordered, WorkQueue},
+    consumer::{ConsumerBuilder, HasHandler},
     testing::PrivateServer,
 };
 
-use super::{pending_count, queue::xinfo_field, run_command, stored_position, stream_key};
+use super::{
+    SHORT, SOON, pending_count, queue::xinfo_field, run_command, stored_position, stream_key,
+};
+
+/// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`.
+#[allow(unused_macros)]
+macro_rules! in_modes {
+    ($name:ident, $test:expr, $($mode:ident),+) => {
+        mod $name {
+            use super::*;
+            $(#[test]
+            fn $mode() {
+                ($test)($crate::support::Mode::named(stringify!($mode)));
+            })+
+        }
+    };
+}
+#[allow(unused_imports)]
+pub(crate) use in_modes;
+
+/// A way to consume.
+#[derive(Clone, Copy, Debug)]
+#[allow(clippy::struct_excessive_bools)]
+pub struct Mode {
+    pub delivery: Delivery,
+    /// Whether a pool of [`WORKERS`] runs the handler.
+    pub has_pool: bool,
+    /// Whether a batch handler passes the messages on with `Batch::each`.
+    pub has_batch_handler: bool,
+    /// Whether a thread polls, and passes the messages on with `PolledBatch::each`.
+    pub is_polled: bool,
+    /// Whether messages arrive as scheduled retries. Their attempts start at 1, as after a replay.
+    pub is_retry: bool,
+    /// Whether `MemoryPublisher` and `TestConsumer` replace Redis.
+    pub is_double: bool,
+}
+
+pub const WORKERS: u32 = 4;
+
+impl Mode {
+    /// Each word of the name selects one property.
+    pub fn named(name: &str) -> Self {
+        let has = |words: &[&str]| name.split('_').any(|word| words.contains(&word));
+        Self {
+            delivery: match () {
+                () if has(&["leased"]) => LeasedQueue,
+                () if has(&["queue", "pool", "retry"]) => WorkQueue,
+                () => Ordered,
+            },
+            has_pool: has(&["pool"]),
+            has_batch_handler: has(&["batch"]),
+            is_polled: has(&["polling"]),
+            is_retry: has(&["retry"]),
+            is_double: has(&["double"]),
+        }
+    }
+
+    pub fn is_queue(self) -> bool {
+        self.delivery != Ordered
+    }
+
+    /// Selects this mode for consumer `c`, with short intervals.
+    pub fn configure(self, builder: ConsumerBuilder) -> ConsumerBuilder {
+        let builder = builder.name("c").delivery(self.delivery);
+        let builder = builder.block(SHORT).persist_interval(SOON);
+        if self.has_pool {
+            return builder.concurrency(WORKERS);
+        }
+        builder
+    }
+
+    pub fn set_handler(
+        self,
+        builder: ConsumerBuilder,
+        handler: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    ) -> ConsumerBuilder<HasHandler> {
+        if self.has_batch_handler {
+            return builder.batch_handler(move |batch| batch.each(&handler));
+        }
+        builder.handler(handler)
+    }
+}
+
+/// Returns a name that no other test uses, not even as a prefix. It fits into a thread name.
+pub fn unique_topic() -> String {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    format!("t{:04}", NEXT.fetch_add(1, Relaxed))
+}
 
 pub const ALL_MODES: &[Delivery] = &[Ordered, WorkQueue, LeasedQueue];
 pub const LEASED_MODES: &[Delivery] = &[Ordered, LeasedQueue];

@@ -1,0 +1,119 @@
+//! A running consumer, with the same interface for handlers and polling.
+
+use std::{panic, sync::Arc, thread};
+
+use parking_lot::FairMutex;
+use streamlane::{
+    admin::consumers::ProgressState,
+    consumer::{ConsumerBuilder, LaneState, PollingConsumer, ShutdownReport},
+    health::{PartitionStatus, Rule},
+    *,
+};
+
+use crate::support::*;
+
+/// One process with one consumer. Dropping it stops the consumer.
+pub struct Instance {
+    pub streams: Streams,
+    handle: Handle,
+}
+
+enum Handle {
+    Handler(Consumer),
+    /// Shared with the thread that polls.
+    Polled(Arc<FairMutex<PollingConsumer>>),
+}
+
+impl Instance {
+    /// Starts a consumer of `streams` that passes each message to `handler` in the way of `mode`.
+    pub fn start(
+        mode: Mode,
+        streams: Streams,
+        builder: ConsumerBuilder,
+        handler: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    ) -> Result<Self> {
+        let handle = if mode.is_polled {
+            let consumer = Arc::new(FairMutex::new(builder.start_polling()?));
+            let shared = Arc::clone(&consumer);
+            thread::spawn(move || {
+                while let Ok(batch) = shared.lock().poll(SOON) {
+                    let each = || batch.map(|batch| batch.each(&handler));
+                    let _ = panic::catch_unwind(panic::AssertUnwindSafe(each));
+                }
+            });
+            Handle::Polled(consumer)
+        } else {
+            Handle::Handler(mode.set_handler(builder, handler).start()?)
+        };
+        Ok(Self { streams, handle })
+    }
+
+    /// Calls a method of the consumer. A polling loop first finishes its batch, and does not poll during the call.
+    pub fn with<T>(&self, call: impl FnOnce(&Consumer) -> T) -> T {
+        match &self.handle {
+            Handle::Handler(consumer) => call(consumer),
+            Handle::Polled(polled) => call(polled.lock().consumer()),
+        }
+    }
+
+    /// Stops the consumer, even during a handler call.
+    pub fn stop(&self) -> ShutdownReport {
+        self.streams.stop();
+        self.with(Consumer::stop)
+    }
+
+    /// Processes the backlog and stops the consumer.
+    #[track_caller]
+    pub fn finish(&self) -> ShutdownReport {
+        if let Handle::Polled(_) = self.handle {
+            let (topic, name) = self.with(|c| (c.topic().to_owned(), c.name().to_owned()));
+            wait_until("the backlog to be polled", || {
+                let progress = self.streams.admin().progress(&topic, &name).unwrap();
+                let mut states = progress.partitions.iter().map(|p| p.state);
+                states.all(|state| state == ProgressState::CaughtUp)
+            });
+        }
+        self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap()
+    }
+
+    /// Sums a counter over all lanes.
+    pub fn total(&self, counter: impl Fn(&PartitionStatus) -> u64) -> u64 {
+        self.streams.partitions().iter().map(counter).sum()
+    }
+
+    /// Waits until a lane has this state, and returns its status.
+    #[track_caller]
+    pub fn wait_for_state(&self, state: LaneState) -> PartitionStatus {
+        let mut found = None;
+        wait_until(&format!("a lane to be {state:?}"), || {
+            found = self
+                .streams
+                .partitions()
+                .into_iter()
+                .find(|p| p.state == state);
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Waits until all lanes have this state.
+    #[track_caller]
+    pub fn wait_for_all(&self, state: LaneState) {
+        wait_until(&format!("all lanes to be {state:?}"), || {
+            self.streams.partitions().iter().all(|p| p.state == state)
+        });
+    }
+
+    /// Waits until `rule` determines the health status.
+    #[track_caller]
+    pub fn wait_for_rule(&self, rule: Rule) {
+        let matches = testing::eventually(WAIT_TIMEOUT, || self.streams.health().rule == rule);
+        assert!(matches, "expected {rule:?}: {:?}", self.streams.health());
+    }
+}
+
+impl Drop for Instance {
+    fn drop(&mut self) {
+        self.streams.stop();
+    }
+}
