@@ -164,7 +164,7 @@ impl ServerErrorKind {
 /// The error type for all streamlane operations.
 ///
 /// [`Display`](fmt::Display) prints the operation, key, endpoint, cause and outcome. It never
-/// includes a password. The type is one pointer wide.
+/// includes a password. The type is one pointer wide. Clones share their [`source`](error::Error::source).
 ///
 /// # Examples
 ///
@@ -176,8 +176,10 @@ impl ServerErrorKind {
 ///     e.is_retryable() && e.outcome() == Outcome::NotApplied
 /// }
 /// ```
+#[derive(Clone)]
 pub struct Error(Box<Repr>);
 
+#[derive(Clone)]
 struct Repr {
     kind: ErrorKind,
     outcome: Outcome,
@@ -186,10 +188,22 @@ struct Repr {
     endpoint: Option<Box<str>>,
     message: Cow<'static, str>,
     is_node_failure: bool,
-    server: Option<(ServerErrorKind, Box<str>)>,
-    source: Option<Box<dyn error::Error + Send + Sync>>,
+    /// The server's error reply. Unlike `message`, it is never reworded.
+    reply: Option<(ServerErrorKind, Box<str>)>,
+    source: Option<Arc<dyn error::Error + Send + Sync>>,
     /// Data whose type is defined in a higher module.
     details: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+/// A `MOVED` or `ASK` reply.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Redirect<'a> {
+    /// `ASK` concerns one key during a migration. The slot's owner has not changed yet.
+    pub(crate) is_ask: bool,
+    pub(crate) slot: u16,
+    /// Empty for the host of the node that replied, and `?` if unknown.
+    pub(crate) host: &'a str,
+    pub(crate) port: u16,
 }
 
 impl Error {
@@ -232,12 +246,41 @@ impl Error {
 
     /// Returns the category of the server's error reply, if there was one.
     pub fn server_error_kind(&self) -> Option<ServerErrorKind> {
-        self.0.server.as_ref().map(|(kind, _)| *kind)
+        self.0.reply.as_ref().map(|(kind, _)| *kind)
     }
 
     /// Returns the Redis error code, such as `OOM` or `READONLY`, if there was an error reply.
     pub fn server_code(&self) -> Option<&str> {
-        self.0.server.as_ref().map(|(_, code)| &**code)
+        let code = self.server_reply()?.split(' ').next()?;
+        let is_code = code.bytes().all(|b| b.is_ascii_uppercase());
+        Some(if is_code { code } else { "ERR" })
+    }
+
+    /// Returns the server's error reply, without any text that this crate added.
+    pub(crate) fn server_reply(&self) -> Option<&str> {
+        self.0.reply.as_ref().map(|(_, text)| &**text)
+    }
+
+    /// Returns `true` if the server's error reply contains `text`.
+    pub(crate) fn reply_contains(&self, text: &str) -> bool {
+        self.server_reply()
+            .is_some_and(|reply| reply.contains(text))
+    }
+
+    /// Parses a reply such as `MOVED 3999 127.0.0.1:6381`.
+    pub(crate) fn redirect(&self) -> Option<Redirect<'_>> {
+        let mut words = self.server_reply()?.split(' ');
+        let code = words
+            .next()
+            .filter(|code| matches!(*code, "MOVED" | "ASK"))?;
+        let slot = words.next()?.parse().ok()?;
+        let (host, port) = words.next()?.rsplit_once(':')?;
+        Some(Redirect {
+            is_ask: code == "ASK",
+            slot,
+            host: host.trim_matches(['[', ']']),
+            port: port.parse().ok()?,
+        })
     }
 
     /// Returns the Redis key involved, or the topic name if no partition had been chosen yet.
@@ -268,7 +311,7 @@ impl Error {
             key: None,
             endpoint: None,
             message: message.into(),
-            server: None,
+            reply: None,
             is_node_failure: false,
             source: None,
             details: None,
@@ -291,15 +334,8 @@ impl Error {
     pub(crate) fn server(operation: impl Into<Cow<'static, str>>, reply: &[u8]) -> Self {
         let text = String::from_utf8_lossy(reply);
         let text = text.trim_end();
-        let code = text.split(' ').next().unwrap_or_default();
-        let kind = ServerErrorKind::classify(text.as_bytes());
-        let code = if code.bytes().all(|b| b.is_ascii_uppercase()) {
-            code
-        } else {
-            "ERR"
-        };
         let mut e = Self::new(ErrorKind::Server, operation, text.to_owned());
-        e.0.server = Some((kind, code.into()));
+        e.0.reply = Some((ServerErrorKind::classify(text.as_bytes()), text.into()));
         e
     }
 
@@ -316,7 +352,7 @@ impl Error {
         let mut e = Self::new(kind, operation, message);
         if !timed_out {
             // Timeouts have no source, because the EAGAIN text would be misleading.
-            e.0.source = Some(Box::new(source));
+            e.0.source = Some(Arc::new(source));
         }
         e
     }
@@ -333,7 +369,9 @@ impl Error {
         }
         self.0.kind == ErrorKind::Server
             && !matches!(self.server_error_kind(), Some(Auth | ReadOnly))
-            && !self.0.message.starts_with("ERR Protocol error")
+            && !self
+                .server_reply()
+                .is_some_and(|reply| reply.starts_with("ERR Protocol error"))
             && !matches!(
                 self.server_code(),
                 Some("MOVED" | "UNBLOCKED" | "MASTERDOWN" | "CLUSTERDOWN")
@@ -363,15 +401,11 @@ impl Error {
         self
     }
 
-    /// Attaches the category and code of the error reply that caused this error.
+    /// Attaches the error reply of `cause`, if it has one.
     #[must_use]
-    pub(crate) fn with_server(mut self, details: Option<(ServerErrorKind, Box<str>)>) -> Self {
-        self.0.server = details;
+    pub(crate) fn with_reply_of(mut self, cause: &Self) -> Self {
+        self.0.reply.clone_from(&cause.0.reply);
         self
-    }
-
-    pub(crate) fn server_details(&self) -> Option<(ServerErrorKind, Box<str>)> {
-        self.0.server.clone()
     }
 
     #[must_use]
@@ -409,7 +443,7 @@ impl Error {
         mut self,
         source: impl Into<Box<dyn error::Error + Send + Sync>>,
     ) -> Self {
-        self.0.source = Some(source.into());
+        self.0.source = Some(source.into().into());
         self
     }
 
@@ -423,32 +457,21 @@ impl Error {
         self.0.details.as_ref()?.downcast_ref()
     }
 
-    /// Copies the error for another caller. The source cannot be cloned, so it is appended to the
-    /// message.
-    #[cold]
-    pub(crate) fn duplicate(&self) -> Self {
-        let e = &*self.0;
-        let message = match &e.source {
-            Some(source) => Cow::Owned(format!("{}: {source}", e.message)),
-            None => e.message.clone(),
-        };
-        Self(Box::new(Repr {
-            kind: e.kind,
-            outcome: e.outcome,
-            operation: e.operation.clone(),
-            key: e.key.clone(),
-            endpoint: e.endpoint.clone(),
-            message,
-            server: e.server.clone(),
-            is_node_failure: e.is_node_failure,
-            source: None,
-            details: e.details.clone(),
-        }))
-    }
-
-    /// Returns the message without operation, key or endpoint.
+    /// Returns the message without operation, key or endpoint. It is for display only: code decides by
+    /// the kind or the [server's reply](Self::server_reply).
     pub(crate) fn message(&self) -> &str {
         &self.0.message
+    }
+
+    /// Displays the message and the source.
+    pub(crate) fn reason(&self) -> impl fmt::Display {
+        fmt::from_fn(|f| {
+            f.write_str(&self.0.message)?;
+            self.0
+                .source
+                .iter()
+                .try_for_each(|source| write!(f, ": {source}"))
+        })
     }
 }
 
@@ -462,10 +485,7 @@ impl fmt::Display for Error {
         if let Some(endpoint) = &e.endpoint {
             write!(f, " at {endpoint}")?;
         }
-        write!(f, ": {}", e.message)?;
-        if let Some(source) = &e.source {
-            write!(f, ": {source}")?;
-        }
+        write!(f, ": {}", self.reason())?;
         match e.outcome {
             // The message already states what was stored.
             _ if e.kind == ErrorKind::NotDurable => Ok(()),
@@ -571,6 +591,26 @@ mod tests {
             let e = Error::server("read", reply.as_bytes());
             assert_eq!(e.server_error_kind(), Some(kind), "{reply}");
             assert_eq!(e.server_code(), Some(code), "{reply}");
+        }
+    }
+
+    #[test]
+    fn redirect_is_parsed_from_the_reply_not_the_message() {
+        for (reply, expected) in [
+            ("MOVED 3999 127.0.0.1:6381", Some((false, "127.0.0.1"))),
+            ("ASK 3999 [::1]:6381", Some((true, "::1"))),
+            ("MOVED 3999 :6381", Some((false, ""))),
+            ("MOVED 3999", None),
+            ("ERR 3999 a:6381", None),
+        ] {
+            let e = Error::server("read", reply.as_bytes()).with_message("MOVED 1 other:1");
+            let expected = expected.map(|(is_ask, host)| Redirect {
+                is_ask,
+                slot: 3999,
+                host,
+                port: 6381,
+            });
+            assert_eq!(e.redirect(), expected, "{reply}");
         }
     }
 

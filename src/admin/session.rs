@@ -148,7 +148,7 @@ impl Session {
                 .rposition(|r| !r.as_ref().is_err_and(is_redirect));
             let first = done.map_or(0, |last| last + 1);
             if let Some(Err(e)) = results.get(first)
-                && redirects.on_error(e.duplicate(), &node, deadline).is_none()
+                && redirects.on_error(e.clone(), &node, deadline).is_none()
             {
                 self.pool.clear();
                 results.truncate(first);

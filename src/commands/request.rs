@@ -154,9 +154,8 @@ impl_pipeline!(A 0, B 1, C 2, D 3);
 
 /// Returns `true` if an error reply means that the group or its stream does not exist.
 pub(crate) fn is_group_missing(e: &Error) -> bool {
-    let mentions = |text| e.message().contains(text);
     match e.server_code() {
-        Some("ERR") => mentions("no such key") || mentions("requires the key"),
+        Some("ERR") => e.reply_contains("no such key") || e.reply_contains("requires the key"),
         code => matches!(code, Some("NOGROUP" | "UNBLOCKED")),
     }
 }

@@ -38,6 +38,16 @@ impl Settings {
         warnings.extend(collect_warnings(self));
         Ok(warnings)
     }
+
+    /// Validates these settings with `consumer` in place of the configured consumers.
+    pub(crate) fn check_with_consumer(&self, consumer: &ConsumerSettings) -> Result<()> {
+        let (mut others, mut problems) = (self.clone(), Problems::default());
+        others.consumers.clear();
+        validate(&others, true, &mut problems);
+        let path = format!("consumer {}/{}", consumer.topic, self.name_of(consumer));
+        check_consumer(path, consumer, &mut problems);
+        problems.into_result()
+    }
 }
 
 /// Adds all validation errors to `problems`, skipping environment-dependent checks until the

@@ -376,13 +376,7 @@ impl Startup<'_> {
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<ConsumerSettings> {
-    let mut one = all.clone();
-    one.consumers = vec![entry.clone()];
-    one.check().map_err(|e| {
-        let name = format!("consumer {}/{}", entry.topic, all.name_of(entry));
-        let message = e.message().replace("Streams:Consumers[0]", &name);
-        e.with_message(message)
-    })?;
+    all.check_with_consumer(entry)?;
     check_topic(&entry.topic)?;
     check_consumer(&all.name_of(entry))?;
     if entry.delivery == Delivery::WorkQueue

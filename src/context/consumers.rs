@@ -114,7 +114,7 @@ impl ConsumerSet {
         while !shutdown.stopped {
             self.shutdown_changed.wait(&mut shutdown);
         }
-        let error = shutdown.error.as_ref().map(Error::duplicate);
+        let error = shutdown.error.clone();
         drop(shutdown);
         self.stop_all();
         error.map_or(Ok(()), Err)

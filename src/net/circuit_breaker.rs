@@ -17,7 +17,7 @@ use std::{
 use super::interrupt::Interrupt;
 use crate::{
     config::{Address, ConnectOptions},
-    error::{Error, ErrorKind, ServerErrorKind},
+    error::{Error, ErrorKind},
     runtime::{LogThrottle, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
 };
 
@@ -46,9 +46,7 @@ struct ServerOutage {
     since: Instant,
     since_wall: SystemTime,
     failures: u64,
-    last_error: String,
-    /// The class and code of the server's error reply, if any.
-    server_error: Option<(ServerErrorKind, Box<str>)>,
+    last_error: Error,
     /// Whether the outage was logged, in which case the recovery is logged too.
     logged: bool,
 }
@@ -97,7 +95,7 @@ impl DialLimiter {
         started_at: Instant,
         now: Instant,
         spacing: Duration,
-        reason: &str,
+        error: &Error,
     ) -> bool {
         if let Some(last_success) = self.last_success {
             if started_at < last_success {
@@ -110,12 +108,11 @@ impl DialLimiter {
             since: started_at,
             since_wall: clock::wall(),
             failures: 0,
-            last_error: String::new(),
-            server_error: None,
+            last_error: error.clone(),
             logged: false,
         });
         down.failures += 1;
-        reason.clone_into(&mut down.last_error);
+        down.last_error.clone_from(error);
         true
     }
 
@@ -304,21 +301,17 @@ impl CircuitBreaker {
                 now.saturating_duration_since(down.since).as_secs_f64(),
                 clock::IsoTimestamp(down.since_wall),
                 down.failures,
-                down.last_error
-                    .strip_prefix(&format!("connect at {}: ", self.endpoint))
-                    .unwrap_or(&down.last_error),
+                down.last_error.reason(),
             ),
             None => format!(
                 "waited {waited} ms for another connection attempt that is still in progress"
             ),
         };
-        let server_error = limiter
-            .down
-            .as_ref()
-            .and_then(|down| down.server_error.clone());
-        Error::new(ErrorKind::Connect, "connect", message)
-            .with_endpoint(&*self.endpoint)
-            .with_server(server_error)
+        let e = Error::new(ErrorKind::Connect, "connect", message).with_endpoint(&*self.endpoint);
+        match &limiter.down {
+            Some(down) => e.with_reply_of(&down.last_error),
+            None => e,
+        }
     }
 }
 
@@ -368,7 +361,7 @@ impl DialPermit<'_> {
     /// Records a failure. Logs an error at most every 30 s, and at debug level otherwise.
     pub(super) fn failed(mut self, error: &Error) {
         self.reported = true;
-        self.fail(&error.to_string(), error.server_details());
+        self.fail(error);
     }
 
     /// Records that the attempt was cancelled, for example on shutdown.
@@ -382,7 +375,7 @@ impl DialPermit<'_> {
         wake(waiting);
     }
 
-    fn fail(&self, reason: &str, server_error: Option<(ServerErrorKind, Box<str>)>) {
+    fn fail(&self, reason: &Error) {
         let now = clock::now();
         let permit = {
             let mut state = self.breaker.state.lock();
@@ -396,7 +389,6 @@ impl DialPermit<'_> {
             let permit = state.log.permit();
             if let Some(down) = &mut state.limiter.down {
                 down.logged |= permit.is_some();
-                down.server_error = server_error;
             }
             permit
         };
@@ -417,9 +409,12 @@ impl DialPermit<'_> {
 impl Drop for DialPermit<'_> {
     fn drop(&mut self) {
         if !self.reported {
-            let endpoint = self.breaker.endpoint();
-            let reason = format!("connect at {endpoint}: the attempt did not complete");
-            self.fail(&reason, None);
+            let e = Error::new(
+                ErrorKind::Connect,
+                "connect",
+                "the attempt did not complete",
+            );
+            self.fail(&e.with_endpoint(self.breaker.endpoint()));
         }
     }
 }
@@ -464,7 +459,12 @@ mod tests {
                     _ if connected[i] => {}
                     Some((started_at, ends)) if now >= ends => {
                         dialling[i] = None;
-                        limiter.failed(started_at, now, jittered(RETRY_INTERVAL), "refused");
+                        limiter.failed(
+                            started_at,
+                            now,
+                            jittered(RETRY_INTERVAL),
+                            &Error::config("refused"),
+                        );
                     }
                     Some(_) => {}
                     None if limiter.try_acquire(now, jittered(RETRY_INTERVAL)).is_err() => {}
@@ -541,9 +541,14 @@ mod tests {
         p.abandoned(t + TICK);
         p.try_acquire(t + TICK, RETRY_INTERVAL).unwrap();
         p.succeeded(t + TICK);
-        assert!(!p.failed(t, t + 2 * TICK, RETRY_INTERVAL, "timed out"));
+        assert!(!p.failed(t, t + 2 * TICK, RETRY_INTERVAL, &Error::config("timed out")));
         p.try_acquire(t + 2 * TICK, RETRY_INTERVAL).unwrap();
-        assert!(p.failed(t + 2 * TICK, t + 3 * TICK, RETRY_INTERVAL, "refused"));
+        assert!(p.failed(
+            t + 2 * TICK,
+            t + 3 * TICK,
+            RETRY_INTERVAL,
+            &Error::config("refused")
+        ));
         assert_eq!(
             p.try_acquire(t + 4 * TICK, RETRY_INTERVAL),
             Err(t + 3 * TICK + RETRY_INTERVAL)

@@ -81,7 +81,10 @@ pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
         (Err(_), Some((i, e))) => ExecResult::Failed(Some(i), e),
         (Err(e), None) => ExecResult::Failed(
             None,
-            match e.message().strip_prefix(ABORT_PREFIX) {
+            match e
+                .server_reply()
+                .and_then(|reply| reply.strip_prefix(ABORT_PREFIX))
+            {
                 Some(reason) => in_step("EXEC", Error::server("outbox", reason.as_bytes())),
                 None => in_step("EXEC", e),
             },

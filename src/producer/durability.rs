@@ -52,7 +52,7 @@ pub(crate) fn not_durable(
         ([id], _) => format!("stored as {id}"),
         ([first, .., last], _) => format!("stored as {first} to {last}"),
     };
-    let cause = cause.duplicate();
+    let cause = cause.clone();
     let message = format!(
         "{subject} on the primary, but not confirmed as durable: {}",
         cause.message()
@@ -87,7 +87,7 @@ impl DurableWait<'_> {
         };
         let message = format!("{requirement}: {}", e.message());
         let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
-            || e.message().contains("appendonly");
+            || e.reply_contains("appendonly");
         let e = e.with_outcome(Outcome::NotApplied);
         Err(match e.kind() {
             _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),

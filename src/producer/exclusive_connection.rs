@@ -421,10 +421,12 @@ impl ExclusiveConnection {
             let (config, first) = (Arc::clone(&self.config), results.len());
             let publish = || {
                 self.publish_all(messages, deadline, results);
-                let errors = results[first..].iter().filter_map(|r| r.as_ref().err());
-                errors.map(Error::duplicate).next()
+                results[first..]
+                    .iter()
+                    .find_map(|r| r.as_ref().err())
+                    .cloned()
             };
-            config.with_span(messages, publish, |e| e.as_ref().map(Error::duplicate));
+            config.with_span(messages, publish, Option::clone);
         } else {
             self.publish_all(messages, deadline, results);
         }
@@ -513,7 +515,7 @@ impl ExclusiveConnection {
                 self.connection = None;
                 self.confirm_batch(results, deadline);
                 let e = self.config.add_context(e).with_outcome(Outcome::NotApplied);
-                return results.extend(rest.iter().map(|_| Err(e.duplicate())));
+                return results.extend(rest.iter().map(|_| Err(e.clone())));
             }
             deadline = Deadline::after(self.config.timeout);
         }
@@ -570,15 +572,13 @@ impl ExclusiveConnection {
                         Err(e) => {
                             should_disconnect |= requires_reconnect(e);
                             deadline = deadline_after(e, deadline);
-                            lost = Some(e)
-                                .filter(|e| !is_message_error(e))
-                                .map(Error::duplicate);
+                            lost = Some(e).filter(|e| !is_message_error(e)).cloned();
                         }
                     }
                     received
                 }
                 (Ok(route), Some(e)) => {
-                    let e = encoder.add_context(e.duplicate(), route.partition);
+                    let e = encoder.add_context(e.clone(), route.partition);
                     Err(match cut_off {
                         Some(last) if last == i => e.with_outcome(Outcome::NotApplied),
                         _ => e,
@@ -891,7 +891,7 @@ pub(crate) fn requires_reconnect(e: &Error) -> bool {
 }
 
 pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {
-    result.as_ref().err().map(Error::duplicate)
+    result.as_ref().err().cloned()
 }
 
 #[cold]

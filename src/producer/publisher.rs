@@ -230,7 +230,7 @@ impl Publisher {
             Ok(mut exclusive) => exclusive.publish_batch(messages, deadline, results),
             Err(e) => results.extend(messages.iter().map(|_| {
                 config.counts.count_failure(&e);
-                Err(e.duplicate())
+                Err(e.clone())
             })),
         }
     }

@@ -282,7 +282,9 @@ impl Streams {
     /// # Errors
     ///
     /// Returns the failed consumer's error to every waiting thread, after all consumers have been
-    /// stopped.
+    /// stopped. Its [`source`](std::error::Error::source) is the handler's error, which can be downcast.
+    /// If the handler returned an `anyhow::Error` or `eyre::Report`, search with
+    /// [`Failure::downcast_ref`](crate::handler::Failure::downcast_ref).
     pub fn wait(&self) -> Result<()> {
         self.context.target.process().check()?;
         self.context.consumers.wait()

@@ -29,7 +29,7 @@ use crate::{
         LaneEvent, LaneId, LaneSpec, PAUSE, RESET, Step, StoredDeadLetter, Tracker, poll_signals,
         retry,
     },
-    error::{Error, Outcome, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     message::{IndexEntry, SkipReason},
     metrics::{LaneCounter, LaneState},
     net::STOP,
@@ -175,7 +175,12 @@ impl AckTracker {
         self.acks.record(control, acked);
         self.report_gap(control);
         match fetched {
-            Err(e) if before > 0 && e.operation() == "acknowledge" => {
+            // The server rejected a command before the read.
+            Err(e)
+                if !fetcher.is_confirmed()
+                    && e.kind() == ErrorKind::Server
+                    && !e.is_node_failure() =>
+            {
                 // If the gap check was the command that failed, the acknowledgement may have
                 // succeeded.
                 let outcome = if sent_check {

@@ -82,12 +82,12 @@ impl Duplex {
     #[inline]
     fn check_open(&self) -> Result<()> {
         let refused = self.connection.check_open();
-        refused.map_err(|e| self.failure.get_or_init(|| e).duplicate())
+        refused.map_err(|e| self.failure.get_or_init(|| e).clone())
     }
 
     #[cold]
     fn fail(&self, source: io::Error, timeout: Duration) -> Error {
         let fail = || self.connection.fail(source, timeout);
-        self.failure.get_or_init(fail).duplicate()
+        self.failure.get_or_init(fail).clone()
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::slot_map::{SlotMap, parse_redirect};
+use super::slot_map::{SlotMap, redirect_target};
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Result},
@@ -47,7 +47,9 @@ impl ErrorListener for Cluster {
         match reply.server_code() {
             Some("MOVED") => {
                 self.detected.store(true, Relaxed);
-                match parse_redirect(reply.message(), reply.endpoint()) {
+                let moved = reply.redirect();
+                match moved.and_then(|to| Some((to.slot, redirect_target(&to, reply.endpoint())?)))
+                {
                     Some((slot, address)) => self.update(|map| map.assign(slot, address)),
                     None => self.mark_stale(),
                 }

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::{
     link::{Link, MAX_RETAINED_BYTES},
     router::Router,
-    slot_map::parse_redirect,
+    slot_map::redirect_target,
 };
 use crate::{
     config::Address,
@@ -234,13 +234,15 @@ impl KeyRouter {
         while let Some(text) = error_text(&self.reply) {
             let e =
                 Error::server("call", text).with_endpoint(self.links[link].address().to_string());
-            let Some((_, node)) = parse_redirect(e.message(), e.endpoint()) else {
+            let redirect = e
+                .redirect()
+                .and_then(|to| Some((to.is_ask, redirect_target(&to, e.endpoint())?)));
+            let Some((is_ask, node)) = redirect else {
                 self.has_returned_redirect |=
                     matches!(e.server_code(), Some("TRYAGAIN" | "CLUSTERDOWN"));
                 break;
             };
             self.router.cluster().on_error_reply(&e);
-            let is_ask = e.server_code() == Some("ASK");
             let is_allowed =
                 command.follow == Follow::All || is_ask && command.follow == Follow::Ask;
             self.has_returned_redirect |=

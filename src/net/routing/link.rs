@@ -280,7 +280,7 @@ impl Link {
     pub(super) fn needs_wait(&self) -> Result<bool> {
         self.wait_error
             .as_ref()
-            .map_or(Ok(self.has_writes), |e| Err(e.duplicate()))
+            .map_or(Ok(self.has_writes), |e| Err(e.clone()))
     }
 
     pub(super) fn clear_writes(&mut self) {
@@ -290,9 +290,9 @@ impl Link {
     #[cold]
     fn close(&mut self, e: &Error) {
         if mem::take(&mut self.has_writes) {
-            self.wait_error = Some(e.duplicate());
+            self.wait_error = Some(e.clone());
         }
-        self.state = LinkState::Closed(e.duplicate());
+        self.state = LinkState::Closed(e.clone());
         self.received.clear();
         self.is_stalled = false;
     }
@@ -310,7 +310,7 @@ impl LinkState {
         match self {
             Self::Home => Ok(home),
             Self::Open(connection) => Ok(connection),
-            Self::Closed(e) => Err(e.duplicate()),
+            Self::Closed(e) => Err(e.clone()),
         }
     }
 }

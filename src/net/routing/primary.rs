@@ -115,8 +115,7 @@ impl Primary {
     fn begin_attempt(&self, interrupt: &Arc<Interrupt>) -> (u64, Option<Result<Address>>) {
         let mut state = self.0.lock();
         state.connecting.push(Arc::clone(interrupt));
-        let copy = |s: &Result<Address>| s.as_ref().cloned().map_err(Error::duplicate);
-        (state.generation, state.selected.as_ref().map(copy))
+        (state.generation, state.selected.clone())
     }
 }
 

@@ -54,7 +54,7 @@ impl Discovery for Sentinel {
 
     fn poll(&mut self, connection: &mut Connection) -> Result<Announcement> {
         self.query(connection).map_err(|e| {
-            if !e.message().contains("No such master") {
+            if !e.reply_contains("No such master") {
                 return e;
             }
             let message = format!(
@@ -107,7 +107,7 @@ fn discovery_error(hosts: &[Host<Announcement>]) -> Error {
         kind @ (ErrorKind::Config | ErrorKind::Protocol) => kind,
         _ => ErrorKind::Connect,
     };
-    e.duplicate()
+    e.clone()
         .with_kind(kind)
         .with_outcome(Outcome::NotApplied)
         .with_message(format!("{SUMMARY}: {}{remedy}", e.message()))

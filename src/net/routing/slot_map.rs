@@ -4,7 +4,7 @@ use std::{collections::HashSet, ops::RangeInclusive};
 
 use redis::Value;
 
-use crate::config::Address;
+use crate::{config::Address, error::Redirect};
 
 const LAST_SLOT: u16 = 16_383;
 
@@ -117,19 +117,9 @@ fn parse_address(host: &str, port: u16, queried: &str) -> Option<Address> {
     })
 }
 
-/// Parses a `MOVED` or `ASK` error, such as `MOVED 3999 127.0.0.1:6381`.
-pub(super) fn parse_redirect(text: &str, queried: Option<&str>) -> Option<(u16, Address)> {
-    let mut words = text
-        .strip_prefix("MOVED ")
-        .or(text.strip_prefix("ASK "))?
-        .split(' ');
-    let slot = words.next()?.parse().ok()?;
-    let (host, port) = words.next()?.rsplit_once(':')?;
-    // This crate may have appended context to the message.
-    let port = port.trim_end_matches(|c: char| !c.is_ascii_digit()).parse();
-    let host = host.trim_matches(['[', ']']);
-    let address = parse_address(host, port.ok()?, queried.unwrap_or_default())?;
-    Some((slot, address))
+/// Returns the node that `redirect` names. `queried` is the endpoint that sent it.
+pub(super) fn redirect_target(redirect: &Redirect<'_>, queried: Option<&str>) -> Option<Address> {
+    parse_address(redirect.host, redirect.port, queried.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -245,8 +245,8 @@ impl Accounting {
             flush.result = Some(FlushResult {
                 totals: self.totals,
                 queued: 0,
-                error: self.error.as_ref().map(Error::duplicate),
-                retry_error: self.retry_error.as_ref().map(Error::duplicate),
+                error: self.error.clone(),
+                retry_error: self.retry_error.clone(),
             });
         }
     }
@@ -284,8 +284,8 @@ impl Accounting {
         FlushResult {
             totals: self.totals,
             queued,
-            error: self.error.as_ref().map(Error::duplicate),
-            retry_error: self.retry_error.as_ref().map(Error::duplicate),
+            error: self.error.clone(),
+            retry_error: self.retry_error.clone(),
         }
     }
 }

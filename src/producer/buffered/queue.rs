@@ -101,7 +101,7 @@ impl SharedQueue {
         self.config.counts.add(PublishCounter::Queued, 1);
         if let Err((mut queued, e)) = self.push(queued, policy) {
             self.config.counts.sub(PublishCounter::Queued, 1);
-            queued.complete(|| Err(e.duplicate()));
+            queued.complete(|| Err(e.clone()));
             self.pool.put(queued);
             return Err(self.record_rejection(e));
         }

@@ -45,7 +45,7 @@ impl Receipt {
         }
         match self.cached.as_ref()? {
             Ok(id) => Some(Ok(*id)),
-            Err(e) => Some(Err(e.duplicate())),
+            Err(e) => Some(Err(e.clone())),
         }
     }
 }

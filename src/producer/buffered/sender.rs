@@ -146,7 +146,7 @@ impl BatchSender {
             let lost = lost.with_outcome(Outcome::Unknown);
             self.batch
                 .extend(self.stalled.drain(..).flat_map(|chunk| chunk.messages));
-            let fail = |_| SendResult::Failed(lost.duplicate());
+            let fail = |_| SendResult::Failed(lost.clone());
             self.results = self.batch.iter().map(fail).collect();
             self.complete();
         }
@@ -242,8 +242,8 @@ impl BatchSender {
             Err(e) => self
                 .results
                 .extend(self.batch.iter().map(|_| match e.kind() {
-                    ErrorKind::Config => SendResult::Failed(e.duplicate()),
-                    _ => SendResult::Retry(e.duplicate()),
+                    ErrorKind::Config => SendResult::Failed(e.clone()),
+                    _ => SendResult::Retry(e.clone()),
                 })),
         }
         self.exclusive.mark_idle();
@@ -497,7 +497,7 @@ impl BatchSender {
         let mut sent = sent.by_ref().filter(|(r, _)| matches!(r, SendResult::Sent));
         // The last command is incomplete, so the server cannot have executed it.
         if let Some((result, message)) = sent.next() {
-            let not_applied = e.duplicate().with_outcome(Outcome::NotApplied);
+            let not_applied = e.clone().with_outcome(Outcome::NotApplied);
             message.failed_sends += 1;
             let too_large =
                 message.len() >= CHUNK_BYTES && message.failed_sends >= MAX_FAILED_SENDS;
@@ -512,14 +512,14 @@ impl BatchSender {
                 SendResult::from_error(not_applied)
             };
         }
-        sent.for_each(|(result, _)| *result = SendResult::from_error(e.duplicate()));
+        sent.for_each(|(result, _)| *result = SendResult::from_error(e.clone()));
     }
 
     /// Marks every message still awaiting a reply as having an unknown outcome.
     fn fail_unanswered(&mut self, e: &Error) {
         for result in &mut self.results {
             if matches!(result, SendResult::Sent) {
-                *result = SendResult::Failed(e.duplicate().with_outcome(Outcome::Unknown));
+                *result = SendResult::Failed(e.clone().with_outcome(Outcome::Unknown));
             }
         }
     }
@@ -549,7 +549,7 @@ impl BatchSender {
             };
             totals.count_failure(e.outcome());
             shared.config.counts.count_failure(&e);
-            message.complete(|| Err(e.duplicate()));
+            message.complete(|| Err(e.clone()));
             shared.pool.put(message);
             lost = Some(e);
         }
@@ -576,7 +576,7 @@ impl BatchSender {
         let tried = retry_error
             .as_ref()
             .filter(|e| e.kind() != ErrorKind::Stopped);
-        let cause = tried.map(Error::duplicate);
+        let cause = tried.cloned();
         shared.accounting.lock().complete(totals, lost, cause);
         shared.completed.notify_all();
         retry_error
@@ -622,7 +622,7 @@ fn preserve_order(results: &mut [SendResult], partitions: &[u32], has_later_writ
                      be stored",
                     e.message()
                 );
-                *result = SendResult::Failed(e.duplicate().with_message(description));
+                *result = SendResult::Failed(e.clone().with_message(description));
             }
             SendResult::Retry(_) | SendResult::Sent => {}
         }

@@ -350,7 +350,7 @@ impl<T: Transport> Multiplexer<T> {
             let error = result.as_ref().err();
             // After a protocol error, later replies cannot be matched to requests.
             let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
-            let protocol_error = protocol_error.map(Error::duplicate);
+            let protocol_error = protocol_error.cloned();
             if should_close {
                 s.close();
             }
@@ -427,7 +427,7 @@ impl<T: Transport> Multiplexer<T> {
                 Outcome::NotApplied
             };
             if let Some(waiter) = t.waiter.take() {
-                let e = reason.duplicate().with_outcome(outcome);
+                let e = reason.clone().with_outcome(outcome);
                 self.complete(&waiter, Err(e)); // May overwrite a role, which is no longer needed.
                 waiter.condvar.notify_one();
             }

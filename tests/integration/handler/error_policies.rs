@@ -165,6 +165,13 @@ fn fail_policy_stops_all_consumers_and_wait_returns_error() {
         error_text,
         "every wait returns the same error"
     );
+    for e in [e, again] {
+        let source = std::error::Error::source(&e);
+        assert!(
+            source.is_some_and(|source| source.is::<LedgerDown>()),
+            "{e}"
+        );
+    }
 }
 
 #[test]

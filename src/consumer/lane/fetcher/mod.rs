@@ -613,10 +613,15 @@ impl Fetcher {
         self.target.add_context(e.with_key(&self.key))
     }
 
-    /// Reports a failed command between two reads as a failed read, unless `e` has its own operation.
+    /// Reports a connection failure between two reads as a failed read, unless `e` names a key.
     #[cold]
     pub(super) fn with_default_context(&self, e: Error) -> Error {
-        if e.operation() == "call" && e.kind() != ErrorKind::Server {
+        if e.key().is_none()
+            && matches!(
+                e.kind(),
+                ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Protocol
+            )
+        {
             self.with_context(e)
         } else {
             e
