@@ -18,7 +18,7 @@ use super::interrupt::Interrupt;
 use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind},
-    runtime::{LogThrottle, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
+    runtime::{OutageLog, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
 };
 
 /// Minimum interval between attempts without a recent success. Jitter is added.
@@ -47,8 +47,6 @@ struct ServerOutage {
     since_wall: SystemTime,
     failures: u64,
     last_error: Error,
-    /// Whether the outage was logged, in which case the recovery is logged too.
-    logged: bool,
 }
 
 impl DialLimiter {
@@ -109,7 +107,6 @@ impl DialLimiter {
             since_wall: clock::wall(),
             failures: 0,
             last_error: error.clone(),
-            logged: false,
         });
         down.failures += 1;
         down.last_error.clone_from(error);
@@ -143,7 +140,7 @@ struct BreakerState {
     waiting: Vec<Arc<Interrupt>>,
     /// The last request timeout since the last successful connection.
     last_timeout: Option<(Instant, String)>,
-    log: LogThrottle,
+    log: OutageLog,
     last_attempt: Instant,
 }
 
@@ -178,7 +175,7 @@ impl CircuitBreaker {
                 limiter: DialLimiter::new(now),
                 waiting: Vec::new(),
                 last_timeout: None,
-                log: LogThrottle::default(),
+                log: OutageLog::default(),
                 last_attempt: now,
             }),
             attempts: AtomicU64::new(0),
@@ -342,12 +339,13 @@ impl DialPermit<'_> {
         let now = clock::now();
         let (ended_outage, waiting) = {
             let mut state = self.breaker.state.lock();
-            let ended_outage = state.limiter.succeeded(now);
+            let was_logged = state.log.end().is_some_and(|outage| outage.was_logged);
+            let ended_outage = state.limiter.succeeded(now).filter(|_| was_logged);
             state.last_timeout = None;
             (ended_outage, std::mem::take(&mut state.waiting))
         };
         wake(waiting);
-        if let Some(down) = ended_outage.filter(|down| down.logged) {
+        if let Some(down) = ended_outage {
             log::warn!(
                 "server is reachable again (event=server_reconnected server={} \
                  downtime_s={:.1} failed_attempts={})",
@@ -385,12 +383,7 @@ impl DialPermit<'_> {
             {
                 return;
             }
-            // The throttle is not reset on recovery, so a flapping server cannot flood the log.
-            let permit = state.log.permit();
-            if let Some(down) = &mut state.limiter.down {
-                down.logged |= permit.is_some();
-            }
-            permit
+            state.log.permit()
         };
         match permit {
             None => log::debug!("connection failed: {reason}"),

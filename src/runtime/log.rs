@@ -34,7 +34,7 @@ macro_rules! debug {
     ($($text:tt)+) => { $crate::runtime::log::log!($crate::runtime::log::Level::Debug, $($text)+) };
 }
 
-/// Logs a record if a [`LogThrottle`](super::LogThrottle) permits it.
+/// Logs a record if a [`LogThrottle`](super::LogThrottle) or [`OutageLog`](super::OutageLog) permits it.
 ///
 /// The format string must contain `{suppressed}`, which reports the records dropped since the last
 /// one. A lock taken by the throttle expression is released before the logger runs.

@@ -1,7 +1,8 @@
 //! Clocks, deadlines, backoff, logging, panic containment and operating system differences.
 //!
 //! - Time: `clock` reads all clocks, `deadline` bounds a call, `backoff` computes retry delays.
-//! - Logging: `log` has the macros, `log_throttle` limits recurring records.
+//! - Logging: `log` has the macros, `log_throttle` limits recurring records, and `outage_log` pairs a
+//!   failure with its recovery.
 //! - Threads: `thread` spawns them, `sync` has the locks that loom can model, `unwind` catches panics.
 //! - `fence` tracks the expiry of a lease, and `random` generates tokens.
 //! - Platform: `os` separates Linux from macOS, `fork` detects a forked child.
@@ -14,6 +15,7 @@ pub(crate) mod fork;
 pub(crate) mod log;
 mod log_throttle;
 pub(crate) mod os;
+mod outage_log;
 pub(crate) mod random;
 pub(crate) mod sync;
 pub(crate) mod thread;
@@ -23,4 +25,5 @@ pub(crate) use self::{
     backoff::{BlockBackoff, CheckBackoff, IdleBackoff, exponential, jittered},
     deadline::Deadline,
     log_throttle::{LogThrottle, Suppressed, SuppressedLosses},
+    outage_log::OutageLog,
 };

@@ -30,7 +30,7 @@ use crate::{
     commands::{self, Request},
     error::{Error, ErrorKind, Result},
     net::SharedConnection,
-    runtime::{LogThrottle, Suppressed, clock, fence::RenewalTime, log},
+    runtime::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
     scripts::{RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
     wire::LeaseHolder,
 };
@@ -75,9 +75,7 @@ struct Renewer {
     /// The size of the ownership hash at the last poll.
     length: Option<u64>,
     next_poll: Instant,
-    /// The start of the current renewal outage, if it was logged.
-    failing_since: Option<Instant>,
-    log_throttle: LogThrottle,
+    outage: OutageLog,
     orphan_throttle: LogThrottle,
     fault_throttle: LogThrottle,
     faults: FaultTracker,
@@ -101,8 +99,8 @@ pub(crate) fn spawn(lease: &Arc<Lease>, callbacks: AssignmentCallbacks) -> Resul
         start_failures: BTreeMap::new(),
         length: None,
         next_poll: clock::now(),
-        failing_since: None,
-        log_throttle: LogThrottle::default(),
+
+        outage: OutageLog::default(),
         orphan_throttle: LogThrottle::default(),
         fault_throttle: LogThrottle::default(),
         faults: FaultTracker::default(),
@@ -153,12 +151,12 @@ impl Strategy for Renewer {
             return Err(self.config().with_context(e));
         }
         (self.first, self.superseded) = (false, false);
-        let failing_since = self.failing_since.take();
+        let outage = self.outage.end();
         let next = self.apply(&view);
-        if let Some(since) = failing_since {
-            let seconds = since.elapsed().as_secs_f64();
-            log::info!(
-                "lease renewal resumed after {seconds:.1} s (event=lease_renewal_recovered \
+        if let Some(outage) = outage {
+            log::log!(
+                outage.recovery_level(),
+                "lease renewal resumed after {outage} (event=lease_renewal_recovered \
                  {})",
                 self.lease.config()
             );
@@ -169,16 +167,13 @@ impl Strategy for Renewer {
     fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
         self.on_connection_error(e);
-        if !self.mailbox().is_aborted()
-            && let Some(suppressed) = self.log_throttle.permit()
-        {
-            self.failing_since.get_or_insert_with(clock::now);
+        if !self.mailbox().is_aborted() {
             let left = self.lease.fence().remaining().as_secs_f64();
-            log::warn!(
+            log::warn_throttled!(
+                self.outage,
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
-                 expires_in={left:.1}s){}",
-                self.lease.config(),
-                Suppressed(suppressed)
+                 expires_in={left:.1}s){suppressed}",
+                self.lease.config()
             );
         }
         Rebalancer::retry_delay(self.timing())

@@ -25,7 +25,7 @@ use crate::{
     config::Instances,
     error::{Error, Result},
     net::SharedConnection,
-    runtime::{LogThrottle, Suppressed, clock, log},
+    runtime::{LogThrottle, OutageLog, Suppressed, clock, log},
     wire::{InstanceId, LeaseHolder},
 };
 
@@ -99,10 +99,10 @@ impl StaticAssignor {
             resolver: ConflictResolver::new(self.token.instance(), self.conflict_config.grace),
             to_start: Vec::new(),
             rechecked: clock::now(),
-            failing_since: None,
+
             unassigned: Vec::new(),
             duplicates: Vec::new(),
-            log_throttle: LogThrottle::default(),
+            outage: OutageLog::default(),
             unassigned_throttle: LogThrottle::default(),
             duplicate_throttle: LogThrottle::default(),
         };
@@ -125,13 +125,11 @@ struct Heartbeat {
     to_start: Vec<u32>,
     /// When yielded partitions were last rechecked.
     rechecked: Instant,
-    /// The start of the current heartbeat outage, if it was logged.
-    failing_since: Option<Instant>,
     /// The unassigned partitions that were last logged.
     unassigned: Vec<u32>,
     /// The doubly assigned partitions that were last logged.
     duplicates: Vec<(u32, LeaseHolder)>,
-    log_throttle: LogThrottle,
+    outage: OutageLog,
     unassigned_throttle: LogThrottle,
     duplicate_throttle: LogThrottle,
 }
@@ -189,15 +187,12 @@ impl Strategy for Heartbeat {
     }
 
     fn on_failure(&mut self, e: &Error) -> Duration {
-        if !self.assignor.mailbox.is_aborted()
-            && let Some(suppressed) = self.log_throttle.permit()
-        {
-            self.failing_since.get_or_insert_with(clock::now);
-            log::warn!(
+        if !self.assignor.mailbox.is_aborted() {
+            log::warn_throttled!(
+                self.outage,
                 "heartbeat failed, retrying while reading continues: {e} \
-                 (event=heartbeat_failed {}){}",
-                self.assignor.config,
-                Suppressed(suppressed)
+                 (event=heartbeat_failed {}){suppressed}",
+                self.assignor.config
             );
         }
         RETRY_DELAY
@@ -248,10 +243,10 @@ impl Heartbeat {
         let me = &self.assignor.token;
         let findings = self.state.on_heartbeat(&before, &after, me, partitions);
         self.entries = after;
-        if let Some(since) = self.failing_since.take() {
-            let seconds = since.elapsed().as_secs_f64();
-            log::info!(
-                "heartbeats resumed after {seconds:.1} s (event=heartbeat_recovered {})",
+        if let Some(outage) = self.outage.end() {
+            log::log!(
+                outage.recovery_level(),
+                "heartbeats resumed after {outage} (event=heartbeat_recovered {})",
                 self.assignor.config
             );
         }

@@ -4,7 +4,7 @@ use std::{
     cell::{Cell, RefCell},
     fmt,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use super::{
@@ -17,7 +17,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{ErrorAction, LaneCounter, LaneState, LaneStats},
     net::{Connection, STOP},
-    runtime::{IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
+    runtime::{IdleBackoff, OutageLog, clock, jittered, log, unwind},
     wire::StreamId,
 };
 
@@ -73,8 +73,7 @@ pub(crate) type Step<T = ()> = Result<T, Interruption>;
 pub(crate) struct Control {
     config: Arc<LaneConfig>,
     spec: LaneSpec,
-    outage: Cell<Option<Outage>>,
-    outage_throttle: RefCell<LogThrottle>,
+    outage: RefCell<OutageLog>,
     idle: IdleBackoff,
     /// The time of the last connect, on the coarse clock.
     connected_ms: Cell<u64>,
@@ -84,22 +83,13 @@ pub(crate) struct Control {
     worker_generation: Cell<Option<u64>>,
 }
 
-/// An ongoing failure that prevents the lane from reading.
-#[derive(Clone, Copy)]
-struct Outage {
-    since: Instant,
-    /// Whether the failure was logged, in which case the recovery is logged too.
-    logged: bool,
-}
-
 impl Control {
     pub(crate) fn new(config: Arc<LaneConfig>, spec: LaneSpec) -> Self {
         Self {
             idle: IdleBackoff::new(config.read.block.map_or(config.idle_cap, |_| POLL_CAP)),
             config,
             spec,
-            outage: Cell::default(),
-            outage_throttle: RefCell::default(),
+            outage: RefCell::default(),
             connected_ms: Cell::default(),
             short_lived: Cell::default(),
             worker_generation: Cell::default(),
@@ -315,23 +305,17 @@ impl Control {
     pub(crate) fn mark_recovered(&self) {
         self.stats().set_state(LaneState::Running, "");
         self.short_lived.set(false);
-        if let Some(outage) = self.outage.take() {
-            // Do not reset the throttle, or a flapping server would flood the log.
-            let level = if outage.logged {
-                log::Level::Info
-            } else {
-                log::Level::Debug
-            };
-            let seconds = outage.since.elapsed().as_secs_f64();
+        let ended = self.outage.borrow_mut().end();
+        if let Some(outage) = ended {
             log::log!(
-                level,
-                "reading resumed after {seconds:.1} s (event=read_recovered {self})"
+                outage.recovery_level(),
+                "reading resumed after {outage} (event=read_recovered {self})"
             );
         }
     }
 
     pub(crate) fn has_outage(&self) -> bool {
-        self.outage.get().is_some()
+        self.outage.borrow().is_failing()
     }
 
     /// Reports a failed request and sleeps before the retry, if appropriate. `state` overrides the state that
@@ -358,10 +342,6 @@ impl Control {
             fetcher.disconnect();
             return;
         }
-        let mut outage = self.outage.get().unwrap_or_else(|| Outage {
-            since: clock::now(),
-            logged: false,
-        });
         let state = state.unwrap_or(match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => LaneState::Disconnected,
             _ => LaneState::Refused,
@@ -369,14 +349,10 @@ impl Control {
         self.stats().set_state(state, &e.to_string());
         let errors = &self.config.counters.errors;
         errors.count(ErrorAction::Transport, e.kind().name());
-        if let Some(suppressed) = self.outage_throttle.borrow_mut().permit() {
-            outage.logged = true;
-            log::error!(
-                "request failed, retrying: {e} (event=read_failed {self}){}",
-                Suppressed(suppressed)
-            );
-        }
-        self.outage.set(Some(outage));
+        log::error_throttled!(
+            self.outage.borrow_mut(),
+            "request failed, retrying: {e} (event=read_failed {self}){suppressed}"
+        );
         let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
         if !reusable || fetcher.is_outstanding() {
             fetcher.disconnect();

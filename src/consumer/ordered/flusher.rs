@@ -1,12 +1,7 @@
 //! The background task that commits positions and polls for reset markers, one group of
 //! partitions at a time.
 
-use std::{
-    fmt,
-    ops::Range,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fmt, ops::Range, sync::Arc, time::Duration};
 
 use super::{
     resets::Resets,
@@ -21,7 +16,7 @@ use crate::{
     metrics::ConsumerCounters,
     net::{Connection, Interrupt, SharedConnection, ShortReplyReader},
     position::{Position, PositionTable},
-    runtime::{LogThrottle, Suppressed, clock, log},
+    runtime::{LogThrottle, OutageLog, clock, log},
 };
 
 /// Requests an immediate commit of all positions.
@@ -46,9 +41,7 @@ pub(crate) struct Flusher {
     owned: Vec<u32>,
     commands: Vec<u8>,
     replies: ShortReplyReader,
-    /// The start of the current commit outage, if it was logged.
-    failing_since: Option<Instant>,
-    log_throttle: LogThrottle,
+    outage: OutageLog,
     poll_throttle: LogThrottle,
     stale_throttle: LogThrottle,
     counters: Arc<ConsumerCounters>,
@@ -101,8 +94,8 @@ impl Flusher {
             owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             commands: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT * 256),
             replies: ShortReplyReader::default(),
-            failing_since: None,
-            log_throttle: LogThrottle::default(),
+
+            outage: OutageLog::default(),
             poll_throttle: LogThrottle::default(),
             stale_throttle: LogThrottle::default(),
             counters: state.counters,
@@ -346,24 +339,19 @@ impl Flusher {
     /// Logs a failed commit. The positions stay in the table for the next flush.
     fn log_failure(&mut self, e: &Error) {
         self.counters.record_commit_error(e.to_string());
-        if let Some(more) = self.log_throttle.permit() {
-            self.failing_since.get_or_insert_with(clock::now);
-            log::warn!(
-                "position commit failed, retrying: {e} (event=commit_failed {self} \
-                 count={}){}",
-                self.dirty.len(),
-                Suppressed(more)
-            );
-        }
+        log::warn_throttled!(
+            self.outage,
+            "position commit failed, retrying: {e} (event=commit_failed {self} count={}){suppressed}",
+            self.dirty.len(),
+        );
     }
 
     fn log_recovery(&mut self) {
         self.counters.clear_commit_error();
-        if let Some(since) = self.failing_since.take() {
-            // Do not reset the throttle, or a flapping server would flood the log.
-            let seconds = since.elapsed().as_secs_f64();
-            log::info!(
-                "position commits resumed after {seconds:.1} s (event=commit_recovered {self})"
+        if let Some(outage) = self.outage.end() {
+            log::log!(
+                outage.recovery_level(),
+                "position commits resumed after {outage} (event=commit_recovered {self})"
             );
         }
     }
