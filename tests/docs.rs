@@ -10,7 +10,7 @@ use std::{
 const LOG_EVENTS: &str = include_str!("../src/docs/log-events.md");
 
 /// Calls whose message, including its event name, is formatted elsewhere.
-const PREFORMATTED: [&str; 2] = [r#"log::error!("{line}")"#, r#"log::warn!("{warning}")"#];
+const PREFORMATTED: [&str; 1] = [r#"log::warn!("{warning}")"#];
 
 /// Returns the path and contents of every Rust file in `src`.
 fn sources() -> Vec<(PathBuf, String)> {

@@ -13,7 +13,7 @@ use crate::{
     commands::is_group_missing,
     config::Settings,
     error::{Error, ErrorKind, Result},
-    metrics::LaneStats,
+    metrics::{LaneStats, Loss, report_loss},
     net::{Connection, ConnectionPool, ElidingReader, Interrupt, STOP, Target, Worker},
     position::Position,
     resp,
@@ -211,11 +211,7 @@ impl SamplerLoop {
                     }
                     tracker.record_sample(target.position, &reply, due_ms);
                     if let Some(missing) = tracker.missing(&target.stats) {
-                        log::error!(
-                            "unread messages were trimmed while the consumer is behind \
-                             (event=unread_trimmed {target} count={missing}); find out why \
-                             it is slow or blocked, or raise MaxLen"
-                        );
+                        report_loss(Loss::Unread(missing), None, target);
                     }
                     if tracker.record_group_result(parsed.rejection.is_some())
                         && let Some(e) = parsed.rejection

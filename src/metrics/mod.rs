@@ -4,12 +4,15 @@
 //! [`Metrics::visit`] to export each [`Sample`] to any monitoring system. The
 //! [guide](crate::guide::metrics) lists all metrics and covers Prometheus.
 
-// Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters.
+// Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters. `loss` counts and logs
+// missing messages, and `gap` describes them for the user.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
 // `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
 
+pub(crate) mod gap;
 mod instruments;
 pub(crate) mod lane_stats;
+mod loss;
 pub(crate) mod partition_status;
 #[cfg(feature = "prometheus")]
 mod prometheus;
@@ -27,6 +30,7 @@ pub(crate) use self::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
         HistogramSnapshot, LaneCounter, LaneState, LaneStats, SIZE_BOUNDS,
     },
+    loss::{Loss, report_loss},
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{PartitionTrims, TrimCounters},

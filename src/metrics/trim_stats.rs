@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
-use crate::runtime::log;
+use super::loss::{Loss, report_loss};
 
 /// Why messages were deleted from a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -111,11 +111,8 @@ impl TrimCounters {
         let trims = self.for_partition(topic, partition);
         let reported = trims.0.lock().before_start.insert(consumer.into(), count);
         if reported != Some(count) {
-            log::warn!(
-                "messages were trimmed or deleted before the consumer first started (event=trimmed_before_start \
-                 topic={topic} partition={partition} consumer={consumer} count={count}); raise \
-                 Streams:Topics:{topic}:MaxLen, or start consumers before publishing"
-            );
+            let context = format_args!("topic={topic} partition={partition} consumer={consumer}");
+            report_loss(Loss::BeforeStart(count), None, context);
         }
     }
 

@@ -61,23 +61,6 @@ impl fmt::Display for Suppressed {
     }
 }
 
-/// Like [`Suppressed`], for the number of lost messages in suppressed records. A loss of unknown size
-/// counts as 1.
-pub(crate) struct SuppressedLosses(pub(crate) u64);
-
-impl fmt::Display for SuppressedLosses {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 == 0 {
-            return Ok(());
-        }
-        write!(
-            f,
-            " (at least {} more messages lost since the last report)",
-            self.0
-        )
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

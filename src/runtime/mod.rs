@@ -24,6 +24,6 @@ pub(crate) mod unwind;
 pub(crate) use self::{
     backoff::{BlockBackoff, CheckBackoff, IdleBackoff, exponential, jittered},
     deadline::Deadline,
-    log_throttle::{LogThrottle, Suppressed, SuppressedLosses},
+    log_throttle::{LogThrottle, Suppressed},
     outage_log::OutageLog,
 };

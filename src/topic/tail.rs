@@ -16,8 +16,9 @@ use parking_lot::Mutex;
 use crate::{
     commands::{Presence, find_entry, history_id},
     error::Result,
+    metrics::{Loss, report_loss},
     net::{Connection, ConnectionPool, HistoryId, Target},
-    runtime::{clock, log},
+    runtime::clock,
     wire::StreamId,
 };
 
@@ -165,10 +166,10 @@ impl TopicTails {
             });
         if let Some((partition, id)) = first {
             self.record_loss(topic, partition, id);
-            log::error!(
-                "a failover or restart of Redis lost messages that this process published or read \
-                 (event=tail_lost topic={topic} partition={partition} id={id}); republish them, \
-                 and set WaitForReplicas or WaitForFsync"
+            report_loss(
+                Loss::Tail(id),
+                None,
+                format_args!("topic={topic} partition={partition}"),
             );
         }
         result.map(|()| is_complete).inspect_err(|_| pool.clear())

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, mem, ops::Range, sync::Arc};
 
-use super::{context::GroupContext, retry_metadata::RetryMetadata, xclaim::format_ids};
+use super::{context::GroupContext, retry_metadata::RetryMetadata};
 use crate::{
     commands,
     consumer::lane::{
@@ -15,8 +15,9 @@ use crate::{
     },
     error::{Result, ServerErrorKind},
     message::IndexEntry,
+    metrics::Loss,
     net::Connection,
-    runtime::{LogThrottle, clock, log},
+    runtime::clock,
     scripts::SET_PENDING_COUNTS,
     wire::StreamId,
 };
@@ -98,7 +99,6 @@ pub(super) struct Deliveries {
     pending_counts: Vec<(StreamId, u32)>,
     /// Records before this index are acknowledged or buffered for it.
     acked_end: usize,
-    deleted_throttle: LogThrottle,
 }
 
 impl Deliveries {
@@ -109,7 +109,6 @@ impl Deliveries {
             redelivery: None,
             pending_counts: Vec::new(),
             acked_end: 0,
-            deleted_throttle: LogThrottle::default(),
         }
     }
 
@@ -337,25 +336,9 @@ impl Deliveries {
                 SET_PENDING_COUNTS.invoke(connection, control.key(), args, self.group.timeout)?;
             if is_unread {
                 let ids = deleted.iter().filter_map(|id| StreamId::parse(id));
-                self.report_deleted(control, &ids.collect::<Vec<_>>());
+                control.report_loss(Loss::Pending(&ids.collect::<Vec<_>>()));
             }
         }
         Ok(())
-    }
-
-    /// Reports entries that were deleted while pending.
-    pub(super) fn report_deleted(&mut self, control: &Control, ids: &[StreamId]) {
-        if ids.is_empty() {
-            return;
-        }
-        let lost = ids.len();
-        control.stats().record_gap(Some(lost as u64), true);
-        log::error_throttled!(
-            self.deleted_throttle,
-            "pending messages were deleted from the stream and are lost \
-                 (event=pending_deleted {control} count={lost} ids=[{}]){suppressed}; raise MaxLen or \
-                 find what deletes them",
-            format_ids(ids),
-        );
     }
 }

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use super::checkpoint::{checkpoint_fields, missed_field};
 use crate::{
     consumer::lane::{Gap, LaneSpec, PAUSE},
-    metrics::{LaneState, LaneStats},
+    metrics::{LaneState, LaneStats, Loss, report_loss},
     net::Interrupt,
-    runtime::{LogThrottle, SuppressedLosses, clock, log},
+    runtime::clock,
     wire::StreamId,
 };
 
@@ -31,7 +31,7 @@ pub(crate) struct InFlight {
     strays: AtomicBool,
     /// A gap is waiting to be passed to the `on_gap` hook.
     has_missed: AtomicBool,
-    missed: Mutex<UnreportedGap>,
+    missed: Mutex<Option<Gap>>,
     /// The number of checkpoints still to write for the latest activity.
     checkpoints_due: AtomicU8,
 }
@@ -58,12 +58,6 @@ impl LaneIdentity {
             fields: [checkpoint, ordinal, missed_field(spec.id, member)].into(),
         }
     }
-}
-
-#[derive(Debug, Default)]
-struct UnreportedGap {
-    gap: Option<Gap>,
-    log_throttle: LogThrottle,
 }
 
 /// No entries are claimed for a lane that has been busy with one batch for this long.
@@ -199,33 +193,20 @@ impl InFlight {
         self.has_claimed.store(true, Relaxed);
     }
 
-    /// Counts pending entries that were deleted from the stream.
-    pub(super) fn record_lost(&self, entries: u64) {
-        self.identity.stats.record_gap(Some(entries), true);
+    /// Counts and logs a loss in the lane's stream.
+    pub(super) fn report_loss(&self, loss: Loss<'_>) {
+        report_loss(loss, Some(&self.identity.stats), &self.identity.name);
     }
 
     /// Counts and logs messages trimmed before delivery, even while the lane is busy.
     #[cold]
     pub(super) fn record_gap(&self, gap: Gap) {
-        self.identity.stats.record_gap(gap.lost, true);
+        self.report_loss(Loss::Gap(&gap));
         let mut missed = self.missed.lock();
-        let permit = missed.log_throttle.permit_weighted(gap.lost.unwrap_or(1));
-        let line = permit.map(|more| {
-            let (lane, more, remedy) = (
-                &self.identity.name,
-                SuppressedLosses(more),
-                gap.cause.remedy(),
-            );
-            format!("{gap} (event=gap_detected {lane}){more}{remedy}")
-        });
         // Merge gaps that the busy lane has not collected yet.
-        let earlier = missed.gap.take();
-        missed.gap = Some(earlier.map_or(gap.clone(), |earlier| earlier.merge(gap)));
-        drop(missed);
+        let earlier = missed.take();
+        *missed = Some(earlier.map_or(gap.clone(), |earlier| earlier.merge(gap)));
         self.has_missed.store(true, Relaxed);
-        if let Some(line) = line {
-            log::error!("{line}");
-        }
     }
 
     /// Takes the gap to pass to the `on_gap` hook.
@@ -233,7 +214,7 @@ impl InFlight {
         if !self.has_missed.load(Relaxed) || !self.has_missed.swap(false, Relaxed) {
             return None;
         }
-        self.missed.lock().gap.take()
+        self.missed.lock().take()
     }
 
     /// Returns and clears the flag set by [`signal_claimed`](Self::signal_claimed).

@@ -15,8 +15,8 @@ use crate::{
         ordered::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
     },
     error::{Error, ErrorKind, Outcome, Result},
+    metrics::{Loss, report_loss},
     net::Connection,
-    runtime::log,
     scripts::write_despite_oom,
     wire::StreamId,
 };
@@ -83,12 +83,11 @@ pub(crate) fn create_groups(
             checkpoint: Some(checkpoint),
         }) = recreate_group(connection, group, (lane, stream, &info), known)?
         {
-            log::error!(
-                "consumer group was lost while no member was running and was recreated \
-                 after {after}, {reason} (event=group_lost key={} group={:?} {checkpoint})",
-                stream.escape_ascii(),
-                group.member.group,
-            );
+            let how =
+                format!("while no member was running and was recreated after {after}, {reason}");
+            let (key, name) = (stream.escape_ascii(), &group.member.group);
+            let context = format_args!("key={key} group={name:?} {checkpoint}");
+            report_loss(Loss::Group(&how), None, context);
         }
     }
     let partitions = streams.len() as u32;
@@ -254,6 +253,11 @@ pub(super) fn recover_group(
     let known = known_partitions(group, connection)?;
     let recreated = recreate_group(connection, group, (lane, key, &info), known);
     on_attempt(&info);
+    let (name, code) = (&group.member.group, e.server_code().unwrap_or("none"));
+    let context = format!(
+        "{control} group={name:?} key={} code={code}",
+        key.escape_ascii()
+    );
     let Some(RecreatedGroup {
         after,
         reason,
@@ -263,27 +267,19 @@ pub(super) fn recover_group(
             return; // The caller retries.
         }
         // Report now: if the group was created, the retry will not notice the loss.
-        control.stats().record_gap(None, true);
-        log::error!(
-            "consumer group was lost and may have been recreated: {error} \
-             (event=group_lost {control} group={:?} key={} code={})",
-            group.member.group,
-            key.escape_ascii(),
-            e.server_code().unwrap_or("none"),
-        );
+        let how = format!("and may have been recreated: {error}");
+        report_loss(Loss::Group(&how), Some(control.stats()), &context);
     })?
     else {
         return Ok(()); // Another member recreated the group and logged it.
     };
-    control.stats().record_gap(None, true);
+
     let progress = checkpoint.map_or("last_delivered=unknown".into(), |c| c.to_string());
-    log::error!(
-        "consumer group was lost and was recreated after {after}, {reason}; messages may be \
-         redelivered, or lost if the stream was deleted (event=group_lost {control} \
-         group={:?} key={} code={} {progress})",
-        group.member.group,
-        key.escape_ascii(),
-        e.server_code().unwrap_or("none"),
+    let how = format!(
+        "and was recreated after {after}, {reason}; messages may be redelivered, or lost if the \
+         stream was deleted"
     );
+    let context = format_args!("{context} {progress}");
+    report_loss(Loss::Group(&how), Some(control.stats()), context);
     Ok(())
 }

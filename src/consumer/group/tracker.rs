@@ -31,7 +31,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     message::{IndexEntry, SkipReason},
-    metrics::{LaneCounter, LaneState},
+    metrics::{LaneCounter, LaneState, Loss},
     net::STOP,
     runtime::{LogThrottle, clock, log},
     scripts::{ACK, EvalMode},
@@ -292,7 +292,7 @@ impl AckTracker {
                 all.entries
             );
         }
-        self.deliveries.report_deleted(control, &all.deleted);
+        control.report_loss(Loss::Pending(&all.deleted));
         self.must_read_pending = true;
         taken?;
         self.has_claimed = true;
@@ -345,7 +345,7 @@ impl AckTracker {
         let records = fetcher.records();
         self.in_flight
             .set((0..records.len()).map(|i| self.deliveries.entry_id(records, i)));
-        self.deliveries.report_deleted(control, &deleted);
+        control.report_loss(Loss::Pending(&deleted));
         self.batch_started = clock::now();
     }
 

@@ -21,21 +21,6 @@ pub(super) struct ClaimedEntries {
     pub(super) more: bool,
 }
 
-const MAX_LOGGED_IDS: usize = 10;
-
-/// Formats the first few IDs for a log message.
-pub(super) fn format_ids(ids: &[StreamId]) -> String {
-    let mut texts: Vec<_> = ids
-        .iter()
-        .take(MAX_LOGGED_IDS)
-        .map(StreamId::to_string)
-        .collect();
-    if ids.len() > MAX_LOGGED_IDS {
-        texts.push("...".into());
-    }
-    texts.join(" ")
-}
-
 /// Claims the pending entries of `other`, or of all other members if it is empty, in at most
 /// `rounds` requests. Delivery counts do not change.
 ///

@@ -3,17 +3,20 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    backoff::RetryConfig, fetcher::ReadConfig, gap::GapHook, handlers::HandlerFactory,
+    backoff::RetryConfig, fetcher::ReadConfig, handlers::HandlerFactory,
     rebalance_hooks::RebalanceHooks, semaphore::Semaphore,
 };
 use crate::{
     config::{OnError, Persist},
     handler::{Action, Failure},
     message::ArenaPool,
-    metrics::ConsumerCounters,
+    metrics::{ConsumerCounters, gap::Gap},
     net::Target,
     runtime::fence::Fence,
 };
+
+/// The user's `on_gap` hook.
+pub(crate) type GapHook = Arc<dyn Fn(&Gap) + Send + Sync>;
 
 /// The user hook that maps an error to an action.
 pub(crate) type Classify = Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>;

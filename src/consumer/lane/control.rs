@@ -7,15 +7,14 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    config::LaneConfig,
-    fetcher::Fetcher,
-    gap::{Gap, GapCause},
-    spec::LaneSpec,
-};
+use super::{config::LaneConfig, fetcher::Fetcher, spec::LaneSpec};
 use crate::{
     error::{Error, ErrorKind, Result},
-    metrics::{ErrorAction, LaneCounter, LaneState, LaneStats},
+    metrics::{
+        ErrorAction, LaneCounter, LaneState, LaneStats, Loss,
+        gap::{Gap, GapCause},
+        report_loss,
+    },
     net::{Connection, STOP},
     runtime::{IdleBackoff, OutageLog, clock, jittered, log, unwind},
     wire::StreamId,
@@ -266,12 +265,16 @@ impl Control {
             cause: GapCause::Failover,
             resumes_after,
         };
-        self.stats().record_gap(None, true);
         spec.history
             .tails()
             .record_loss(&spec.topic, partition, position);
-        log::error!("{gap} (event=tail_lost {self}){}", gap.cause.remedy());
+        self.report_loss(Loss::Gap(&gap));
         self.call_gap_hook(&gap);
+    }
+
+    /// Counts and logs a loss in the lane's stream.
+    pub(crate) fn report_loss(&self, loss: Loss<'_>) {
+        report_loss(loss, Some(self.stats()), self);
     }
 
     /// Records a read that returned entries.

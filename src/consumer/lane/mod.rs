@@ -7,8 +7,8 @@
 //! - `tracker`: the trait for committing progress, which `ordered` and `group` implement.
 //! - `control`: signals, the fence, reconnect backoff and the reported state. Uses `history` after a failover.
 //!
-//! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters, `gap`
-//! describes lost messages and `span` adds tracing to handlers. `loan` replaces the handler call when the application
+//! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters,
+//! and `span` adds tracing to handlers. `loan` replaces the handler call when the application
 //! polls, and `rebalance_hooks` reports assignments. `probe` checks the stream of an idle lane.
 
 mod backoff;
@@ -19,7 +19,7 @@ mod dispatcher;
 mod failure_log;
 mod fetch_size;
 mod fetcher;
-mod gap;
+
 mod handler_timer;
 mod handlers;
 mod history;
@@ -32,15 +32,15 @@ mod span;
 mod spec;
 mod tracker;
 
+pub use self::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
     backoff::{BackoffFn, RetryConfig},
-    config::{Classify, LaneConfig},
+    config::{Classify, GapHook, LaneConfig},
     control::{Control, INTERRUPTS, Interruption, LOST, LaneExit, PAUSE, RESET, RETRY_DELAY, Step},
     dead_letter::{FailedMessage, FailureHistory, PendingDeadLetter, StoredDeadLetter},
     dispatcher::Dispatcher,
     failure_log::SharedFailureLog,
     fetcher::{Buffers, FetchResult, Fetcher, GroupIdentity, ReadConfig},
-    gap::GapHook,
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
     loan::{Lender, Loan, LoanQueue},
@@ -52,7 +52,4 @@ pub(crate) use self::{
     spec::{LaneId, LaneSpec, LaneSpecFactory},
     tracker::{Delivery, Fetched, LaneEvent, Tracker, poll_signals, retry},
 };
-pub use self::{
-    gap::{Gap, GapCause},
-    rebalance_hooks::RevokeCause,
-};
+pub use crate::metrics::gap::{Gap, GapCause};

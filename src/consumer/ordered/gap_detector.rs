@@ -12,10 +12,10 @@ use crate::{
     config::{Persist, PositionAhead},
     consumer::lane::{Control, Fetcher, Gap, GapCause, probe_stream},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    metrics::TrimCounters,
+    metrics::{Loss, TrimCounters},
     net::ElidingReader,
     resp::{self, Cursor, Head},
-    runtime::{CheckBackoff, LogThrottle, SuppressedLosses, clock, log},
+    runtime::{CheckBackoff, LogThrottle, clock, log},
     wire::StreamId,
 };
 
@@ -69,7 +69,7 @@ pub(super) struct GapDetector {
     unavailable: bool,
     /// The stream has a TTL. Prevents repeated warnings.
     expires: bool,
-    gap_throttle: LogThrottle,
+
     deleted_throttle: LogThrottle,
 }
 
@@ -100,7 +100,7 @@ impl GapDetector {
             failed_checks: 0,
             unavailable: false,
             expires: false,
-            gap_throttle: LogThrottle::default(),
+
             deleted_throttle: LogThrottle::default(),
         }
     }
@@ -363,7 +363,8 @@ impl GapDetector {
                 cause,
                 resumes_after: at.id,
             };
-            self.report_gap(control, &gap);
+            control.report_loss(Loss::Gap(&gap));
+            control.call_gap_hook(&gap);
             if cause == GapCause::Recreated {
                 control.spec().history.truncate(StreamId::MIN);
             }
@@ -428,19 +429,6 @@ impl GapDetector {
             description,
         );
         control.error_at(control.key(), e)
-    }
-
-    fn report_gap(&mut self, control: &Control, gap: &Gap) {
-        let Gap { cause, lost, .. } = *gap;
-        let alarming = cause != GapCause::Uncounted;
-        control.stats().record_gap(lost, alarming);
-        if !alarming {
-            log::info!("{gap} (event=possible_gap {control})");
-        } else if let Some(more) = self.gap_throttle.permit_weighted(lost.unwrap_or(1)) {
-            let (more, remedy) = (SuppressedLosses(more), cause.remedy());
-            log::error!("{gap} (event=gap_detected {control}){more}{remedy}");
-        }
-        control.call_gap_hook(gap);
     }
 
     /// Recommits the in-memory position after it was deleted from the server.

@@ -21,7 +21,7 @@ pub(crate) use self::{
     errors::{ErrorAction, ErrorCount},
     histogram::{DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
-use crate::runtime::clock;
+use crate::runtime::{LogThrottle, clock};
 
 /// The state of a lane, the thread that reads one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -148,6 +148,9 @@ pub(crate) struct LaneStats {
     call_since_ms: AtomicU64,
     /// Time of the last gap on the coarse clock; 0 if none.
     last_gap_ms: AtomicU64,
+    pub(super) gap_throttle: Mutex<LogThrottle>,
+    /// Limits the records about deleted pending entries.
+    pub(super) deleted_throttle: Mutex<LogThrottle>,
     /// Whether the last read was empty.
     is_caught_up: AtomicBool,
     /// Time of the last empty read on the coarse clock; 0 if none.
@@ -325,7 +328,7 @@ impl LaneStats {
     }
 
     /// Records a gap. `alarming` is false if possibly nothing was lost.
-    pub(crate) fn record_gap(&self, lost: Option<u64>, alarming: bool) {
+    pub(super) fn record_gap(&self, lost: Option<u64>, alarming: bool) {
         // Other threads also record gaps, so the addition must be atomic.
         let count = |counter: LaneCounter, n| self.counters[counter as usize].fetch_add(n, Relaxed);
         if alarming {

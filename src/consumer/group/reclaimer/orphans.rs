@@ -17,10 +17,11 @@ use crate::{
         context::JoinedLane,
         in_flight::InFlight,
         member::{is_streamlane_member, member_name},
-        xclaim::{ClaimedEntries, claim_pending, format_ids},
+        xclaim::{ClaimedEntries, claim_pending},
     },
     consumer::lane::LaneId,
     error::Result,
+    metrics::Loss,
     net::KnownServerBug,
     runtime::{LogThrottle, clock, log},
     scripts::{CLAIM_IDLE, LIVE_MEMBERS, REMOVE_MEMBER},
@@ -58,7 +59,6 @@ pub(super) struct OrphanClaimer {
     /// When all lanes are next scanned for dead members' entries.
     next_search: Option<Instant>,
     claimed_throttle: LogThrottle,
-    deleted_throttle: LogThrottle,
 }
 
 impl OrphanClaimer {
@@ -204,19 +204,7 @@ impl OrphanClaimer {
                     if all.more { "; more remain" } else { "" }
                 );
             }
-            if !all.deleted.is_empty() {
-                log::error_throttled!(
-                    self.deleted_throttle,
-                    "pending messages were deleted from the stream and are lost \
-                     (event=pending_deleted {} partition={} count={} member={name:?} \
-                     ids=[{}]){suppressed}",
-                    client,
-                    lane,
-                    all.deleted.len(),
-                    format_ids(&all.deleted)
-                );
-                in_flight.record_lost(all.deleted.len() as u64);
-            }
+            in_flight.report_loss(Loss::Pending(&all.deleted));
             match taken {
                 Err(e) if e.is_connection_reusable() => {
                     log::debug!(
@@ -321,22 +309,12 @@ impl OrphanClaimer {
             );
             in_flight.signal_claimed();
         }
-        if let Some(Value::Array(gone)) = reply.get(2)
-            && !gone.is_empty()
-        {
+        if let Some(Value::Array(gone)) = reply.get(2) {
             let ids: Vec<_> = gone
                 .iter()
                 .filter_map(|id| StreamId::parse(text(id)?.as_bytes()))
                 .collect();
-            log::error!(
-                "pending messages were deleted from the stream and are lost \
-                 (event=pending_deleted {} partition={} count={} ids=[{}])",
-                client,
-                lane,
-                gone.len(),
-                format_ids(&ids),
-            );
-            in_flight.record_lost(gone.len() as u64);
+            in_flight.report_loss(Loss::Pending(&ids));
         }
         let next = reply.first().and_then(text);
         let next = next.and_then(|id| StreamId::parse(id.as_bytes()));

@@ -4,9 +4,6 @@ use std::{fmt, sync::Arc};
 
 use crate::wire::StreamId;
 
-/// The user's `on_gap` hook.
-pub(crate) type GapHook = Arc<dyn Fn(&Gap) + Send + Sync>;
-
 /// Messages that disappeared from a stream before the consumer read them.
 ///
 /// Passed to the [`on_gap`](crate::consumer::ConsumerBuilder::on_gap) hook.
@@ -64,17 +61,6 @@ impl Gap {
             lost: sum.map(|(one, more)| one + more),
             position: self.position,
             ..other
-        }
-    }
-}
-
-impl GapCause {
-    /// Returns the remedy to append to the log message.
-    pub(crate) fn remedy(self) -> &'static str {
-        match self {
-            Self::Removed => "; raise MaxLen or consume faster",
-            Self::Failover => "; republish them, and set WaitForReplicas or WaitForFsync",
-            _ => "",
         }
     }
 }

@@ -1,0 +1,128 @@
+//! Counts and logs messages that are missing from the server.
+
+use std::fmt::{self, Display};
+
+use parking_lot::Mutex;
+
+use super::{
+    gap::{Gap, GapCause},
+    lane_stats::LaneStats,
+};
+use crate::{
+    runtime::{LogThrottle, log},
+    wire::StreamId,
+};
+
+const MAX_LOGGED_IDS: usize = 10;
+
+const FAILOVER_REMEDY: &str = "republish them, and set WaitForReplicas or WaitForFsync";
+
+/// Stored messages that were found to be missing.
+#[derive(Clone, Copy)]
+pub(crate) enum Loss<'a> {
+    Gap(&'a Gap),
+    /// Entries were deleted while they were pending.
+    Pending(&'a [StreamId]),
+    /// A consumer group disappeared. The text describes how it was restored.
+    Group(&'a dyn Display),
+    /// A failover lost this entry, which this process had published or read.
+    Tail(StreamId),
+    /// This many entries were trimmed ahead of a lane. The lane counts the gap when it gets there.
+    Unread(u64),
+    /// This many entries were removed before the consumer first started.
+    BeforeStart(u64),
+}
+
+/// Logs a loss with the `key=value` pairs in `context`.
+///
+/// With a `lane`, also counts the loss for metrics and health, and throttles the events that can recur.
+#[cold]
+pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: impl Display) {
+    let count = match loss {
+        Loss::Gap(gap) => gap.lost,
+        Loss::Pending([]) => return,
+        Loss::Pending(ids) => Some(ids.len() as u64),
+        Loss::Unread(count) | Loss::BeforeStart(count) => Some(count),
+        Loss::Group(_) | Loss::Tail(_) => None,
+    };
+    let is_certain = !matches!(loss, Loss::Gap(gap) if gap.cause == GapCause::Uncounted);
+    if let Some(lane) = lane {
+        lane.record_gap(count, is_certain);
+    }
+    let permit = |throttle: fn(&LaneStats) -> &Mutex<LogThrottle>| {
+        let permit = lane.map_or(Some(0), |lane| {
+            throttle(lane).lock().permit_weighted(count.unwrap_or(1))
+        });
+        permit.map(SuppressedLosses)
+    };
+    match loss {
+        Loss::Gap(gap) if !is_certain => log::info!("{gap} (event=possible_gap {context})"),
+        Loss::Gap(gap) if gap.cause == GapCause::Failover => {
+            log::error!("{gap} (event=tail_lost {context}); {FAILOVER_REMEDY}");
+        }
+        Loss::Gap(gap) => {
+            let remedy = match gap.cause {
+                GapCause::Removed => "; raise MaxLen or consume faster",
+                _ => "",
+            };
+            if let Some(more) = permit(|lane| &lane.gap_throttle) {
+                log::error!("{gap} (event=gap_detected {context}){more}{remedy}");
+            }
+        }
+        Loss::Pending(ids) => {
+            if let Some(more) = permit(|lane| &lane.deleted_throttle) {
+                log::error!(
+                    "pending messages were deleted from the stream and are lost \
+                     (event=pending_deleted {context} count={} ids=[{}]){more}; raise MaxLen or \
+                     find what deletes them",
+                    ids.len(),
+                    format_ids(ids),
+                );
+            }
+        }
+        Loss::Group(how) => {
+            log::error!("consumer group was lost {how} (event=group_lost {context})")
+        }
+        Loss::Tail(id) => log::error!(
+            "a failover or restart of Redis lost messages that this process published or read \
+             (event=tail_lost {context} id={id}); {FAILOVER_REMEDY}"
+        ),
+        Loss::Unread(count) => log::error!(
+            "unread messages were trimmed while the consumer is behind (event=unread_trimmed \
+             {context} count={count}); find out why it is slow or blocked, or raise MaxLen"
+        ),
+        Loss::BeforeStart(count) => log::warn!(
+            "messages were trimmed or deleted before the consumer first started \
+             (event=trimmed_before_start {context} count={count}); raise the topic's MaxLen, or \
+             start consumers before publishing"
+        ),
+    }
+}
+
+/// Formats the first few IDs.
+fn format_ids(ids: &[StreamId]) -> String {
+    let mut texts: Vec<_> = ids
+        .iter()
+        .take(MAX_LOGGED_IDS)
+        .map(StreamId::to_string)
+        .collect();
+    if ids.len() > MAX_LOGGED_IDS {
+        texts.push("...".into());
+    }
+    texts.join(" ")
+}
+
+/// Log suffix with the number of lost messages in suppressed records. A loss of unknown size counts as 1.
+struct SuppressedLosses(u64);
+
+impl Display for SuppressedLosses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            0 => Ok(()),
+            n => write!(
+                f,
+                " (at least {n} more messages lost since the last report)"
+            ),
+        }
+    }
+}
