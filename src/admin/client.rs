@@ -14,7 +14,7 @@ use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
     config::TopicSettings,
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt, ShortReplyReader},
+    net::{Connection, Interrupt},
     retention::{PartitionReader, readers},
     runtime::{
         Deadline,
@@ -211,8 +211,7 @@ impl<'a> TopicClient<'a> {
     /// Reads the recorded retention limits.
     pub(super) fn retention(&mut self) -> Result<RetentionRecord> {
         let meta = self.keys.topic_meta(self.topic);
-        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
-        RetentionRecord::read(self.connection, &meta, buffers, self.deadline())
+        RetentionRecord::read(self.connection, &meta, self.deadline())
     }
 
     /// Returns the key of each partition. Fails if the topic does not exist.

@@ -7,8 +7,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{request::request, stream::xrange, stream_info::StreamInfo};
 use crate::{
     error::{ErrorKind, Result},
-    net::{Connection, HistoryId, ShortReplyReader},
-    resp,
+    net::{Connection, HistoryId},
+    resp::{self, Reply},
     wire::StreamId,
 };
 
@@ -27,25 +27,20 @@ pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<Histor
 }
 
 /// Returns `true` if the server has been a replica since [`history_id`] queried it. Does not allocate.
-pub(crate) fn was_demoted(
-    c: &mut Connection,
-    out: &mut Vec<u8>,
-    replies: &mut ShortReplyReader,
-    timeout: Duration,
-) -> Result<bool> {
+pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool> {
     let Some(earlier @ HistoryId::Known(_)) = c.history_id() else {
         return Ok(false);
     };
-    out.clear();
-    resp::encode_command(out, &[b"INFO", b"replication"]);
-    let mut demoted = false;
-    if_available(replies.exchange(c, out, 1, timeout, |_, info| {
-        let info = str::from_utf8(info).unwrap_or_default();
-        // A primary also changes its ID for its first replica, but then has no previous ID.
-        demoted = HistoryId::from_info(info).has_changed_from(earlier)
-            && (info.contains("role:slave") || !info.contains("second_repl_offset:-1"));
-    }))?;
-    Ok(demoted)
+    let reply = c.request(timeout, |out| {
+        resp::encode_command(out, &[b"INFO", b"replication"])
+    });
+    let Some(info) = if_available(reply.and_then(Reply::text))? else {
+        return Ok(false);
+    };
+    let info = str::from_utf8(info).unwrap_or_default();
+    // A primary also changes its ID for its first replica, but then has no previous ID.
+    Ok(HistoryId::from_info(info).has_changed_from(earlier)
+        && (info.contains("role:slave") || !info.contains("second_repl_offset:-1")))
 }
 
 /// Returns `true` if a reader may have received this server's entries from a demoted primary.

@@ -2,7 +2,7 @@
 //!
 //! Each function is named after the command it builds, and returns a [`Request`] that knows how to
 //! parse the reply: `commands::xlen(key).run(connection, timeout)?`. Requests allocate, so the hot
-//! paths encode their commands with `resp` instead.
+//! paths encode their commands with `resp` and call `Connection::request` instead.
 //!
 //! - `request`: runs requests, alone or in a pipeline.
 //! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the

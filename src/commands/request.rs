@@ -1,6 +1,6 @@
 //! A command with a typed reply, and pipelines of them.
 
-use std::{ops::Deref, time::Duration};
+use std::ops::Deref;
 
 use redis::{Cmd, FromRedisValue, ToRedisArgs, Value};
 
@@ -12,23 +12,6 @@ use crate::{
 
 /// A parsed reply, or the message of a protocol error.
 pub(super) type Parsed<T> = Result<T, String>;
-
-/// A time limit: a [`Duration`] for each round trip, or a [`Deadline`] for all of them.
-pub(crate) trait Timeout: Copy {
-    fn remaining(self) -> Duration;
-}
-
-impl Timeout for Duration {
-    fn remaining(self) -> Duration {
-        self
-    }
-}
-
-impl Timeout for Deadline {
-    fn remaining(self) -> Duration {
-        Deadline::remaining(self)
-    }
-}
 
 /// A command and the parser of its reply.
 #[must_use]
@@ -49,8 +32,8 @@ pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> 
 
 impl<T: 'static> Request<T> {
     /// Runs the command in one round trip. See [`Connection::call`] for errors.
-    pub(crate) fn run(&self, c: &mut Connection, timeout: impl Timeout) -> Result<T> {
-        let reply = c.call(&self.cmd, timeout.remaining());
+    pub(crate) fn run(&self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<T> {
+        let reply = c.call(&self.cmd, deadline);
         self.parse_reply(c, reply)
     }
 
@@ -109,11 +92,11 @@ impl<T> Deref for Request<T> {
 pub(crate) fn run_each<T: 'static>(
     c: &mut Connection,
     requests: impl IntoIterator<Item = Request<T>>,
-    timeout: impl Timeout,
+    deadline: impl Into<Deadline>,
 ) -> Result<Vec<Result<T>>> {
     let requests: Vec<_> = requests.into_iter().collect();
     let cmds: Vec<_> = requests.iter().map(|r| r.cmd.clone()).collect();
-    let replies = requests.iter().zip(c.pipeline(&cmds, timeout.remaining())?);
+    let replies = requests.iter().zip(c.pipeline(&cmds, deadline)?);
     Ok(replies.map(|(r, reply)| r.parse_reply(c, reply)).collect())
 }
 
@@ -121,9 +104,9 @@ pub(crate) fn run_each<T: 'static>(
 pub(crate) fn run_all<T: 'static>(
     c: &mut Connection,
     requests: impl IntoIterator<Item = Request<T>>,
-    timeout: impl Timeout,
+    deadline: impl Into<Deadline>,
 ) -> Result<Vec<T>> {
-    run_each(c, requests, timeout)?.into_iter().collect()
+    run_each(c, requests, deadline)?.into_iter().collect()
 }
 
 /// A tuple of requests whose replies may have different types.
@@ -131,7 +114,7 @@ pub(crate) trait Pipeline {
     type Replies;
 
     /// Runs the requests in one round trip. Fails if any of them fails.
-    fn run(self, c: &mut Connection, timeout: impl Timeout) -> Result<Self::Replies>;
+    fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies>;
 }
 
 macro_rules! impl_pipeline {
@@ -139,9 +122,9 @@ macro_rules! impl_pipeline {
         impl<$($T: 'static),+> Pipeline for ($(Request<$T>,)+) {
             type Replies = ($($T,)+);
 
-            fn run(self, c: &mut Connection, timeout: impl Timeout) -> Result<Self::Replies> {
+            fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies> {
                 let cmds = [$(self.$i.cmd.clone()),+];
-                let mut replies = c.pipeline(&cmds, timeout.remaining())?.into_iter();
+                let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
                 Ok(($(self.$i.parse_reply(c, replies.next().unwrap_or(Ok(Value::Nil)))?,)+))
             }
         }

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, ElidingReader},
+    net::Connection,
     resp,
     resp::{ByteRange, Cursor, Head, ParseError},
     scripts::STREAM_INFO,
@@ -150,16 +150,18 @@ impl StreamInfo {
         keys: &[K],
         timeout: Duration,
     ) -> Result<Vec<Option<Self>>> {
-        let (mut requests, mut replies) = (Vec::new(), Vec::with_capacity(keys.len()));
-        for key in keys {
-            Self::encode_request(&mut requests, key.as_ref());
-        }
-        let take = |_, reply: &[u8]| replies.push(Self::from_reply(reply));
-        ElidingReader::default().exchange(connection, &requests, keys.len(), timeout, take)?;
-        let add_context = |(reply, key): (Result<_>, &K)| {
-            reply.map_err(|e| e.with_key(key).with_endpoint(connection.endpoint()))
+        let encode = |out: &mut Vec<u8>| {
+            for key in keys {
+                Self::encode_request(out, key.as_ref());
+            }
+            keys.len()
         };
-        replies.into_iter().zip(keys).map(add_context).collect()
+        let mut infos = Vec::with_capacity(keys.len());
+        connection.exchange_without_long_strings(timeout, encode, |_, reply| {
+            infos.push(Self::from_reply(reply.bytes())?);
+            Ok(())
+        })?;
+        Ok(infos)
     }
 
     /// Queries one stream. Returns the default if it does not exist.
@@ -184,10 +186,15 @@ impl StreamInfo {
         key: &[u8],
         timeout: Duration,
     ) -> Result<Self> {
-        let (mut request, mut info) = (Vec::new(), Ok(None));
-        Self::encode_without_bodies(&mut request, key);
-        let parse = |_, reply: &[u8]| info = Self::from_reply(reply);
-        ElidingReader::default().exchange(connection, &request, 1, timeout, parse)?;
+        let encode = |out: &mut Vec<u8>| {
+            Self::encode_without_bodies(out, key);
+            1
+        };
+        let mut info = Ok(None);
+        connection.exchange_without_long_strings(timeout, encode, |_, reply| {
+            info = Self::from_reply(reply.bytes());
+            Ok(())
+        })?;
         info.map(Option::unwrap_or_default)
             .or_else(|_| Self::fetch(connection, key, timeout))
     }

@@ -29,7 +29,7 @@ use crate::{
     context::{Context, env_var},
     error::{Error, ErrorKind, Result},
     message::{ArenaPool, Filter},
-    net::{Connection, ShortReplyReader},
+    net::Connection,
     position::PositionTable,
     runtime::{Deadline, fence::Fence, log},
     topic::{
@@ -250,10 +250,9 @@ impl Startup<'_> {
             let readable = count_streams(c, key, recorded, deadline())?;
             streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
         }
-        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
         let count = streams.len() as u32;
         partitions.note_consumer();
-        partitions.limits.refresh(c, count, buffers, deadline())?;
+        partitions.limits.refresh(c, count, deadline())?;
         partitions.register(c, name, deadline())?;
         let commit_mode =
             CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete);

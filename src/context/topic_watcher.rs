@@ -17,7 +17,7 @@ use super::{
 use crate::{
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Result},
-    net::{Connection, ConnectionPool, Interrupt, SharedPool, ShortReplyReader, Target, Worker},
+    net::{Connection, ConnectionPool, Interrupt, SharedPool, Target, Worker},
     resp,
     runtime::{Deadline, LogThrottle, log},
     topic::{
@@ -191,8 +191,6 @@ struct WatchLoop {
     unused: Vec<(Arc<Target>, String)>,
     /// The consumers to notify in this round.
     consumers: Vec<Arc<dyn RunningConsumer>>,
-    commands: Vec<u8>,
-    reader: ShortReplyReader,
     log_throttle: LogThrottle,
 }
 
@@ -204,8 +202,6 @@ impl WatchLoop {
             topics: Vec::new(),
             unused: Vec::new(),
             consumers: Vec::new(),
-            commands: Vec::new(),
-            reader: ShortReplyReader::default(),
             log_throttle: LogThrottle::default(),
         }
     }
@@ -260,29 +256,27 @@ impl WatchLoop {
     /// Reads the partition counts that may have changed. Restores the metadata if a count is missing
     /// or has decreased.
     fn refresh_counts(&mut self) -> Result<()> {
-        let (shared, commands, reader) = (&*self.shared, &mut self.commands, &mut self.reader);
-
+        let shared = &*self.shared;
         self.pool.for_each_server(
             &mut self.topics,
             |t| &t.topic.topic_target,
             |connection, topics| {
                 let deadline = Deadline::after(shared.timeout);
-                commands.clear();
                 let changed = topics.iter().filter(|t| !t.is_unchanged);
-                for PolledTopic { topic, .. } in changed.clone() {
-                    let field = field::PARTITIONS.as_bytes();
-                    resp::encode_command(commands, &[b"HGET", topic.meta.as_bytes(), field]);
-                }
-                reader.clear();
-                connection.send(commands, deadline.io_timeout())?;
+                connection.send_commands(deadline, |out| {
+                    for PolledTopic { topic, .. } in changed.clone() {
+                        let field = field::PARTITIONS.as_bytes();
+                        resp::encode_command(out, &[b"HGET", topic.meta.as_bytes(), field]);
+                    }
+                    changed.clone().count()
+                })?;
                 let (mut rejected, mut damaged) = (None, Vec::new());
                 for t in changed {
                     let (topic, partitions) = (&t.topic, &t.partitions);
-                    let head = reader.next(connection, deadline)?;
-                    let text = reader.bytes_of(head);
-                    if let resp::Head::Error(_) = head {
-                        let e = Error::server("look up partitions", text).with_key(&topic.meta);
-                        connection.on_error_reply(&e);
+                    let reply = connection.read_reply(deadline)?;
+                    let text = reply.contents();
+                    if let Err(e) = reply.check() {
+                        let e = e.with_operation("look up partitions").with_key(&topic.meta);
                         rejected.get_or_insert(e);
                         continue;
                     }
@@ -310,7 +304,7 @@ impl WatchLoop {
                     partitions.register_again(connection, &topic.name, deadline)?;
                 }
                 for topics in topics.chunks(MAX_PIPELINED_PROBES) {
-                    match find_unrecorded(connection, shared, topics, commands, reader) {
+                    match find_unrecorded(connection, shared, topics) {
                         Err(e) if !e.is_connection_reusable() => return Err(e),
                         probed => rejected = probed.err().or(rejected),
                     }
@@ -345,12 +339,11 @@ impl WatchLoop {
                 let mut result = Ok(());
                 for t in topics {
                     let deadline = Deadline::after(self.shared.timeout);
-                    let buffers = (&mut self.commands, &mut self.reader);
                     let count = t.partitions.count();
                     match t
                         .partitions
                         .limits
-                        .poll(connection, count, t.is_idle, buffers, deadline)
+                        .poll(connection, count, t.is_idle, deadline)
                     {
                         Ok(recorded) => t.is_unchanged = recorded == Some(count),
                         Err(e) if !e.is_connection_reusable() => return Err(e),
@@ -388,19 +381,21 @@ impl WatchLoop {
     /// Removes the counters of deleted topics.
     fn remove_deleted(&mut self) -> Result<()> {
         let shared = &*self.shared;
-        let (commands, reader) = (&mut self.commands, &mut self.reader);
         let check_server = |connection: &mut Connection, unused: &mut [(Arc<Target>, String)]| {
-            commands.clear();
-            for (_, name) in &*unused {
-                let meta = shared.keys.topic_meta(name);
-                resp::encode_command(commands, &[b"EXISTS", meta.as_bytes()]);
-            }
-            let on_reply = |i: usize, exists: &[u8]| {
-                if exists == b"0" {
+            let encode = |out: &mut Vec<u8>| {
+                for (_, name) in &*unused {
+                    let meta = shared.keys.topic_meta(name);
+                    resp::encode_command(out, &[b"EXISTS", meta.as_bytes()]);
+                }
+                unused.len()
+            };
+            let checked = connection.exchange(shared.timeout, encode, |i, exists| {
+                if exists.text()? == b"0" {
                     shared.counters.remove_topic(&unused[i].1);
                 }
-            };
-            match reader.exchange(connection, commands, unused.len(), shared.timeout, on_reply) {
+                Ok(())
+            });
+            match checked {
                 Err(e) if e.is_connection_reusable() => Ok(()), // Keep the counters if EXISTS is rejected.
                 result => result,
             }
@@ -434,8 +429,6 @@ fn find_unrecorded(
     connection: &mut Connection,
     shared: &WatcherState,
     topics: &[PolledTopic],
-    commands: &mut Vec<u8>,
-    reader: &mut ShortReplyReader,
 ) -> Result<()> {
     let key = |topic: &WatchedTopic, p| {
         let co_located = topic.settings.co_locate_partitions;
@@ -447,23 +440,20 @@ fn find_unrecorded(
             && !topic.settings.has_existing_streams()
             && (topic.settings.co_locate_partitions || !is_in_cluster)
     });
-    commands.clear();
-    for t in topics.clone() {
-        let mut probe = t.topic.probe.lock();
-        commands.extend(probe.command(|p| key(&t.topic, p), t.partitions.readable()));
-    }
+    let encode = |out: &mut Vec<u8>| {
+        for t in topics.clone() {
+            let mut probe = t.topic.probe.lock();
+            out.extend(probe.command(|p| key(&t.topic, p), t.partitions.readable()));
+        }
+        topics.clone().count()
+    };
     let mut found = Vec::new();
-    let probed = reader.exchange(
-        connection,
-        commands,
-        topics.clone().count(),
-        shared.timeout,
-        |i, count| {
-            if count != b"0" {
-                found.extend(topics.clone().nth(i));
-            }
-        },
-    );
+    let probed = connection.exchange(shared.timeout, encode, |i, count| {
+        if count.text()? != b"0" {
+            found.extend(topics.clone().nth(i));
+        }
+        Ok(())
+    });
     if probed.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
         return probed;
     }

@@ -16,7 +16,7 @@ use crate::{
     config::TopicSettings,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::{PublishCounter, PublishCountsByTopic},
-    net::{Connection, ConnectionPool, Interrupt, ShortReplyReader, Target, Worker},
+    net::{Connection, ConnectionPool, Interrupt, Target, Worker},
     resp,
     runtime::{Deadline, LogThrottle, clock, jittered, log, random},
     scripts::PUBLISH_DUE,
@@ -99,8 +99,6 @@ impl SchedulerHandle {
                 let mut scheduler = Scheduler {
                     shared: Arc::clone(&self.shared),
                     watched: Vec::new(),
-                    commands: Vec::new(),
-                    reader: ShortReplyReader::default(),
                     log_throttle: LogThrottle::default(),
                 };
                 move || scheduler.run()
@@ -126,8 +124,6 @@ impl fmt::Debug for SchedulerHandle {
 struct Scheduler {
     shared: Arc<SchedulerShared>,
     watched: Vec<ScheduledTopic>,
-    commands: Vec<u8>,
-    reader: ShortReplyReader,
     log_throttle: LogThrottle,
 }
 
@@ -346,7 +342,7 @@ impl Scheduler {
     }
 
     /// Returns `true` if a combined check shows that all empty queues are still empty.
-    fn are_still_empty(&mut self, c: &mut Connection, topics: &[ScheduledTopic]) -> Result<bool> {
+    fn are_still_empty(&self, c: &mut Connection, topics: &[ScheduledTopic]) -> Result<bool> {
         let empty = topics
             .iter()
             .flat_map(|w| &w.queues)
@@ -356,22 +352,22 @@ impl Scheduler {
         if count < 2 || c.is_in_cluster() {
             return Ok(false);
         }
-        self.commands.clear();
-        for (i, queue) in empty.enumerate() {
-            if i % MAX_KEYS_PER_POLL == 0 {
-                resp::command(&mut self.commands, 1 + MAX_KEYS_PER_POLL.min(count - i));
-                resp::arg(&mut self.commands, b"EXISTS");
+        let encode = |out: &mut Vec<u8>| {
+            for (i, queue) in empty.enumerate() {
+                if i % MAX_KEYS_PER_POLL == 0 {
+                    resp::command(out, 1 + MAX_KEYS_PER_POLL.min(count - i));
+                    resp::arg(out, b"EXISTS");
+                }
+                resp::arg(out, queue.keys.queue.as_bytes());
             }
-            resp::arg(&mut self.commands, queue.keys.queue.as_bytes());
-        }
-        let replies = count.div_ceil(MAX_KEYS_PER_POLL);
-        let timeout = self.shared.config.timeout;
+            count.div_ceil(MAX_KEYS_PER_POLL)
+        };
         let mut are_empty = true;
-        let on_reply = |_, n: &[u8]| are_empty &= n == b"0";
-        match self
-            .reader
-            .exchange(c, &self.commands, replies, timeout, on_reply)
-        {
+        let checked = c.exchange(self.shared.config.timeout, encode, |_, n| {
+            are_empty &= n.text()? == b"0";
+            Ok(())
+        });
+        match checked {
             // Separate commands show which queue is affected.
             Err(e) if e.kind() == ErrorKind::Server => Ok(false),
             result => result.map(|()| are_empty),
@@ -380,7 +376,7 @@ impl Scheduler {
 
     /// Does not allocate in steady state.
     fn check_for_items(
-        &mut self,
+        &self,
         c: &mut Connection,
         topics: &mut [ScheduledTopic],
         errors: &mut PollError,
@@ -390,44 +386,42 @@ impl Scheduler {
             queue.suspended_until.is_none() && (queue.has_items || !skips_empty)
         };
         let deadline = Deadline::after(self.shared.config.timeout);
-        self.commands.clear();
         let queues = topics.iter().flat_map(|w| &w.queues);
-        for queue in queues.filter(|queue| needs_poll(queue)) {
-            resp::encode_command(
-                &mut self.commands,
-                &[b"EXISTS", queue.keys.queue.as_bytes()],
-            );
-        }
-        if self.commands.is_empty() {
+        let queues = queues.filter(|queue| needs_poll(queue));
+        let count = queues.clone().count();
+        if count == 0 {
             return Ok(());
         }
-        self.reader.clear();
-        c.send(&self.commands, deadline.io_timeout())?;
+        c.send_commands(deadline, |out| {
+            for queue in queues {
+                resp::encode_command(out, &[b"EXISTS", queue.keys.queue.as_bytes()]);
+            }
+            count
+        })?;
         let counts = &self.shared.config.counts;
         for w in topics {
             let mut denied = None;
             for queue in w.queues.iter_mut().filter(|queue| needs_poll(queue)) {
                 queue.has_items = false;
-                let head = match self.reader.next(c, deadline) {
+                let reply = match c.read_reply(deadline) {
                     Err(e) if e.is_node_failure() => {
                         queue.clear_lock();
                         errors.add(e, true);
                         continue;
                     }
-                    head => head?,
+                    reply => reply?,
                 };
-                let text = self.reader.bytes_of(head);
-                if let resp::Head::Error(_) = head {
-                    let e =
-                        Error::server("poll delayed messages", text).with_key(&queue.keys.queue);
-                    c.on_error_reply(&e);
+                if let Err(e) = reply.check() {
+                    let e = e
+                        .with_operation("poll delayed messages")
+                        .with_key(&queue.keys.queue);
                     if queue.suspend_if_denied(&e) {
                         denied.get_or_insert(e);
                     } else {
                         errors.add(e, true);
                     }
                 } else {
-                    queue.has_items = text != b"0";
+                    queue.has_items = reply.contents() != b"0";
                 }
                 if !queue.has_items {
                     queue.clear_lock();
@@ -552,7 +546,6 @@ impl Scheduler {
                         queue.next.is_none()
                     }
                     Err(e) if e.is_connection_reusable() => {
-                        c.on_error_reply(&e);
                         record_error(&config.counts, topic, &e);
                         log::error_throttled!(
                             w.failure_throttle,

@@ -14,7 +14,7 @@ use crate::{
     config::Settings,
     error::{Error, ErrorKind, Result},
     metrics::{LaneStats, Loss, report_loss},
-    net::{Connection, ConnectionPool, ElidingReader, Interrupt, STOP, Target, Worker},
+    net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
     position::Position,
     resp,
     resp::{Cursor, Head},
@@ -97,7 +97,6 @@ impl Sampler {
             let mut sampler = SamplerLoop {
                 config: self.config.clone(),
                 requests: Vec::new(),
-                reader: ElidingReader::default(),
                 pipeline_size: INITIAL_PIPELINE,
                 strip_bodies: false,
                 throttle: LogThrottle::default(),
@@ -110,7 +109,6 @@ impl Sampler {
 struct SamplerLoop {
     config: SamplerConfig,
     requests: Vec<u8>,
-    reader: ElidingReader,
     /// The number of streams in the next round trip.
     pipeline_size: usize,
     /// Set when even the reply for a single stream is cut off; see [`StreamInfo::encode_without_bodies`].
@@ -170,14 +168,16 @@ impl SamplerLoop {
         }
         let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
         let started_ms = clock::coarse_ms();
-        let on_reply = |n: usize, reply: &[u8]| {
-            let (i, request) = sent[n];
-            replies[i].on_reply(request, reply, &chunk[i]);
+        let encode = |out: &mut Vec<u8>| {
+            out.extend_from_slice(&self.requests);
+            sent.len()
         };
-        let (requests, n) = (&self.requests, sent.len());
-        let result = self
-            .reader
-            .exchange(connection, requests, n, config.timeout, on_reply);
+        let result =
+            connection.exchange_without_long_strings(config.timeout, encode, |n, reply| {
+                let (i, request) = sent[n];
+                replies[i].on_reply(request, reply.bytes(), &chunk[i]);
+                Ok(())
+            });
         result.map_err(|e| e.with_operation("sample consumer lag"))?;
         let now_ms = clock::coarse_ms();
         let took = now_ms.saturating_sub(started_ms);

@@ -3,15 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::{
-    reply_reader::{ReplyReader, error_text},
-    server_bugs,
-    socket::Socket,
-};
+use super::{server_bugs, socket::Socket};
 use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result, ServerErrorKind},
-    resp,
+    resp::{self, ReplyReader, error_text},
     resp::{Cursor, Head},
     runtime::{clock, log},
 };
@@ -224,9 +220,12 @@ impl Handshake<'_> {
     }
 
     fn read_reply(&mut self, step: &str) -> Result<Vec<u8>> {
-        match self.replies.next(self.socket, self.deadline) {
-            Ok(reply) => Ok(reply.to_vec()),
-            Err(e) => Err(self.io_error(step, e)),
+        match self
+            .replies
+            .read(|buf| self.socket.recv_until(buf, self.deadline))
+        {
+            Ok(()) => Ok(self.replies.reply().bytes().to_vec()),
+            Err(e) => Err(self.io_error(step, e.into())),
         }
     }
 

@@ -7,26 +7,21 @@
 //!   authenticates. `server_bugs` lists version-specific workarounds, and `history_id` identifies
 //!   the data that a server holds.
 //! - Security: `tls` encrypts a socket, and `credentials` calls the application's provider.
-//! - Requests: `connection` sends commands. `lazy_connection` and `pool` cache connections.
-//! - Replies: `reply_reader` buffers any reply. For paths that must not allocate,
-//!   `short_reply_reader` reads scalars and `eliding_reader` discards long strings.
+//! - Requests: `connection` sends commands and reads replies. `lazy_connection` and `pool` cache connections.
 //! - Threads: `interrupt` signals a blocked thread. `shared_connection` lends connections to background tasks.
 
 mod circuit_breaker;
 mod connection;
 mod credentials;
-mod eliding_reader;
 mod handshake;
 mod history_id;
 mod interrupt;
 mod lazy_connection;
 mod pool;
-mod reply_reader;
 mod resolver;
 mod routing;
 mod server_bugs;
 mod shared_connection;
-mod short_reply_reader;
 mod socket;
 #[cfg(feature = "tls")]
 mod tls;
@@ -37,12 +32,10 @@ pub use self::server_bugs::KnownServerBug;
 pub(crate) use self::tls::check_tls_options;
 pub(crate) use self::{
     connection::{Connection, Duplex, IDLE_CHECK_MS, Routing},
-    eliding_reader::ElidingReader,
     history_id::HistoryId,
     interrupt::{Interrupt, STOP},
     lazy_connection::LazyConnection,
     pool::{ConnectionPool, SharedPool},
     routing::{RedirectState, Target, TopologyProblem, Worker, follow_redirects, is_redirect},
     shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
-    short_reply_reader::ShortReplyReader,
 };

@@ -6,7 +6,7 @@ use super::delayed::ScheduledMessage;
 use crate::{
     config::TopicSettings,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    net::{Connection, ShortReplyReader},
+    net::Connection,
     resp,
     runtime::{Deadline, clock},
     wire::{StreamId, decimal},
@@ -69,8 +69,6 @@ pub(crate) fn not_durable(
 pub(crate) struct DurableWait<'a> {
     pub(crate) settings: &'a TopicSettings,
     pub(crate) connection: &'a mut Connection,
-    pub(crate) out: &'a mut Vec<u8>,
-    pub(crate) reader: &'a mut ShortReplyReader,
 }
 
 impl DurableWait<'_> {
@@ -101,11 +99,10 @@ impl DurableWait<'_> {
     /// Redis waits only up to the last write of the calling connection. Without this, a retry that
     /// finds its dedupe marker would be confirmed immediately.
     pub(super) fn write_barrier(&mut self, key: &[u8], deadline: Deadline) -> Result<()> {
-        self.out.clear();
-        resp::encode_command(self.out, &[b"SET", key, b"", b"PX", b"1000"]);
+        let encode =
+            |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
         let timeout = deadline.remaining() + REPLY_MARGIN;
-        self.reader
-            .exchange(self.connection, self.out, 1, timeout, |_, _| {})
+        self.connection.request(timeout, encode).map(drop)
     }
 
     /// Waits until the deadline. The connection remains usable only after [`ErrorKind::NotDurable`].
@@ -135,28 +132,27 @@ impl DurableWait<'_> {
 
     /// Returns the number of acknowledgements from the primary and from its replicas.
     fn query(&mut self, replicas: u64, wait_ms: u64, deadline: Deadline) -> Result<[u64; 2]> {
-        let (c, out) = (&mut *self.connection, &mut *self.out);
         let fsync = self.settings.wait_for_fsync;
         let name: &[&[u8]] = if fsync {
             &[b"WAITAOF", b"1"]
         } else {
             &[b"WAIT"]
         };
-        out.clear();
-        resp::command(out, name.len() + 2);
-        for arg in name {
-            resp::arg(out, arg);
-        }
-        resp::arg_number(out, replicas);
-        resp::arg_number(out, wait_ms);
         let timeout = deadline.remaining() + REPLY_MARGIN;
+        let reply = self.connection.request(timeout, |out| {
+            resp::command(out, name.len() + 2);
+            for arg in name {
+                resp::arg(out, arg);
+            }
+            resp::arg_number(out, replicas);
+            resp::arg_number(out, wait_ms);
+        })?;
         let mut counts = [u64::from(!fsync), 0];
         let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
         if fsync {
-            self.reader.query_fields(c, out, 2, timeout, store)?;
+            reply.for_each_value(2, store)?;
         } else {
-            self.reader
-                .exchange(c, out, 1, timeout, |_, n| store(1, n))?;
+            store(1, reply.text()?);
         }
         Ok(counts)
     }

@@ -14,10 +14,10 @@ use super::{
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Connection, IDLE_CHECK_MS, Interrupt, RedirectState, Routing, SharedPool, ShortReplyReader,
-        follow_redirects, is_redirect,
+        Connection, IDLE_CHECK_MS, Interrupt, RedirectState, Routing, SharedPool, follow_redirects,
+        is_redirect,
     },
-    resp::Head,
+    resp::{Head, Reply},
     runtime::{Deadline, clock},
     scripts::{EvalMode, with_eval_fallback},
     wire::StreamId,
@@ -53,12 +53,13 @@ pub(crate) struct ExclusiveConnection {
     used_ms: u64,
     out: Vec<u8>,
     encode_buffers: EncodeBuffers,
-    /// Scratch buffer for delay queue items and length checks.
+    /// Scratch buffer for delay queue items.
     item: Vec<u8>,
     /// The route or validation error of each message in the current chunk.
     routes: Vec<Result<MessageRoute>>,
     trim: BatchTrim,
-    reader: ShortReplyReader,
+    /// How long to busy-poll for a reply.
+    spin: Duration,
     setup: fn(&mut Connection, &Arc<PublishConfig>),
     interrupt: Option<Arc<Interrupt>>,
     /// Counts connects. A wait for durability covers only the writes of the current socket.
@@ -98,7 +99,7 @@ impl ExclusiveConnection {
             item: Vec::new(),
             routes: Vec::new(),
             trim: BatchTrim::default(),
-            reader: ShortReplyReader::default(),
+            spin: Duration::ZERO,
             setup: |_, _| {},
             interrupt: None,
             generation: 0,
@@ -142,7 +143,6 @@ impl ExclusiveConnection {
             } else {
                 Routing::Pinned
             });
-            self.reader.clear();
             // A spread topic may not have used the home socket, so force the idle check.
             self.used_ms = if was_unpinned { 0 } else { used_ms };
             self.connection = Some(c);
@@ -153,7 +153,12 @@ impl ExclusiveConnection {
     pub(super) fn check_in(&mut self, pool: &SharedPool) {
         // After a failed call, the next wait could include nodes that only this topic uses.
         let is_private = self.is_spread() && self.config.settings.is_durable();
-        if thread::panicking() || !self.reader.is_drained() {
+        if thread::panicking()
+            || self
+                .connection
+                .as_ref()
+                .is_some_and(Connection::has_unread_data)
+        {
             self.disconnect();
         } else if !is_private && let Some(c) = self.connection.take() {
             pool.put(self.pool_class(), c, self.used_ms);
@@ -173,7 +178,10 @@ impl ExclusiveConnection {
     }
 
     pub(super) fn set_spin(&mut self, spin: Duration) {
-        self.reader.set_spin(spin);
+        self.spin = spin;
+        if let Some(c) = &mut self.connection {
+            c.set_spin(spin);
+        }
     }
 
     pub(crate) fn config(&self) -> &Arc<PublishConfig> {
@@ -286,8 +294,8 @@ impl ExclusiveConnection {
             // Redis never executes a partially written command.
             self.send(deadline)
                 .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-            let head = self.read_reply(deadline)?;
-            parse(head, self.reader.bytes_of(head))
+            let reply = self.read_reply(deadline)?;
+            parse(reply.head(), reply.contents())
         });
         result.inspect_err(|e| self.on_error(e))
     }
@@ -351,8 +359,6 @@ impl ExclusiveConnection {
         let mut wait = DurableWait {
             settings: &self.config.settings,
             connection,
-            out: &mut self.out,
-            reader: &mut self.reader,
         };
         let result = repeated_in
             .iter()
@@ -658,7 +664,6 @@ impl ExclusiveConnection {
 
     /// Replaces the connection, which may have replies outstanding.
     pub(super) fn replace_connection(&mut self, c: Option<Connection>) -> Option<Connection> {
-        self.reader.clear();
         mem::replace(&mut self.connection, c)
     }
 
@@ -674,7 +679,7 @@ impl ExclusiveConnection {
     /// Connects, creates the topic and runs a deferred length check, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         if let Some(c) = &mut self.connection
-            && (!self.reader.is_drained()
+            && (c.has_unread_data()
                 || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
                     && c.check_idle().is_err())
         {
@@ -708,20 +713,18 @@ impl ExclusiveConnection {
                 let mut wait = DurableWait {
                     settings: &self.config.settings,
                     connection: &mut c,
-                    out: &mut Vec::new(),
-                    reader: &mut self.reader,
                 };
                 wait.check_supported(deadline)
                     .map_err(|e| self.config.add_context(e))?;
             }
             (self.setup)(&mut c, &self.config);
-            self.reader.clear();
+            c.set_spin(self.spin);
             self.connection.insert(c)
         };
         if let Some(encoder) = &mut self.encoder {
-            let (topic, buffers) = (&self.config.partitions, (&mut self.item, &mut self.reader));
+            let topic = &self.config.partitions;
             if !topic.limits.try_activate()
-                && let Err(e) = topic.limits.activate(c, topic.count(), buffers, deadline)
+                && let Err(e) = topic.limits.activate(c, topic.count(), deadline)
             {
                 self.on_error(&e);
                 return Err(self.config.add_context(e).with_outcome(Outcome::NotApplied));
@@ -798,9 +801,9 @@ impl ExclusiveConnection {
         partition: u32,
         deadline: Deadline,
     ) -> Result<StreamId> {
-        let head = self.read_reply(deadline);
-        let head = head.map_err(|e| encoder.add_context(e, partition))?;
-        encoder.parse_id(head, self.reader.bytes_of(head), partition)
+        let reply = self.read_reply(deadline);
+        let reply = reply.map_err(|e| encoder.add_context(e, partition))?;
+        encoder.parse_id(reply.head(), reply.contents(), partition)
     }
 
     #[inline]
@@ -811,9 +814,9 @@ impl ExclusiveConnection {
         deadline: Deadline,
     ) -> Result<PublishAck> {
         let partition = route.partition;
-        let head = self.read_reply(deadline);
-        let head = head.map_err(|e| encoder.add_context(e, partition))?;
-        let text = self.reader.bytes_of(head);
+        let reply = self.read_reply(deadline);
+        let reply = reply.map_err(|e| encoder.add_context(e, partition))?;
+        let (head, text) = (reply.head(), reply.contents());
         if route.deduplicated {
             dedupe::parse_reply(encoder, head, text, partition)
         } else {
@@ -822,10 +825,9 @@ impl ExclusiveConnection {
     }
 
     #[inline]
-    fn read_reply(&mut self, deadline: Deadline) -> Result<Head> {
+    fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
         let c = self.connection.as_mut().ok_or_else(not_connected)?;
-        let head = self.reader.next(c, deadline);
-        head.map_err(unanswered)
+        c.read_reply(deadline).map_err(unanswered)
     }
 }
 

@@ -1,16 +1,18 @@
-//! The Redis protocol, without I/O: `encoder` writes commands, `parser` reads replies in place, and
-//! `buffer` holds received bytes until they are parsed.
+//! The Redis protocol, without I/O: `encoder` writes commands, `parser` parses values in place, and
+//! `reader` splits received bytes into complete `reply`s.
 
-mod buffer;
 mod encoder;
 mod parser;
+mod reader;
+mod reply;
 #[cfg(test)]
 mod tests;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::parser::value_end;
 pub(crate) use self::{
-    buffer::ReadBuffer,
     encoder::{arg, arg_joined, arg_number, arg_with, command, encode_command, pair},
     parser::{ByteRange, Cursor, Head, ParseError, ParseResult},
+    reader::{ReadError, ReplyReader},
+    reply::{Reply, error_text, invalid_reply},
 };

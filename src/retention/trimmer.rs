@@ -306,7 +306,6 @@ impl Trimmer {
             ),
             Ok(_) => {}
             Err(e) if e.is_connection_reusable() => {
-                connection.on_error_reply(&e);
                 self.log_failure(&e.with_key(key));
             }
             Err(e) => return Err(e),
@@ -479,7 +478,6 @@ impl Trimmer {
             return Err(e);
         }
         let state = &mut self.topics[i];
-        self.pool.get(&state.topic.server)?.on_error_reply(&e);
         let topic = &state.topic.name;
         let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
         let acl_hint = acl_hint(&e, self.shared.config.keys.prefix(), topic);
@@ -518,7 +516,6 @@ impl Trimmer {
                     );
                 }
                 Err(e) if e.is_connection_reusable() => {
-                    c.on_error_reply(&e);
                     self.log_failure(&e.with_key(key));
                 }
                 Err(e) => return Err(e),

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::clock;
-use crate::error::{Error, ErrorKind, Result};
 
 /// A deadline on the coarse clock, which is cheap to read and accurate to a few milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -23,14 +22,6 @@ impl Deadline {
             at_ms: clock::coarse_ms().saturating_add(timeout_ms),
             timeout_ms,
             timeout,
-        }
-    }
-
-    /// Creates the deadline of a `timeout` of which `remaining` is left.
-    pub(crate) fn resumed(timeout: Duration, remaining: Duration) -> Self {
-        Self {
-            at_ms: Self::after(remaining).at_ms,
-            ..Self::after(timeout)
         }
     }
 
@@ -83,16 +74,12 @@ impl Deadline {
             Duration::from_millis(remaining)
         }
     }
+}
 
-    /// Like [`io_timeout`](Self::io_timeout), but fails with a timeout error after expiry.
-    #[inline(always)]
-    pub(crate) fn reply_timeout(self) -> Result<Duration> {
-        let io_timeout = self.io_timeout();
-        if io_timeout.is_zero() {
-            let description = format!("no complete reply within {} ms", self.timeout.as_millis());
-            return Err(Error::new(ErrorKind::Timeout, "receive", description));
-        }
-        Ok(io_timeout)
+/// A timeout starts when it is converted.
+impl From<Duration> for Deadline {
+    fn from(timeout: Duration) -> Self {
+        Self::after(timeout)
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use redis::{Arg, Cmd, Value};
 
-pub(crate) use self::script::{EvalMode, NO_ARGS, Script, with_eval_fallback};
+pub(crate) use self::script::{EvalMode, NO_ARGS, Script, eval, with_eval_fallback};
 use crate::{
     error::{Result, ServerErrorKind},
     net::Connection,

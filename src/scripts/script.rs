@@ -1,13 +1,14 @@
 //! Hashes a script and invokes it with `EVAL` or `EVALSHA`.
 
-use std::{sync::OnceLock, time::Duration};
+use std::sync::OnceLock;
 
 use redis::{Cmd, FromRedisValue, ToRedisArgs};
 
 use crate::{
     error::{Error, Result, ServerErrorKind},
     net::Connection,
-    resp,
+    resp::{self, Reply},
+    runtime::Deadline,
 };
 
 /// A Lua script. Redis runs it without interleaving other commands, but does not roll it back on
@@ -29,7 +30,23 @@ pub(crate) enum EvalMode {
     EvalSha,
 }
 
-/// Runs a script with `EVALSHA`, falling back to `EVAL` on `NOSCRIPT`.
+/// Runs the script call that `encode` writes, with `EVALSHA` and then with `EVAL` if the script is not
+/// cached. Like [`Connection::request`], it does not allocate.
+pub(crate) fn eval(
+    connection: &mut Connection,
+    deadline: impl Into<Deadline>,
+    mut encode: impl FnMut(&mut Vec<u8>, EvalMode),
+) -> Result<Reply<'_>> {
+    let deadline = deadline.into();
+    with_eval_fallback(|mode| {
+        connection
+            .request(deadline, |out| encode(out, mode))
+            .map(drop)
+    })?;
+    Ok(connection.last_reply())
+}
+
+/// Like [`eval`], for a script that is not sent as a single request.
 pub(crate) fn with_eval_fallback<T>(mut run: impl FnMut(EvalMode) -> Result<T>) -> Result<T> {
     match run(EvalMode::EvalSha) {
         Err(e) if e.server_code() == Some("NOSCRIPT") => run(EvalMode::Eval),
@@ -90,17 +107,10 @@ impl Script {
         connection: &mut Connection,
         keys: impl ToRedisArgs,
         args: impl ToRedisArgs,
-        timeout: Duration,
+        deadline: impl Into<Deadline>,
     ) -> Result<T> {
-        let deadline = crate::runtime::Deadline::after(timeout);
-        with_eval_fallback(|mode| {
-            let timeout = if mode == EvalMode::EvalSha {
-                timeout
-            } else {
-                deadline.remaining()
-            };
-            connection.query(&self.command(mode, &keys, &args), timeout)
-        })
+        let deadline = deadline.into();
+        with_eval_fallback(|mode| connection.query(&self.command(mode, &keys, &args), deadline))
     }
 
     /// Builds the command that [`invoke`](Self::invoke) sends.

@@ -20,7 +20,7 @@ use crate::{
     commands,
     config::{Section, TopicSettings, Trim},
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, ShortReplyReader},
+    net::Connection,
     resp,
     runtime::{Deadline, LogThrottle, log},
     scripts::RAISE_LIMITS,
@@ -108,9 +108,6 @@ pub(crate) struct RetentionRecord {
     pub(crate) version: Option<u64>,
 }
 
-/// Reusable buffers, so that the periodic refresh does not allocate.
-pub(crate) type Buffers<'a> = (&'a mut Vec<u8>, &'a mut ShortReplyReader);
-
 impl RetentionRecord {
     /// Returns the limits that are set explicitly.
     pub(crate) fn configured(s: &TopicSettings) -> Self {
@@ -128,33 +125,28 @@ impl RetentionRecord {
     }
 
     /// Reads the record in one round trip. Invalid values count as unset.
-    pub(crate) fn read(
-        c: &mut Connection,
-        meta: &str,
-        buffers: Buffers<'_>,
-        by: Deadline,
-    ) -> Result<Self> {
-        Ok(Self::read_with_partitions(c, meta, buffers, by)?.0)
+    pub(crate) fn read(c: &mut Connection, meta: &str, by: Deadline) -> Result<Self> {
+        Ok(Self::read_with_partitions(c, meta, by)?.0)
     }
 
     /// Like [`read`](Self::read), but also returns the recorded partition count.
     fn read_with_partitions(
         c: &mut Connection,
         meta: &str,
-        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<(Self, Option<u32>)> {
-        out.clear();
-        resp::command(out, 3 + FIELDS.len());
-        for arg in ["HMGET", meta]
-            .iter()
-            .chain(&FIELDS)
-            .chain(&[field::PARTITIONS])
-        {
-            resp::arg(out, arg.as_bytes());
-        }
+        let encode = |out: &mut Vec<u8>| {
+            resp::command(out, 3 + FIELDS.len());
+            for arg in ["HMGET", meta]
+                .iter()
+                .chain(&FIELDS)
+                .chain(&[field::PARTITIONS])
+            {
+                resp::arg(out, arg.as_bytes());
+            }
+        };
         let (mut record, mut partitions) = (Self::default(), None);
-        let read = reader.query_fields(c, out, FIELDS.len() + 1, by.remaining(), |i, value| {
+        let store = |i, value: &[u8]| {
             let text = str::from_utf8(value).unwrap_or_default().trim();
             let positive = text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
             match i {
@@ -165,9 +157,11 @@ impl RetentionRecord {
                 4 => record.version = positive,
                 _ => partitions = TopicRecord::parse([Some(value), None, None]).partitions,
             }
-        });
+        };
+        let read = c
+            .request(by, encode)
+            .and_then(|reply| reply.for_each_value(FIELDS.len() + 1, store));
         read.map_err(|e| {
-            c.on_error_reply(&e);
             e.with_operation("read retention limits")
                 .with_key(meta)
                 .with_endpoint(c.endpoint())
@@ -333,27 +327,16 @@ impl LimitsCache {
         by: Deadline,
     ) -> Result<RetentionLimits> {
         self.enforced.store(true, Relaxed);
-        self.refresh(
-            c,
-            partitions,
-            (&mut Vec::new(), &mut ShortReplyReader::default()),
-            by,
-        )?;
+        self.refresh(c, partitions, by)?;
         Ok(self.current())
     }
 
     /// Reads the record and raises it where necessary. Only the first call applies the configured limits, so
     /// that a running process does not undo `Admin::alter`.
-    pub(crate) fn refresh(
-        &self,
-        c: &mut Connection,
-        partitions: u32,
-        (out, reader): Buffers<'_>,
-        by: Deadline,
-    ) -> Result<()> {
+    pub(crate) fn refresh(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
         let known = self.state.lock().record;
-        let stored = RetentionRecord::read(c, &self.meta, (out, reader), by)?;
-        self.apply(c, partitions, (stored, known), (out, reader), by)
+        let stored = RetentionRecord::read(c, &self.meta, by)?;
+        self.apply(c, partitions, (stored, known), by)
     }
 
     /// Like [`refresh`](Self::refresh), but also returns the recorded partition count. With `may_defer`,
@@ -363,7 +346,6 @@ impl LimitsCache {
         c: &mut Connection,
         partitions: u32,
         may_defer: bool,
-        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<Option<u32>> {
         let state = self.state.lock();
@@ -372,15 +354,14 @@ impl LimitsCache {
             !state.suspended && !state.shrinking && !state.lengths_denied,
         );
         drop(state);
-        let (stored, recorded) =
-            RetentionRecord::read_with_partitions(c, &self.meta, (out, reader), by)?;
+        let (stored, recorded) = RetentionRecord::read_with_partitions(c, &self.meta, by)?;
         let is_deferred = may_defer
             && is_settled
             && known == Some(stored)
             && self.checks_length(stored)
             && self.change_activity(IDLE, UNCHECKED) != ACTIVE;
         if !is_deferred {
-            self.apply(c, partitions, (stored, known), (out, reader), by)?;
+            self.apply(c, partitions, (stored, known), by)?;
         }
         Ok(recorded)
     }
@@ -397,21 +378,9 @@ impl LimitsCache {
     }
 
     /// Runs the deferred length check, in one round trip.
-    pub(crate) fn activate(
-        &self,
-        c: &mut Connection,
-        partitions: u32,
-        buffers: Buffers<'_>,
-        by: Deadline,
-    ) -> Result<()> {
+    pub(crate) fn activate(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
         let known = self.state.lock().record;
-        self.apply(
-            c,
-            partitions,
-            (known.unwrap_or_default(), known),
-            buffers,
-            by,
-        )?;
+        self.apply(c, partitions, (known.unwrap_or_default(), known), by)?;
         // Release: a publisher that sees this must also see the new generation.
         self.activity.store(ACTIVE, Release);
         Ok(())
@@ -437,7 +406,6 @@ impl LimitsCache {
         c: &mut Connection,
         partitions: u32,
         (stored, known): (RetentionRecord, Option<RetentionRecord>),
-        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<()> {
         let known_version = known.map(|r| r.version);
@@ -446,7 +414,7 @@ impl LimitsCache {
         let adds_age_limit =
             known_version.is_none() && stored.seconds.is_none() && configured.seconds.is_some();
         let longest = if checks_length || adds_age_limit {
-            self.longest_stream(c, partitions, (out, reader), by)?
+            self.longest_stream(c, partitions, by)?
         } else {
             None
         };
@@ -518,7 +486,6 @@ impl LimitsCache {
         &self,
         c: &mut Connection,
         partitions: u32,
-        (out, reader): Buffers<'_>,
         by: Deadline,
     ) -> Result<Option<u64>> {
         let mut state = self.state.lock();
@@ -528,15 +495,19 @@ impl LimitsCache {
         let topic = TopicRef::new(&self.keys, &self.topic, &self.settings);
         let added = topic.streams(state.streams.len() as u32..partitions);
         state.streams.extend(added);
-        out.clear();
-        for stream in &state.streams {
-            resp::encode_command(out, &[b"XLEN", stream]);
-        }
-        let count = state.streams.len();
         drop(state);
+        let encode = |out: &mut Vec<u8>| {
+            let state = self.state.lock();
+            for stream in &state.streams {
+                resp::encode_command(out, &[b"XLEN", stream]);
+            }
+            state.streams.len()
+        };
         let mut longest = None;
-        let read = reader.exchange(c, out, count, by.remaining(), |_, length| {
-            longest = longest.max(str::from_utf8(length).ok().and_then(|n| n.parse().ok()));
+        let read = c.exchange(by, encode, |_, reply| {
+            let length = str::from_utf8(reply.text()?).ok();
+            longest = longest.max(length.and_then(|n| n.parse().ok()));
+            Ok(())
         });
         match read {
             // Trimming stays as it is until all lengths are known.

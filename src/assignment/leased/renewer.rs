@@ -31,7 +31,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::SharedConnection,
     runtime::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
-    scripts::{RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
+    scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
     wire::LeaseHolder,
 };
 
@@ -632,10 +632,7 @@ impl Renewer {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
         let keys = (&config.owners_key, &config.expiries_key);
-        let reply = with_eval_fallback(|mode| {
-            let cmd = script.command(mode, keys, (&args, server.after(timeout)));
-            connection.call(&cmd, timeout)
-        });
+        let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
         reply.map_err(|e| {
             if e.server_code() == Some("LATE") {
                 // Clock drift also causes this. Reconnecting reads the server time again.

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use super::context::GroupContext;
 use crate::{
-    consumer::lane::{Buffers, Control, Fetcher, LaneId},
+    consumer::lane::{Control, Fetcher, LaneId},
     error::{Error, ErrorKind, Outcome, Result},
     metrics::{LaneCounter, PartitionTrims, TrimReason},
-    net::{Connection, ShortReplyReader},
+    net::Connection,
     resp,
     runtime::{LogThrottle, clock, log},
-    scripts::{ACK, EvalMode, with_eval_fallback},
+    scripts::{ACK, EvalMode, eval},
     wire::{MAX_ID_BYTES, StreamId},
 };
 
@@ -177,8 +177,8 @@ impl AckBuffer {
         if self.is_empty() {
             return Ok(());
         }
-        let (connection, buffers) = fetcher.connection_with_buffers("acknowledge")?;
-        self.send(connection, buffers, control, control.config().read.slack)
+        let connection = fetcher.connection("acknowledge")?;
+        self.send(connection, control, control.config().read.slack)
             .map_err(|e| control.error_at(control.key(), e))?;
         self.has_acked = true;
         Ok(())
@@ -200,8 +200,7 @@ impl AckBuffer {
     pub(super) fn flush_on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
         self.range_len = None;
         let (unacked, timeout) = (self.ids.len(), control.config().read.connect_timeout);
-        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
-        let send = |mut connection| self.send(&mut connection, buffers, control, timeout);
+        let send = |mut connection| self.send(&mut connection, control, timeout);
         if unacked > 0
             && let Err(e) = control.dial_separate(fetcher, timeout).and_then(send)
         {
@@ -215,20 +214,14 @@ impl AckBuffer {
     fn send(
         &mut self,
         connection: &mut Connection,
-        (commands, replies): Buffers<'_>,
         control: &Control,
         timeout: Duration,
     ) -> Result<()> {
         while !self.is_empty() {
-            let sent = with_eval_fallback(|eval| {
-                commands.clear();
-                self.encode(eval, commands, control.key());
-                let mut result = Ok(AckResult::default());
-                replies.exchange(connection, commands, 1, timeout, |_, reply| {
-                    result = self.apply_reply(reply);
-                })?;
-                result
+            let reply = eval(connection, timeout, |out, mode| {
+                self.encode(mode, out, control.key())
             });
+            let sent = reply.and_then(|reply| self.apply_reply(reply.text()?));
             self.due_ms = clock::coarse_ms() + self.group.ack_ms();
             let result = sent.map_err(|e| {
                 self.abort_request(e.outcome());

@@ -7,12 +7,12 @@
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
     commands::StreamInfo,
-    consumer::lane::{Buffers, Control, Fetcher, Gap, GapCause, LaneId, probe_stream},
+    consumer::lane::{Control, Fetcher, Gap, GapCause, LaneId, probe_stream},
     error::{Error, ErrorKind, Result},
-    net::{Connection, ElidingReader},
+    net::Connection,
     resp,
     runtime::clock,
-    scripts::{CHECKPOINT, EvalMode, with_eval_fallback},
+    scripts::{CHECKPOINT, EvalMode, eval},
     wire::StreamId,
 };
 
@@ -62,7 +62,6 @@ const MAX_PROBE_BYTES: usize = 16 * 1024;
 /// Replaces the gap check of an idle lane with one command, while its stream is unchanged.
 #[derive(Default)]
 pub(super) struct IdleProbe {
-    replies: ElidingReader,
     /// Whether the last read was empty.
     is_idle: bool,
     /// The stream's counters before the last check.
@@ -89,9 +88,9 @@ impl IdleProbe {
         if !self.is_idle || self.is_disabled {
             return Ok(false);
         }
-        let info = probe_stream(fetcher, control, &mut self.replies);
-        self.is_disabled = info.is_err() || self.replies.received_bytes() > MAX_PROBE_BYTES;
-        let info = info.map_err(|e| control.error_at(control.key(), e))?;
+        let probed = probe_stream(fetcher, control);
+        self.is_disabled = !matches!(probed, Ok((_, ..=MAX_PROBE_BYTES)));
+        let (info, _) = probed.map_err(|e| control.error_at(control.key(), e))?;
         Ok(std::mem::replace(&mut self.checked, info) == info && info.is_some())
     }
 }
@@ -133,19 +132,13 @@ impl CheckpointReply {
 pub(super) fn check_group(
     group: &GroupContext,
     connection: &mut Connection,
-    (commands, replies): Buffers<'_>,
     (lane, stream, in_flight): (LaneId, &[u8], &InFlight),
     scope: CheckScope,
 ) -> Result<()> {
-    let result = with_eval_fallback(|eval| {
-        commands.clear();
-        encode_check(group, eval, commands, (stream, in_flight), scope);
-        let mut applied = Ok(());
-        replies.exchange(connection, commands, 1, group.timeout, |_, reply| {
-            applied = apply_check(group, (lane, in_flight), reply);
-        })?;
-        applied
+    let reply = eval(connection, group.timeout, |out, mode| {
+        encode_check(group, mode, out, (stream, in_flight), scope);
     });
+    let result = reply.and_then(|reply| apply_check(group, (lane, in_flight), reply.text()?));
     result.map_err(|e| {
         let (stream, meta) = (String::from_utf8_lossy(stream), in_flight.checkpoints_key());
         CHECKPOINT.with_acl_hint(e.with_operation("check the group"), &[&*stream, meta])

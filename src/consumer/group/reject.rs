@@ -16,7 +16,7 @@ use crate::{
     producer::DurableWait,
     resp,
     runtime::{Deadline, clock},
-    scripts::{DEAD_LETTER_AND_ACK, HAS_REPLICA, NO_ARGS, RETRY_AND_ACK, with_eval_fallback},
+    scripts::{DEAD_LETTER_AND_ACK, HAS_REPLICA, NO_ARGS, RETRY_AND_ACK, eval},
 };
 
 const OPERATION: &str = "store a retry or dead letter";
@@ -82,12 +82,10 @@ fn wait_until_durable(
     if !settings.is_durable() {
         return Ok(());
     }
-    let (connection, (out, reader)) = fetcher.connection_with_buffers(OPERATION)?;
+    let connection = fetcher.connection(OPERATION)?;
     let mut wait = DurableWait {
         settings,
         connection,
-        out,
-        reader,
     };
     wait.run(Deadline::after(group.timeout))
         .map_err(|e| match e.kind() {
@@ -116,22 +114,19 @@ fn run_script(
             dead_letter_args(control, message, info),
         ),
     };
-    let (connection, (_, replies)) = fetcher.connection_with_buffers(OPERATION)?;
-    let result = with_eval_fallback(|eval| {
-        let (mut out, mut result) = (Vec::new(), None);
-        group.begin_script((script, eval), &mut out, (lane, stream), &keys, args.len());
+    let (connection, timeout) = (fetcher.connection(OPERATION)?, control.config().read.slack);
+    let reply = eval(connection, timeout, |out, mode| {
+        group.begin_script((script, mode), out, (lane, stream), &keys, args.len());
         for arg in &args {
-            resp::arg(&mut out, arg);
+            resp::arg(out, arg);
         }
-        let timeout = control.config().read.slack;
-        replies.exchange(connection, &out, 1, timeout, |_, reply| {
-            result = match reply {
-                b"x" => Some(RejectResult::NotOwner),
-                b"d" => Some(RejectResult::Done(None)),
-                _ => StoredDeadLetter::parse(reply).map(|stored| RejectResult::Done(Some(stored))),
-            };
-        })?;
-        result.ok_or_else(|| Error::new(ErrorKind::Protocol, OPERATION, "unexpected script reply"))
+    });
+    let result = reply.and_then(|reply| match reply.text()? {
+        b"x" => Ok(RejectResult::NotOwner),
+        b"d" => Ok(RejectResult::Done(None)),
+        text => StoredDeadLetter::parse(text)
+            .map(|stored| RejectResult::Done(Some(stored)))
+            .ok_or_else(|| Error::new(ErrorKind::Protocol, OPERATION, "unexpected script reply")),
     });
     result.or_else(|e| {
         group.check_lease_error(&e);

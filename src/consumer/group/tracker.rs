@@ -267,9 +267,9 @@ impl AckTracker {
     /// Writes a checkpoint once per connection, which also tests the ACL permissions for gap
     /// checks.
     fn initial_check(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        let (connection, buffers) = fetcher.connection_with_buffers("check the group")?;
+        let connection = fetcher.connection("check the group")?;
         let lane = (self.lane, control.key(), &*self.in_flight);
-        let checked = check_group(&self.group, connection, buffers, lane, CheckScope::All);
+        let checked = check_group(&self.group, connection, lane, CheckScope::All);
         let allowed = match checked {
             // The reclaimer logs the missing permissions.
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => false,

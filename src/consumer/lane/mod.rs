@@ -40,7 +40,7 @@ pub(crate) use self::{
     dead_letter::{FailedMessage, FailureHistory, PendingDeadLetter, StoredDeadLetter},
     dispatcher::Dispatcher,
     failure_log::SharedFailureLog,
-    fetcher::{Buffers, FetchResult, Fetcher, GroupIdentity, ReadConfig},
+    fetcher::{FetchResult, Fetcher, GroupIdentity, ReadConfig},
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
     loan::{Lender, Loan, LoanQueue},

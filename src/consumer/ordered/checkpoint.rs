@@ -6,7 +6,7 @@
 use super::store::{CommittedPosition, PositionStore};
 use crate::{
     commands::{Presence, find_entry, hget, history_id, hset},
-    consumer::lane::{Buffers, Control},
+    consumer::lane::Control,
     error::Result,
     net::{Connection, HistoryId},
     resp,
@@ -67,7 +67,6 @@ impl PositionCheckpoint {
     pub(super) fn save(
         &mut self,
         c: &mut Connection,
-        (out, replies): Buffers<'_>,
         control: &Control,
         store: &PositionStore,
         id: StreamId,
@@ -84,9 +83,9 @@ impl PositionCheckpoint {
             );
             write_despite_oom(c, store.meta_key(), &[history.into_cmd()], timeout)?;
         } else if self.saved != Some((server, id)) {
-            out.clear();
-            resp::encode_command(out, &[b"HSET", key, field, value]);
-            replies.exchange(c, out, 1, timeout, |_, _| {})?;
+            c.request(timeout, |out| {
+                resp::encode_command(out, &[b"HSET", key, field, value])
+            })?;
         }
         self.saved = Some((server, id));
         Ok(())

@@ -166,8 +166,8 @@ impl Committer {
 
     /// Disconnects and fails if the server's data was replaced while the connection stayed open.
     pub(super) fn check_history(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        let (connection, (out, replies)) = fetcher.connection_with_buffers("check the stream")?;
-        if !was_demoted(connection, out, replies, control.config().read.slack)? {
+        let connection = fetcher.connection("check the stream")?;
+        if !was_demoted(connection, control.config().read.slack)? {
             return Ok(());
         }
         self.has_unverified_commits = true;
@@ -189,17 +189,11 @@ impl Committer {
         if self.persist == Persist::None || self.shares_history(control) {
             return Ok(());
         }
-        let (connection, buffers) = fetcher.connection_with_buffers("store a checkpoint")?;
+        let connection = fetcher.connection("store a checkpoint")?;
         let checkpoint = self
             .checkpoint
             .get_or_insert_with(|| PositionCheckpoint::new(control.partition()));
-        match checkpoint.save(
-            connection,
-            buffers,
-            control,
-            &self.store,
-            self.writer.load().id,
-        ) {
+        match checkpoint.save(connection, control, &self.store, self.writer.load().id) {
             // An outdated checkpoint only causes more duplicates.
             Err(e) if e.is_connection_reusable() && e.is_retryable() => Ok(()),
             saved => saved,
@@ -351,11 +345,11 @@ impl Committer {
         let Some(position) = self.pending_commit else {
             return Ok(());
         };
-        let (connection, buffers) = fetcher.connection_with_buffers("store position")?;
+        let connection = fetcher.connection("store position")?;
         let timeout = control.config().read.reply_timeout();
         let (positions, mut result) = ([(control.partition(), position)], PositionCommit::Stored);
         self.store
-            .commit(connection, buffers, &positions, timeout, |_, r| result = r)
+            .commit(connection, &positions, timeout, |_, r| result = r)
             .map_err(|e| control.error_at(self.store.key(), e.with_operation("store position")))?;
         self.has_committed = true;
         self.check_result(control, result)?;
@@ -415,10 +409,10 @@ impl Committer {
             version: 0,
         });
         let (store, timeout) = (&self.store, control.config().read.reply_timeout());
-        let (connection, (_, replies)) = fetcher.connection_with_buffers(OPERATION)?;
+        let connection = fetcher.connection(OPERATION)?;
         self.resets.record_commit(id);
         let (result, stored) = store
-            .dead_letter(connection, replies, letter, position, timeout)
+            .dead_letter(connection, letter, position, timeout)
             .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;
         self.check_result(control, result)?;
         Ok(stored)

@@ -14,7 +14,7 @@ use crate::{
     consumer::lane::ReadHistories,
     error::{Error, ErrorKind, Result},
     metrics::ConsumerCounters,
-    net::{Connection, Interrupt, SharedConnection, ShortReplyReader},
+    net::{Connection, Interrupt, SharedConnection},
     position::{Position, PositionTable},
     runtime::{LogThrottle, OutageLog, clock, log},
 };
@@ -39,8 +39,6 @@ pub(crate) struct Flusher {
     results: Vec<PositionCommit>,
     /// The partitions of the current group to poll for reset markers.
     owned: Vec<u32>,
-    commands: Vec<u8>,
-    replies: ShortReplyReader,
     outage: OutageLog,
     poll_throttle: LogThrottle,
     stale_throttle: LogThrottle,
@@ -92,9 +90,6 @@ impl Flusher {
             dirty: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             results: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
-            commands: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT * 256),
-            replies: ShortReplyReader::default(),
-
             outage: OutageLog::default(),
             poll_throttle: LogThrottle::default(),
             stale_throttle: LogThrottle::default(),
@@ -185,10 +180,8 @@ impl Flusher {
             if f.dirty.is_empty() {
                 return Ok(());
             }
-            let buffers = (&mut f.commands, &mut f.replies);
             let each = |_, result| f.results.push(result);
-            f.store
-                .commit(connection, buffers, &f.dirty, f.timeout, each)
+            f.store.commit(connection, &f.dirty, f.timeout, each)
         });
         if !all_valid {
             // This connection may be the one that still reaches the old primary.
@@ -288,9 +281,6 @@ impl Flusher {
         if self.owned.is_empty() {
             return;
         }
-        self.commands.clear();
-        self.store
-            .encode_marker_poll(&mut self.commands, &self.owned);
         let polled = self.with_connection("look for reset markers", |f, connection| {
             let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
             let found = |i: usize, value: &[u8]| {
@@ -303,8 +293,9 @@ impl Flusher {
                     );
                 }
             };
-            f.replies
-                .query_fields(connection, &f.commands, 2 * owned.len(), f.timeout, found)
+            connection
+                .request(f.timeout, |out| f.store.encode_marker_poll(out, owned))?
+                .for_each_value(2 * owned.len(), found)
         });
         match polled {
             // Only the flusher sees this rejection. The lanes report an unreachable server.

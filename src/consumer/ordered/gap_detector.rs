@@ -13,7 +13,6 @@ use crate::{
     consumer::lane::{Control, Fetcher, Gap, GapCause, probe_stream},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::{Loss, TrimCounters},
-    net::ElidingReader,
     resp::{self, Cursor, Head},
     runtime::{CheckBackoff, LogThrottle, clock, log},
     wire::StreamId,
@@ -47,11 +46,6 @@ enum PositionValidity {
 pub(super) struct GapDetector {
     position_ahead: PositionAhead,
     trims: Arc<TrimCounters>,
-    /// The cached commands. `encoded_for` holds the state they were encoded for and their number.
-    request: Vec<u8>,
-    encoded_for: Option<(PositionValidity, usize)>,
-    /// Truncates replies, because `XINFO STREAM` includes entries that can be large.
-    replies: ElidingReader,
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
     /// Checks are slow if the entries are large.
@@ -88,9 +82,6 @@ impl GapDetector {
         Self {
             position_ahead,
             trims,
-            request: Vec::new(),
-            encoded_for: None,
-            replies: ElidingReader::default(),
             due_ms: 0,
             backoff: CheckBackoff::default(),
             last_info: None,
@@ -237,35 +228,29 @@ impl GapDetector {
             return Ok(false);
         }
         self.idle_checks_left -= 1;
-        Ok(probe_stream(fetcher, control, &mut self.replies)? == self.last_info)
+        Ok(probe_stream(fetcher, control)?.0 == self.last_info)
     }
 
     /// Sends all queries in one round trip.
     fn query_stream(
-        &mut self,
+        &self,
         fetcher: &mut Fetcher,
         control: &Control,
         committer: &mut Committer,
     ) -> Result<CheckReplies> {
         let (store, config) = (committer.store(), control.config());
-        let n = match self.encoded_for {
-            Some((validity, n)) if validity == self.validity => n,
-            _ => {
-                self.request.clear();
-                StreamInfo::encode_request(&mut self.request, control.key());
-                resp::encode_command(&mut self.request, &[b"PTTL", control.key()]);
-                let mut n = 2;
-                if config.persist != Persist::None {
-                    store.encode_position_exists(&mut self.request, control.partition());
-                    n += 1;
-                    if self.validity != PositionValidity::Valid {
-                        store.encode_load_stream_info(&mut self.request, control.partition());
-                        n += 1;
-                    }
-                }
-                self.encoded_for = Some((self.validity, n));
-                n
+        let encode = |out: &mut Vec<u8>| {
+            StreamInfo::encode_request(out, control.key());
+            resp::encode_command(out, &[b"PTTL", control.key()]);
+            if config.persist == Persist::None {
+                return 2;
             }
+            store.encode_position_exists(out, control.partition());
+            if self.validity == PositionValidity::Valid {
+                return 3;
+            }
+            store.encode_load_stream_info(out, control.partition());
+            4
         };
         let mut results = CheckReplies {
             info: Ok(StreamInfo::default()),
@@ -274,13 +259,21 @@ impl GapDetector {
             saved_info: None,
         };
         let connection = fetcher.connection("check the stream")?;
-        let (replies, request, slack) = (&mut self.replies, &self.request, config.read.slack);
-        replies.exchange(connection, request, n, slack, |i, reply| match i {
-            0 => results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default),
-            1 => results.ttl = number(reply), // PTTL is negative without a TTL.
-            2 => results.is_stored = number(reply).map(|n| n != 0),
-            _ => results.saved_info = text(reply).and_then(StreamInfo::parse),
-        })?;
+        // `XINFO STREAM` includes entries, which can be large.
+        connection
+            .exchange_without_long_strings(config.read.slack, encode, |i, reply| {
+                let reply = reply.bytes();
+                match i {
+                    0 => {
+                        results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default)
+                    }
+                    1 => results.ttl = number(reply), // PTTL is negative without a TTL.
+                    2 => results.is_stored = number(reply).map(|n| n != 0),
+                    _ => results.saved_info = text(reply).and_then(StreamInfo::parse),
+                }
+                Ok(())
+            })
+            .map_err(|e| fetcher.with_context(e))?;
         Ok(results)
     }
 
@@ -396,16 +389,11 @@ impl GapDetector {
             return;
         }
         self.checks_until_save = SAVE_EVERY;
-        if let Ok((connection, (commands, replies))) =
-            fetcher.connection_with_buffers("check the stream")
-        {
-            commands.clear();
-            committer
-                .store()
-                .encode_save_stream_info(commands, control.partition(), now);
-            let timeout = control.config().read.slack;
+        if let Ok(connection) = fetcher.connection("check the stream") {
+            let (store, partition) = (committer.store(), control.partition());
+            let encode = |out: &mut Vec<u8>| store.encode_save_stream_info(out, partition, now);
             // The next read reports a broken connection.
-            let _ = replies.exchange(connection, commands, 1, timeout, |_, _| {});
+            let _ = connection.request(control.config().read.slack, encode);
         }
     }
 

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Connection, ErrorListener};
+use super::{
+    Connection,
+    node::{ErrorListener, NodeConnection},
+};
 use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
@@ -14,9 +17,9 @@ use crate::{
         credentials::CredentialsCache,
         handshake::{Handshake, RequiredRole},
         interrupt::Interrupt,
-        reply_reader::ReplyReader,
         transport,
     },
+    resp::ReplyReader,
     runtime::{clock, fork::Process},
 };
 
@@ -80,22 +83,19 @@ impl Connector<'_> {
                 deadline,
                 timeout,
             };
-            Ok(Connection {
+            let node = NodeConnection {
                 server: handshake.run(self.client_name)?,
                 socket,
                 address: address.clone(),
                 breaker: Arc::clone(&breaker),
                 listener: Arc::clone(&self.listener),
                 process: Process::default(),
-                history_id: None,
-                out: Vec::new(),
-                replies,
                 broken: AtomicBool::new(false),
                 demotions,
                 stall_hook: None,
                 login: login.map(Box::new),
-                router: None,
-            })
+            };
+            Ok(Connection::new(node, replies))
         });
         match result {
             Ok(connection) => {

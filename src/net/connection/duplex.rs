@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::Connection;
+use super::{Connection, node::NodeConnection};
 use crate::error::{Error, Result};
 
 /// A connection that one thread can write to while another reads.
@@ -17,17 +17,16 @@ use crate::error::{Error, Result};
 /// The owner must coordinate the threads, match replies to requests and determine outcomes.
 #[derive(Debug)]
 pub(crate) struct Duplex {
-    connection: Connection,
+    connection: NodeConnection,
     /// The first failure, which all later operations return.
     failure: OnceLock<Error>,
 }
 
 impl Duplex {
-    pub(crate) fn new(mut connection: Connection) -> Self {
-        connection.router = None; // Closes the sockets to other cluster nodes.
-
+    /// Closes the sockets to other cluster nodes.
+    pub(crate) fn new(connection: Connection) -> Self {
         Self {
-            connection,
+            connection: connection.into_node(),
             failure: OnceLock::new(),
         }
     }

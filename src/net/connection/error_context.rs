@@ -2,7 +2,10 @@
 
 use redis::{Arg, Cmd};
 
-use crate::error::Error;
+use crate::{
+    error::Error,
+    resp::{Cursor, Head},
+};
 
 /// Adds the command name and key to an error.
 #[cold]
@@ -14,8 +17,24 @@ pub(super) fn add_context(e: Error, cmd: &Cmd) -> Error {
             _ => &b""[..],
         })
         .collect();
+    add_name_and_key(e, &args)
+}
+
+/// Like [`add_context`], for the `nth` of the encoded `commands`.
+#[cold]
+pub(super) fn add_encoded_context(e: Error, commands: &[u8], nth: usize) -> Error {
+    let mut cursor = Cursor::new(commands, 0);
+    let skipped = (0..nth).try_for_each(|_| cursor.skip());
+    let Ok(Head::Array(count)) = skipped.and_then(|()| cursor.aggregate()) else {
+        return e;
+    };
+    let args = (0..count).map_while(|_| Some(cursor.text().ok()??.of(commands)));
+    add_name_and_key(e, &args.collect::<Vec<_>>())
+}
+
+fn add_name_and_key(e: Error, args: &[&[u8]]) -> Error {
     let name = String::from_utf8_lossy(args.first().unwrap_or(&&b""[..])).to_uppercase();
-    let e = match key_of(&name, &args) {
+    let e = match key_of(&name, args) {
         Some(key) => e.with_key(key),
         None => e,
     };

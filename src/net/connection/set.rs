@@ -12,7 +12,7 @@ pub(in crate::net) struct ConnectionSet(Vec<Weak<Socket>>);
 impl ConnectionSet {
     pub(in crate::net) fn insert(&mut self, connection: &Connection) {
         self.0.retain(|socket| socket.strong_count() > 0);
-        self.0.push(Arc::downgrade(&connection.socket));
+        self.0.push(Arc::downgrade(&connection.channel.node.socket));
     }
 
     /// Closes all connections without blocking.

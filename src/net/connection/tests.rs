@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use redis::cmd;
+use redis::{Value, cmd};
 
 use super::{error_context::key_of, *};
 use crate::{
@@ -16,8 +16,11 @@ use crate::{
     error::ServerErrorKind,
     net::{
         Target,
+        circuit_breaker::CircuitBreaker,
         interrupt::{Interrupt, STOP},
     },
+    resp,
+    runtime::clock,
 };
 
 const LONG: Duration = Duration::from_secs(20);
@@ -514,12 +517,37 @@ fn readonly_error_invalidates_all_connections_to_server() {
     operator.read_exact(&mut [0; 5]).unwrap();
     let mut new = dial(&target).unwrap();
     assert!(!new.is_outdated());
-    one.on_error_reply(&e);
-    one.on_error_reply(&Error::server("call", b"READONLY of old"));
+    one.on_error_reply(e.message().as_bytes());
+    one.on_error_reply(b"READONLY of old");
     assert!(
         reads(&mut new),
         "an old connection's error must not invalidate a new one"
     );
+}
+
+#[test]
+fn exchange_reads_all_replies_and_names_the_first_failed_command() {
+    let server = TestServer::start(&[]);
+    let mut con = dial(&server.target("")).unwrap();
+    let encode = |out: &mut Vec<u8>| {
+        resp::encode_command(out, &[b"SET", b"text", b"x"]);
+        resp::encode_command(out, &[b"XLEN", b"text"]);
+        resp::encode_command(out, &[b"NONSENSE"]);
+        resp::encode_command(out, &[b"STRLEN", b"text"]);
+        4
+    };
+    let mut seen = Vec::new();
+    let exchanged = con.exchange(LONG, encode, |i, reply| {
+        seen.push((i, reply.text()?.to_vec()));
+        Ok(())
+    });
+    assert_eq!(seen, [(0, b"OK".to_vec()), (3, b"1".to_vec())]);
+    let e = exchanged.unwrap_err();
+    assert_eq!((e.operation(), e.key()), ("XLEN", Some("text")));
+    assert_eq!(e.server_code(), Some("WRONGTYPE"));
+    assert_eq!(e.endpoint(), Some(con.endpoint()));
+    let pong = con.request(LONG, |out| resp::encode_command(out, &[b"PING"]));
+    assert_eq!(pong.unwrap().text().unwrap(), b"PONG");
 }
 
 #[test]

@@ -21,13 +21,12 @@ use super::{
 };
 use crate::{
     config::Address,
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Result},
     net::{
-        connection::{CommandRouter, Connection, ErrorListener, Routing, key_of},
+        connection::{CommandRouter, ErrorListener, NodeConnection, Routing, key_of},
         interrupt::Interrupt,
-        reply_reader::error_text,
     },
-    resp::{Cursor, Head},
+    resp::{Cursor, Head, error_text},
     runtime::Deadline,
     wire::slot_of,
 };
@@ -119,7 +118,7 @@ impl KeyRouter {
     /// Chooses the link of a command and opens it.
     fn route(
         &mut self,
-        home: &mut Connection,
+        home: &mut NodeConnection,
         args: &[&[u8]],
         by: Deadline,
     ) -> (Option<usize>, Follow) {
@@ -173,7 +172,7 @@ impl KeyRouter {
     }
 
     /// Connects a link if necessary. The link returns a failure in place of each reply.
-    fn open(&mut self, home: &mut Connection, link: usize, by: Deadline) {
+    fn open(&mut self, home: &mut NodeConnection, link: usize, by: Deadline) {
         let (is_pinned, link) = (self.is_pinned(link), &mut self.links[link]);
         if is_pinned || !link.is_idle() || link.check_open(home) {
             return;
@@ -208,7 +207,7 @@ impl KeyRouter {
     /// Reads the link's next reply into `self.reply`.
     fn read(
         &mut self,
-        home: &mut Connection,
+        home: &mut NodeConnection,
         link: usize,
         follow: Follow,
         by: Deadline,
@@ -225,7 +224,7 @@ impl KeyRouter {
     #[cold]
     fn follow(
         &mut self,
-        home: &mut Connection,
+        home: &mut NodeConnection,
         command: &RoutedCommand,
         mut link: usize,
         by: Deadline,
@@ -271,8 +270,31 @@ impl KeyRouter {
         Ok(link)
     }
 
+    /// Reads the reply to the oldest pending command into `self.reply`.
+    fn next_reply(&mut self, home: &mut NodeConnection, by: Deadline) -> Result<()> {
+        let command = self.pending.pop_front().expect("a command is pending");
+        if let Some(mut link) = command.link {
+            self.read(home, link, command.follow, by)?;
+            if self.reply.starts_with(b"-") {
+                link = self.follow(home, &command, link, by)?;
+            }
+            if command.is_write && !self.reply.starts_with(b"-") {
+                self.links[link].record_write();
+            }
+        } else {
+            self.wait(home, command.bytes, by)?;
+        }
+        self.returned = 0;
+        Ok(())
+    }
+
     /// Runs `WAIT` or `WAITAOF` on every link with new writes. The reply has the lowest counts.
-    fn wait(&mut self, home: &mut Connection, command: Range<usize>, by: Deadline) -> Result<()> {
+    fn wait(
+        &mut self,
+        home: &mut NodeConnection,
+        command: Range<usize>,
+        by: Deadline,
+    ) -> Result<()> {
         self.has_waited = true;
         let (mut waiting, mut result) = (SmallVec::<[usize; 32]>::new(), Ok(()));
         for link in 0..self.links.len() {
@@ -307,7 +329,7 @@ impl KeyRouter {
     /// Reads the replies that the caller left after a failure, if the connection depends on their
     /// link. Closes the other links that have some.
     #[cold]
-    fn discard_pending(&mut self, home: &mut Connection, by: Deadline) {
+    fn discard_pending(&mut self, home: &mut NodeConnection, by: Deadline) {
         while self.is_pinned(HOME) && !self.links[HOME].is_idle() {
             let _ = self.links[HOME].reply(home, by); // The next write returns the failure.
         }
@@ -331,7 +353,7 @@ impl CommandRouter for KeyRouter {
 
     fn attach(&mut self, interrupt: &Arc<Interrupt>) {
         self.interrupt = Arc::clone(interrupt);
-        for link in &mut self.links {
+        for link in &self.links {
             link.attach(interrupt);
         }
     }
@@ -340,7 +362,7 @@ impl CommandRouter for KeyRouter {
         self.is_pinned(HOME) && !self.links[HOME].has_unread_replies()
     }
 
-    fn send(&mut self, home: &mut Connection, bytes: &[u8], timeout: Duration) -> Result<()> {
+    fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()> {
         let by = Deadline::after(timeout);
         if mem::take(&mut self.has_failed) {
             self.discard_pending(home, by);
@@ -386,7 +408,7 @@ impl CommandRouter for KeyRouter {
         Ok(())
     }
 
-    fn buffer_replies(&mut self, home: &mut Connection, timeout: Duration) -> Option<Vec<u16>> {
+    fn buffer_replies(&mut self, home: &mut NodeConnection, timeout: Duration) -> Option<Vec<u16>> {
         let (by, mut unsettled, mut is_waiting) = (Deadline::after(timeout), Vec::new(), false);
         for (index, link) in self.links.iter_mut().enumerate() {
             if link.buffer_replies(home, by) {
@@ -410,29 +432,9 @@ impl CommandRouter for KeyRouter {
         is_waiting.then_some(unsettled)
     }
 
-    fn next_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]> {
-        let Some(command) = self.pending.pop_front() else {
-            let e = Error::new(ErrorKind::Protocol, "call", "no reply is outstanding");
-            return Err(e.with_outcome(Outcome::Unknown));
-        };
-        if let Some(mut link) = command.link {
-            self.read(home, link, command.follow, by)?;
-            if self.reply.starts_with(b"-") {
-                link = self.follow(home, &command, link, by)?;
-            }
-            if command.is_write && !self.reply.starts_with(b"-") {
-                self.links[link].record_write();
-            }
-        } else {
-            self.wait(home, command.bytes, by)?;
-        }
-        self.returned = self.reply.len();
-        Ok(&self.reply)
-    }
-
     fn recv(
         &mut self,
-        home: &mut Connection,
+        home: &mut NodeConnection,
         buf: &mut [u8],
         spin: Duration,
         by: Deadline,
@@ -453,7 +455,6 @@ impl CommandRouter for KeyRouter {
                 return Ok(n);
             }
             self.next_reply(home, by)?;
-            self.returned = 0;
         }
         let n = buf.len().min(self.reply.len() - self.returned);
         buf[..n].copy_from_slice(&self.reply[self.returned..][..n]);

@@ -6,15 +6,14 @@ use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        connection::{Connection, IDLE_CHECK_MS},
+        connection::{Connection, IDLE_CHECK_MS, NodeConnection},
         interrupt::Interrupt,
     },
-    resp::{Cursor, ParseError, ReadBuffer},
+    resp::{Cursor, ParseError, ReadError, ReplyReader, invalid_reply},
     runtime::{Deadline, clock},
 };
 
-const MIN_BUFFER_BYTES: usize = 8 * 1024;
-/// Larger buffers are freed once empty.
+/// Larger buffers are shrunk once empty.
 pub(super) const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// After a failed connection attempt, commands fail immediately for this multiple of its duration.
 /// That leaves most of the caller's time for the other nodes.
@@ -25,7 +24,7 @@ const MAX_BACKOFF_MS: u64 = 2000;
 enum LinkState {
     /// Uses the socket of the connection that owns the router, which is passed as `home`.
     Home,
-    Open(Box<Connection>),
+    Open(Box<NodeConnection>),
     /// Outstanding commands fail with this error.
     Closed(Error),
 }
@@ -34,7 +33,7 @@ pub(super) struct Link {
     address: Address,
     state: LinkState,
     unsent: Vec<u8>,
-    received: ReadBuffer,
+    received: ReplyReader,
     /// Commands whose reply or failure has not been returned.
     outstanding: usize,
     used_ms: u64,
@@ -54,7 +53,7 @@ impl Link {
             address,
             state: LinkState::Closed(Error::new(ErrorKind::Io, "call", "not connected")),
             unsent: Vec::new(),
-            received: ReadBuffer::default(),
+            received: ReplyReader::default(),
             outstanding: 0,
             used_ms: 0,
             retry_ms: 0,
@@ -75,8 +74,8 @@ impl Link {
         &self.address
     }
 
-    pub(super) fn attach(&mut self, interrupt: &Arc<Interrupt>) {
-        if let LinkState::Open(connection) = &mut self.state {
+    pub(super) fn attach(&self, interrupt: &Arc<Interrupt>) {
+        if let LinkState::Open(connection) = &self.state {
             connection.attach(interrupt);
         }
     }
@@ -94,10 +93,10 @@ impl Link {
     }
 
     /// Returns whether the idle link can be written to.
-    pub(super) fn check_open(&mut self, home: &mut Connection) -> bool {
+    pub(super) fn check_open(&mut self, home: &mut NodeConnection) -> bool {
         let now = clock::coarse_ms();
         if now.saturating_sub(mem::replace(&mut self.used_ms, now)) > IDLE_CHECK_MS
-            && let Err(e) = self.state.connection(home).and_then(Connection::check_idle)
+            && let Err(e) = self.state.connection(home).and_then(|c| c.check_idle())
         {
             self.close(&e);
         }
@@ -108,7 +107,7 @@ impl Link {
     pub(super) fn reconnect(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
         let started_ms = clock::coarse_ms();
         (self.state, self.retry_ms) = match connect(&self.address) {
-            Ok(connection) => (LinkState::Open(Box::new(connection)), 0),
+            Ok(connection) => (LinkState::Open(Box::new(connection.into_node())), 0),
             Err(e) => {
                 let now = clock::coarse_ms();
                 let backoff = now.saturating_sub(started_ms) * BACKOFF_FACTOR;
@@ -127,7 +126,7 @@ impl Link {
     }
 
     /// Writes the pushed commands. A failure is also returned in place of each reply.
-    pub(super) fn flush(&mut self, home: &mut Connection, timeout: Duration) -> Result<()> {
+    pub(super) fn flush(&mut self, home: &mut NodeConnection, timeout: Duration) -> Result<()> {
         if self.unsent.is_empty() {
             return Ok(());
         }
@@ -154,39 +153,21 @@ impl Link {
     }
 
     /// Reads the next complete reply.
-    pub(super) fn reply(&mut self, home: &mut Connection, by: Deadline) -> Result<&[u8]> {
+    pub(super) fn reply(&mut self, home: &mut NodeConnection, by: Deadline) -> Result<&[u8]> {
         self.outstanding -= 1;
-        let len = self
-            .receive_reply(home, by)
-            .inspect_err(|e| self.close(e))?;
-        Ok(self.received.consume(len))
-    }
-
-    fn receive_reply(&mut self, home: &mut Connection, by: Deadline) -> Result<usize> {
-        let (connection, buffer) = (self.state.connection(home)?, &mut self.received);
-        if buffer.is_empty() && buffer.capacity() > MAX_RETAINED_BYTES {
-            *buffer = ReadBuffer::default();
-        }
-        loop {
-            let mut cursor = Cursor::new(buffer.unread(), 0);
-            let needed = match cursor.skip() {
-                Ok(()) => return Ok(cursor.at()),
-                Err(ParseError::Incomplete(len)) => len,
-                Err(ParseError::Invalid(reason)) => {
-                    let e = Error::new(ErrorKind::Protocol, "call", reason);
-                    return Err(e.with_outcome(Outcome::Unknown));
-                }
-            };
-            while buffer.unread().len() < needed {
-                reserve(buffer);
-                let n = connection.recv_by(buffer.spare(), Duration::ZERO, by.io_timeout(), by)?;
-                buffer.advance(n);
-            }
-        }
+        let read = self.state.connection(home).and_then(|connection| {
+            let recv = |buf: &mut [u8]| connection.recv(buf, Duration::ZERO, by.io_timeout(), by);
+            self.received.read(recv).map_err(|e| match e {
+                ReadError::Receive(e) => e,
+                ReadError::Invalid(defect) => invalid_reply(defect),
+            })
+        });
+        read.inspect_err(|e| self.close(e))?;
+        Ok(self.received.reply().bytes())
     }
 
     /// Receives the outstanding replies without consuming them. Returns whether all are successful.
-    pub(super) fn buffer_replies(&mut self, home: &mut Connection, by: Deadline) -> bool {
+    pub(super) fn buffer_replies(&mut self, home: &mut NodeConnection, by: Deadline) -> bool {
         let (mut left, mut at, mut is_ok) = (self.outstanding, 0, true);
         while left > 0 {
             let buffer = &mut self.received;
@@ -203,7 +184,6 @@ impl Link {
             let Ok(connection) = self.state.connection(home) else {
                 return false;
             };
-            reserve(buffer);
             let timeout = by.io_timeout().max(Duration::from_millis(1));
             let received = connection.recv_or_stall(buffer.spare(), timeout, self.is_stalled);
             self.is_stalled = matches!(received, Ok(None));
@@ -233,7 +213,7 @@ impl Link {
     /// Returns `None` for an error reply or a failure, which [`reply`](Self::reply) then returns.
     pub(super) fn start_last_reply(
         &mut self,
-        home: &mut Connection,
+        home: &mut NodeConnection,
         buf: &mut [u8],
         spin: Duration,
         by: Deadline,
@@ -243,9 +223,7 @@ impl Link {
         }
         let n = self.recv(home, buf, spin, by).ok()?;
         if buf[0] == b'-' {
-            self.received.grow_to(n.max(MIN_BUFFER_BYTES));
-            self.received.spare()[..n].copy_from_slice(&buf[..n]);
-            self.received.advance(n);
+            self.received.push(&buf[..n]);
             return None;
         }
         self.outstanding -= 1;
@@ -255,20 +233,19 @@ impl Link {
     /// Reads available bytes without parsing them.
     pub(super) fn recv(
         &mut self,
-        home: &mut Connection,
+        home: &mut NodeConnection,
         buf: &mut [u8],
         spin: Duration,
         by: Deadline,
     ) -> Result<usize> {
-        let n = self.received.unread().len().min(buf.len());
+        let n = self.received.take_bytes(buf);
         if n > 0 {
-            buf[..n].copy_from_slice(self.received.consume(n));
             return Ok(n);
         }
         let received = self
             .state
             .connection(home)?
-            .recv_by(buf, spin, by.io_timeout(), by);
+            .recv(buf, spin, by.io_timeout(), by);
         received.inspect_err(|e| self.close(e))
     }
 
@@ -298,15 +275,11 @@ impl Link {
     }
 }
 
-/// Doubles a full buffer.
-fn reserve(buffer: &mut ReadBuffer) {
-    if buffer.spare().is_empty() {
-        buffer.grow_to((buffer.capacity() * 2).max(MIN_BUFFER_BYTES));
-    }
-}
-
 impl LinkState {
-    fn connection<'a>(&'a mut self, home: &'a mut Connection) -> Result<&'a mut Connection> {
+    fn connection<'a>(
+        &'a mut self,
+        home: &'a mut NodeConnection,
+    ) -> Result<&'a mut NodeConnection> {
         match self {
             Self::Home => Ok(home),
             Self::Open(connection) => Ok(connection),

@@ -34,8 +34,8 @@ use self::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{IDLE_CHECK_MS, ShortReplyReader},
-    resp::Head,
+    net::IDLE_CHECK_MS,
+    resp::{Head, ReplyReader, invalid_reply},
     runtime::{
         Deadline, clock, sync,
         sync::{AtomicU32, Mutex, MutexGuard, Ordering},
@@ -79,7 +79,7 @@ pub(super) struct Multiplexer<T: Transport> {
 }
 
 struct ReaderState<A> {
-    replies: ShortReplyReader,
+    replies: ReplyReader,
     /// Waiters to wake after releasing the state lock.
     to_wake: Vec<Arc<Waiter<A>>>,
 }
@@ -98,7 +98,7 @@ impl<T: Transport> Multiplexer<T> {
             transport,
             state: Mutex::new(MultiplexerState::new()),
             reader_state: Mutex::new(ReaderState {
-                replies: ShortReplyReader::default(),
+                replies: ReplyReader::default(),
                 to_wake: Vec::with_capacity(16),
             }),
             returning: AtomicU32::new(0),
@@ -266,10 +266,8 @@ impl<T: Transport> Multiplexer<T> {
     fn read(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
         let mut reader_state = self.reader_state.lock();
         loop {
-            let received = match reader_state.replies.spare() {
-                Ok(buf) => self.transport.receive(buf, call.deadline.io_timeout()),
-                Err(e) => Err(e),
-            };
+            let buf = reader_state.replies.spare();
+            let received = self.transport.receive(buf, call.deadline.io_timeout());
             let mut s = self.state.lock();
             let mut own_reply = None;
             let failed = match received {
@@ -283,7 +281,7 @@ impl<T: Transport> Multiplexer<T> {
                         call.waiter,
                         &mut own_reply,
                     );
-                    s.has_partial_reply = !reader_state.replies.is_drained();
+                    s.has_partial_reply = !reader_state.replies.is_empty();
                     done.err()
                 }
                 Err(e) => Some(e),
@@ -337,7 +335,7 @@ impl<T: Transport> Multiplexer<T> {
         reader: &Arc<Waiter<T::Reply>>,
         own_reply: &mut Option<Result<T::Reply>>,
     ) -> Result<()> {
-        while let Some(reply) = reader_state.replies.take()? {
+        while reader_state.replies.try_read().map_err(invalid_reply)? {
             let submitted = s.submitted;
             let Some(request) = s.pending.pop_front_if(|t| t.end <= submitted) else {
                 return Err(unsolicited_reply());
@@ -345,8 +343,8 @@ impl<T: Transport> Multiplexer<T> {
             let Some(waiter) = request.waiter else {
                 continue;
             };
-            let text = reader_state.replies.bytes_of(reply);
-            let (result, should_close) = self.transport.parse_reply(reply, text);
+            let reply = reader_state.replies.reply();
+            let (result, should_close) = self.transport.parse_reply(reply.head(), reply.contents());
             let error = result.as_ref().err();
             // After a protocol error, later replies cannot be matched to requests.
             let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
@@ -369,7 +367,7 @@ impl<T: Transport> Multiplexer<T> {
                 return Err(e);
             }
         }
-        if s.pending.is_empty() && !reader_state.replies.is_drained() {
+        if s.pending.is_empty() && !reader_state.replies.is_empty() {
             return Err(unsolicited_reply());
         }
         Ok(())

@@ -22,7 +22,7 @@ use crate::{
     assignment::Assignor,
     background::{NextStep, Task},
     error::Result,
-    net::{STOP, SharedConnection, ShortReplyReader},
+    net::{STOP, SharedConnection},
     runtime::{LogThrottle, clock, log},
     scripts::KEEP_ALIVE,
     wire::StreamId,
@@ -52,8 +52,6 @@ pub(crate) struct Reclaimer {
     is_done: Box<dyn Fn() -> bool + Send>,
     orphans: OrphanClaimer,
     deleter: AckDeleter,
-    commands: Vec<u8>,
-    replies: ShortReplyReader,
     next_check: Instant,
     log_throttle: LogThrottle,
 }
@@ -73,8 +71,6 @@ impl Reclaimer {
             is_done: Box::new(is_done),
             orphans: OrphanClaimer::default(),
             deleter: AckDeleter::default(),
-            commands: Vec::new(),
-            replies: ShortReplyReader::default(),
             next_check: clock::now(),
             log_throttle: LogThrottle::default(),
         }
@@ -120,9 +116,8 @@ impl Reclaimer {
             CheckScope::Gaps
         };
         let (group, connection) = (Arc::clone(self.client.group()), self.client.connection()?);
-        let buffers = (&mut self.commands, &mut self.replies);
         let source = (*lane, &**stream, &**in_flight);
-        ignore_missing(check_group(&group, connection, buffers, source, scope))?;
+        ignore_missing(check_group(&group, connection, source, scope))?;
         if scope == CheckScope::All {
             self.deleter.on_progress(&group, *lane);
             in_flight.mark_checkpointed();

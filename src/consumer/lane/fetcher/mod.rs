@@ -23,7 +23,7 @@ use super::fetch_size::FetchSize;
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::{Arena, ArenaPool, Index, IndexEntry, ParseProgress},
-    net::{Connection, Interrupt, ShortReplyReader, Target},
+    net::{Connection, Interrupt, Target},
     resp::{self, ByteRange},
     runtime::{clock, log},
     wire::{MAX_ID_BYTES, StreamId},
@@ -74,7 +74,6 @@ pub(crate) struct Fetcher {
     /// Added to `BLOCK`; see [`Self::randomize_block`].
     block_jitter: Duration,
     out: Vec<u8>,
-    replies: ShortReplyReader,
     fetch_size: FetchSize,
     /// The last id read.
     cursor: StreamId,
@@ -86,9 +85,6 @@ pub(crate) struct Fetcher {
     /// Whether the last read lost the connection.
     lost_connection: bool,
 }
-
-/// A buffer for encoding commands and a reader for their replies.
-pub(crate) type Buffers<'a> = (&'a mut Vec<u8>, &'a mut ShortReplyReader);
 
 impl Fetcher {
     pub(crate) fn new(
@@ -125,7 +121,6 @@ impl Fetcher {
             max_block: Duration::MAX,
             block_jitter: Duration::ZERO,
             out: Vec::with_capacity(512),
-            replies: ShortReplyReader::default(),
             cursor: StreamId::MIN,
             requested: None,
             small_in_a_row: 0,
@@ -169,18 +164,6 @@ impl Fetcher {
         self.connection
             .as_mut()
             .ok_or_else(|| not_connected(operation))
-    }
-
-    /// Returns the connection and reusable buffers, for requests that must not allocate.
-    pub(crate) fn connection_with_buffers(
-        &mut self,
-        operation: &'static str,
-    ) -> Result<(&mut Connection, Buffers<'_>)> {
-        let connection = self
-            .connection
-            .as_mut()
-            .ok_or_else(|| not_connected(operation))?;
-        Ok((connection, (&mut self.out, &mut self.replies)))
     }
 
     /// Abandons an outstanding read, whose reply would arrive before that of any other request.
@@ -563,9 +546,8 @@ impl Fetcher {
                     Some(_) => "acknowledge",
                     None => "store position",
                 };
-                let e = Error::server(operation, text);
-                self.connection.iter().for_each(|c| c.on_error_reply(&e));
-                let e = e.with_key(key.unwrap_or(&self.key));
+                self.connection.iter().for_each(|c| c.on_error_reply(text));
+                let e = Error::server(operation, text).with_key(key.unwrap_or(&self.key));
                 Err(self.target.add_context(e))
             }
         }
@@ -608,7 +590,7 @@ impl Fetcher {
     }
 
     /// Adds operation, key and endpoint. Reads are always reported as `NotApplied`.
-    pub(super) fn with_context(&self, e: Error) -> Error {
+    pub(crate) fn with_context(&self, e: Error) -> Error {
         let e = e.with_operation("read").with_outcome(Outcome::NotApplied);
         self.target.add_context(e.with_key(&self.key))
     }

@@ -248,7 +248,7 @@ impl Payloads {
                 if e.server_code() == Some("WRONGTYPE") {
                     return Ok(None);
                 }
-                connection.on_error_reply(&e);
+                connection.on_error_reply(text.of(received));
                 let e = if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
                     let prefix = String::from_utf8_lossy(&self.prefix);
                     let description = format!(

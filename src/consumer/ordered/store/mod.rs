@@ -19,18 +19,19 @@ use super::poison_detector::DeliveryCount;
 use crate::{
     assignment::{Assignor, ConflictingWriters, Lease},
     commands::{self, StreamInfo},
-    consumer::lane::{Buffers, PendingDeadLetter, StoredDeadLetter},
+    consumer::lane::{PendingDeadLetter, StoredDeadLetter},
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, ShortReplyReader, Target},
+    net::{Connection, Target},
     position::Position,
     resp,
     runtime::{
+        Deadline,
         clock::{self, IsoTimestamp},
         log,
     },
     scripts::{
         COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_DELIVERY_COUNT,
-        with_eval_fallback, write_despite_oom,
+        eval, with_eval_fallback, write_despite_oom,
     },
     wire::{
         InstanceId, Keys, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue,
@@ -290,24 +291,24 @@ impl PositionStore {
     pub(crate) fn commit(
         &mut self,
         connection: &mut Connection,
-        (commands, reply_reader): Buffers<'_>,
         positions: &[(u32, Position)],
         timeout: Duration,
         mut each: impl FnMut(usize, PositionCommit),
     ) -> Result<()> {
-        with_eval_fallback(|eval| {
-            commands.clear();
-            let n = self.encode_commit_as(eval, commands, positions);
-            let mut parsed = Ok(());
-            reply_reader.exchange(connection, commands, n, timeout, |i, reply| {
-                if i == 0 {
-                    parsed = self.parse_results(reply, positions.len(), &mut each);
-                }
+        with_eval_fallback(|mode| {
+            let deadline = Deadline::after(timeout);
+            let count = connection
+                .send_commands(deadline, |out| self.encode_commit_as(mode, out, positions))?;
+            connection.read_each(deadline, count, |i, reply| {
+                let reply = reply.text()?;
                 if let Some((p, _)) = positions.get(i) {
                     self.check_conflict(*p, reply);
                 }
-            })?;
-            parsed
+                match i {
+                    0 => self.parse_results(reply, positions.len(), &mut each),
+                    _ => Ok(()),
+                }
+            })
         })
     }
 
@@ -460,21 +461,14 @@ impl PositionStore {
     pub(crate) fn dead_letter(
         &self,
         connection: &mut Connection,
-        replies: &mut ShortReplyReader,
         letter: &PendingDeadLetter<'_>,
         position: Option<Position>,
         timeout: Duration,
     ) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
-        let mut commands = Vec::new();
-        let done = with_eval_fallback(|eval| {
-            commands.clear();
-            self.encode_dead_letter(eval, &mut commands, letter, position);
-            let mut result = Err(invalid_script_reply());
-            replies.exchange(connection, &commands, 1, timeout, |_, reply| {
-                result = parse_dead_letter_reply(reply);
-            })?;
-            result
+        let reply = eval(connection, timeout, |out, mode| {
+            self.encode_dead_letter(mode, out, letter, position);
         });
+        let done = reply.and_then(|reply| parse_dead_letter_reply(reply.text()?));
         done.map_err(|e| {
             let key = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
             DEAD_LETTER_AND_COMMIT.with_acl_hint(

@@ -4,7 +4,6 @@
 use super::*;
 use crate::{
     assignment::AssignmentConfig,
-    net::ShortReplyReader,
     net::Target,
     position::Position,
     testing::{PrivateServer, Reply, Stub, StubResponse},
@@ -122,21 +121,14 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     fixture.set(&["0", "9-18446744073709551615|x"]);
     let positions: Vec<_> = (0..7).map(|p| (p, at(10))).collect();
     let mut commit_results = Vec::new();
-    let mut buffers = (Vec::new(), ShortReplyReader::default());
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     for _ in 0..2 {
         commit_results.clear();
         store
-            .commit(
-                connection,
-                (&mut buffers.0, &mut buffers.1),
-                &positions,
-                LONG,
-                |i, f| {
-                    assert_eq!(i, commit_results.len());
-                    commit_results.push(f);
-                },
-            )
+            .commit(connection, &positions, LONG, |i, f| {
+                assert_eq!(i, commit_results.len());
+                commit_results.push(f);
+            })
             .unwrap();
         assert_eq!(
             commit_results,
@@ -175,15 +167,10 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     };
     let mut commit_result = None;
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
-    let (commands, replies) = (&mut buffers.0, &mut buffers.1);
     store
-        .commit(
-            connection,
-            (commands, replies),
-            &[(0, almost)],
-            LONG,
-            |_, f| commit_result = Some(f),
-        )
+        .commit(connection, &[(0, almost)], LONG, |_, f| {
+            commit_result = Some(f)
+        })
         .unwrap();
     assert_eq!(commit_result, Some(PositionCommit::Stale));
 }
@@ -283,13 +270,12 @@ fn loads_markers_per_partition_and_ignores_invalid_ones() {
         .unwrap();
     assert_eq!(targets(found), [Some(5), None, None, Some(7)]);
 
-    let (mut out, mut seen) = (Vec::new(), Vec::new());
-    fixture.store.encode_marker_poll(&mut out, &[3, 1, 0]);
+    let mut seen = Vec::new();
+    let poll = |out: &mut Vec<u8>| fixture.store.encode_marker_poll(out, &[3, 1, 0]);
     let each =
         |i, value: &[u8]| seen.push((i, StoredMarker::parse(value).map(|m| m.reset.target.ms())));
-    ShortReplyReader::default()
-        .query_fields(&mut fixture.connection, &out, 6, LONG, each)
-        .unwrap();
+    let reply = fixture.connection.request(LONG, poll).unwrap();
+    reply.for_each_value(6, each).unwrap();
     seen.retain(|(i, _)| *i < 3); // The positions follow the markers.
     assert_eq!(seen, [(0, Some(7)), (2, Some(5))]);
 }
@@ -319,16 +305,9 @@ fn dead_letter(
         ago: [Duration::from_secs(2), Duration::from_secs(1)],
         retention: (1000, Duration::ZERO),
     };
-    let mut replies = ShortReplyReader::default();
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     let (commit_result, written) = store
-        .dead_letter(
-            connection,
-            &mut replies,
-            &request,
-            position.then(|| at(ms)),
-            LONG,
-        )
+        .dead_letter(connection, &request, position.then(|| at(ms)), LONG)
         .unwrap();
     (commit_result, written.map(|written| written.id))
 }
@@ -483,14 +462,9 @@ fn dead_letter_checks_lease_and_reset_marker() {
         ago: [Duration::ZERO; 2],
         retention: (1000, Duration::ZERO),
     };
-    let mut replies = ShortReplyReader::default();
-    let rejected = fixture.store.dead_letter(
-        &mut fixture.connection,
-        &mut replies,
-        &request,
-        Some(at(6)),
-        LONG,
-    );
+    let rejected = fixture
+        .store
+        .dead_letter(&mut fixture.connection, &request, Some(at(6)), LONG);
     assert!(rejected.unwrap_err().to_string().contains("WRONGTYPE"));
     assert!(fixture.get("0").starts_with("5-0|"));
 }
@@ -506,7 +480,6 @@ fn commit_compares_ids_numerically() {
         .with_assignor(&Assignor::Lease(Arc::clone(&lease)));
     let set_owner = ["HSET", "re:o:{t}:c", "0", lease.token().as_str()];
     fixture.server.command(&set_owner).unwrap();
-    let mut buffers = (Vec::new(), ShortReplyReader::default());
     let writer = |length: usize| "7".repeat(length);
     for (stored, own, commit_result) in [
         (
@@ -570,15 +543,8 @@ fn commit_compares_ids_numerically() {
         };
         let mut actual = None;
         let (store, connection) = (&mut fixture.store, &mut fixture.connection);
-        let (commands, replies) = (&mut buffers.0, &mut buffers.1);
         store
-            .commit(
-                connection,
-                (commands, replies),
-                &[(0, position)],
-                LONG,
-                |_, f| actual = Some(f),
-            )
+            .commit(connection, &[(0, position)], LONG, |_, f| actual = Some(f))
             .unwrap();
         assert_eq!(actual, Some(commit_result), "{own:?} over {stored}");
         let kept = fixture.get("0") == stored;

@@ -1,0 +1,276 @@
+//! One authenticated socket to one server, without buffers or routing.
+
+use std::{
+    fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use super::stall::{self, StallHook};
+use crate::{
+    config::Address,
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    net::{
+        circuit_breaker::CircuitBreaker,
+        credentials::Login,
+        handshake::HelloReply,
+        interrupt::Interrupt,
+        server_bugs,
+        socket::{SendError, Socket},
+    },
+    resp::{self, Head, ReplyReader},
+    runtime::{Deadline, clock, fork::Process},
+};
+
+/// The maximum wait for the reply to a repeated `AUTH`, during which no stall hook runs.
+const MAX_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Receives the error replies of a connection, so that routing can learn from redirects.
+pub(in crate::net) trait ErrorListener: Send + Sync {
+    fn on_error_reply(&self, reply: &Error);
+}
+
+/// Carries bytes to and from one server. It is closed permanently after any failure.
+pub(in crate::net) struct NodeConnection {
+    pub(super) socket: Arc<Socket>,
+    pub(super) breaker: Arc<CircuitBreaker>,
+    pub(super) address: Address,
+    pub(super) server: HelloReply,
+    pub(super) listener: Arc<dyn ErrorListener>,
+    pub(super) process: Process,
+    pub(super) broken: AtomicBool,
+    /// The endpoint's demotion count when this connection was opened.
+    pub(super) demotions: u64,
+    pub(super) stall_hook: Option<StallHook>,
+    /// `None` without a credentials provider.
+    pub(super) login: Option<Box<Login>>,
+}
+
+impl NodeConnection {
+    /// Lets `interrupt` abort this connection.
+    pub(in crate::net) fn attach(&self, interrupt: &Arc<Interrupt>) {
+        interrupt.attach(&self.socket);
+    }
+
+    pub(super) fn on_stall(&mut self, interval: Duration, callback: stall::Callback) {
+        self.stall_hook = Some(StallHook::new(
+            interval,
+            callback,
+            self.address.clone(),
+            Arc::clone(&self.breaker),
+            self.server.version.as_deref(),
+        ));
+    }
+
+    /// `READONLY` invalidates all connections to the server, because read-only users would
+    /// otherwise never notice a failover.
+    pub(super) fn on_error_reply(&self, reply: &Error) {
+        self.listener.on_error_reply(reply);
+        if reply.server_error_kind() == Some(ServerErrorKind::ReadOnly) {
+            self.breaker.on_demotion(self.demotions);
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_outdated(&self) -> bool {
+        self.demotions != self.breaker.demotions()
+    }
+
+    pub(super) fn endpoint(&self) -> &str {
+        self.breaker.endpoint()
+    }
+
+    /// Writes all of `bytes`. A failure has outcome `Unknown` if any byte was written.
+    #[inline]
+    pub(in crate::net) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<()> {
+        self.check_open()?;
+        self.process.check()?;
+        if self.login.is_some() {
+            self.reauthenticate(timeout)?;
+        }
+        let sent = match &self.stall_hook {
+            None => self.socket.send_all(bytes, timeout),
+            Some(hook) => hook.send(&self.socket, bytes, timeout),
+        };
+        sent.map_err(|e| self.fail_send(e, timeout))
+    }
+
+    /// Sends `AUTH` if the token was renewed. After a rejection, the previous login stays valid.
+    #[cold]
+    fn reauthenticate(&mut self, timeout: Duration) -> Result<()> {
+        let Some(credentials) = self.login.as_mut().and_then(|login| login.renew()) else {
+            return Ok(());
+        };
+        let (mut auth, timeout) = (Vec::new(), timeout.min(MAX_AUTH_TIMEOUT));
+        let user = credentials.username().as_bytes();
+        resp::encode_command(&mut auth, &[b"AUTH", user, credentials.reveal()]);
+        let (deadline, mut reader) = (clock::after(timeout), ReplyReader::default());
+        let sent = self.socket.send_all(&auth, timeout).map_err(|e| e.source);
+        let read =
+            sent.and_then(|()| Ok(reader.read(|buf| self.socket.recv_until(buf, deadline))?));
+        // The caller's command has not been sent, so each failure is `NotApplied`.
+        read.map_err(|e| self.fail(e, timeout))?;
+        match reader.reply() {
+            reply if reader.is_empty() && reply.bytes() == b"+OK\r\n" => Ok(()),
+            reply if reader.is_empty() && matches!(reply.head(), Head::Error(_)) => {
+                let e = Error::server("call", reply.contents()).with_endpoint(self.endpoint());
+                self.login.iter().for_each(|login| login.log_rejection(&e));
+                Ok(())
+            }
+            _ => Err(self
+                .fail_invalid("unexpected reply to AUTH")
+                .with_outcome(Outcome::NotApplied)),
+        }
+    }
+
+    /// Reads available bytes, busy-polling for up to `spin` and then blocking for up to `timeout`,
+    /// which is the time left until `by`. A failure has outcome `Unknown`.
+    #[inline(always)]
+    pub(in crate::net) fn recv(
+        &self,
+        buf: &mut [u8],
+        spin: Duration,
+        timeout: Duration,
+        by: Deadline,
+    ) -> Result<usize> {
+        self.check_open()?;
+        let got = match &self.stall_hook {
+            None => self.socket.recv_by(buf, spin, timeout, by),
+            Some(hook) => hook.recv(&self.socket, buf, by),
+        };
+        got.map_err(|e| self.fail(e, by.timeout()).with_outcome(Outcome::Unknown))
+    }
+
+    /// Like [`Self::recv`], but returns `Ok(None)` after a timeout. A failure is left for the next read.
+    pub(in crate::net) fn recv_or_stall(
+        &self,
+        buf: &mut [u8],
+        timeout: Duration,
+        was_stalled: bool,
+    ) -> io::Result<Option<usize>> {
+        match self
+            .socket
+            .recv_by(buf, Duration::ZERO, timeout, Deadline::after(timeout))
+        {
+            Err(e) if e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none() => {
+                if !was_stalled {
+                    self.breaker
+                        .on_timeout(format!("{} has stopped replying", self.address));
+                }
+                if self
+                    .server
+                    .version
+                    .as_deref()
+                    .is_some_and(server_bugs::stalls_after_pause)
+                {
+                    self.socket.try_send_newline();
+                }
+                Ok(None)
+            }
+            received => {
+                if was_stalled && received.is_ok() {
+                    self.breaker.on_late_reply();
+                }
+                received.map(Some)
+            }
+        }
+    }
+
+    /// Checks without blocking that the socket is open and has no unread data.
+    pub(in crate::net) fn check_idle(&self) -> Result<()> {
+        self.check_open()?;
+        self.process.check()?;
+        if self.is_outdated() {
+            return Err(self.error(ErrorKind::Io, "the server has become a replica"));
+        }
+        let idle = self.socket.check_idle();
+        idle.map_err(|e| self.fail(e, Duration::ZERO))
+    }
+
+    #[inline]
+    pub(super) fn check_open(&self) -> Result<()> {
+        if self.broken.load(Ordering::Relaxed) {
+            let message = "the connection was closed after an earlier failure";
+            return Err(self.error(ErrorKind::Io, message));
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn fail_send(&self, e: SendError, timeout: Duration) -> Error {
+        let outcome = if e.written == 0 {
+            Outcome::NotApplied
+        } else {
+            Outcome::Unknown
+        };
+        self.fail(e.source, timeout).with_outcome(outcome)
+    }
+
+    /// Closes the connection after a reply that cannot be matched to its request.
+    #[cold]
+    pub(super) fn fail_invalid(&self, message: &str) -> Error {
+        let source = io::Error::new(io::ErrorKind::InvalidData, message);
+        self.fail(source, Duration::ZERO)
+            .with_outcome(Outcome::Unknown)
+    }
+
+    /// Closes the connection and discards unsent data, without reporting an outage.
+    pub(super) fn abort(&self) {
+        self.broken.store(true, Ordering::Relaxed);
+        self.socket.abort();
+    }
+
+    /// Closes the connection, so that a late reply cannot be matched to the next request.
+    #[cold]
+    pub(super) fn fail(&self, source: io::Error, timeout: Duration) -> Error {
+        self.broken.store(true, Ordering::Relaxed);
+        let closed_locally = self.socket.is_shut_down();
+        if source.kind() == io::ErrorKind::TimedOut {
+            self.socket.abort();
+        } else {
+            self.socket.shutdown();
+        }
+        let e = match source.kind() {
+            _ if self.socket.is_retired() => {
+                let message = "connection closed because the server is no longer the only primary";
+                Error::new(ErrorKind::Io, "call", message)
+            }
+            _ if closed_locally => {
+                Error::new(ErrorKind::Io, "call", "connection closed by this process")
+            }
+            io::ErrorKind::InvalidData => {
+                Error::new(ErrorKind::Protocol, "call", source.to_string())
+            }
+            io::ErrorKind::TimedOut => {
+                let ms = clock::ceil_ms(timeout);
+                Error::io("call", source).with_message(format!("no reply within {ms} ms"))
+            }
+            _ => Error::io("call", source),
+        };
+        let e = e.with_endpoint(self.endpoint());
+        match e.kind() {
+            _ if closed_locally => {}
+            ErrorKind::Timeout => self.breaker.on_timeout(e.to_string()),
+            _ => self.breaker.on_connection_lost(),
+        }
+        e
+    }
+
+    #[cold]
+    fn error(&self, kind: ErrorKind, message: &str) -> Error {
+        Error::new(kind, "call", message.to_owned()).with_endpoint(self.endpoint())
+    }
+}
+
+impl fmt::Debug for NodeConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeConnection")
+            .field("endpoint", &self.endpoint())
+            .field("server", &self.server)
+            .field("broken", &self.broken)
+            .finish_non_exhaustive()
+    }
+}
