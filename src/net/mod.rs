@@ -2,40 +2,30 @@
 //!
 //! Every blocking operation has a deadline and can be aborted by an [`Interrupt`].
 //!
-//! - Connecting, in the order of [`Target::connect`]: `routing` chooses the server,
-//!   `circuit_breaker` limits attempts, `resolver` and `transport` open a `socket`, and `handshake`
-//!   authenticates. `server_bugs` lists version-specific workarounds, and `history_id` identifies
-//!   the data that a server holds.
-//! - Security: `tls` encrypts a socket, and `credentials` calls the application's provider.
-//! - Requests: `connection` sends commands and reads replies. `lazy_connection` and `pool` cache connections.
-//! - Threads: `interrupt` signals a blocked thread. `shared_connection` lends connections to background tasks.
+//! Each layer uses only the layers listed before it:
+//!
+//! 1. `transport`: sockets, TLS, DNS, interrupts and the circuit breaker.
+//! 2. `handshake`: authentication, and checks of the server's role and version.
+//! 3. `connection`: requests and replies.
+//! 4. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
+//! 5. `pool`, `lazy_connection` and `shared_connection`: keep connections for reuse.
 
-mod circuit_breaker;
 mod connection;
-mod credentials;
 mod handshake;
-mod history_id;
-mod interrupt;
 mod lazy_connection;
 mod pool;
-mod resolver;
 mod routing;
-mod server_bugs;
 mod shared_connection;
-mod socket;
-#[cfg(feature = "tls")]
-mod tls;
 mod transport;
 
-pub use self::server_bugs::KnownServerBug;
+pub use self::handshake::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
-pub(crate) use self::tls::check_tls_options;
+pub(crate) use self::transport::check_tls_options;
 pub(crate) use self::{
-    connection::{Connection, Duplex, IDLE_CHECK_MS, Routing},
-    history_id::HistoryId,
-    interrupt::{Interrupt, STOP},
+    connection::{Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing},
     lazy_connection::LazyConnection,
     pool::{ConnectionPool, SharedPool},
     routing::{RedirectState, Target, TopologyProblem, Worker, follow_redirects, is_redirect},
     shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
+    transport::{Interrupt, STOP},
 };

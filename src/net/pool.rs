@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use super::{connection::Connection, interrupt::Interrupt, routing::Target};
+use super::{connection::Connection, routing::Target, transport::Interrupt};
 use crate::{error::Result, runtime::clock};
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.

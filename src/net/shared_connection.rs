@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{connection::Connection, interrupt::Interrupt, routing::Target};
+use super::{connection::Connection, routing::Target, transport::Interrupt};
 use crate::{
     error::{Error, Result},
     runtime::clock,

@@ -13,11 +13,8 @@ use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{
-        circuit_breaker::{self, CircuitBreaker},
-        credentials::CredentialsCache,
-        handshake::{Handshake, RequiredRole},
-        interrupt::Interrupt,
-        transport,
+        handshake::{CredentialsCache, Handshake, RequiredRole},
+        transport::{CircuitBreaker, Interrupt, circuit_breaker, dial},
     },
     resp::ReplyReader,
     runtime::{clock, fork::Process},
@@ -60,13 +57,13 @@ impl Connector<'_> {
             return Err(e.with_endpoint(breaker.endpoint()));
         }
         let demotions = breaker.demotions();
-        let result = transport::connect(address, interrupt, deadline, timeout).and_then(|socket| {
+        let result = dial::connect(address, interrupt, deadline, timeout).and_then(|socket| {
             let socket = Arc::new(socket);
             // Attach before the handshake, so that a silent server cannot delay shutdown.
             interrupt.attach(&socket);
             #[cfg(feature = "tls")]
             if let Some(tls) = &self.options.tls {
-                transport::start_tls(&socket, address, tls, deadline, timeout)?;
+                dial::start_tls(&socket, address, tls, deadline, timeout)?;
             }
             let cache = self.credentials;
             let login = cache.map(|c| c.login(interrupt, deadline)).transpose()?;

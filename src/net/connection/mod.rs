@@ -5,10 +5,12 @@
 //! - `node` is the socket to one server, and `stall` waits if that server is paused.
 //! - `connector` opens connections, `set` closes them after a failover, and `duplex` shares one between
 //!   a reader and a writer.
+//! - `history_id` identifies the data that a server holds.
 
 mod connector;
 mod duplex;
 mod error_context;
+mod history_id;
 mod node;
 mod request;
 mod set;
@@ -16,14 +18,14 @@ mod stall;
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
-pub(crate) use self::duplex::Duplex;
 pub(super) use self::{
     connector::Connector,
     error_context::key_of,
     node::{ErrorListener, NodeConnection},
     set::ConnectionSet,
 };
-use super::{history_id::HistoryId, interrupt::Interrupt};
+pub(crate) use self::{duplex::Duplex, history_id::HistoryId};
+use super::transport::Interrupt;
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},

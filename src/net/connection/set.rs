@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use super::Connection;
-use crate::net::socket::Socket;
+use crate::net::transport::Socket;
 
 /// The open connections to one primary. It does not keep them open.
 #[derive(Debug, Default)]

@@ -5,10 +5,8 @@ use std::{io, mem, sync::Arc, time::Duration};
 use crate::{
     config::Address,
     net::{
-        circuit_breaker::CircuitBreaker,
-        server_bugs,
-        socket::{SendError, Socket},
-        transport,
+        handshake::server_bugs,
+        transport::{CircuitBreaker, SendError, Socket, dial},
     },
     runtime::Deadline,
 };
@@ -102,7 +100,7 @@ impl StallHook {
                 .on_timeout(format!("{} has not replied for {ms} ms", self.address));
             // Linux also applies the user timeout to a live peer whose receive buffer is full, such as
             // a stopped server.
-            if !suspended && stalled >= MAX_INTERVAL && transport::is_peer_alive(socket) {
+            if !suspended && stalled >= MAX_INTERVAL && dial::is_peer_alive(socket) {
                 socket.enable_user_timeout(false);
                 suspended = true;
             }

@@ -16,8 +16,7 @@ use crate::{
     error::ServerErrorKind,
     net::{
         Target,
-        circuit_breaker::CircuitBreaker,
-        interrupt::{Interrupt, STOP},
+        transport::{CircuitBreaker, Interrupt, STOP},
     },
     resp,
     runtime::clock,

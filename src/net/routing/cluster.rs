@@ -12,9 +12,9 @@ use crate::{
     config::Address,
     error::{Error, ErrorKind, Result},
     net::{
-        circuit_breaker,
         connection::{Connection, Connector, ErrorListener},
         handshake::RequiredRole,
+        transport::circuit_breaker,
     },
     runtime::{Deadline, clock},
 };

@@ -24,7 +24,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         connection::{CommandRouter, ErrorListener, NodeConnection, Routing, key_of},
-        interrupt::Interrupt,
+        transport::Interrupt,
     },
     resp::{Cursor, Head, error_text},
     runtime::Deadline,

@@ -7,7 +7,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         connection::{Connection, IDLE_CHECK_MS, NodeConnection},
-        interrupt::Interrupt,
+        transport::Interrupt,
     },
     resp::{Cursor, ParseError, ReadError, ReplyReader, invalid_reply},
     runtime::{Deadline, clock},

@@ -13,10 +13,9 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         connection::{Connection, Connector, ErrorListener},
-        credentials::CredentialsCache,
-        handshake::RequiredRole,
-        interrupt::Interrupt,
+        handshake::{CredentialsCache, RequiredRole},
         lazy_connection::LazyConnection,
+        transport::Interrupt,
     },
     runtime::{LogThrottle, clock, log},
 };

@@ -11,10 +11,9 @@ use crate::{
     config::Address,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{
-        circuit_breaker,
         connection::{Connection, ConnectionSet, Connector},
         handshake::RequiredRole,
-        interrupt::{Interrupt, REROUTE},
+        transport::{Interrupt, REROUTE, circuit_breaker},
     },
     runtime::{Deadline, clock},
 };

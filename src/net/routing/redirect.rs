@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::target::Target;
 use crate::{
     error::{Error, Outcome, Result},
-    net::interrupt::Interrupt,
+    net::transport::Interrupt,
     runtime::{Deadline, exponential},
 };
 

@@ -16,10 +16,9 @@ use crate::{
     config::{Address, ConnectOptions},
     error::Result,
     net::{
-        circuit_breaker::CircuitBreaker,
         connection::{Connection, Connector},
-        credentials::CredentialsCache,
-        interrupt::Interrupt,
+        handshake::CredentialsCache,
+        transport::{CircuitBreaker, Interrupt},
     },
     runtime::Deadline,
 };

@@ -8,7 +8,7 @@ use crate::{
     error::{Error, Result},
     net::{
         connection::{Connection, ErrorListener},
-        interrupt::Interrupt,
+        transport::Interrupt,
     },
     runtime::fork::Process,
     wire::slot_of,

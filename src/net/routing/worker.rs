@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use parking_lot::Mutex;
 
 use crate::{
-    net::interrupt::{Interrupt, STOP},
+    net::transport::{Interrupt, STOP},
     runtime::{
         LogThrottle, fork,
         fork::Process,
@@ -121,7 +121,7 @@ mod tests {
     use crossbeam_channel::unbounded;
 
     use super::*;
-    use crate::{net::socket::Socket, runtime::clock};
+    use crate::{net::transport::Socket, runtime::clock};
 
     #[test]
     fn worker_restarts_after_panic_with_delay() {

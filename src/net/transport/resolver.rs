@@ -151,7 +151,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::net::interrupt::STOP;
+    use crate::net::transport::STOP;
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);

@@ -13,10 +13,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::interrupt::{Interrupt, STOP};
 use crate::{
     config::{Credentials, CredentialsProvider},
     error::{Error, ErrorKind, Result},
+    net::transport::{Interrupt, STOP},
     runtime::{LogThrottle, clock, fork::Process, log, thread::spawn},
 };
 
@@ -27,7 +27,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The latest credentials of one client. Dropping this stops the thread, without waiting for it.
 #[derive(Debug)]
-pub(super) struct CredentialsCache {
+pub(in crate::net) struct CredentialsCache {
     refresher: Arc<CredentialsRefresher>,
     process: Process,
 }
@@ -53,7 +53,7 @@ struct CredentialsState {
 }
 
 impl CredentialsCache {
-    pub(super) fn new(provider: CredentialsProvider) -> Arc<Self> {
+    pub(in crate::net) fn new(provider: CredentialsProvider) -> Arc<Self> {
         Arc::new(Self {
             refresher: Arc::new(CredentialsRefresher {
                 provider,
@@ -69,7 +69,7 @@ impl CredentialsCache {
     ///
     /// If the provider fails or takes over half of the time, uses its last result unless that has
     /// expired.
-    pub(super) fn login(
+    pub(in crate::net) fn login(
         self: &Arc<Self>,
         interrupt: &Arc<Interrupt>,
         mut deadline: Instant,
@@ -189,7 +189,7 @@ impl CredentialsRefresher {
 
 /// The provided credentials that one connection authenticated with.
 #[derive(Debug)]
-pub(super) struct Login {
+pub(in crate::net) struct Login {
     cache: Arc<CredentialsCache>,
     credentials: Credentials,
     generation: u64,
@@ -197,21 +197,21 @@ pub(super) struct Login {
 }
 
 impl Login {
-    pub(super) fn credentials(&self) -> &Credentials {
+    pub(in crate::net) fn credentials(&self) -> &Credentials {
         &self.credentials
     }
 
-    pub(super) fn is_expiring(&self) -> bool {
+    pub(in crate::net) fn is_expiring(&self) -> bool {
         self.generation != self.cache.refresher.generation.load(Relaxed)
     }
 
     /// Makes the next [`Self::renew`] return `None`.
-    pub(super) fn defer(&mut self) {
+    pub(in crate::net) fn defer(&mut self) {
         self.is_deferred = true;
     }
 
     /// Returns newer credentials if the connection must authenticate again.
-    pub(super) fn renew(&mut self) -> Option<&Credentials> {
+    pub(in crate::net) fn renew(&mut self) -> Option<&Credentials> {
         if std::mem::take(&mut self.is_deferred) || !self.is_expiring() {
             return None;
         }
@@ -220,7 +220,7 @@ impl Login {
     }
 
     /// Logs only the error code, because the rest of the reply may quote the password.
-    pub(super) fn log_rejection(&self, e: &Error) {
+    pub(in crate::net) fn log_rejection(&self, e: &Error) {
         log::warn_throttled!(
             self.cache.refresher.state.lock().rejection_log,
             "the server rejected renewed credentials with {} (event=reauthentication_failed \

@@ -30,7 +30,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_COUNT: u32 = 3;
 
 /// Resolves the address and connects by `deadline`. `timeout` is only for error messages.
-pub(super) fn connect(
+pub(in crate::net) fn connect(
     address: &Address,
     interrupt: &Arc<Interrupt>,
     deadline: Instant,
@@ -60,7 +60,7 @@ pub(super) fn connect(
 
 /// Encrypts a new socket and verifies the server by `deadline`.
 #[cfg(feature = "tls")]
-pub(super) fn start_tls(
+pub(in crate::net) fn start_tls(
     socket: &Socket,
     address: &Address,
     options: &crate::config::TlsOptions,
@@ -78,7 +78,7 @@ pub(super) fn start_tls(
 }
 
 /// Returns whether the peer's host still accepts connections.
-pub(super) fn is_peer_alive(socket: &Socket) -> bool {
+pub(in crate::net) fn is_peer_alive(socket: &Socket) -> bool {
     let probe = |peer| connect_one(&peer, clock::after(PROBE_TIMEOUT), &Interrupt::default());
     socket.peer_addr().and_then(probe).is_ok()
 }
@@ -186,7 +186,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::net::interrupt::STOP;
+    use crate::net::transport::STOP;
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);

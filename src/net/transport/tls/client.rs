@@ -137,7 +137,7 @@ pub(super) fn describe(e: &rustls::Error) -> String {
 }
 
 #[cold]
-pub(in crate::net) fn handshake_error(e: &io::Error, timeout: Duration) -> Error {
+pub(in crate::net::transport) fn handshake_error(e: &io::Error, timeout: Duration) -> Error {
     let reason = match e.kind() {
         // On a plaintext port, Redis parses the handshake as an incomplete command and waits.
         io::ErrorKind::TimedOut => format!(

@@ -14,7 +14,7 @@ use crate::runtime::{
 /// Requests thread shutdown.
 pub(crate) const STOP: u32 = 1;
 /// Restarts a connection attempt after a failover. All other bits are defined by users of this module.
-pub(super) const REROUTE: u32 = 1 << 31;
+pub(in crate::net) const REROUTE: u32 = 1 << 31;
 
 /// Signal bits for one thread, and the sockets it may be blocked on.
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ impl Interrupt {
     }
 
     /// Protects the attached sockets from later aborts.
-    pub(super) fn detach_all(&self) {
+    pub(in crate::net) fn detach_all(&self) {
         self.state.lock().sockets.clear();
     }
 

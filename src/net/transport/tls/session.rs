@@ -23,7 +23,7 @@ const RECORD_HEADER_BYTES: usize = 5;
 const MIN_RECEIVE_BYTES: usize = 4 * 1024;
 const MAX_RECEIVE_BYTES: usize = 128 * 1024;
 
-pub(in crate::net) struct TlsSession {
+pub(in crate::net::transport) struct TlsSession {
     state: Mutex<ClientConnection>,
     /// Locked only by the reader.
     incoming: Mutex<IncomingRecords>,
@@ -47,7 +47,7 @@ struct OutgoingRecords {
 }
 
 impl TlsSession {
-    pub(in crate::net) fn new(options: &TlsOptions, host: &str) -> Result<Self, String> {
+    pub(in crate::net::transport) fn new(options: &TlsOptions, host: &str) -> Result<Self, String> {
         Ok(Self {
             state: Mutex::new(new_connection(options, host)?),
             incoming: Mutex::default(),
@@ -56,7 +56,7 @@ impl TlsSession {
     }
 
     /// Runs the handshake with blocking `send_all` and `recv` functions.
-    pub(in crate::net) fn handshake(
+    pub(in crate::net::transport) fn handshake(
         &mut self,
         send_all: impl Fn(&[u8]) -> io::Result<()>,
         recv: impl Fn(&mut [u8]) -> io::Result<usize>,
@@ -83,7 +83,7 @@ impl TlsSession {
     /// Fails with `Interrupted` after a partial record or a record without data, because only the
     /// caller knows the deadline.
     #[inline(never)]
-    pub(in crate::net) fn read(
+    pub(in crate::net::transport) fn read(
         &self,
         buf: &mut [u8],
         recv: impl FnOnce(&mut [u8]) -> io::Result<usize>,
@@ -120,7 +120,7 @@ impl TlsSession {
     /// After an error the record is incomplete, so the server can decrypt none of it. The next call
     /// completes the record and must pass the same `bytes`, unless [`Self::detach`] is called.
     #[inline(never)]
-    pub(in crate::net) fn write(
+    pub(in crate::net::transport) fn write(
         &self,
         bytes: &[u8],
         send: impl Fn(&[u8]) -> io::Result<usize>,
@@ -138,7 +138,7 @@ impl TlsSession {
     }
 
     /// Lets the next write have different bytes. An incomplete record is still sent first.
-    pub(in crate::net) fn detach(&self) {
+    pub(in crate::net::transport) fn detach(&self) {
         self.outgoing.lock().plaintext = 0;
     }
 
@@ -160,7 +160,7 @@ impl TlsSession {
     }
 
     /// Returns the alert that ends the session, unless a record is incomplete.
-    pub(in crate::net) fn close_notify(&mut self) -> Option<&[u8]> {
+    pub(in crate::net::transport) fn close_notify(&mut self) -> Option<&[u8]> {
         let (state, out) = (self.state.get_mut(), self.outgoing.get_mut());
         if out.record_end > 0 {
             return None;

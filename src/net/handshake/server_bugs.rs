@@ -70,7 +70,7 @@ pub(super) fn is_unsupported(version: &str) -> bool {
 
 /// Returns `true` for Valkey 9, which after `CLIENT PAUSE` runs only the first 16 KiB of a pipeline
 /// until more input arrives.
-pub(super) fn stalls_after_pause(version: &str) -> bool {
+pub(in crate::net) fn stalls_after_pause(version: &str) -> bool {
     parse(version).is_some_and(|[major, ..]| major >= 9)
 }
 

@@ -3,7 +3,7 @@
 use loom::thread;
 
 use super::*;
-use crate::net::interrupt::STOP;
+use crate::net::transport::STOP;
 
 const LONG: Duration = Duration::from_secs(20);
 

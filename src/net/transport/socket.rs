@@ -96,7 +96,7 @@ impl Socket {
 
     /// Reads once. After an interruption, waits only for the time left until `by`.
     #[inline]
-    pub(super) fn recv_by(
+    pub(in crate::net) fn recv_by(
         &self,
         buf: &mut [u8],
         spin: Duration,
@@ -211,7 +211,7 @@ impl Socket {
     }
 
     /// Sends an empty line, which Redis ignores, if that is possible without blocking.
-    pub(super) fn try_send_newline(&self) {
+    pub(in crate::net) fn try_send_newline(&self) {
         let _ = self.send_some(b"\n");
         #[cfg(feature = "tls")]
         if let Some(tls) = self.tls.get() {
@@ -247,12 +247,12 @@ impl Socket {
     }
 
     /// Like [`Self::abort`], and records that the peer is no longer the primary.
-    pub(super) fn retire(&self) {
+    pub(in crate::net) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
         self.abort();
     }
 
-    pub(super) fn is_retired(&self) -> bool {
+    pub(in crate::net) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::Acquire)
     }
 
@@ -278,7 +278,7 @@ impl Socket {
     }
 
     /// Turns the TCP user timeout on or off.
-    pub(super) fn enable_user_timeout(&self, enable: bool) {
+    pub(in crate::net) fn enable_user_timeout(&self, enable: bool) {
         os::enable_user_timeout(&self.inner, enable);
     }
 

@@ -1,14 +1,20 @@
 //! The connection handshake: authenticates, selects the database and checks the server's role.
 //! Takes one round trip, or two without `HELLO`.
+//!
+//! `credentials` calls the application's provider, and `server_bugs` lists the workarounds for the
+//! version that the server reports.
+
+mod credentials;
+pub(super) mod server_bugs;
 
 use std::time::{Duration, Instant};
 
-use super::{server_bugs, socket::Socket};
+pub(super) use self::credentials::{CredentialsCache, Login};
+use super::transport::Socket;
 use crate::{
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result, ServerErrorKind},
-    resp::{self, ReplyReader, error_text},
-    resp::{Cursor, Head},
+    resp::{self, Cursor, Head, ReplyReader, error_text},
     runtime::{clock, log},
 };
 

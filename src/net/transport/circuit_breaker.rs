@@ -126,7 +126,7 @@ type Breakers = HashMap<(Address, u64), Arc<CircuitBreaker>>;
 
 /// The process-wide circuit breaker for one endpoint.
 #[derive(Debug)]
-pub(super) struct CircuitBreaker {
+pub(in crate::net) struct CircuitBreaker {
     endpoint: Box<str>,
     state: Mutex<BreakerState>,
     attempts: AtomicU64,
@@ -150,7 +150,7 @@ impl CircuitBreaker {
     ///
     /// Breakers outlive connections because their state matters most during an outage. An unused
     /// one can be evicted a minute after its last attempt.
-    pub(super) fn of(address: &Address, options: &ConnectOptions) -> Arc<Self> {
+    pub(in crate::net) fn of(address: &Address, options: &ConnectOptions) -> Arc<Self> {
         static BREAKERS: PerProcess<Mutex<Breakers>> = PerProcess::new();
         let mut breakers = BREAKERS.get_or_init(Mutex::default).lock();
         // A keyed hash identifies the credentials without retaining them.
@@ -184,26 +184,26 @@ impl CircuitBreaker {
     }
 
     #[cfg(test)]
-    pub(super) fn attempts(&self) -> u64 {
+    pub(in crate::net) fn attempts(&self) -> u64 {
         self.attempts.load(Ordering::Relaxed)
     }
 
-    pub(super) fn endpoint(&self) -> &str {
+    pub(in crate::net) fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
     #[inline]
-    pub(super) fn demotions(&self) -> u64 {
+    pub(in crate::net) fn demotions(&self) -> u64 {
         self.demotions.load(Ordering::Relaxed)
     }
 
     /// Counts one demotion, however many connections that were opened at count `seen` report it.
-    pub(super) fn on_demotion(&self, seen: u64) {
+    pub(in crate::net) fn on_demotion(&self, seen: u64) {
         self.demotions.fetch_max(seen + 1, Ordering::Relaxed);
     }
 
     /// Describes the current outage, if any.
-    pub(super) fn outage(&self) -> Option<String> {
+    pub(in crate::net) fn outage(&self) -> Option<String> {
         let (now, state) = (clock::now(), self.state.lock());
         let Some(down) = &state.limiter.down else {
             let (at, reason) = state.last_timeout.as_ref()?;
@@ -218,26 +218,26 @@ impl CircuitBreaker {
     }
 
     /// Records a lost connection, so that other attempts wait for the next one.
-    pub(super) fn on_connection_lost(&self) {
+    pub(in crate::net) fn on_connection_lost(&self) {
         self.state.lock().limiter.on_connection_lost();
     }
 
     /// Like [`Self::on_connection_lost`], but also marks the server as down. Publishers have
     /// no other way to detect a hung server.
-    pub(super) fn on_timeout(&self, reason: String) {
+    pub(in crate::net) fn on_timeout(&self, reason: String) {
         let mut state = self.state.lock();
         state.limiter.on_connection_lost();
         state.last_timeout = Some((clock::now(), reason));
     }
 
     /// Records that a call reported to [`Self::on_timeout`] got a late reply.
-    pub(super) fn on_late_reply(&self) {
+    pub(in crate::net) fn on_late_reply(&self) {
         self.state.lock().last_timeout = None;
     }
 
     /// Whether the last dial succeeded and no connection was lost since.
     #[cfg(test)]
-    pub(super) fn is_healthy(&self) -> bool {
+    pub(in crate::net) fn is_healthy(&self) -> bool {
         self.state.lock().limiter.last_success.is_some()
     }
 
@@ -245,7 +245,7 @@ impl CircuitBreaker {
     ///
     /// Fails with [`ErrorKind::Stopped`] if interrupted, or at `deadline` with an
     /// [`ErrorKind::Connect`] that describes the outage.
-    pub(super) fn acquire(
+    pub(in crate::net) fn acquire(
         &self,
         interrupt: &Arc<Interrupt>,
         deadline: Instant,
@@ -313,7 +313,7 @@ impl CircuitBreaker {
 }
 
 #[cold]
-pub(super) fn stopped(endpoint: &str) -> Error {
+pub(in crate::net) fn stopped(endpoint: &str) -> Error {
     Error::new(
         ErrorKind::Stopped,
         "connect",
@@ -326,7 +326,7 @@ pub(super) fn stopped(endpoint: &str) -> Error {
 /// failure.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct DialPermit<'a> {
+pub(in crate::net) struct DialPermit<'a> {
     breaker: &'a CircuitBreaker,
     started_at: Instant,
     reported: bool,
@@ -334,7 +334,7 @@ pub(super) struct DialPermit<'a> {
 
 impl DialPermit<'_> {
     /// Records a success and releases all waiters.
-    pub(super) fn succeeded(mut self) {
+    pub(in crate::net) fn succeeded(mut self) {
         self.reported = true;
         let now = clock::now();
         let (ended_outage, waiting) = {
@@ -357,13 +357,13 @@ impl DialPermit<'_> {
     }
 
     /// Records a failure. Logs an error at most every 30 s, and at debug level otherwise.
-    pub(super) fn failed(mut self, error: &Error) {
+    pub(in crate::net) fn failed(mut self, error: &Error) {
         self.reported = true;
         self.fail(error);
     }
 
     /// Records that the attempt was cancelled, for example on shutdown.
-    pub(super) fn abandoned(mut self) {
+    pub(in crate::net) fn abandoned(mut self) {
         self.reported = true;
         let waiting = {
             let mut state = self.breaker.state.lock();
@@ -423,7 +423,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::net::interrupt::STOP;
+    use crate::net::transport::STOP;
 
     const LONG: Duration = Duration::from_secs(20);
     const TICK: Duration = Duration::from_millis(1);

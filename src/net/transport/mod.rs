@@ -1,0 +1,22 @@
+//! Carries bytes to an address. Independent of the Redis protocol.
+//!
+//! - `circuit_breaker` limits connection attempts, `resolver` looks up the host, and `dial` connects.
+//! - `socket` reads and writes with timeouts, and `tls` encrypts its bytes.
+//! - `interrupt` wakes a thread, and shuts down the socket that blocks it.
+
+pub(super) mod circuit_breaker;
+pub(super) mod dial;
+mod interrupt;
+mod resolver;
+mod socket;
+#[cfg(feature = "tls")]
+mod tls;
+
+pub(crate) use self::interrupt::{Interrupt, STOP};
+#[cfg(feature = "tls")]
+pub(crate) use self::tls::check_tls_options;
+pub(super) use self::{
+    circuit_breaker::CircuitBreaker,
+    interrupt::REROUTE,
+    socket::{SendError, Socket},
+};
