@@ -384,6 +384,10 @@ impl Error {
         self.is_connection_reusable() && !self.is_retryable()
     }
 
+    pub(crate) fn is_wrong_type(&self) -> bool {
+        self.server_error_kind() == Some(ServerErrorKind::WrongType)
+    }
+
     /// Returns `true` if one cluster node failed, and the connection still serves the others.
     pub(crate) fn is_node_failure(&self) -> bool {
         self.0.is_node_failure

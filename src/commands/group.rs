@@ -69,8 +69,14 @@ pub(crate) fn xgroup_create(key: &[u8], group: &str, start: &str) -> Request<()>
 }
 
 /// Moves a group. `entries_read` is -1 if unknown.
-pub(crate) fn xgroup_setid(key: &str, group: &str, id: StreamId, entries_read: i64) -> Request<()> {
-    request("XGROUP", ("SETID", key, group, id.to_string())).arg(("ENTRIESREAD", entries_read))
+pub(crate) fn xgroup_setid(
+    key: impl AsRef<[u8]>,
+    group: &str,
+    id: StreamId,
+    entries_read: i64,
+) -> Request<()> {
+    request("XGROUP", ("SETID", key.as_ref(), group, id.to_string()))
+        .arg(("ENTRIESREAD", entries_read))
 }
 
 pub(crate) fn xgroup_destroy(key: impl AsRef<[u8]>, group: &str) -> Request<()> {

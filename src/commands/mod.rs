@@ -41,7 +41,7 @@ pub(crate) use self::{
     server::{client_list, config_get, discard, exec, multi, time, unwatch, watch},
     sorted_set::{zadd, zcard, zrange_by_lex, zrange_with_scores, zrangebyscore, zrem, zscore},
     stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
-    stream_info::StreamInfo,
+    stream_info::{StreamInfo, has_reached},
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},
     xtrim::{TrimOptions, TrimStrategy, has_holes, trim, trim_oldest, xtrim_acked},
 };

@@ -30,6 +30,20 @@ pub(crate) struct StreamInfo {
     pub(crate) removed: u64,
 }
 
+/// Returns `true` if `position` is at or after `end`, and is not ahead of the stream `key`. May block for one round trip.
+pub(crate) fn has_reached(
+    connection: &mut Connection,
+    key: &[u8],
+    position: StreamId,
+    end: StreamId,
+    timeout: Duration,
+) -> Result<bool> {
+    if position <= end {
+        return Ok(position == end);
+    }
+    Ok(StreamInfo::without_bodies(connection, key, timeout)?.is_valid_position(position))
+}
+
 impl StreamInfo {
     /// Appends the `XINFO STREAM` command to `out`.
     pub(crate) fn encode_request(out: &mut Vec<u8>, key: &[u8]) {

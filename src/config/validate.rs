@@ -408,12 +408,7 @@ fn check_dead_lettering(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSett
 
 /// Rejects settings that do not apply to the delivery mode.
 fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    const ORDERED: [&str; 4] = [
-        "Persist",
-        "PositionAhead",
-        "Backpressure:Enabled",
-        "Backpressure:Capacity",
-    ];
+    const ORDERED: [&str; 3] = ["Persist", "Backpressure:Enabled", "Backpressure:Capacity"];
     const RETRY: [&str; 4] = [
         "Retry:Attempts",
         "Retry:BackoffBaseMs",

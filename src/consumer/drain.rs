@@ -12,7 +12,7 @@ use std::{
 use super::{lane::LaneId, lane_set::LaneHandle, state::ConsumerState};
 use crate::{
     assignment::{LeaseState, Member, Ownership},
-    commands::{self, last_id},
+    commands::{self, has_reached, last_id},
     context::{ConsumerStatus, Context},
     error::{Error, ErrorKind, Result},
     metrics::{LaneCounter, LaneState},
@@ -180,7 +180,7 @@ impl Drain<'_> {
             if stopped.is_some() {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
-            if state.group.is_some() {
+            if state.group.is_some() || status.state == LaneState::Ahead {
                 interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);
             }
             if self.expires_within(interval) {
@@ -196,7 +196,8 @@ impl Drain<'_> {
         let is_read = empty_reads(&backlog.lane) >= backlog.required_empty_reads;
         let end = if is_read { StreamId::MIN } else { backlog.tail };
         let Some(group) = &self.state.group else {
-            return Ok(self.state.position(spec.id).id >= end);
+            let position = self.state.position(spec.id).id;
+            return self.query(|c, timeout| has_reached(c, &spec.key, position, end, timeout));
         };
         let ownership = self.state.ownership();
         let mut is_drained = self

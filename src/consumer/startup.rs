@@ -111,7 +111,6 @@ pub(super) fn start(
             store: store.clone(),
             resets: Arc::clone(&resets),
             poison: PoisonConfig::from_settings(&settings),
-            position_ahead: settings.position_ahead,
             trims: Arc::clone(&context.counters.trims),
         },
         retries: group.as_ref().map(|group| group.keys.retries.clone()),
@@ -172,6 +171,7 @@ pub(super) fn describe_lanes(
     let fence = Arc::new(Fence::never_expiring());
     let mut config = lane_config(context, &settings, handler, hooks, member, fence);
     config.has_workers = false; // The caller runs the handler on its own thread.
+    config.partition_locks = None;
     Ok((config, specs))
 }
 
@@ -203,6 +203,7 @@ fn lane_config(
         read_ahead: settings.reads_ahead(),
         idle_cap: settings.max_idle_delay,
         persist: settings.persist,
+        position_ahead: settings.position_ahead,
         on_error: settings.effective_on_error(),
         classify: hooks.classify.clone(),
         retry: retry_config(settings, hooks.backoff.clone()),
@@ -215,6 +216,8 @@ fn lane_config(
         permits: settings
             .max_in_flight
             .map(|calls| Arc::new(Semaphore::new(calls))),
+        partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
+        isolation: Arc::clone(&context.isolation),
         counters: Arc::default(),
         factory: traced(handler, context.trace.clone()),
         on_start: hooks.on_lane_start.clone(),

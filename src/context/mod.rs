@@ -2,17 +2,22 @@
 //!
 //! - `consumers`: the started consumers and the shutdown signal.
 //! - `topic_watcher`: the thread that detects new partitions and changed retention limits.
+//! - `isolation`: the lock that suspected poison messages take.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: startup warnings about the server's configuration.
 
 mod consumers;
 mod counters;
 mod durability_check;
+mod isolation;
 mod topic_watcher;
 
 use std::{env, sync::Arc, time::Duration};
 
-pub(crate) use self::consumers::{ConsumerSet, ConsumerStatus, RunningConsumer};
+pub(crate) use self::{
+    consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
+    isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
+};
 use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
 use crate::{
     background::TaskPool,
@@ -41,6 +46,7 @@ pub(crate) struct Context {
     pub(crate) instance: InstanceId,
     pub(crate) pod: String,
     pub(crate) consumers: Arc<ConsumerSet>,
+    pub(crate) isolation: Arc<IsolationLock>,
     pub(crate) topics: TopicWatcher,
     pub(crate) renewers: Arc<TaskPool>,
     pub(crate) flushers: Arc<TaskPool>,
@@ -111,6 +117,7 @@ impl Context {
             pod,
             target,
             consumers,
+            isolation: Arc::default(),
             trace: Tracing::default(),
             settings,
         };

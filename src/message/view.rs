@@ -6,7 +6,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::SystemTime,
 };
@@ -32,6 +32,8 @@ pub(crate) struct MessageContext {
     pub(crate) fence: Arc<Fence>,
     /// The 1-based delivery attempt of the current messages.
     pub(crate) attempt: AtomicU32,
+    /// Whether the current call has seen a cancellation. The fence may have been extended since.
+    pub(crate) was_cancelled: AtomicBool,
     /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
 }
@@ -44,14 +46,25 @@ impl Clone for MessageContext {
             interrupt: Arc::clone(&self.interrupt),
             fence: Arc::clone(&self.fence),
             attempt: self.attempt.load(Ordering::Relaxed).into(),
+            was_cancelled: self.was_cancelled.load(Ordering::Relaxed).into(),
             ..*self
         }
     }
 }
 
 impl MessageContext {
-    fn is_cancelled(&self) -> bool {
-        self.interrupt.bits() & STOP != 0 || !self.fence.is_valid()
+    #[inline]
+    pub(crate) fn start_call(&mut self, attempt: u32) {
+        *self.attempt.get_mut() = attempt;
+        *self.was_cancelled.get_mut() = false;
+    }
+
+    /// Once this has returned `true`, it does so until the next call starts.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        if self.interrupt.bits() & STOP != 0 || !self.fence.is_valid() {
+            self.was_cancelled.store(true, Ordering::Relaxed);
+        }
+        self.was_cancelled.load(Ordering::Relaxed)
     }
 }
 
@@ -202,7 +215,8 @@ impl<'a> Batch<'a> {
     /// Returns `true` if the consumer is stopping or no longer holds the partition.
     ///
     /// The handler should then finish quickly, or call [`done`](Self::done) and return an error.
-    /// Unprocessed messages are redelivered to the partition's next owner.
+    /// That error is not a failure: the unprocessed messages are redelivered, and no attempt is used.
+    /// Once `true`, the result stays `true` until the handler returns, even if the lease is renewed.
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
     }
@@ -416,7 +430,7 @@ impl<'a> Message<'a> {
     /// Returns the delivery attempt, starting at 1.
     ///
     /// The count increases with each retry and, in the queue modes, when an unacknowledged message
-    /// is reclaimed. Replayed messages start at 1 again. In a batch, this is the count of the first
+    /// is reclaimed after a crash. Replayed messages start at 1 again. In a batch, this is the count of the first
     /// message.
     pub fn attempt(&self) -> u32 {
         self.context.attempt.load(Ordering::Relaxed)

@@ -11,6 +11,7 @@
 --   return an empty string early if delivered entries remain in the stream.
 -- Reply: `<pending count> <first pending ID> <last delivered ID> <losses> <first stream ID>`, with
 --   `-` for a missing ID. The losses are cumulative, so a lost reply is harmless.
+--   `ahead <last delivered ID>` if that is beyond the end of the stream and is not a start time.
 local function store(field, value)
   if redis.call('HGET', KEYS[2], field) ~= value then redis.call('HSET', KEYS[2], field, value) end
 end
@@ -25,7 +26,6 @@ if has_delivered_entries and ARGV[5] == 'q' then return '' end
 
 local pending = redis.call('XPENDING', KEYS[1], ARGV[1])
 local last, read = group['last-delivered-id'], group['entries-read']
-store(ARGV[2], (pending[2] or '') .. ' ' .. last)
 
 local stored_id, ordinal = string.match(redis.call('HGET', KEYS[2], ARGV[3]) or '', '(%S+) (%d+)')
 ordinal = tonumber(ordinal)
@@ -35,6 +35,9 @@ end
 local first, lost = nil, tonumber(redis.call('HGET', KEYS[2], ARGV[4]) or 0)
 if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'] > 0 then
   local stream = to_map(redis.call('XINFO', 'STREAM', KEYS[1]))
+  if id_less(stream['last-generated-id'], last) and not string.find(last, '-18446744073709551615', 1, true) then
+    return 'ahead ' .. last
+  end
   first = stream['first-entry'] and stream['first-entry'][1]
   if not id_less(last, stream['last-generated-id']) then
     ordinal = stream['entries-added']
@@ -48,5 +51,6 @@ if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'
   end
 end
 if ordinal and read ~= ordinal then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], last, 'ENTRIESREAD', ordinal) end
+store(ARGV[2], (pending[2] or '') .. ' ' .. last)
 store(ARGV[3], last .. ' ' .. (ordinal and string.format('%.0f', ordinal) or '?'))
 return table.concat({pending[1], pending[2] or '-', last, string.format('%.0f', lost), first or '-'}, ' ')

@@ -194,6 +194,7 @@ impl TestBatch {
             interrupt: Arc::default(),
             fence: Arc::new(Fence::never_expiring()),
             attempt: first.attempt.into(),
+            was_cancelled: false.into(),
             in_order: true,
         };
         Self {

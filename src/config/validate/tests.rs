@@ -339,7 +339,6 @@ fn settings_of_other_delivery_modes_are_rejected() {
     let ms = Duration::from_millis;
     let with_position_keys = |c: ConsumerSettings| {
         let c = c.persist(Persist::SyncBatch);
-        let c = c.position_ahead(PositionAhead::Tail);
         let c = c.backpressure_enabled(true).backpressure_capacity(1);
         c.instances(Instances::Static)
     };
@@ -350,23 +349,18 @@ fn settings_of_other_delivery_modes_are_rejected() {
     };
     let positions: &[_] = &[
         "Persist",
-        "PositionAhead",
         "Backpressure:Enabled",
         "Backpressure:Capacity",
         "Instances:Mode",
     ];
     let text = "has no effect unless Delivery is Ordered; remove it or change Delivery";
     for (consumer, keys) in [
-        (with_position_keys(work()), &positions[1..2]),
+        (with_position_keys(work()), &positions[..1]),
         (with_position_keys(leased()), positions),
         (leased().persist(Persist::SyncBatch), &positions[..1]),
-        (
-            leased().position_ahead(PositionAhead::Stop),
-            &positions[1..2],
-        ),
-        (leased().backpressure_enabled(false), &positions[2..3]),
-        (leased().backpressure_capacity(4), &positions[3..4]),
-        (leased().instances(Instances::Static), &positions[4..]),
+        (leased().backpressure_enabled(false), &positions[1..2]),
+        (leased().backpressure_capacity(4), &positions[2..3]),
+        (leased().instances(Instances::Static), &positions[3..]),
     ] {
         assert_rejected(consumer, keys, text);
     }

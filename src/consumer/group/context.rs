@@ -221,7 +221,7 @@ impl GroupContext {
             .iter()
             .find(|g| *g.name == *self.member.group.as_bytes());
         let last = own_group.map_or(StreamId::MIN, |g| g.delivered);
-        Ok(!has_pending && last >= tail)
+        Ok(!has_pending && commands::has_reached(connection, stream, last, tail, timeout)?)
     }
 
     /// Counts the retries that are scheduled, due or in flight. A script reads both keys atomically, because
@@ -243,6 +243,11 @@ impl GroupContext {
         {
             lease.mailbox().request_renewal();
         }
+    }
+
+    /// Returns `true` if the lane must leave retries to the owners of their partitions.
+    pub(super) fn routes_retries(&self, lane: LaneId) -> bool {
+        lane == LaneId::Retry && self.lease.is_some()
     }
 
     pub(super) fn ack_ms(&self) -> u64 {

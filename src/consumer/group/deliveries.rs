@@ -1,18 +1,19 @@
 //! The delivery history of fetched entries. Reads that never reach the handler do not count towards `MaxDeliveries`.
 //!
 //! Redis increments an entry's delivery count on every `XREADGROUP`, even if the reply is lost. The lane therefore
-//! decrements the count before it rereads a pending entry, and increments it just before the handler call. If the
-//! handler returns and the entry stays pending, the increment is undone. All state is in Redis, so this also holds
-//! across restarts. The first read of an entry always counts and needs no extra command.
+//! decrements the count before it rereads a pending entry, and increments it just before the handler call. The
+//! first read of an entry counts without an extra command. If the lane abandons a batch without crashing, it undoes the
+//! increment for the unprocessed entries. All state is in Redis, so this also holds across restarts.
 
 use std::{collections::BTreeSet, mem, ops::Range, sync::Arc};
 
-use super::{context::GroupContext, retry_metadata::RetryMetadata};
+use super::{context::GroupContext, retry_metadata::RetryMetadata, retry_router::holding_member};
 use crate::{
     commands,
     consumer::lane::{
         Control, Delivery, FailedMessage, FailureHistory, Fetcher, LaneConfig, LaneId,
     },
+    context::ISOLATION_THRESHOLD,
     error::{Result, ServerErrorKind},
     message::IndexEntry,
     metrics::Loss,
@@ -21,10 +22,6 @@ use crate::{
     scripts::SET_PENDING_COUNTS,
     wire::StreamId,
 };
-
-/// An entry with this many deliveries is delivered alone, so that a crash is not attributed to
-/// other entries.
-const ISOLATION_THRESHOLD: u32 = 3;
 
 /// Limits how long one script call blocks the server.
 const MAX_ENTRIES_PER_CALL: usize = 500;
@@ -38,11 +35,23 @@ fn isolation_threshold(config: &LaneConfig) -> u32 {
     }
 }
 
-/// Whether the delivery counts in Redis include the current delivery of a batch of reread entries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Redelivery {
-    Uncounted,
-    Counted,
+/// The delivery count to store for a pending entry.
+#[derive(Clone, Copy, Debug)]
+struct PendingUpdate {
+    id: StreamId,
+    deliveries: u32,
+    /// Leaves the entry to the owner of this partition; see [`retry_router`](super::retry_router).
+    forward_to: Option<u32>,
+}
+
+impl PendingUpdate {
+    fn new(id: StreamId, deliveries: u32) -> Self {
+        Self {
+            id,
+            deliveries,
+            forward_to: None,
+        }
+    }
 }
 
 /// An entry's origin and delivery history.
@@ -93,12 +102,16 @@ pub(super) struct Deliveries {
     group: Arc<GroupContext>,
     /// Delivery info for each in-flight record. Empty for first deliveries.
     info: Vec<DeliveryInfo>,
-    /// `None` unless the current batch was reread from the pending list.
-    redelivery: Option<Redelivery>,
+    /// Whether the current batch was reread from the pending list.
+    is_reread: bool,
+    /// Whether the delivery counts in Redis include the current delivery.
+    is_counted: bool,
     /// This member's pending IDs and their delivery counts, from `XPENDING` before the read.
     pending_counts: Vec<(StreamId, u32)>,
-    /// Records before this index are acknowledged or buffered for it.
-    acked_end: usize,
+    /// The indexes of the records that are neither acknowledged nor buffered for it.
+    unprocessed: Range<usize>,
+    /// The unprocessed entries of abandoned batches, until Redis has been updated.
+    abandoned: Vec<PendingUpdate>,
 }
 
 impl Deliveries {
@@ -106,9 +119,11 @@ impl Deliveries {
         Self {
             group,
             info: Vec::new(),
-            redelivery: None,
+            is_reread: false,
+            is_counted: false,
             pending_counts: Vec::new(),
-            acked_end: 0,
+            unprocessed: 0..0,
+            abandoned: Vec::new(),
         }
     }
 
@@ -147,7 +162,9 @@ impl Deliveries {
         first: StreamId,
         unknown: &[StreamId],
     ) -> Result<()> {
-        let (member, mut counts) = (&self.group.member, self.pending_counts.clone());
+        let member = &self.group.member;
+        let loaded = self.pending_counts.iter();
+        let mut counts: Vec<_> = loaded.map(|&(id, n)| PendingUpdate::new(id, n)).collect();
         let range = (first, StreamId::MAX);
         let pending = commands::xpending(
             control.key(),
@@ -159,7 +176,7 @@ impl Deliveries {
         for entry in pending.run(connection, self.group.timeout)? {
             if unknown.binary_search(&entry.id).is_ok() {
                 let count = u32::try_from(entry.deliveries.saturating_sub(1));
-                counts.push((entry.id, count.unwrap_or(u32::MAX)));
+                counts.push(PendingUpdate::new(entry.id, count.unwrap_or(u32::MAX)));
             }
         }
         self.store_counts(connection, control, &counts, true)
@@ -168,9 +185,7 @@ impl Deliveries {
     /// Collects the history of newly fetched entries, and gives retried messages their original IDs.
     pub(super) fn start_batch(&mut self, fetcher: &mut Fetcher, lane: LaneId) {
         let is_reread = fetcher.is_reading_pending();
-        self.redelivery = is_reread.then_some(Redelivery::Uncounted);
-        self.acked_end = 0;
-        self.info.clear();
+        self.load(fetcher.records().len(), &[], is_reread);
         if !is_reread && lane != LaneId::Retry {
             return;
         }
@@ -193,27 +208,54 @@ impl Deliveries {
         &self.info
     }
 
-    /// Starts a worker's batch with a part of its lane's [`history`](Self::history).
-    pub(super) fn load(&mut self, history: &[DeliveryInfo], is_reread: bool) {
-        self.redelivery = is_reread.then_some(Redelivery::Uncounted);
-        self.acked_end = 0;
+    /// Starts a batch of `len` entries. A worker passes a part of its lane's [`history`](Self::history).
+    pub(super) fn load(&mut self, len: usize, history: &[DeliveryInfo], is_reread: bool) {
+        (self.is_reread, self.is_counted) = (is_reread, !is_reread);
+        self.unprocessed = 0..len;
         history.clone_into(&mut self.info);
     }
 
-    /// Returns `true` if the current batch may have crashed the process repeatedly.
-    pub(super) fn is_suspect(&self, config: &LaneConfig) -> bool {
-        self.info
-            .iter()
-            .any(|info| info.prior_deliveries >= isolation_threshold(config))
+    /// Returns the earlier deliveries of the entry at `index`, if it may have crashed the process repeatedly.
+    pub(super) fn suspicion(&self, config: &LaneConfig, index: usize) -> Option<u32> {
+        let unfinished = self.info.get(index)?.prior_deliveries;
+        (unfinished >= isolation_threshold(config)).then_some(unfinished)
     }
 
-    pub(super) fn end_batch(&mut self) {
+    /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned).
+    pub(super) fn end_batch(&mut self, records: &[IndexEntry], control: &Control) {
+        let forwards = self.group.routes_retries(control.spec().id);
+        for index in mem::take(&mut self.unprocessed) {
+            self.abandoned.push(PendingUpdate {
+                forward_to: forwards.then(|| self.info[index].origin.partition),
+                ..self.count_of(records, index, false)
+            });
+        }
         self.info.clear();
+    }
+
+    /// Forgets the unprocessed and abandoned entries, without updating Redis.
+    pub(super) fn discard(&mut self) {
+        self.unprocessed = 0..0;
+        self.abandoned.clear();
+    }
+
+    pub(super) fn has_abandoned(&self) -> bool {
+        !self.abandoned.is_empty()
+    }
+
+    pub(super) fn store_abandoned(&mut self, c: &mut Connection, control: &Control) -> Result<()> {
+        self.store_counts(c, control, &self.abandoned.clone(), true)?;
+        self.abandoned.clear();
+        Ok(())
     }
 
     #[inline]
     pub(super) fn is_reread(&self) -> bool {
-        self.redelivery.is_some()
+        self.is_reread
+    }
+
+    pub(super) fn is_counted(&self) -> bool {
+        self.is_counted
     }
 
     pub(super) fn info(&self, lane: LaneId, message: &FailedMessage<'_>) -> DeliveryInfo {
@@ -230,8 +272,8 @@ impl Deliveries {
     /// Marks the records before `end` as acknowledged. Returns the indexes that were not marked yet.
     #[inline]
     pub(super) fn mark_acked(&mut self, end: usize) -> Range<usize> {
-        let start = self.acked_end;
-        self.acked_end = start.max(end);
+        let start = self.unprocessed.start;
+        self.unprocessed.start = start.max(end);
         start..end
     }
 
@@ -285,8 +327,7 @@ impl Deliveries {
             fetcher.end_reread();
             return Ok(());
         }
-        // The count is 0 if it was decremented for a read that Redis never ran.
-        let clamp = |n: u64| u32::try_from(n.max(1)).unwrap_or(u32::MAX);
+        let clamp = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
         let counts = pending.iter().map(|e| (e.id, clamp(e.deliveries)));
         self.pending_counts = counts.collect();
         let (counts, threshold) = (&self.pending_counts, isolation_threshold(control.config()));
@@ -294,7 +335,9 @@ impl Deliveries {
         fetcher.set_max_count(suspect.unwrap_or(counts.len()).max(1) as u32);
 
         let next = counts.iter().take(fetcher.next_count() as usize);
-        let counts: Vec<_> = next.map(|(id, n)| (*id, n - 1)).collect();
+        let counts: Vec<_> = next
+            .map(|&(id, n)| PendingUpdate::new(id, n.saturating_sub(1)))
+            .collect();
         match self.store_counts(
             fetcher.connection("set delivery counts")?,
             control,
@@ -307,31 +350,44 @@ impl Deliveries {
         }
     }
 
-    /// Returns the counts to store for the new state; empty if nothing changes.
-    pub(super) fn change_redelivery(&mut self, state: Redelivery) -> Vec<(StreamId, u32)> {
-        if self.redelivery.is_none_or(|current| current == state) {
-            return Vec::new();
-        }
-        self.redelivery = Some(state);
-        let increment = u32::from(state == Redelivery::Counted);
-        let unprocessed = self.info.iter().skip(self.acked_end);
-        unprocessed
-            .filter(|info| info.prior_deliveries > 0)
-            .map(|info| (info.entry, info.prior_deliveries.saturating_add(increment)))
-            .collect()
+    /// Counts or uncounts the current delivery of the unprocessed entries.
+    pub(super) fn set_counted(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        is_counted: bool,
+    ) -> Result<()> {
+        let count = |index| self.count_of(fetcher.records(), index, is_counted);
+        let counts: Vec<_> = self.unprocessed.clone().map(count).collect();
+        self.is_counted = is_counted;
+        let connection = fetcher.connection("set delivery counts")?;
+        self.store_counts(connection, control, &counts, false)
+    }
+
+    fn count_of(&self, records: &[IndexEntry], index: usize, is_counted: bool) -> PendingUpdate {
+        let prior = self.info.get(index).map_or(0, |i| i.prior_deliveries);
+        let id = self.entry_id(records, index);
+        PendingUpdate::new(id, prior.saturating_add(is_counted.into()))
     }
 
     /// Sets delivery counts in Redis. With `is_unread`, entries that were deleted from the stream are reported as lost.
-    pub(super) fn store_counts(
+    fn store_counts(
         &mut self,
         connection: &mut Connection,
         control: &Control,
-        counts: &[(StreamId, u32)],
+        counts: &[PendingUpdate],
         is_unread: bool,
     ) -> Result<()> {
         for chunk in counts.chunks(MAX_ENTRIES_PER_CALL) {
-            let pairs: Vec<_> = chunk.iter().map(|(id, n)| (id.to_string(), *n)).collect();
-            let args = (&*self.group.member.group, &*self.group.member.name, pairs);
+            let member = &self.group.member;
+            let encode = |update: &PendingUpdate| {
+                let owner = update
+                    .forward_to
+                    .map_or_else(|| member.name.to_string(), holding_member);
+                (update.id.to_string(), update.deliveries, owner)
+            };
+            let updates: Vec<_> = chunk.iter().map(encode).collect();
+            let args = (&*member.group, &*member.name, updates);
             let deleted: Vec<Vec<u8>> =
                 SET_PENDING_COUNTS.invoke(connection, control.key(), args, self.group.timeout)?;
             if is_unread {

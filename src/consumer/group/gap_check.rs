@@ -172,7 +172,9 @@ pub(super) fn apply_check(
     (lane, in_flight): (LaneId, &InFlight),
     reply: &[u8],
 ) -> Result<()> {
-    if reply.is_empty() {
+    let ahead = reply.strip_prefix(b"ahead ").and_then(StreamId::parse);
+    in_flight.set_ahead(ahead);
+    if reply.is_empty() || ahead.is_some() {
         return Ok(());
     }
     let invalid_reply = || {

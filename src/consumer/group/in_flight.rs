@@ -32,6 +32,8 @@ pub(crate) struct InFlight {
     /// A gap is waiting to be passed to the `on_gap` hook.
     has_missed: AtomicBool,
     missed: Mutex<Option<Gap>>,
+    /// The group's last delivered ID, if the last check found it beyond the end of the stream.
+    ahead: Mutex<Option<StreamId>>,
     /// The number of checkpoints still to write for the latest activity.
     checkpoints_due: AtomicU8,
 }
@@ -94,6 +96,7 @@ impl InFlight {
             strays: AtomicBool::default(),
             has_missed: AtomicBool::default(),
             missed: Mutex::default(),
+            ahead: Mutex::default(),
             checkpoints_due: AtomicU8::default(),
         }
     }
@@ -177,6 +180,14 @@ impl InFlight {
     pub(super) fn mark_refreshed(&self, at_ms: u64) {
         let mut entries = self.entries.lock();
         entries.refreshed_ms = entries.refreshed_ms.max(at_ms);
+    }
+
+    pub(super) fn ahead(&self) -> Option<StreamId> {
+        *self.ahead.lock()
+    }
+
+    pub(super) fn set_ahead(&self, delivered: Option<StreamId>) {
+        *self.ahead.lock() = delivered;
     }
 
     pub(super) fn needs_checkpoint(&self) -> bool {

@@ -10,6 +10,7 @@
 //! - `tracker`: connects the parts below to a lane. `context` holds the state that all lanes share.
 //! - `acks`: buffers and sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
 //! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their history.
+//! - `retry_router`: under leases, passes each retry to the owner of its partition.
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
 //! - `pool`, `worker`: run handlers on worker threads. `read_limit` sizes reads by the speed of the handler.
@@ -31,6 +32,7 @@ mod reclaimer;
 mod recovery;
 mod reject;
 mod retry_metadata;
+mod retry_router;
 mod retry_stream;
 mod tracker;
 mod worker;

@@ -26,8 +26,7 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        Control, Fetcher, INTERRUPTS, LaneExit, LaneId, LaneSpec, PAUSE, Permit, Semaphore,
-        SharedFailureLog,
+        Control, Fetcher, INTERRUPTS, LaneExit, LaneId, LaneSpec, PAUSE, SharedFailureLog,
     },
     message::IndexEntry,
     net::{Interrupt, STOP},
@@ -43,7 +42,6 @@ pub(crate) struct WorkerPool {
     state: Mutex<PoolState>,
     offered: Condvar,
     checkout_ended: Condvar,
-    isolation: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -88,7 +86,6 @@ impl WorkerPool {
             state: Mutex::default(),
             offered: Condvar::new(),
             checkout_ended: Condvar::new(),
-            isolation: Arc::new(Semaphore::new(1)),
         })
     }
 
@@ -117,12 +114,6 @@ impl WorkerPool {
             }
         }
         lane.interrupt.abort(STOP);
-    }
-
-    /// Waits until no other suspected poison message is running. Otherwise jobs that are always redelivered together
-    /// would all reach `MaxDeliveries` because one of them crashes the process. Returns `None` on a stop.
-    pub(super) fn isolate(&self, lane: &LaneSpec) -> Option<Permit> {
-        self.isolation.acquire(&lane.interrupt, STOP)
     }
 
     /// Blocks until a lane offers a batch or the pool is closed. `ids` is a reusable buffer.
@@ -376,6 +367,7 @@ impl Checkout<'_> {
             }
             fetcher.load_records(records);
             deliveries.load(
+                records.len(),
                 batch.history.get(range).unwrap_or_default(),
                 batch.is_reread,
             );

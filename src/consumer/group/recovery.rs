@@ -1,4 +1,4 @@
-//! Creates consumer groups and recreates them after they were lost.
+//! Creates consumer groups, and repairs those that were lost or are ahead of their stream.
 
 use std::time::Duration;
 
@@ -6,15 +6,17 @@ use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
     context::GroupContext,
     discovery::ConsumerDiscovery,
+    in_flight::InFlight,
 };
 use crate::{
     commands::{self, StreamInfo},
-    config::AckDelete,
+    config::{AckDelete, PositionAhead},
     consumer::{
         lane::{Control, LaneId},
         ordered::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
     },
     error::{Error, ErrorKind, Outcome, Result},
+    metrics::gap::{Gap, GapCause},
     metrics::{Loss, report_loss},
     net::Connection,
     scripts::write_despite_oom,
@@ -76,7 +78,13 @@ pub(crate) fn create_groups(
             Err(e) if e.is_node_failure() && lane.partition() < known => continue,
             reset => reset?,
         }
-        let info = StreamInfo::without_bodies(connection, stream, group.timeout)?;
+        let info = match StreamInfo::without_bodies(connection, stream, group.timeout) {
+            Err(e) if e.is_wrong_type() => {
+                defer_group(group, connection, lane, stream)?;
+                continue;
+            }
+            info => info?,
+        };
         if let Some(RecreatedGroup {
             after,
             reason,
@@ -99,6 +107,25 @@ pub(crate) fn create_groups(
     Ok(vec![CommittedPosition::default(); streams.len()])
 }
 
+/// Leaves a key that is not a stream to its lane, which reports it. Once the key is a stream, all its entries are newer
+/// than the consumer's start, so the lane creates the group at the beginning.
+fn defer_group(
+    group: &GroupContext,
+    connection: &mut Connection,
+    lane: LaneId,
+    stream: &[u8],
+) -> Result<()> {
+    let (key, [field, _]) = (group.checkpoints_key(stream), checkpoint_fields(lane));
+    let start = commands::hset(&key, (field, GroupCheckpoint::at(StreamId::MIN).encode()));
+    write_despite_oom(
+        connection,
+        key.as_bytes(),
+        &[start.into_cmd()],
+        group.timeout,
+    )
+    .map(drop)
+}
+
 /// Loads the number of partitions the consumer has seen; `None` before its first start.
 fn known_partitions(group: &GroupContext, connection: &mut Connection) -> Result<Option<u32>> {
     let known = commands::hget(&group.keys.meta, KNOWN_PARTITIONS_FIELD);
@@ -114,7 +141,10 @@ fn reject_other_groups(
     streams: &[Box<[u8]>],
 ) -> Result<()> {
     for stream in streams {
-        let groups = commands::xinfo_groups(stream).run(connection, group.timeout)?;
+        let groups = match commands::xinfo_groups(stream).run(connection, group.timeout) {
+            Err(e) if e.is_wrong_type() => continue,
+            groups => groups?,
+        };
         let other = groups
             .iter()
             .find(|g| *g.name != *group.member.group.as_bytes());
@@ -139,12 +169,11 @@ pub(crate) fn create_groups_for_added(
     added: impl Iterator<Item = (u32, Box<[u8]>)>,
 ) -> Result<()> {
     for (partition, stream) in added {
-        create_lane_group(
-            group,
-            connection,
-            (LaneId::Partition(partition), &stream),
-            GroupStart::Beginning,
-        )?;
+        let lane = LaneId::Partition(partition);
+        match create_lane_group(group, connection, (lane, &stream), GroupStart::Beginning) {
+            Err(e) if e.is_wrong_type() => defer_group(group, connection, lane, &stream)?,
+            created => drop(created?),
+        }
     }
     Ok(())
 }
@@ -281,5 +310,41 @@ pub(super) fn recover_group(
     );
     let context = format_args!("{context} {progress}");
     report_loss(Loss::Group(&how), Some(control.stats()), context);
+    Ok(())
+}
+
+/// Applies `PositionAhead` to a group whose last `delivered` ID is beyond the end of its stream.
+///
+/// # Errors
+///
+/// Fails under `PositionAhead: Stop`.
+pub(super) fn resolve_ahead(
+    group: &GroupContext,
+    connection: &mut Connection,
+    control: &Control,
+    in_flight: &InFlight,
+    delivered: StreamId,
+) -> Result<()> {
+    let (spec, key) = (control.spec(), control.key());
+    let info = StreamInfo::without_bodies(connection, key, group.timeout)?;
+    let (id, ordinal) = match (spec.id, control.config().position_ahead) {
+        // The retry stream holds only unprocessed entries.
+        (LaneId::Retry, _) | (_, PositionAhead::Beginning) => (StreamId::MIN, info.removed),
+        (_, PositionAhead::Tail) => (info.last, info.added),
+        (_, PositionAhead::Stop) => return Err(control.position_ahead_error(delivered, info.last)),
+    };
+    let name = &group.member.group;
+    commands::xgroup_setid(key, name, id, ordinal.cast_signed()).run(connection, group.timeout)?;
+    in_flight.set_ahead(None);
+    in_flight.record_gap(Gap {
+        topic: spec.topic.clone(),
+        consumer: spec.consumer.clone(),
+        partition: control.partition(),
+        position: delivered,
+        first: None,
+        lost: None,
+        cause: GapCause::Ahead,
+        resumes_after: id,
+    });
     Ok(())
 }

@@ -10,14 +10,15 @@ use std::{
 use super::{
     acks::{AckBuffer, AckResult},
     context::GroupContext,
-    deliveries::{Deliveries, Redelivery},
+    deliveries::Deliveries,
     gap_check::{CheckScope, GapCheckSchedule, IdleProbe, apply_check, check_group, encode_check},
     in_flight::{InFlight, LaneIdentity},
     pool::{PoolSender, WorkerPool},
     processed_ids::ProcessedIds,
     read_limit::ReadLimit,
-    recovery::recover_group,
+    recovery::{recover_group, resolve_ahead},
     reject::{RejectResult, send_reject},
+    retry_router::RetryRouter,
     retry_stream::{is_delay_queue_empty, move_due_retries},
     xclaim::{ClaimedEntries, claim_pending},
 };
@@ -26,8 +27,8 @@ use crate::{
     config::OnError,
     consumer::lane::{
         Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, INTERRUPTS, LaneConfig,
-        LaneEvent, LaneId, LaneSpec, PAUSE, RESET, Step, StoredDeadLetter, Tracker, poll_signals,
-        retry,
+        LaneEvent, LaneId, LaneSpec, PAUSE, PartitionLocks, RESET, Step, StoredDeadLetter, Tracker,
+        poll_signals, retry,
     },
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     message::{IndexEntry, SkipReason},
@@ -59,6 +60,7 @@ pub(crate) struct AckTracker {
     /// Under leases: whether the previous owners' pending entries have been claimed.
     has_claimed: bool,
     retry_move_throttle: LogThrottle,
+    retry_router: RetryRouter,
     /// Whether the delay queue was empty at the last check.
     has_no_retries: bool,
     read_limit: Arc<ReadLimit>,
@@ -111,6 +113,7 @@ impl AckTracker {
             has_claimed: false,
             has_no_retries: false,
             retry_move_throttle: LogThrottle::default(),
+            retry_router: RetryRouter::default(),
             read_limit: Arc::default(),
             batch_started: clock::now(),
             pool: None,
@@ -201,6 +204,13 @@ impl AckTracker {
     /// Makes the requests that need their own round trip before a read. Usually there are none.
     fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         self.has_claimed &= !self.in_flight.take_strays();
+        if self.deliveries.has_abandoned() {
+            let connection = fetcher.connection("set delivery counts")?;
+            self.deliveries.store_abandoned(connection, control)?;
+        }
+        if self.gap_checks.allowed.is_none() || self.in_flight.ahead().is_some() {
+            self.initial_check(fetcher, control)?;
+        }
         let mut max_block = Duration::MAX;
         if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
@@ -217,6 +227,10 @@ impl AckTracker {
                 max_block =
                     max_block.min(control.config().retry.base.max(MIN_RETRY_CHECK_INTERVAL));
             }
+            if let Some(locks) = &control.config().partition_locks {
+                max_block = max_block.min(self.claim_retries(fetcher, control, locks)?);
+                self.retry_router.set_next_due(next_due);
+            }
         } else if !self.has_claimed && self.group.lease.is_some() {
             self.claim_partition_pending(fetcher, control)?;
         }
@@ -225,9 +239,6 @@ impl AckTracker {
         }
         fetcher.set_max_block(max_block);
         self.must_read_pending |= self.in_flight.take_claimed();
-        if self.gap_checks.allowed.is_none() {
-            self.initial_check(fetcher, control)?;
-        }
         if self.must_read_pending || !self.acks.can_pipeline() {
             // Acknowledge first, so that processed entries are not reread as pending.
             self.acks.flush(fetcher, control)?;
@@ -276,6 +287,10 @@ impl AckTracker {
             checked => checked.map(|()| true)?,
         };
         self.gap_checks.allowed = Some(allowed);
+        if let Some(delivered) = self.in_flight.ahead() {
+            let connection = fetcher.connection("check the group")?;
+            resolve_ahead(&self.group, connection, control, &self.in_flight, delivered)?;
+        }
         Ok(())
     }
 
@@ -297,6 +312,23 @@ impl AckTracker {
         taken?;
         self.has_claimed = true;
         Ok(())
+    }
+
+    /// Claims retries that wait for this instance. Returns how long the next read may block.
+    fn claim_retries(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        locks: &PartitionLocks,
+    ) -> Result<Duration> {
+        if self.must_read_pending || fetcher.is_reading_pending() {
+            return Ok(Duration::ZERO);
+        }
+        let (router, mut claimed) = (&mut self.retry_router, ClaimedEntries::default());
+        let max_block = router.claim(&self.group, fetcher, control, locks, &mut claimed);
+        self.must_read_pending = router.has_claimed(); // Even a failed request may have claimed entries.
+        control.report_loss(Loss::Pending(&claimed.deleted));
+        max_block
     }
 
     /// Recreates the group after `e` showed that it is missing.
@@ -342,6 +374,14 @@ impl AckTracker {
             fetcher.reread_pending();
         }
         self.deliveries.start_batch(fetcher, self.lane);
+        if self.lane == LaneId::Retry
+            && let Some(locks) = &control.config().partition_locks
+            && !(self.deliveries.history().iter()).all(|i| locks.is_available(i.origin.partition))
+        {
+            // Forward the whole batch, so that the other instances do not wait for this one's handler.
+            self.deliveries.end_batch(fetcher.records(), control);
+            fetcher.records_mut().1.clear();
+        }
         let records = fetcher.records();
         self.in_flight
             .set((0..records.len()).map(|i| self.deliveries.entry_id(records, i)));
@@ -349,25 +389,17 @@ impl AckTracker {
         self.batch_started = clock::now();
     }
 
-    fn end_batch(&mut self) {
+    fn end_batch(&mut self, fetcher: &Fetcher, control: &Control) {
         self.in_flight.clear();
-        self.deliveries.end_batch();
+        self.deliveries.end_batch(fetcher.records(), control);
     }
 
     /// Counts or uncounts the current delivery of the unprocessed entries. A failure does not hold up the handler.
     #[cold]
-    fn set_redelivery(&mut self, fetcher: &mut Fetcher, control: &Control, state: Redelivery) {
-        let counts = self.deliveries.change_redelivery(state);
-        if counts.is_empty() {
-            return;
-        }
-        let stored = self.connect(fetcher, control).and_then(|()| {
-            let c = fetcher.connection("set delivery counts")?;
-            self.deliveries.store_counts(c, control, &counts, false)
-        });
+    fn set_counted(&mut self, fetcher: &mut Fetcher, control: &Control, is_counted: bool) {
+        let stored = (self.connect(fetcher, control))
+            .and_then(|()| self.deliveries.set_counted(fetcher, control, is_counted));
         if let Err(e) = stored {
-            // A stop interrupts the request. Assume that the delivery still counts, so that `on_stop` uncounts it.
-            self.deliveries.change_redelivery(Redelivery::Counted);
             log::debug!("cannot update delivery counts: {e} ({control})");
             fetcher.disconnect_if_broken(&e);
         }
@@ -391,19 +423,18 @@ impl AckTracker {
         }
     }
 
-    /// Acknowledges processed entries. Unprocessed ones stay pending for another member, and their current delivery is
-    /// uncounted. The stop signal has closed the lane's own connection.
-    fn on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
-        self.report_gap(control);
-        let counts = self.deliveries.change_redelivery(Redelivery::Uncounted);
-        let (deliveries, timeout) = (&mut self.deliveries, control.config().read.connect_timeout);
-        let store = |mut c| deliveries.store_counts(&mut c, control, &counts, false);
-        if !counts.is_empty()
-            && let Err(e) = control.dial_separate(fetcher, timeout).and_then(store)
+    /// Uncounts the delivery of the unprocessed entries, which stay pending for another member. The stop signal has
+    /// closed the lane's own connection.
+    fn abandon_on_exit(&mut self, fetcher: &Fetcher, control: &Control) {
+        self.deliveries.end_batch(fetcher.records(), control);
+        let timeout = control.config().read.connect_timeout;
+        if self.deliveries.has_abandoned()
+            && let Err(e) = (control.dial_separate(fetcher, timeout))
+                .and_then(|mut c| self.deliveries.store_abandoned(&mut c, control))
         {
             log::debug!("cannot update delivery counts: {e} ({control})");
+            self.deliveries.discard();
         }
-        self.acks.flush_on_stop(fetcher, control);
     }
 }
 
@@ -446,6 +477,7 @@ impl Tracker for AckTracker {
             return Ok(false);
         };
         pool.load(fetcher, &self.deliveries, control);
+        self.deliveries.mark_acked(fetcher.records().len()); // The workers track these entries.
         while self.pool.as_mut().is_some_and(|pool| !pool.offer(control)) {
             poll_signals(self, fetcher, control)?;
         }
@@ -474,7 +506,7 @@ impl Tracker for AckTracker {
                 return Err(e);
             }
         }
-        let caught_up = !self.must_read_pending;
+        let caught_up = !self.must_read_pending && self.in_flight.ahead().is_none();
         Ok(Fetched::Empty { caught_up })
     }
 
@@ -483,12 +515,14 @@ impl Tracker for AckTracker {
         self.deliveries.is_reread()
     }
 
-    fn is_suspect(&self, config: &LaneConfig) -> bool {
-        config.max_deliveries > 0 && self.deliveries.is_suspect(config)
+    fn suspicion(&self, _: &Fetcher, config: &LaneConfig, index: usize) -> Option<u32> {
+        self.deliveries.suspicion(config, index)
     }
 
     fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, _: usize) -> Step {
-        self.set_redelivery(fetcher, control, Redelivery::Counted);
+        if !self.deliveries.is_counted() {
+            self.set_counted(fetcher, control, true);
+        }
         Ok(())
     }
 
@@ -579,20 +613,24 @@ impl Tracker for AckTracker {
                     self.read_limit
                         .record_work(fetcher.index().read(), self.batch_started.elapsed());
                 }
-                self.end_batch();
+                self.end_batch(fetcher, control);
             }
-            LaneEvent::LongDelay => self.set_redelivery(fetcher, control, Redelivery::Uncounted),
+            LaneEvent::LongDelay => self.set_counted(fetcher, control, false),
             LaneEvent::Paused => self.on_pause(fetcher, control),
             // Reset markers do not apply to consumer groups.
-            LaneEvent::Reset => control.spec().interrupt.clear(RESET),
+            LaneEvent::Reset => {
+                control.spec().interrupt.clear(RESET);
+                self.end_batch(fetcher, control);
+                self.must_read_pending = true;
+            }
             LaneEvent::LeaseExpired => {
                 // Shared streams are not fenced, so processed entries can still be acknowledged.
                 let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
                 if is_shared && !self.acks.is_empty() && self.connect(fetcher, control).is_ok() {
                     self.acks.try_flush(fetcher, control);
                 }
+                self.end_batch(fetcher, control);
                 fetcher.seek(StreamId::MIN);
-                self.end_batch();
                 self.has_claimed = false;
             }
             LaneEvent::HistoryChanged(common) => {
@@ -600,13 +638,25 @@ impl Tracker for AckTracker {
                 self.acks.take_all();
                 self.processed.take();
                 self.group.limit_checkpoint(self.lane, common);
+                self.deliveries.discard();
+                self.end_batch(fetcher, control);
                 fetcher.seek(StreamId::MIN);
-                self.end_batch();
                 self.has_claimed = false;
             }
-            LaneEvent::Lost => drop(self.acks.take_all()),
-            LaneEvent::Stopped => self.on_stop(fetcher, control),
+            LaneEvent::Lost => {
+                self.acks.take_all();
+                self.abandon_on_exit(fetcher, control);
+            }
+            LaneEvent::Stopped => {
+                self.report_gap(control);
+                self.acks.flush_on_stop(fetcher, control);
+                self.abandon_on_exit(fetcher, control);
+            }
         }
+    }
+
+    fn error_state(&self) -> Option<LaneState> {
+        self.in_flight.ahead().map(|_| LaneState::Ahead)
     }
 }
 

@@ -95,7 +95,7 @@ impl LaneWorker {
     }
 
     fn process(&mut self, pool: &WorkerPool, checkout: &mut Checkout<'_>, fetcher: &mut Fetcher) {
-        let result = self.deliver(pool, checkout, fetcher);
+        let result = self.deliver(checkout, fetcher);
         let (tracker, control, is_delivered) = (&mut self.tracker, &self.control, result.is_ok());
         if let Err(Interruption::Exit(exit)) = result {
             pool.stop_lane(control.spec(), exit);
@@ -112,12 +112,7 @@ impl LaneWorker {
         }
     }
 
-    fn deliver(
-        &mut self,
-        pool: &WorkerPool,
-        checkout: &mut Checkout<'_>,
-        fetcher: &mut Fetcher,
-    ) -> Step {
+    fn deliver(&mut self, checkout: &mut Checkout<'_>, fetcher: &mut Fetcher) -> Step {
         let (tracker, control) = (&mut self.tracker, &self.control);
         let takes_batches = self.dispatcher.takes_batches();
         if takes_batches {
@@ -133,8 +128,6 @@ impl LaneWorker {
             if calls > 0 {
                 tracker.commit(fetcher, control)?;
             }
-            let is_suspect = tracker.deliveries_mut().is_suspect(control.config());
-            let _permit = is_suspect.then(|| pool.isolate(control.spec()));
             self.dispatcher.deliver(tracker, fetcher, control)?;
             calls += 1;
         }

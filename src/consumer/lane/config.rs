@@ -4,10 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     backoff::RetryConfig, fetcher::ReadConfig, handlers::HandlerFactory,
-    rebalance_hooks::RebalanceHooks, semaphore::Semaphore,
+    partition_lock::PartitionLocks, rebalance_hooks::RebalanceHooks, semaphore::Semaphore,
 };
 use crate::{
-    config::{OnError, Persist},
+    config::{OnError, Persist, PositionAhead},
+    context::IsolationLock,
     handler::{Action, Failure},
     message::ArenaPool,
     metrics::{ConsumerCounters, gap::Gap},
@@ -27,6 +28,7 @@ pub(crate) struct LaneConfig {
     pub(crate) read_ahead: bool,
     pub(crate) idle_cap: Duration,
     pub(crate) persist: Persist,
+    pub(crate) position_ahead: PositionAhead,
     pub(crate) on_error: OnError,
     pub(crate) classify: Option<Classify>,
     pub(crate) retry: RetryConfig,
@@ -36,6 +38,9 @@ pub(crate) struct LaneConfig {
     pub(crate) out_of_order: bool,
     /// Limits concurrent handler calls. `None` allows one per lane.
     pub(crate) permits: Option<Arc<Semaphore>>,
+    /// Set for a leased queue.
+    pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
+    pub(crate) isolation: Arc<IsolationLock>,
     pub(crate) counters: Arc<ConsumerCounters>,
     pub(crate) factory: HandlerFactory,
     pub(crate) on_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,

@@ -9,6 +9,7 @@ use std::{
 
 use super::{config::LaneConfig, fetcher::Fetcher, spec::LaneSpec};
 use crate::{
+    commands,
     error::{Error, ErrorKind, Result},
     metrics::{
         ErrorAction, LaneCounter, LaneState, LaneStats, Loss,
@@ -379,6 +380,38 @@ impl Control {
             && let Err(reason) = unwind::catch(|| hook(gap))
         {
             log::error!("on_gap hook panicked: {reason} (event=on_gap_panicked {self})");
+        }
+    }
+
+    /// Describes a position that is beyond the `last` ID of the stream.
+    pub(crate) fn position_ahead_error(&self, position: StreamId, last: StreamId) -> Error {
+        let description = format!(
+            "the stored position {position} is ahead of the stream (last ID {last}) and does not belong \
+             to it, so nothing would be read; reset the position, or set PositionAhead: \
+             Beginning to read existing messages or PositionAhead: Tail to read only new ones",
+        );
+        let operation = "resume from the stored position";
+        self.error_at(
+            self.key(),
+            Error::new(ErrorKind::Config, operation, description),
+        )
+    }
+
+    /// Adds the type of the value to a `WRONGTYPE` error, if the lane's stream was replaced.
+    #[cold]
+    pub(super) fn explain_wrong_type(&self, fetcher: &mut Fetcher, e: Error) -> Error {
+        if !e.is_wrong_type() || fetcher.is_outstanding() {
+            return e;
+        }
+        let found = fetcher
+            .connection("read")
+            .and_then(|c| commands::key_type(self.key()).run(c, self.config.read.slack))
+            .inspect_err(|e| fetcher.disconnect_if_broken(e));
+        match found.as_deref() {
+            Ok("stream" | "none") | Err(_) => e,
+            Ok(found) => self.error_at(self.key(), e).with_message(format!(
+                "WRONGTYPE the key holds a {found}, not a stream; delete or rename it"
+            )),
         }
     }
 

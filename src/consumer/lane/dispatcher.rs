@@ -18,12 +18,14 @@ use super::{
     fetcher::Fetcher,
     handler_timer::HandlerTimer,
     handlers::{Handler, Handlers},
+    partition_lock::PartitionLock,
     semaphore::Permit,
-    spec::LaneSpec,
+    spec::{LaneId, LaneSpec},
     tracker::{Delivery, LaneEvent, Tracker, poll_signals, retry},
 };
 use crate::{
     config::{OnError, Persist},
+    context::{Isolation, IsolationGuard},
     error::{Error, ErrorKind},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
     message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
@@ -36,6 +38,8 @@ use crate::{
 /// Before a retry delay of at least this length, the delivery is removed from the stored crash
 /// count.
 const LONG_DELAY: Duration = Duration::from_secs(1);
+
+const ISOLATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Retry state of the first unprocessed message.
 #[derive(Default)]
@@ -95,6 +99,10 @@ pub(crate) struct Dispatcher {
     context: MessageContext,
     timer: HandlerTimer,
     attempts: RetryState,
+    /// In a leased queue: the lock of the current partition.
+    partition_lock: Option<Arc<PartitionLock>>,
+    /// Held while the delivery of a suspected poison message is counted in Redis.
+    isolation: Option<IsolationGuard>,
     log: SharedFailureLog,
 }
 
@@ -123,10 +131,13 @@ impl Dispatcher {
                 interrupt: Arc::clone(&spec.interrupt),
                 fence: Arc::clone(&config.fence),
                 attempt: AtomicU32::new(1),
+                was_cancelled: false.into(),
                 in_order: config.read.group.is_none(),
             },
             timer: HandlerTimer::default(),
             attempts: RetryState::default(),
+            partition_lock: None,
+            isolation: None,
             log,
         }
     }
@@ -145,8 +156,27 @@ impl Dispatcher {
         }
     }
 
-    /// Delivers the fetched messages until all are processed or the lane is interrupted.
+    /// Delivers the fetched messages until all are processed or the lane is interrupted. The retry lane of a leased
+    /// queue also stops at a message whose partition is unavailable.
     pub(crate) fn deliver(
+        &mut self,
+        tracker: &mut impl Tracker,
+        fetcher: &mut Fetcher,
+        control: &Control,
+    ) -> Step {
+        if let Some(locks) = &control.config().partition_locks {
+            self.partition_lock = locks.get(control.partition());
+        }
+        let result = self.deliver_each(tracker, fetcher, control);
+        self.isolation = None;
+        if result.is_ok() && self.attempts.calls > 0 {
+            self.reset_attempts(control);
+        }
+        result
+    }
+
+    #[inline(always)]
+    fn deliver_each(
         &mut self,
         tracker: &mut impl Tracker,
         fetcher: &mut Fetcher,
@@ -164,17 +194,25 @@ impl Dispatcher {
         let mut start = 0;
         while start < total {
             let now_ms = self.prepare(tracker, fetcher, control, start)?;
+            let delivery = tracker.delivery(config, start);
+            if !self.select_partition(control, delivery) {
+                return Ok(());
+            }
+            let lock = self.partition_lock.clone();
+            let (guard, now_ms) = match &lock {
+                None => (None, now_ms),
+                Some(lock) => match lock.acquire(|| self.timer.stop(stats, start)) {
+                    None if control.spec().id == LaneId::Retry => return Ok(()),
+                    Some(guard) if control.may_deliver() => (Some(guard), clock::coarse_ms()),
+                    _ => continue,
+                },
+            };
             let Some((permit, now_ms)) = self.acquire_permit(control, start, now_ms) else {
                 continue; // Interrupted, or the lease expired while waiting.
             };
             self.attempts.calls += 1;
-            let delivery = tracker.delivery(config, start);
-            let attempt = delivery.attempt_offset.saturating_add(self.attempts.calls);
-            self.context.attempt.store(attempt, Relaxed);
-            if let Some(partition) = delivery.partition {
-                self.context.partition = partition;
-                self.handlers.activate(partition);
-            }
+            self.context
+                .start_call(delivery.attempt_offset.saturating_add(self.attempts.calls));
 
             stats.start_call(now_ms);
             self.timer.start(start);
@@ -188,15 +226,18 @@ impl Dispatcher {
             if result.is_err() || start >= total || times_each_call {
                 self.timer.stop(stats, start);
             }
-            drop(permit);
+            drop((permit, guard));
 
-            if control.has_signal(RESET | LOST) || result.is_err() && !config.fence.is_valid() {
+            if control.has_signal(RESET | LOST) {
                 discard_result(fetcher, control, result, call);
                 poll_signals(tracker, fetcher, control)?;
-                // The lease was renewed just now, but the rest of the batch must still be read again.
+                // The signal was cleared just now, but the rest of the batch must still be read again.
                 return Err(Interruption::LeaseExpired);
             }
             if let Err(failure) = result {
+                if self.context.is_cancelled() {
+                    return on_cancelled(tracker, fetcher, control, failure, call);
+                }
                 start = self.on_failure(tracker, fetcher, control, failure, call, delivery)?;
                 continue;
             }
@@ -212,6 +253,27 @@ impl Dispatcher {
             advance(tracker, fetcher, control, start)?;
         }
         Ok(())
+    }
+
+    /// Prepares the context and the handler for the partition of the next call. Returns `false` if that is a retry whose
+    /// partition is unavailable.
+    #[inline(always)]
+    fn select_partition(&mut self, control: &Control, delivery: Delivery) -> bool {
+        let Some(partition) = delivery.partition else {
+            return true;
+        };
+        if let Some(locks) = &control.config().partition_locks
+            && control.spec().id == LaneId::Retry
+        {
+            let Some(lock) = locks.get(partition).filter(|lock| lock.is_available()) else {
+                return false;
+            };
+            self.context.interrupt = Arc::clone(lock.interrupt()); // Revoking the partition cancels the call.
+            self.partition_lock = Some(lock);
+        }
+        self.context.partition = partition;
+        self.handlers.activate(partition);
+        true
     }
 
     /// Logs the failures that were suppressed so far. Call when the lane exits.
@@ -243,7 +305,13 @@ impl Dispatcher {
         self.timer.stop(control.stats(), start);
         poll_signals(tracker, fetcher, control)?;
         if tracker.needs_admission() {
-            self.wait_for_poll(tracker, fetcher, control, start)?;
+            let config = control.config();
+            if let Some(unfinished) = tracker.suspicion(fetcher, config, start)
+                && unfinished < config.max_deliveries
+            {
+                self.wait_for_poll(tracker, fetcher, control, start)?;
+                self.isolate(tracker, fetcher, control, unfinished)?;
+            }
             tracker.admit(fetcher, control, start)?;
             poll_signals(tracker, fetcher, control)?;
         }
@@ -260,20 +328,40 @@ impl Dispatcher {
         control: &Control,
         start: usize,
     ) -> Step {
-        if !tracker.is_suspect(control.config()) {
-            return Ok(());
-        }
-        if let Some(partition) = tracker.delivery(control.config(), start).partition {
-            self.context.partition = partition;
-            self.handlers.activate(partition);
-        }
-        while let Handler::Polled(lender) = self.handlers.active() {
+        let delivery = tracker.delivery(control.config(), start);
+        while self.select_partition(control, delivery)
+            && let Handler::Polled(lender) = self.handlers.active()
+        {
             control.stats().start_call(clock::coarse_ms());
             let was_polled = lender.wait_for_poll(&self.context, INTERRUPTS | PAUSE);
             control.stats().end_call();
             poll_signals(tracker, fetcher, control)?;
             if was_polled {
                 break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until no other suspected poison message is running, or the wait times out.
+    #[cold]
+    #[inline(never)]
+    fn isolate(
+        &mut self,
+        tracker: &mut impl Tracker,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        unfinished: u32,
+    ) -> Step {
+        let since = clock::now();
+        while self.isolation.is_none() {
+            match control.config().isolation.poll(unfinished, since) {
+                Isolation::Acquired(guard) => self.isolation = Some(guard),
+                Isolation::TimedOut => break,
+                Isolation::Waiting => {
+                    control.sleep(ISOLATION_POLL_INTERVAL);
+                    poll_signals(tracker, fetcher, control)?;
+                }
             }
         }
         Ok(())
@@ -391,13 +479,6 @@ impl Dispatcher {
         let (config, stats) = (control.config(), control.stats());
         let done = call.done.unwrap_or(0);
         stats.add(LaneCounter::Handled, done as u64);
-        if control.has_signal(STOP) {
-            // An error during shutdown is not a failure. Unprocessed messages will be redelivered.
-            tracker.mark_processed(fetcher, call.start + done);
-            let cause = unwind::safe_to_string(&failure);
-            log::debug!("handler returned an error during shutdown: {cause} ({control})");
-            return Err(Interruption::Exit(LaneExit::Stopped));
-        }
         if done > 0 {
             // A different message is now first, and this call counts as its first attempt.
             self.attempts = RetryState::default();
@@ -448,6 +529,7 @@ impl Dispatcher {
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
                     if delay >= LONG_DELAY && tracker.needs_admission() {
                         tracker.on_event(fetcher, control, LaneEvent::LongDelay);
+                        self.isolation = None;
                     }
                     tracker.wait_for_retry(control, delay);
                 }
@@ -611,8 +693,34 @@ fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure
     errors.count(error_action, failure.type_name());
 }
 
-/// Counts a call that returned after a reset or reassignment. Its result neither moves the
-/// position nor triggers the error policy.
+/// Ends the batch after a cancelled call returned an error, which is not a failure. The unprocessed messages are
+/// redelivered.
+#[cold]
+fn on_cancelled(
+    tracker: &mut impl Tracker,
+    fetcher: &mut Fetcher,
+    control: &Control,
+    failure: Failure,
+    call: CallRange,
+) -> Step {
+    let done = call.done.unwrap_or(0);
+    tracker.mark_processed(fetcher, call.start + done);
+    if control.has_signal(STOP) {
+        control.stats().add(LaneCounter::Handled, done as u64);
+        let cause = unwind::safe_to_string(&failure);
+        log::debug!("handler returned an error during shutdown: {cause} ({control})");
+        return Err(Interruption::Exit(LaneExit::Stopped));
+    }
+    discard_result(fetcher, control, Err(failure), call);
+    if control.spec().id == LaneId::Retry && control.config().partition_locks.is_some() {
+        return Ok(()); // The message goes to its partition's next owner.
+    }
+    // Even if the lease has been renewed since, another instance may have processed these messages.
+    Err(Interruption::LeaseExpired)
+}
+
+/// Counts a call that returned after a reset, a reassignment or a cancellation. Its result does not
+/// trigger the error policy.
 #[cold]
 fn discard_result(fetcher: &Fetcher, control: &Control, result: HandlerResult, call: CallRange) {
     let Err(failure) = result else {
@@ -628,8 +736,8 @@ fn discard_result(fetcher: &Fetcher, control: &Control, result: HandlerResult, c
     let ids = Ids(call.records(fetcher));
     let cause = unwind::safe_to_string(&failure);
     log::warn!(
-        "handler failed, result discarded because the partition was reset or reassigned: \
-         {cause} (event=result_discarded {control} id={ids})"
+        "handler failed, result discarded because the partition was reset or reassigned, or its lease \
+         expired: {cause} (event=result_discarded {control} id={ids})"
     );
 }
 

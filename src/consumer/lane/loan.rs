@@ -205,10 +205,11 @@ impl Lender {
                 failure: None,
             })
         });
-        // The partition is constant, because the retry lane has one handler per partition.
-        loan.context
-            .attempt
-            .store(context.attempt.load(Relaxed), Relaxed);
+        // The retry lane has one lender per partition, which can outlive the partition's lane.
+        if !Arc::ptr_eq(&loan.context.interrupt, &context.interrupt) {
+            loan.context = context.clone();
+        }
+        loan.context.start_call(context.attempt.load(Relaxed));
         records.clone_into(&mut loan.records);
         loan.processed = 0;
         std::mem::swap(arena, &mut loan.arena);
@@ -226,6 +227,9 @@ impl Lender {
             }
         };
         std::mem::swap(arena, &mut loan.arena);
+        context
+            .was_cancelled
+            .store(*loan.context.was_cancelled.get_mut(), Relaxed);
         let result = (loan.processed, loan.failure.take());
         self.spare = Some(loan);
         result

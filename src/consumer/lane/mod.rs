@@ -3,7 +3,8 @@
 //! Start with `run_loop`, which drives four parts:
 //!
 //! - `fetcher`: the connection, `XREAD` or `XREADGROUP`, and the arena. Uses `fetch_size`.
-//! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore` and `failure_log`.
+//! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore`,
+//!   `partition_lock` and `failure_log`.
 //! - `tracker`: the trait for committing progress, which `ordered` and `group` implement.
 //! - `control`: signals, the fence, reconnect backoff and the reported state. Uses `history` after a failover.
 //!
@@ -24,6 +25,7 @@ mod handler_timer;
 mod handlers;
 mod history;
 mod loan;
+mod partition_lock;
 mod probe;
 mod rebalance_hooks;
 mod run_loop;
@@ -44,10 +46,11 @@ pub(crate) use self::{
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
     loan::{Lender, Loan, LoanQueue},
+    partition_lock::PartitionLocks,
     probe::probe_stream,
     rebalance_hooks::RebalanceHooks,
     run_loop::Lane,
-    semaphore::{Permit, Semaphore},
+    semaphore::Semaphore,
     span::traced,
     spec::{LaneId, LaneSpec, LaneSpecFactory},
     tracker::{Delivery, Fetched, LaneEvent, Tracker, poll_signals, retry},

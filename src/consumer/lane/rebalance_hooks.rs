@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::spec::LaneSpec;
+use super::{config::LaneConfig, partition_lock::PartitionLocks, spec::LaneSpec};
 use crate::runtime::{clock, log, unwind};
 
 /// Why an instance stopped reading a partition. See
@@ -26,13 +26,16 @@ pub(crate) struct RebalanceHooks {
 /// health checks report a hook that hangs.
 pub(super) struct RebalanceNotifier {
     hooks: RebalanceHooks,
+    /// Keeps retries between the two hooks.
+    partition_locks: Option<Arc<PartitionLocks>>,
     is_assigned: bool,
 }
 
 impl RebalanceNotifier {
-    pub(super) fn new(hooks: RebalanceHooks) -> Self {
+    pub(super) fn new(config: &LaneConfig) -> Self {
         Self {
-            hooks,
+            hooks: config.rebalance.clone(),
+            partition_locks: config.partition_locks.clone(),
             is_assigned: false,
         }
     }
@@ -49,10 +52,16 @@ impl RebalanceNotifier {
             hook(partition);
             spec.stats.end_call();
         }
+        if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
+            locks.assign(partition, &spec.interrupt);
+        }
         self.is_assigned = true;
     }
 
     pub(super) fn revoke(&mut self, spec: &LaneSpec, cause: RevokeCause) {
+        if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
+            locks.revoke(partition);
+        }
         if std::mem::take(&mut self.is_assigned)
             && let (Some(hook), Some(partition)) = (&self.hooks.on_revoked, spec.id.partition())
         {

@@ -88,7 +88,7 @@ impl<T: Tracker> Lane<T> {
             control: Control::new(Arc::clone(config), spec.clone()),
             fetcher: fetcher.with_payload_prefix(spec.payload_prefix.clone()),
             dispatcher: Dispatcher::new(config, spec),
-            rebalance: RebalanceNotifier::new(config.rebalance.clone()),
+            rebalance: RebalanceNotifier::new(config),
             tracker,
         }
     }
@@ -166,6 +166,7 @@ impl<T: Tracker> Lane<T> {
             }
             Err(e) => {
                 let e = fetcher.with_default_context(e);
+                let e = control.explain_wrong_type(fetcher, e);
                 control.back_off(fetcher, &e, tracker.error_state());
             }
         }

@@ -38,9 +38,9 @@ pub(crate) trait Tracker {
     /// Returns `true` if [`admit`](Self::admit) must be called before the next delivery.
     fn needs_admission(&self) -> bool;
 
-    /// Returns `true` if the fetched messages may have crashed the process repeatedly.
-    fn is_suspect(&self, _: &LaneConfig) -> bool {
-        false
+    /// If the message at `index` may have crashed the process repeatedly, returns its deliveries without a result.
+    fn suspicion(&self, _: &Fetcher, _: &LaneConfig, _index: usize) -> Option<u32> {
+        None
     }
 
     /// Counts the delivery of the message at `index` in Redis.
@@ -99,7 +99,7 @@ pub(crate) enum LaneEvent {
     Started,
     /// Fetched entries are about to be delivered.
     BatchStarted,
-    /// All fetched entries are processed.
+    /// All fetched entries are processed, except retries of partitions that are unavailable in this instance.
     BatchDone,
     /// A long retry delay begins, during which no handler runs.
     LongDelay,

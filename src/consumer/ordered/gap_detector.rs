@@ -44,7 +44,6 @@ enum PositionValidity {
 
 /// The gap detection state of one lane.
 pub(super) struct GapDetector {
-    position_ahead: PositionAhead,
     trims: Arc<TrimCounters>,
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
@@ -78,9 +77,8 @@ struct CheckReplies {
 }
 
 impl GapDetector {
-    pub(super) fn new(position_ahead: PositionAhead, trims: Arc<TrimCounters>) -> Self {
+    pub(super) fn new(trims: Arc<TrimCounters>) -> Self {
         Self {
-            position_ahead,
             trims,
             due_ms: 0,
             backoff: CheckBackoff::default(),
@@ -325,9 +323,11 @@ impl GapDetector {
                 at,
             } => Some((cause, lost, first, at)),
             GapCheck::Ahead => {
-                let at = match self.position_ahead {
+                let at = match control.config().position_ahead {
                     PositionAhead::Stop => {
-                        return Err(self.position_ahead_error(control, position.id, now));
+                        self.validity = PositionValidity::Ahead;
+                        self.due_ms = 0;
+                        return Err(control.position_ahead_error(position.id, now.last));
                     }
                     PositionAhead::Beginning => ReadPosition {
                         id: StreamId::MIN,
@@ -395,28 +395,6 @@ impl GapDetector {
             // The next read reports a broken connection.
             let _ = connection.request(control.config().read.slack, encode);
         }
-    }
-
-    fn position_ahead_error(
-        &mut self,
-        control: &Control,
-        position: StreamId,
-        now: &StreamInfo,
-    ) -> Error {
-        self.validity = PositionValidity::Ahead;
-        self.due_ms = 0;
-        let description = format!(
-            "the stored position {} is ahead of the stream (last ID {}) and does not belong \
-             to it, so nothing would be read; reset the position, or set PositionAhead: \
-             Beginning to read existing messages or PositionAhead: Tail to read only new ones",
-            position, now.last,
-        );
-        let e = Error::new(
-            ErrorKind::Config,
-            "resume from the stored position",
-            description,
-        );
-        control.error_at(control.key(), e)
     }
 
     /// Recommits the in-memory position after it was deleted from the server.

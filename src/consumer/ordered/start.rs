@@ -284,7 +284,10 @@ fn initial_position(
             }
         }
         StartFrom::Now => {
-            let now = StreamInfo::without_bodies(connection, key, context.timeout)?;
+            let now = match StreamInfo::without_bodies(connection, key, context.timeout) {
+                Err(e) if e.is_wrong_type() => StreamInfo::default(), // The lane reports it.
+                now => now?,
+            };
             CommittedPosition {
                 id: now.last,
                 ordinal: Some(now.added),

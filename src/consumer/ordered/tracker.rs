@@ -10,7 +10,7 @@ use super::{
     store::{PositionCommit, PositionStore},
 };
 use crate::{
-    config::{Persist, PositionAhead},
+    config::Persist,
     consumer::lane::{
         Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, LaneConfig, LaneEvent,
         LaneSpec, Step, StoredDeadLetter, Tracker, poll_signals, retry,
@@ -24,9 +24,6 @@ use crate::{
     wire::StreamId,
 };
 
-/// The polling interval for the isolation lock.
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// Timeout for undoing the count during shutdown.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -35,7 +32,6 @@ pub(crate) struct OrderedConfig {
     pub(crate) store: PositionStore,
     pub(crate) resets: Arc<Resets>,
     pub(crate) poison: PoisonConfig,
-    pub(crate) position_ahead: PositionAhead,
     pub(crate) trims: Arc<TrimCounters>,
 }
 
@@ -65,7 +61,7 @@ impl PositionTracker {
             let (writer, store) = (first.take().or_else(&reacquire)?, config.store.clone());
             Some(Self {
                 committer: Committer::new(writer, store, Arc::clone(&resets), persist),
-                gaps: GapDetector::new(config.position_ahead, Arc::clone(&config.trims)),
+                gaps: GapDetector::new(Arc::clone(&config.trims)),
                 poison: PoisonDetector::new(config.poison.clone()),
                 loaded: Rc::clone(&loaded),
             })
@@ -76,11 +72,8 @@ impl PositionTracker {
     #[inline(always)]
     fn advance_to(&mut self, id: StreamId, nth: u32) {
         self.committer.advance(id, self.committer.ordinal(nth));
-        if !self.poison.is_normal() {
-            self.poison.release_lock();
-            if self.poison.needs_sync_commit() {
-                self.committer.require_commit();
-            }
+        if self.poison.needs_sync_commit() {
+            self.committer.require_commit();
         }
     }
 
@@ -245,35 +238,32 @@ impl Tracker for PositionTracker {
         !self.poison.is_normal()
     }
 
-    fn is_suspect(&self, _: &LaneConfig) -> bool {
-        self.poison.is_isolating()
+    fn suspicion(&self, fetcher: &Fetcher, _: &LaneConfig, index: usize) -> Option<u32> {
+        let unfinished = || self.poison.deliveries_of(fetcher.records()[index].id);
+        self.poison.is_isolating().then(unfinished)
     }
 
     #[cold]
     fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, index: usize) -> Step {
-        let (id, since) = (fetcher.records()[index].id, clock::now());
+        let id = fetcher.records()[index].id;
         while let Admission::CountAndDeliver(count) = self.poison.admit(id) {
-            if self.poison.try_isolate(since) {
-                match self.count_delivery(fetcher, control, count) {
-                    Ok(PositionCommit::Stored) if control.has_outage() => control.mark_recovered(),
-                    Ok(PositionCommit::Stored) => {}
-                    Ok(result) => {
-                        let e = self.committer.commit_rejected(control, result);
-                        let e = e.with_operation("count a delivery");
-                        control.back_off(fetcher, &e, self.error_state());
-                    }
-                    Err(e) if e.is_connection_reusable() => {
-                        // A rejected count must not block delivery.
-                        log::debug!(
-                            "cannot store the delivery count, delivering anyway: {e} ({control})"
-                        );
-                        self.poison.skip_count();
-                        break;
-                    }
-                    Err(e) => control.back_off(fetcher, &e, self.error_state()),
+            match self.count_delivery(fetcher, control, count) {
+                Ok(PositionCommit::Stored) if control.has_outage() => control.mark_recovered(),
+                Ok(PositionCommit::Stored) => {}
+                Ok(result) => {
+                    let e = self.committer.commit_rejected(control, result);
+                    let e = e.with_operation("count a delivery");
+                    control.back_off(fetcher, &e, self.error_state());
                 }
-            } else {
-                control.sleep(LOCK_POLL_INTERVAL);
+                Err(e) if e.is_connection_reusable() => {
+                    // A rejected count must not block delivery.
+                    log::debug!(
+                        "cannot store the delivery count, delivering anyway: {e} ({control})"
+                    );
+                    self.poison.skip_count();
+                    break;
+                }
+                Err(e) => control.back_off(fetcher, &e, self.error_state()),
             }
             poll_signals(self, fetcher, control)?;
         }

@@ -27,6 +27,7 @@ fn context() -> MessageContext {
         fence: Arc::new(Fence::never_expiring()),
         in_order: true,
         attempt: AtomicU32::new(1),
+        was_cancelled: false.into(),
     }
 }
 

@@ -108,10 +108,7 @@ impl fmt::Display for ReclaimerClient {
 /// Maps a missing stream or group, or a key of the wrong type, to `None`. The lane reports those.
 pub(super) fn ignore_missing<T>(done: Result<T>) -> Result<Option<T>> {
     match done {
-        Err(e)
-            if e.is_connection_reusable()
-                && (is_group_missing(&e) || e.server_code() == Some("WRONGTYPE")) =>
-        {
+        Err(e) if e.is_connection_reusable() && (is_group_missing(&e) || e.is_wrong_type()) => {
             Ok(None)
         }
         done => done.map(Some),

@@ -90,9 +90,9 @@ impl Reclaimer {
                 .try_for_each(|lane| skip_node_failure(self.checkpoint(lane)))?;
             self.deleter.start_discovery(self.client.group(), &lanes);
         }
-        // An unreachable cluster node must not prevent claiming on the others.
+        // One unreachable or unreadable partition must not prevent claiming in the others.
         let deleted = self.deleter.continue_discovery(&mut self.client);
-        if deleted.as_ref().is_err_and(|e| !e.is_node_failure()) {
+        if deleted.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             return deleted;
         }
         if is_check_due {

@@ -12,27 +12,19 @@
 
 use std::{
     fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     time::{Duration, Instant},
 };
 
 use crate::{
     config::{ConsumerSettings, Persist},
+    context::ISOLATION_THRESHOLD,
     error::Outcome,
     wire::StreamId,
 };
 
-/// A lane isolates messages on this many consecutive starts at the same message.
-const ISOLATION_THRESHOLD: u32 = 3;
 /// After isolation, commit every batch for this many flush intervals. A crashed lane was at most
 /// one interval ahead of its committed position.
 const SYNC_COMMIT_INTERVALS: u32 = 10;
-
-/// The longest a lane waits for the isolation lock. After one timeout it no longer waits.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The stored delivery count of a partition: a message ID and how many lanes started with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,9 +63,6 @@ pub(crate) struct PoisonConfig {
     /// The number of messages to isolate.
     batch: u32,
     sync_commit_period: Duration,
-    /// Allows one isolated message in flight at a time. Otherwise a crash would be attributed to
-    /// all of them.
-    isolation_lock: Arc<AtomicBool>,
 }
 
 impl PoisonConfig {
@@ -83,7 +72,6 @@ impl PoisonConfig {
             max_deliveries: if persists { settings.max_deliveries } else { 0 },
             batch: settings.batch_size,
             sync_commit_period: settings.persist_interval * SYNC_COMMIT_INTERVALS,
-            isolation_lock: Arc::default(),
         }
     }
 
@@ -129,9 +117,6 @@ pub(crate) struct PoisonDetector {
     maybe_written: Option<DeliveryCount>,
     /// Deliveries of the next message by earlier lanes.
     prior_deliveries: u32,
-    isolation_lock: Option<IsolationGuard>,
-    /// Whether the lane still waits for the isolation lock. Cleared after one timeout.
-    waits_for_lock: bool,
 }
 
 impl PoisonDetector {
@@ -147,8 +132,6 @@ impl PoisonDetector {
             written: None,
             maybe_written: None,
             prior_deliveries: 0,
-            isolation_lock: None,
-            waits_for_lock: true,
         }
     }
 
@@ -182,7 +165,6 @@ impl PoisonDetector {
 
     /// Forces a reload of the stored count. Call when the partition is acquired.
     pub(crate) fn invalidate(&mut self) {
-        self.isolation_lock = None;
         if self.config.max_deliveries > 0 {
             self.phase = PoisonPhase::Unknown;
         }
@@ -292,7 +274,6 @@ impl PoisonDetector {
     /// Call when no message is in flight. If the counted message is after `position`, returns the
     /// decremented count to store.
     pub(super) fn undo_count(&mut self, position: StreamId) -> Option<DeliveryCount> {
-        self.isolation_lock = None;
         let own = self.written.or(self.maybe_written);
         let unfinished = own.filter(|t| t.message > position)?;
         (self.loaded, self.written, self.maybe_written) =
@@ -303,17 +284,6 @@ impl PoisonDetector {
     /// Returns `true` if the lane's first message has been counted.
     pub(crate) fn is_first_counted(&self) -> bool {
         self.phase == PoisonPhase::First && self.written.is_some()
-    }
-
-    /// Tries to take the isolation lock. Also returns `true` after a timeout, so that a hung
-    /// handler does not block other lanes.
-    pub(super) fn try_isolate(&mut self, since: Instant) -> bool {
-        if !self.is_isolating() || self.isolation_lock.is_some() {
-            return true;
-        }
-        self.waits_for_lock &= since.elapsed() < LOCK_TIMEOUT;
-        self.isolation_lock = IsolationGuard::take(&self.config.isolation_lock);
-        self.isolation_lock.is_some() || !self.waits_for_lock
     }
 
     /// Returns `true` if the stored count must be loaded before the next read.
@@ -335,29 +305,6 @@ impl PoisonDetector {
             self.written = Some(count);
         }
         self.maybe_written = (outcome == Outcome::Unknown).then_some(count);
-    }
-
-    /// Releases the isolation lock.
-    #[cold]
-    pub(crate) fn release_lock(&mut self) {
-        self.isolation_lock = None;
-    }
-}
-
-/// Holds the isolation lock until dropped.
-struct IsolationGuard(Arc<AtomicBool>);
-
-impl IsolationGuard {
-    fn take(isolation_lock: &Arc<AtomicBool>) -> Option<Self> {
-        // Relaxed is enough because the lock protects no data.
-        let taken = isolation_lock.swap(true, Ordering::Relaxed);
-        (!taken).then(|| Self(Arc::clone(isolation_lock)))
-    }
-}
-
-impl Drop for IsolationGuard {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
     }
 }
 

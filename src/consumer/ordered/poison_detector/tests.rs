@@ -225,15 +225,6 @@ fn catching_up_ends_counting_unless_nothing_was_delivered() {
     assert!(filtered.is_normal());
 }
 
-#[test]
-fn isolation_lock_is_exclusive() {
-    let turn = Arc::default();
-    let first = IsolationGuard::take(&turn);
-    assert!(first.is_some() && IsolationGuard::take(&turn).is_none());
-    drop(first);
-    assert!(IsolationGuard::take(&turn).is_some());
-}
-
 /// Simulates a one-partition consumer that crashes on some messages and is restarted.
 struct CrashLoop {
     messages: u64,
