@@ -133,6 +133,8 @@ impl Consumer {
     }
 
     /// Pauses one partition. Returns `false` if this instance has no lane for it.
+    ///
+    /// In a `WorkQueue`, the partition's retries continue. Pass [`PartitionStatus::RETRIES`] to pause all retries.
     pub fn pause_partition(&self, partition: u32) -> bool {
         let lane = self.state().lanes.get(LaneId::from_number(partition));
         lane.map(|l| l.spec.interrupt.set(PAUSE)).is_some()

@@ -1,0 +1,231 @@
+//! Expired leases, crashes, ownership and damaged keys.
+
+use std::{
+    collections::BTreeSet,
+    env, process,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::SeqCst},
+    },
+    thread,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use streamlane::{
+    config::{PositionAhead, StartFrom},
+    consumer::{ConsumerBuilder, LaneState},
+    health::Rule,
+    *,
+};
+
+use super::{Case, Instance, case::bodies};
+use crate::support::{process::Process, *};
+
+pub fn error_of_cancelled_call_uses_no_attempt(mode: Mode) {
+    let case = cancel_first_call(mode, || Err(LedgerDown.into()));
+    assert_eq!(case.attempts("slow"), [1, 1]);
+}
+
+pub fn cancelled_call_does_not_commit_unseen_messages(mode: Mode) {
+    cancel_first_call(mode, || Ok(()));
+}
+
+/// Freezes the server until the first call is cancelled. The call returns `result` after the lease has been renewed.
+fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["slow", "b", "c"]);
+    let (started, cancelled) = (Switch::default(), Switch::default());
+    let (on_start, on_cancel) = (started.clone(), cancelled.clone());
+    let handler = move |m: &Message<'_>| {
+        if m.body() != b"slow" || on_cancel.is_on() {
+            return Ok(());
+        }
+        on_start.turn_on();
+        wait_until("the cancellation", || m.is_cancelled());
+        on_cancel.turn_on();
+        thread::sleep(ms(2500));
+        result()
+    };
+    let configure = |b: ConsumerBuilder| {
+        let b = b.lease_ttl(leases::TTL).lease_renew(leases::RENEW);
+        b.dead_letter_after(0)
+    };
+    let instance = case.start_as("a", configure, handler).unwrap();
+    wait_until("the first call", || started.is_on());
+    case.server.pause().unwrap();
+    wait_until("the cancellation", || cancelled.is_on());
+    case.server.resume().unwrap();
+    wait_until("all messages to be processed", || {
+        BTreeSet::from_iter(bodies(&case.processed.all())).len() == 3
+    });
+    instance.finish();
+    assert!(case.dead_letters().is_empty());
+    case
+}
+
+/// The slow messages are in another partition and in another consumer of the same process.
+pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
+    const CHILD: &str = "STREAMLANE_CRASHING_CONSUMER";
+    const OTHER: &str = "other";
+    if let Ok(job) = env::var(CHILD) {
+        let (url, topic) = job.split_once(' ').unwrap();
+        let settings = Settings::default().connection_string(url).pod_name("a");
+        let streams = Streams::open(settings).unwrap();
+        let start = |mode: Mode, topic| {
+            let builder = mode.configure(streams.consumer(topic));
+            let builder = builder.max_deliveries(6).dead_letter_after(0);
+            let handler = |m: &Message<'_>| {
+                if m.body() == b"poison" {
+                    thread::sleep(ms(60));
+                    process::exit(9);
+                }
+                thread::sleep(ms(400));
+                Ok(())
+            };
+            Instance::start(mode, streams.clone(), builder, handler).unwrap()
+        };
+        let instances = [start(Mode::named("ordered"), OTHER), start(mode, topic)];
+        return instances.iter().for_each(|i| drop(i.finish()));
+    }
+    let case = Case::new(mode, 2);
+    let poison = case.publish(0, &["poison"]);
+    case.publish(1, &["slow"]);
+    publish_to(&case.streams, OTHER, 0, &["slow"]);
+    let job = format!("{} {}", case.server.url(), case.topic);
+    let run = || Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
+    let mut exits = (0..20).map(|_| run().0.wait().unwrap().code());
+    assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
+    let letters = case.dead_letters();
+    assert_eq!(Vec::from_iter(letters.iter().map(|l| l.first_id)), poison);
+    assert!(read_dead_letters(&case.streams, OTHER).is_empty());
+}
+
+pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
+    let case = Case::new(mode, WORKERS);
+    let topic = &case.topic;
+    for p in 0..WORKERS {
+        let (mut key, mut fields) = (stream_key(topic, p), "b hold t T k k".to_owned());
+        if mode.is_retry {
+            key = format!("re:rt:{{{topic}}}:c");
+            fields = format!("! 3 !partition {p} !first 1-{p} {fields}");
+        }
+        let id = case.redis(&format!("XADD {key} * {fields}")).text();
+        if mode.is_queue() {
+            let _ = case.server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
+            case.redis(&format!("XREADGROUP GROUP c x#00000000 STREAMS {key} >"));
+            case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT 3"));
+        } else {
+            let meta = format!("{}:meta", positions_key(topic));
+            let (field, count) = (format!("{p}:deliveries"), format!("{id} 3"));
+            run_command(&case.server, &["HSET", &meta, &field, &count]);
+        }
+    }
+    let _instance = case.start(|b| b);
+    let calls = case.calls.wait_for(WORKERS as usize);
+    assert!(calls[1].started - calls[0].started > Duration::from_secs(5));
+}
+
+/// Includes the retries, and an instance that joins and leaves while they are scheduled.
+pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
+    let case = Case::new(mode, 4);
+    let running = Arc::<[AtomicU32; 4]>::default();
+    let violations = Seen::default();
+    let start = |pod: &'static str| {
+        let owned = Arc::<Mutex<BTreeSet<u32>>>::default();
+        let (assigned, revoked) = (Arc::clone(&owned), Arc::clone(&owned));
+        let configure = |b: ConsumerBuilder| {
+            b.lease_renew(leases::RENEW)
+                .on_assigned(move |p| assert!(assigned.lock().insert(p)))
+                .on_revoked(move |p, _| assert!(revoked.lock().remove(&p)))
+        };
+        let (running, violations, obey) = (running.clone(), violations.clone(), case.handler());
+        let handler = move |m: &Message<'_>| {
+            let (p, is_owner) = (m.partition(), || owned.lock().contains(&m.partition()));
+            let is_exclusive = running[p as usize].fetch_add(1, SeqCst) == 0 && is_owner();
+            thread::sleep(SOON);
+            if !is_exclusive || !is_owner() {
+                violations.push((pod, p, m.attempt()));
+            }
+            running[p as usize].fetch_sub(1, SeqCst);
+            obey(m)
+        };
+        case.start_as(pod, configure, handler).unwrap()
+    };
+    let publish = || (0..4).for_each(|p| drop(case.publish(p, &["later 1"; 10])));
+    let a = start("a");
+    publish();
+    let b = start("b");
+    wait_until("a balanced assignment", || {
+        [&a, &b].iter().all(|i| i.with(Consumer::owned).len() == 2)
+    });
+    publish();
+    case.processed.wait_for(80);
+    publish();
+    b.stop();
+    case.processed.wait_for(120);
+    a.finish();
+    assert_eq!(violations.all(), []);
+    assert_eq!(case.processed.len(), 120);
+}
+
+pub fn paused_partition_delays_only_its_own_messages(mode: Mode) {
+    let case = Case::new(mode, 2);
+    let instance = case.start(|b| b);
+    instance.wait_for_all(LaneState::Running);
+    assert!(instance.with(|c| c.pause_partition(0)));
+    case.publish(0, &["paused"]);
+    for n in 1..=3 {
+        case.publish(1, &["other"]);
+        assert_eq!(bodies(&case.processed.wait_for(n)), vec!["other"; n]);
+    }
+    assert!(instance.with(|c| c.resume_partition(0)));
+    case.processed.wait_for(4);
+    assert_eq!(case.attempts("paused"), [1]);
+}
+
+pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
+    const AHEAD: &str = "9999999999999-0";
+    let case = Case::new(mode, 1);
+    let (topic, key) = (&*case.topic, stream_key(&case.topic, 0));
+    case.redis(&if mode.is_queue() {
+        format!("XGROUP CREATE {key} c {AHEAD} MKSTREAM")
+    } else {
+        format!("HSET {} 0 {AHEAD}", positions_key(topic))
+    });
+    publish_to(&case.streams, topic, 0, &["a"; 20]);
+    let instance = case.start(|b| b);
+    let reason = instance.wait_for_state(LaneState::Ahead).reason;
+    assert!(reason.contains(AHEAD), "{reason}");
+    instance.wait_for_rule(Rule::PositionAhead);
+    let e = instance.with(|c| c.drain(SECOND)).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Timeout, "{e}");
+    assert_eq!(case.calls.len(), 0);
+
+    let instance = case.start(|b| b.position_ahead(PositionAhead::Beginning));
+    case.processed.wait_for(20);
+    if mode.is_queue() {
+        instance.finish();
+        let instance = case.start(|b| b);
+        instance.wait_for_all(LaneState::Running);
+        case.redis(&format!("XGROUP SETID {key} c {AHEAD}"));
+        publish_to(&case.streams, topic, 0, &["b"]);
+        instance.wait_for_rule(Rule::PositionAhead);
+    }
+}
+
+pub fn key_of_another_type_affects_only_its_partition(mode: Mode) {
+    let case = Case::new(mode, 2);
+    let key = stream_key(&case.topic, 0);
+    set_wrong_type(&case.server, &key);
+    let instance = case.start(|b| b.start_from(StartFrom::Now));
+    case.publish(1, &["a"]);
+    case.processed.wait_for(1);
+    let status = instance.wait_for_state(LaneState::Refused);
+    assert_eq!(status.partition, 0);
+    assert!(status.reason.contains("holds a string"), "{status:?}");
+
+    case.redis(&format!("DEL {key}"));
+    publish_to(&case.streams, &case.topic, 0, &["b"]);
+    assert_eq!(bodies(&case.processed.wait_for(2)), ["a", "b"]);
+}
