@@ -33,8 +33,8 @@ section! {
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
         /// Where to start reading. `Stored` resumes at the stored position. `Beginning`, `Now` and
-        /// `Date` reset the position, once per consumer and only while no other instance is
-        /// running.
+        /// `Date` apply only once per consumer name, so a restart resumes at the stored position
+        /// and delivers the backlog.
         start_from: StartFrom = StartFrom::Stored, "StartFrom", choice::<StartFrom>();
         /// The timestamp for `Date`. Reading starts at the first message at or after it.
         start_from_date: Option<SystemTime> = None, "StartFromDate", Opt(TimestampCodec),
@@ -356,12 +356,20 @@ choices! {
 
 choices! {
     /// Where a consumer starts reading.
+    ///
+    /// `Beginning`, `Now` and `Date` apply only once per consumer name. Later starts resume at the
+    /// stored position. An ordered consumer applies a changed value once more, if no other instance is
+    /// running. A queue applies the value only when it creates its group; use a
+    /// [reset](crate::admin::Admin::reset) after that. With [`Persist::None`], it applies at every start.
     pub enum StartFrom {
         /// At the stored position.
         Stored,
         /// At the oldest retained message.
         Beginning,
-        /// After the newest message that exists at startup.
+        /// After the newest message that exists when this consumer name first starts with this value.
+        ///
+        /// A restart delivers the messages that were published in the meantime. To skip them at
+        /// every start, also set [`Persist::None`].
         Now,
         /// At the time set by `StartFromDate`.
         Date,

@@ -21,7 +21,7 @@ use crate::message::Message;
 ///
 /// #[derive(Deserialize)]
 /// struct Order<'a> {
-///     id: u64,
+///     cents: u64,
 ///     customer: &'a str,
 /// }
 ///
@@ -33,7 +33,7 @@ use crate::message::Message;
 ///     type Value<'a> = Order<'a>;
 ///
 ///     fn handle(&mut self, order: Order<'_>, _: &Message<'_>) -> HandlerResult {
-///         self.total += order.id;
+///         self.total += order.cents;
 ///         Ok(())
 ///     }
 /// }

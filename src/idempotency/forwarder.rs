@@ -30,13 +30,16 @@ use crate::{
 /// client crash cannot separate them. The mark detects duplicates of any age. The marker also
 /// detects a message that reappears at a new position, for example after the source is recreated.
 ///
-/// ```no_run
-/// # fn main() -> Result<(), streamlane::Error> {
+/// ```
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use streamlane::{OrAction, Streams};
 /// use streamlane::idempotency::{ForwardResult, SourcePosition};
 /// use streamlane::producer::Record;
 ///
-/// let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// # let server = streamlane::testing::PrivateServer::start()?;
+/// # let streams = Streams::connect(server.url())?;
+/// # let orders = streams.publisher("orders")?;
+/// # for n in 0..50 { orders.publish(format!("customer-{}", n % 10), "OrderPlaced", "tea")?; }
 /// let shipping = streams.forwarder("shipping")?;
 /// let consumer = streams
 ///     .consumer("orders")
@@ -52,7 +55,15 @@ use crate::{
 ///         }
 ///     })
 ///     .start()?;
-/// # drop(consumer);
+/// # // Every order is forwarded once, even though the reset redelivers it.
+/// # let timeout = std::time::Duration::from_secs(30);
+/// # let forwarded = || streams.admin().recent("shipping", 200).map_or(0, |all| all.len());
+/// # let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>();
+/// # assert!(streamlane::testing::eventually(timeout, || handled() == 50));
+/// # let start = streamlane::admin::reset::ResetTo::Start;
+/// # streams.admin().reset("orders", "to-shipping", start).force().apply()?;
+/// # assert!(streamlane::testing::eventually(timeout, || handled() == 100));
+/// # assert_eq!(forwarded(), 50);
 /// # Ok(()) }
 /// ```
 ///

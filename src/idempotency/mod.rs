@@ -111,6 +111,9 @@ impl Idempotency {
 
     /// Claims `id` for `ttl`, unless it is already claimed or completed.
     ///
+    /// `id` must be unique to one piece of work, such as a payment ID. Do not use the message's key,
+    /// which many messages share, or its stream ID, which is unique only within a partition.
+    ///
     /// `ttl` should cover the duration of the work. Dropping the claim without calling
     /// [`complete`](Claim::complete) releases it, so failed work can be retried.
     ///
@@ -118,18 +121,24 @@ impl Idempotency {
     /// may be its own claim from before a crash or a lost reply, so returning `Ok` could lose the
     /// message.
     ///
-    /// ```no_run
-    /// # fn work(_: &streamlane::Message<'_>) -> Result<(), std::io::Error> { Ok(()) }
+    /// ```
     /// use std::time::Duration;
-    /// use streamlane::{HandlerResult, Message, OrAction};
+    /// use serde::Deserialize;
+    /// use streamlane::{HandlerResult, OrAction};
     /// use streamlane::idempotency::{Idempotency, ClaimResult};
     ///
     /// const DAY: Duration = Duration::from_secs(24 * 3600);
     ///
-    /// fn pay(payments: &Idempotency, m: &Message<'_>) -> HandlerResult {
-    ///     match payments.claim(m.key().as_bytes(), Duration::from_secs(30)).or_block()? {
+    /// #[derive(Deserialize)]
+    /// struct Payment {
+    ///     id: String,
+    ///     cents: u64,
+    /// }
+    ///
+    /// fn pay(payments: &Idempotency, payment: &Payment) -> HandlerResult {
+    ///     match payments.claim(&payment.id, Duration::from_secs(30)).or_block()? {
     ///         ClaimResult::Acquired(claim) => {
-    ///             work(m).or_block()?; // an error releases the claim and retries the message
+    ///             charge(payment).or_block()?; // An error releases the claim and retries the message.
     ///             let _in_time = claim.complete(DAY).or_block()?;
     ///             Ok(())
     ///         }
@@ -137,7 +146,25 @@ impl Idempotency {
     ///         ClaimResult::InProgress => Err("claimed, perhaps by a process that died").or_block(),
     ///     }
     /// }
-    /// # let _: fn(&Idempotency, &Message<'_>) -> HandlerResult = pay;
+    /// # use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+    /// # static CHARGED: AtomicU64 = AtomicU64::new(0);
+    /// # static IS_UP: AtomicBool = AtomicBool::new(false);
+    /// # fn charge(payment: &Payment) -> Result<u64, &'static str> {
+    /// #     IS_UP.swap(true, Relaxed).then(|| CHARGED.fetch_add(payment.cents, Relaxed)).ok_or("down")
+    /// # }
+    /// # let server = streamlane::testing::PrivateServer::start()?;
+    /// # let streams = streamlane::Streams::connect(server.url())?;
+    /// # let publisher = streams.publisher("payments")?;
+    /// # // Ten customers make 100 payments. Each is published twice, and the first charge fails.
+    /// # for n in (0..100).chain(0..100) {
+    /// #     let body = format!(r#"{{"id":"payment-{n}","cents":1}}"#);
+    /// #     publisher.publish(format!("customer-{}", n % 10), "Payment", body)?;
+    /// # }
+    /// # let payments = streams.idempotency("payments")?;
+    /// # let consumer = streams.consumer("payments").json_handler(move |p: Payment, _| pay(&payments, &p));
+    /// # consumer.start()?.drain(Duration::from_secs(30))?;
+    /// # assert_eq!(CHARGED.load(Relaxed), 100);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors

@@ -17,13 +17,16 @@ use crate::{
 /// A state's *version* is its number of events. Pass the version you read to
 /// [`append`](Self::append) for optimistic concurrency control.
 ///
-/// ```no_run
-/// # fn main() -> Result<(), streamlane::Error> {
+/// ```
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use streamlane::{StreamId, Streams};
 /// use streamlane::outbox::AppendResult;
 /// use streamlane::producer::Record;
 ///
-/// let accounts = Streams::connect("redis://127.0.0.1:6379")?.state_store("accounts")?;
+/// # let server = streamlane::testing::PrivateServer::start()?;
+/// # let streams = Streams::connect(server.url())?;
+/// let accounts = streams.state_store("accounts")?;
+/// # let _ = accounts.append("account-7", 0, &vec![Record::new("Deposited", b"1"); 501])?;
 /// let (mut version, mut after) = (0, StreamId::MIN);
 /// loop {
 ///     let page = accounts.read("account-7", after, 500)?;
@@ -35,6 +38,7 @@ use crate::{
 ///     AppendResult::Appended(ids) => println!("{} is its last event", ids[0]),
 ///     AppendResult::Conflict => println!("concurrent append: read the new events and retry"),
 /// }
+/// # assert_eq!((version, accounts.read("account-7", after, 500)?.len()), (501, 1));
 /// # Ok(()) }
 /// ```
 ///

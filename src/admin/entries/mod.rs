@@ -74,7 +74,9 @@ impl Admin {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let newest = streams.admin().entries("orders", 0).newest_first();
     /// let mut page = newest.page(None, 20)?;
-    /// while let Some(next) = page.next {
+    /// loop {
+    ///     page.entries.iter().for_each(|entry| println!("{entry}"));
+    ///     let Some(next) = page.next else { break };
     ///     page = newest.page(Some(next), 20)?;
     /// }
     /// # Ok(()) }

@@ -353,6 +353,8 @@ impl<H> ConsumerBuilder<H> {
         pub fn on_error(policy: OnError);
 
         /// Sets where to start reading. Default: [`StartFrom::Stored`].
+        ///
+        /// Applies only once per consumer name, so a restart delivers the backlog even with [`StartFrom::Now`].
         pub fn start_from(from: StartFrom);
 
         /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
@@ -399,6 +401,8 @@ impl<H> ConsumerBuilder<H> {
     }
 
     /// Starts reading at the first message published at or after the given time.
+    ///
+    /// Applies only once per consumer name; see [`StartFrom`].
     pub fn start_from_date(self, time: SystemTime) -> Self {
         self.with(move |s| s.start_from(StartFrom::Date).start_from_date(time))
     }
