@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::client::TopicClient;
+use super::{client::TopicClient, operation::Operation};
 use crate::{
     commands,
     consumer::is_streamlane_member,
-    error::Result,
+    error::{Error, ErrorKind, Result},
+    topic::stream_users,
     wire::{LeaseHolder, PRESENCE, PROCESS},
 };
 
@@ -66,4 +67,34 @@ pub(super) fn active_foreign_members(
     let mut members = client.run(&commands::xinfo_consumers(stream, group))?;
     members.retain(|m| m.idle < MAX_MEMBER_IDLE && !is_streamlane_member(&m.name));
     Ok(members.into_iter().map(|m| m.name).collect())
+}
+
+/// Fails if the consumer's group on an existing stream belongs to another topic. Unless forced, also
+/// fails if another application created or joined the group.
+pub(super) fn require_own_group(
+    client: &mut TopicClient<'_>,
+    operation: &Operation,
+    stream: &str,
+) -> Result<()> {
+    let (keys, name, timeout) = (client.keys, operation.consumer(), client.timeout());
+    if !keys.is_existing(stream.as_bytes()) {
+        return Ok(());
+    }
+    let users = stream_users(client.connection, stream.as_bytes(), timeout)?;
+    let is_shared = match users.iter().find(|user| user.has_group(name)) {
+        Some(user) if !user.is_of_topic(keys, client.topic) => return Err(user.group_conflict()),
+        Some(_) => {
+            let members = client.run(&commands::xinfo_consumers(stream, name))?;
+            members.iter().any(|m| !is_streamlane_member(&m.name))
+        }
+        None => true,
+    };
+    if is_shared && !operation.force {
+        let message = format!(
+            "another application may use the consumer group on {stream:?} ({operation}); nothing was \
+             changed, use `force` to proceed"
+        );
+        return Err(Error::new(ErrorKind::Argument, "change a group", message));
+    }
+    Ok(())
 }

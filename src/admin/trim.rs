@@ -13,7 +13,7 @@ use crate::{
     metrics::TrimReason,
     retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
     runtime::{Deadline, log},
-    topic::LimitsCache,
+    topic::{LimitsCache, require_time_ids},
     wire::StreamId,
 };
 
@@ -330,7 +330,10 @@ impl TrimTopic {
             let end = info.newest.map_or(StreamId::MIN, StreamId::next);
             let (wanted, limit) = match self.to {
                 TrimTo::Length(n) => (end, info.length().saturating_sub(n)),
-                TrimTo::Age(age) => (expiry_cutoff(now, age), info.length()),
+                TrimTo::Age(age) => {
+                    require_time_ids(client.keys, stream.as_bytes(), &info)?;
+                    (expiry_cutoff(now, age), info.length())
+                }
             };
             let mut plan = TrimBounds {
                 partition,

@@ -38,7 +38,7 @@ pub(crate) use self::{
     keys::{exists, getrange, key_type, memory_usage, set_nx_get, unlink},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
-    server::{client_list, config_get, discard, exec, multi, time, unwatch, watch},
+    server::{client_list, config_get, discard, exec, info, multi, time, unwatch, watch},
     sorted_set::{zadd, zcard, zrange_by_lex, zrange_with_scores, zrangebyscore, zrem, zscore},
     stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
     stream_info::{StreamInfo, has_reached},

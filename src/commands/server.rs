@@ -11,6 +11,16 @@ pub(crate) fn time() -> Request<u64> {
     request("TIME", NO_ARGS).map(|(seconds, micros): (u64, u64)| seconds * 1000 + micros / 1000)
 }
 
+/// Returns the fields of the default `INFO` sections.
+pub(crate) fn info() -> Request<HashMap<String, String>> {
+    request("INFO", NO_ARGS).map(|text: String| {
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        fields
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
+    })
+}
+
 pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {
     request("CONFIG", ("GET", names))
 }

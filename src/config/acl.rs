@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     error::{Error, ServerErrorKind},
-    wire::{escape_glob, hash_tag},
+    wire::{DEFAULT_PREFIX, Keys, escape_glob, hash_tag},
 };
 
 /// Declares each role as `Variant, description: commands;`.
@@ -64,7 +64,7 @@ roles! {
     WaitForReplicas, "`WaitForReplicas`": "set wait";
     WaitForFsync, "`WaitForFsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
-    ServerCheck, "Optional checks of persistence and eviction. Also reveals passwords in the server's configuration":
+    ServerCheck, "Optional checks of persistence. Also reveals passwords in the server's configuration":
         "config|get";
 }
 
@@ -127,6 +127,10 @@ impl AclRules {
             let tag = escape(&String::from_utf8_lossy(hash_tag(key.as_bytes())));
             self.patterns
                 .extend([escape(key), format!("{prefix}*{{{tag}}}*")]);
+            if prefix != DEFAULT_PREFIX {
+                self.patterns
+                    .push(escape(&Keys::stream_users(key.as_bytes())));
+            }
         }
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
             .with(AclRole::WaitForFsync, topic.wait_for_fsync)

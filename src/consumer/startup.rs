@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     group::{
-        GroupContext, GroupKeys, GroupLanes, GroupStart, GroupState, create_groups, member_name,
+        GroupContext, GroupKeys, GroupLanes, GroupStart, GroupState, check_shared_group,
+        create_groups, member_name,
     },
     handle::Consumer,
     lane::{
@@ -33,7 +34,7 @@ use crate::{
     position::PositionTable,
     runtime::{Deadline, fence::Fence, log},
     topic::{
-        ClientRole, CommitMode, Topic, TopicRef, count_streams, ensure_topic, register,
+        ClientRole, CommitMode, Topic, TopicRef, count_streams, ensure_topic, register_consumer,
         warn_of_stream_with_topic_name,
     },
     wire::{LeaseHolder, StreamId, check_consumer, check_topic},
@@ -58,8 +59,22 @@ pub(super) fn start(
     hooks: Hooks,
 ) -> Result<Consumer> {
     let settings = validate(&context.settings, entry, &hooks)?;
-    let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(&settings));
+    let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(entry));
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
+    context.consumers.track_start((topic, consumer), || {
+        start_validated(context, entry, settings, handler, hooks, name_guard)
+    })
+}
+
+fn start_validated(
+    context: &Arc<Context>,
+    entry: &ConsumerSettings,
+    settings: ConsumerSettings,
+    handler: HandlerFactory,
+    hooks: Hooks,
+    name_guard: NameGuard,
+) -> Result<Consumer> {
+    let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(entry));
     let startup = Startup {
         context,
         settings: &settings,
@@ -193,7 +208,7 @@ fn lane_config(
         connect_timeout: context.settings.connect_timeout,
         max_entry_bytes: context.settings.max_message_bytes as usize,
         filter: Filter::new(settings.filter.iter().map(String::as_str))
-            .with_fields(existing.map(|e| e.fields)),
+            .with_fields(&settings.topic, existing.map(|e| e.fields)),
         group: member,
     };
     LaneConfig {
@@ -259,7 +274,11 @@ impl Startup<'_> {
         partitions.register(c, name, deadline())?;
         let commit_mode =
             CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete);
-        register(c, keys, (name, self.consumer), commit_mode, self.timeout)?;
+        if commit_mode.is_group() && self.topic_settings.has_existing_streams() {
+            check_shared_group(c, settings, self.consumer, &streams, self.timeout)?;
+        }
+        let names = (&**name, self.consumer);
+        register_consumer(c, keys, names, &streams, commit_mode, self.timeout)?;
         Ok((recorded, streams))
     }
 
@@ -356,6 +375,7 @@ impl Startup<'_> {
         let (settings, consumer) = (self.settings, self.consumer);
         let (name, timeout) = (&settings.topic, self.timeout);
         let context = StartContext {
+            keys,
             streams,
             ownership: &keys.ownership(name, consumer),
             expiries: &keys.expiries(name, consumer),

@@ -98,6 +98,7 @@ impl ConsumerState {
             lost: stats.get(LaneCounter::Lost),
             unknown_gaps: stats.get(LaneCounter::UnsizedGaps),
             since_gap: stats.since_gap_ms().map(Duration::from_millis),
+            since_payload_missing: stats.since_payload_missing_ms().map(Duration::from_millis),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
             topic: Arc::clone(&self.topic),

@@ -1,8 +1,9 @@
 //! The consumers that one client has started, and their common shutdown signal.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Weak},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use crate::{
     assignment::Ownership,
     error::{Error, Result},
-    health::{PartitionStatus, SampleTarget, ThreadStatus},
+    health::{HealthContext, PartitionStatus, SampleTarget, ThreadStatus},
     metrics::ConsumerSnapshot,
     net::{Connection, Target},
     runtime::{clock, fork::Condvar, log},
@@ -55,8 +56,15 @@ pub(crate) trait ConsumerStatus {
 /// All started consumers that may still be running. Does not keep them alive.
 pub(crate) struct ConsumerSet {
     consumers: Mutex<Vec<Weak<dyn RunningConsumer>>>,
+    /// The starts that are in progress or have failed, by `topic/consumer`.
+    starts: Mutex<BTreeMap<String, Start>>,
     shutdown: Mutex<ShutdownState>,
     shutdown_changed: Condvar,
+}
+
+enum Start {
+    InProgress,
+    Failed(String, Instant),
 }
 
 #[derive(Default)]
@@ -69,6 +77,7 @@ impl ConsumerSet {
     pub(super) fn new() -> Self {
         Self {
             consumers: Mutex::default(),
+            starts: Mutex::default(),
             shutdown: Mutex::default(),
             shutdown_changed: Condvar::new(),
         }
@@ -78,6 +87,39 @@ impl ConsumerSet {
         let mut consumers = self.consumers.lock();
         consumers.retain(|c| c.strong_count() > 0);
         consumers.push(consumer);
+    }
+
+    /// Calls `start`, and records its progress and failure for health reports.
+    pub(crate) fn track_start<T>(
+        &self,
+        (topic, consumer): (&str, &str),
+        start: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let name = format!("{topic}/{consumer}");
+        self.starts.lock().insert(name.clone(), Start::InProgress);
+        let result = start();
+        let mut starts = self.starts.lock();
+        match &result {
+            Ok(_) => starts.remove(&name),
+            Err(e) => starts.insert(name, Start::Failed(e.to_string(), clock::now())),
+        };
+        result
+    }
+
+    /// Returns a health context that contains only the starts.
+    pub(crate) fn starts(&self) -> HealthContext {
+        let mut context = HealthContext::default();
+        for (name, start) in &*self.starts.lock() {
+            match start {
+                Start::InProgress => context.starting.push(name.clone()),
+                Start::Failed(error, at) => {
+                    context
+                        .failed_starts
+                        .push((name.clone(), error.clone(), at.elapsed()));
+                }
+            }
+        }
+        context
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<dyn RunningConsumer>> {

@@ -8,10 +8,10 @@ use crate::{
     runtime::log,
 };
 
-/// Timeout for `CONFIG GET`.
+/// Timeout of each request.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Warns about known server bugs and unsafe configuration. Skips the latter if `CONFIG GET` fails.
+/// Warns about known server bugs and unsafe configuration.
 pub(super) fn check_server(connection: &mut Connection) {
     if let Some(bug) = connection
         .server_version()
@@ -26,10 +26,15 @@ pub(super) fn check_server(connection: &mut Connection) {
             bug.fixed_in
         );
     }
-    let names = ["save", "appendonly", "maxmemory", "maxmemory-policy"];
-    let Ok(config) = commands::config_get(&names).run(connection, TIMEOUT) else {
+    // Managed servers often disable `CONFIG`, so it provides only the setting that `INFO` lacks.
+    let Ok(mut config) = commands::info().run(connection, TIMEOUT) else {
         return;
     };
+    config.extend(
+        commands::config_get(&["save"])
+            .run(connection, TIMEOUT)
+            .unwrap_or_default(),
+    );
     for line in durability_warnings(|key| config.get(key).map(String::as_str)) {
         log::warn!(
             "{line} (event=server_not_durable server={})",
@@ -41,20 +46,20 @@ pub(super) fn check_server(connection: &mut Connection) {
 /// Returns a warning for each server setting that can lose data.
 fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String> {
     let mut lines = Vec::new();
-    if get("save") == Some("") && get("appendonly") == Some("no") {
+    if get("save") == Some("") && get("aof_enabled") == Some("0") {
         lines.push(
             "persistence is disabled: a server restart loses all messages, positions and \
              leases; set appendonly yes"
                 .to_owned(),
         );
     }
-    let limited = get("maxmemory").is_some_and(|m| m != "0");
-    if let Some(policy) = get("maxmemory-policy").filter(|p| limited && *p != "noeviction") {
+    let limited = get("maxmemory") != Some("0");
+    if let Some(policy) = get("maxmemory_policy").filter(|p| limited && *p != "noeviction") {
         // Volatile policies only evict keys with a TTL. Topics and positions have none.
         let evicted = if policy.starts_with("allkeys") {
             "whole topics and positions"
         } else {
-            "leases and markers that have a TTL"
+            "keys with a TTL (ClaimCheck bodies, dedupe markers, idempotency claims and locks)"
         };
         lines.push(format!(
             "maxmemory-policy is {policy}: the server may evict {evicted} when memory is low; \
@@ -76,22 +81,22 @@ mod tests {
             let map: HashMap<_, _> = pairs.iter().copied().collect();
             durability_warnings(|k| map.get(k).copied())
         };
-        assert!(warnings_for(&[("save", "3600 1"), ("appendonly", "no")]).is_empty());
-        assert!(warnings_for(&[("save", ""), ("appendonly", "yes")]).is_empty());
+        assert!(warnings_for(&[("save", "3600 1"), ("aof_enabled", "0")]).is_empty());
+        assert!(warnings_for(&[("save", ""), ("aof_enabled", "1")]).is_empty());
         assert!(
-            warnings_for(&[("save", ""), ("appendonly", "no")])[0]
+            warnings_for(&[("save", ""), ("aof_enabled", "0")])[0]
                 .contains("persistence is disabled")
         );
         assert!(
-            warnings_for(&[("maxmemory", "0"), ("maxmemory-policy", "allkeys-lru")]).is_empty()
+            warnings_for(&[("maxmemory", "0"), ("maxmemory_policy", "allkeys-lru")]).is_empty()
         );
-        assert!(warnings_for(&[("maxmemory", "1"), ("maxmemory-policy", "noeviction")]).is_empty());
+        assert!(warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "noeviction")]).is_empty());
         assert!(
-            warnings_for(&[("maxmemory", "1"), ("maxmemory-policy", "allkeys-lru")])[0]
+            warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "allkeys-lru")])[0]
                 .contains("whole topics")
         );
         assert!(
-            warnings_for(&[("maxmemory", "1"), ("maxmemory-policy", "volatile-ttl")])[0]
+            warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "volatile-ttl")])[0]
                 .contains("TTL")
         );
         assert!(

@@ -110,8 +110,7 @@ impl Failure {
     #[cold]
     pub(crate) fn malformed(reason: DecodeError) -> Self {
         let description = format!("the entry is malformed: {reason}");
-        // With a wrong `BodyField`, every entry would be skipped.
-        let action = (reason == DecodeError::NoBodyField).then_some(Action::NeverSkip);
+        let action = reason.is_missing_field().then_some(Action::NeverSkip);
         Self::from_error(
             action,
             Error::new(ErrorKind::Malformed, "decode", description),

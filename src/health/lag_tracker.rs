@@ -55,6 +55,9 @@ struct LagState {
     behind_ms: Option<u64>,
     /// The newest entry ID and when it was first seen.
     tail: Option<(StreamId, u64)>,
+    /// An earlier tail that is not processed yet, and when it was sampled. Its age stands in for the
+    /// lag if the IDs are not times.
+    waiting: Option<(StreamId, u64)>,
     dead_letters: WindowCounter,
 }
 
@@ -205,6 +208,14 @@ impl LagState {
         self.behind_ms = is_behind.then(|| self.behind_ms.unwrap_or(now_ms));
     }
 
+    /// Returns the age of an entry that is next to be processed.
+    fn age(&self, id: StreamId, (now_ms, wall_ms): (u64, u64)) -> Option<Duration> {
+        Some(Duration::from_millis(match id.checked_timestamp() {
+            Some(_) => wall_ms.saturating_sub(id.ms()),
+            None => now_ms.saturating_sub(self.waiting?.1),
+        }))
+    }
+
     fn apply_sample(
         &mut self,
         position: Option<(StreamId, Option<u64>)>,
@@ -221,10 +232,16 @@ impl LagState {
             // Without a position, the lag is known only if the stream is empty.
             (None, None, None) => (stream.length() == 0).then_some(0),
         };
-        let oldest_age = group.map(|g| {
-            let since = g.delivered.max(stream.first.unwrap_or_default());
-            let age_ms = wall_ms.saturating_sub(since.ms());
-            Duration::from_millis(if lag == Some(0) { 0 } else { age_ms })
+        let reached = group.map(|g| g.delivered).or(position.map(|(id, _)| id));
+        if self.waiting.is_none_or(|(id, _)| Some(id) <= reached) {
+            self.waiting = stream.newest.map(|id| (id, now_ms));
+        }
+        let oldest_age = group.and_then(|g| match lag {
+            Some(0) => Some(Duration::ZERO),
+            _ => {
+                let since = g.delivered.max(stream.first.unwrap_or_default());
+                self.age(since, (now_ms, wall_ms))
+            }
         });
         let sample = LagSample {
             reply: *reply,
@@ -290,7 +307,7 @@ impl LagState {
         } else {
             let first = sample.and_then(|(s, _)| s.stream().first);
             let next = position.filter(|id| *id > StreamId::MIN).max(first);
-            let age = next.map(|id| Duration::from_millis(wall_ms.saturating_sub(id.ms())));
+            let age = next.and_then(|id| self.age(id, (now_ms, wall_ms)));
             // If the sampled tail is processed, no unread entry can be older than the sample.
             let processed = sample.filter(|(s, _)| status.position.id >= s.tail());
             (age, processed.map(|(_, at)| since(*at)))

@@ -69,14 +69,16 @@ rules! {
         StoppedTooLong: Unhealthy,
         /// A running partition with a backlog has made no progress for `UnhealthyBehindSeconds`.
         BehindTail: Unhealthy,
-        /// Consumers exist, but all of them were stopped on request.
+        /// Consumers exist, but all of them were stopped on request or failed to start.
         NoConsumerStarted: Unhealthy,
         /// Every partition was stopped by the error policy or an ownership conflict.
         AllPartitionsStopped: Unhealthy,
-        /// Partitions are starting, and none is being read yet.
+        /// A call that starts a consumer has not returned, or partitions are starting and none is being read yet.
         /// Also applies until a consumer's first lease renewal, and while a restarted consumer owns nothing because
         /// its previous process still holds the leases.
         Starting: Degraded,
+        /// A consumer failed to start in the last 10 minutes and has not started since.
+        StartFailed: Degraded,
         /// A partition is blocked by a failing message that must not be skipped.
         Blocked: Degraded,
         /// A partition was stopped by the error policy or an ownership conflict.
@@ -95,6 +97,8 @@ rules! {
         TailLost: Degraded,
         /// Unread messages were found to be missing in the last 10 minutes.
         Gap: Degraded,
+        /// An external payload (`ClaimCheck`) was found to be missing in the last 10 minutes.
+        PayloadMissing: Degraded,
         /// Queue modes: a pending message has been idle for longer than `DegradedPendingSeconds`.
         PendingTooLong: Degraded,
         /// Queue modes: a pending message was delivered at least `DegradedDeliveries` times.
@@ -132,6 +136,10 @@ pub struct HealthContext {
     pub publish_failures: Vec<(String, String)>,
     /// The topics that recently lost messages in a failover, each with a description.
     pub lost_tails: Vec<(String, String)>,
+    /// The consumers (`topic/consumer`) whose start is in progress.
+    pub starting: Vec<String>,
+    /// The consumers whose last start failed, each with the error and the time since then.
+    pub failed_starts: Vec<(String, String, Duration)>,
     /// The number of consumers.
     pub consumers: usize,
     /// The number of consumers that were not stopped on request.

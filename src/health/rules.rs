@@ -12,14 +12,14 @@ use crate::{
     metrics::LaneState,
 };
 
-/// How long a gap keeps a partition degraded.
-const GAP_WINDOW: Duration = Duration::from_mins(10);
+/// How long a gap, a missing payload or a failed start degrades health.
+const EVENT_WINDOW: Duration = Duration::from_mins(10);
 
 /// Whether a rule applies to a partition.
 type Applies = fn(&PartitionStatus) -> bool;
 
 /// The per-partition rules, in priority order.
-const PARTITION_RULES: [(Rule, Applies); 16] = [
+const PARTITION_RULES: [(Rule, Applies); 17] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
@@ -44,7 +44,10 @@ const PARTITION_RULES: [(Rule, Applies); 16] = [
         may_wait && p.lag > Some(p.thresholds.unhealthy_lag) && p.lag_entries != Some(0)
     }),
     (Rule::Gap, |p| {
-        p.missing > 0 || p.since_gap.is_some_and(|t| t <= GAP_WINDOW)
+        p.missing > 0 || p.since_gap.is_some_and(|t| t <= EVENT_WINDOW)
+    }),
+    (Rule::PayloadMissing, |p| {
+        p.since_payload_missing.is_some_and(|t| t <= EVENT_WINDOW)
     }),
     (Rule::PendingTooLong, |p| {
         let is_active = p.state != LaneState::Paused;
@@ -182,6 +185,17 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     for (rule, message) in process_problems(&active, context) {
         add(rule, String::new(), message);
     }
+    for name in &context.starting {
+        add(Rule::Starting, name.clone(), format!("{name} is starting"));
+    }
+    for (name, error, age) in &context.failed_starts {
+        let message = format!("{name} failed to start: {error}");
+        if context.consumers_started == 0 {
+            add(Rule::NoConsumerStarted, name.clone(), message);
+        } else if *age <= EVENT_WINDOW {
+            add(Rule::StartFailed, name.clone(), message);
+        }
+    }
     for (topic, error) in &context.publish_failures {
         let message = format!("publishing to {topic} is failing: {error}");
         add(Rule::PublishFailing, topic.clone(), message);
@@ -286,6 +300,10 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             seconds(p.since_gap.unwrap_or_default()),
             p.lost,
             p.gaps,
+        ),
+        Rule::PayloadMissing => format!(
+            "{p}: an external payload was missing {} ago; check PayloadTtlSeconds and maxmemory-policy",
+            seconds(p.since_payload_missing.unwrap_or_default())
         ),
         Rule::PendingTooLong => format!(
             "{p}: a pending message has been idle for {}; DegradedPendingSeconds is {}",

@@ -1,8 +1,14 @@
 //! Incrementally parses an `XREAD` or `XREADGROUP` reply in place and records the offsets of its
 //! messages.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
 use crate::{
     resp::{ByteRange, Cursor, Head, ParseError, ParseError::Invalid, ParseResult},
+    runtime::log,
     wire::{DecodeError, Field, FieldMap, Headers, PayloadRef, REFERENCE, StreamId},
 };
 
@@ -25,6 +31,14 @@ pub(crate) struct IndexEntry {
     pub(crate) is_mapped: bool,
 }
 
+impl IndexEntry {
+    /// Returns the reason if the entry lacks a field that the topic's settings name. No handler receives it.
+    #[inline]
+    pub(crate) fn missing_field(&self) -> Option<DecodeError> {
+        self.malformed.filter(|reason| reason.is_missing_field())
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BodyLocation {
     /// In the arena.
@@ -42,6 +56,9 @@ pub(crate) struct Filter {
     types: Box<[Box<[u8]>]>,
     /// `None` for the standard entry format.
     fields: Option<FieldMap>,
+    topic: Box<str>,
+    /// Whether an entry without the `KeyField`, and one without the `TypeField`, were logged.
+    logged: Arc<[AtomicBool; 2]>,
 }
 
 impl Filter {
@@ -55,12 +72,29 @@ impl Filter {
         types.dedup();
         Self {
             types: types.into(),
-            fields: None,
+            ..Self::default()
         }
     }
 
-    pub(crate) fn with_fields(self, fields: Option<FieldMap>) -> Self {
-        Self { fields, ..self }
+    pub(crate) fn with_fields(self, topic: &str, fields: Option<FieldMap>) -> Self {
+        Self {
+            fields,
+            topic: topic.into(),
+            ..self
+        }
+    }
+
+    /// Logs the first entry that lacks its key field, and the first that lacks its type field.
+    fn log_missing_fields(&self, id: StreamId, is_missing: [bool; 2]) {
+        for (i, setting) in ["KeyField", "TypeField"].iter().enumerate() {
+            if is_missing[i] && !self.logged[i].swap(true, Relaxed) {
+                log::warn!(
+                    "an entry lacks the field that {setting} names, so the value is empty \
+                     (event=field_missing topic={} id={id}); check {setting}",
+                    self.topic
+                );
+            }
+        }
     }
 
     fn matches(&self, first_type: Option<&[u8]>) -> bool {
@@ -501,9 +535,18 @@ impl Index {
             }
         }
         let [body, key, message_type] = values;
-        if !filter.matches(message_type.map(|t| t.of(bytes))) {
+        let [lacks_body, lacks_key, lacks_type] =
+            [0, 1, 2].map(|i| names[i].is_some() && values[i].is_none());
+        let malformed = if lacks_type && !filter.types.is_empty() {
+            Some(DecodeError::NoTypeField)
+        } else if !filter.matches(message_type.map(|t| t.of(bytes))) {
             return self.filter_out(id);
-        }
+        } else if lacks_body {
+            Some(DecodeError::NoBodyField)
+        } else {
+            filter.log_missing_fields(id, [lacks_key, lacks_type]);
+            None
+        };
         self.records.push(IndexEntry {
             id,
             body: body.unwrap_or_default(),
@@ -512,7 +555,7 @@ impl Index {
             fields,
             pairs,
             nth: self.read,
-            malformed: (names[0].is_some() && body.is_none()).then_some(DecodeError::NoBodyField),
+            malformed,
             location: BodyLocation::InArena,
             is_mapped: true,
         });

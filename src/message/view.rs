@@ -402,7 +402,8 @@ impl<'a> Message<'a> {
     /// Returns the reason the entry is not a valid message, if any.
     ///
     /// Only batch handlers see malformed entries, in stream order. With message handlers, such
-    /// entries go directly to the error policy.
+    /// entries go directly to the error policy. So do all malformed entries of an
+    /// [existing stream](crate::guide::existing_streams).
     pub fn malformed(&self) -> Option<DecodeError> {
         self.entry.malformed
     }
@@ -437,6 +438,9 @@ impl<'a> Message<'a> {
     }
 
     /// Returns the time Redis stored the message, on the server clock with millisecond precision.
+    ///
+    /// The time is part of the ID. On an [existing stream](crate::guide::existing_streams) whose owner
+    /// assigns the IDs, use [`StreamId::checked_timestamp`] instead.
     pub fn timestamp(&self) -> SystemTime {
         self.id().timestamp()
     }

@@ -51,7 +51,8 @@ pub struct PartitionStatus {
     /// cannot be determined, for example after `XDEL`.
     pub lag_entries: Option<u64>,
     /// An upper bound on the age of the oldest unprocessed message (queue modes: oldest undelivered
-    /// message). Zero if [caught up](Self::caught_up).
+    /// message). Zero if [caught up](Self::caught_up). If the stream's IDs are
+    /// [not times](StreamId::checked_timestamp), this is the time since a sample first showed the backlog.
     pub lag: Option<Duration>,
     /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
     /// deleted.
@@ -112,6 +113,8 @@ pub struct PartitionStatus {
     pub unknown_gaps: u64,
     /// The time since the last gap was detected.
     pub since_gap: Option<Duration>,
+    /// The time since a message's external payload (`ClaimCheck`) was last found to be missing.
+    pub since_payload_missing: Option<Duration>,
     /// The duration of the current handler call, if any.
     pub handler_elapsed: Option<Duration>,
     /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no

@@ -9,7 +9,7 @@ use crate::{
     commands::{self, StreamInfo},
     error::Result,
     net::Connection,
-    topic::{CommitMode, registered},
+    topic::{CommitMode, read_existing, registered, stream_users},
     wire::{Keys, PositionValue, StreamId},
 };
 
@@ -34,7 +34,8 @@ pub(crate) struct PartitionReader {
 }
 
 /// Returns the readers of a partition: the groups on its stream or on partition 0, the topic's
-/// registered consumers, and those of the `unregistered` consumers that have positions or leases.
+/// registered consumers, those of the `unregistered` consumers that have positions or leases, and
+/// the consumers of other topics that list the stream.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -92,7 +93,7 @@ pub(crate) fn readers(
             None => {}
         }
     }
-    for group in groups {
+    for group in &groups {
         let mut at = group.delivered;
         let summary = commands::xpending_summary(stream, &group.name);
         if group.pending > 0
@@ -102,9 +103,33 @@ pub(crate) fn readers(
         }
         add(&group.display_name(), ReaderProgress::At(at));
     }
+    let mut first = keys.first_stream(topic, partition, stream);
+    if keys.is_existing(stream) {
+        let recorded = read_existing(keys, topic).run(connection, timeout)?;
+        first = recorded
+            .and_then(|e| e.keys.into_iter().next())
+            .unwrap_or(first);
+        for user in stream_users(connection, stream, timeout)? {
+            let progress = match user.mode {
+                _ if user.is_of_topic(keys, topic) => continue,
+                CommitMode::Untracked => ReaderProgress::Untracked,
+                CommitMode::Positions => {
+                    let position = commands::hget::<Vec<u8>>(user.positions_key()?, user.partition);
+                    let position = position.run(connection, timeout)?;
+                    let position = position.and_then(|value| PositionValue::parse(&value));
+                    position.map_or(ReaderProgress::NoPosition, |p| ReaderProgress::At(p.id))
+                }
+                _ if groups.iter().any(|g| g.name == user.consumer.as_bytes()) => continue,
+                _ => ReaderProgress::NoGroup,
+            };
+            add(
+                &format!("{} of {user}", user.consumer.escape_debug()),
+                progress,
+            );
+        }
+    }
     if partition > 0 {
         // An unregistered group may not exist yet on a partition that was added later.
-        let first = keys.first_stream(topic, partition, stream);
         for group in commands::xinfo_groups(first).run(connection, timeout)? {
             let (name, progress) = (group.display_name(), ReaderProgress::NoGroup);
             if readers.iter().all(|reader| reader.name != name) {

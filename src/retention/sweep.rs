@@ -7,12 +7,12 @@ use super::{
     trim_bound::{PartitionStats, TrimDecision, TrimLimits, decide},
 };
 use crate::{
-    commands::{self, TrimOptions, TrimStrategy, trim},
+    commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim},
     config::Trim,
     error::Result,
     metrics::{PartitionTrims, TrimReason},
     net::Connection,
-    topic::RetentionLimits,
+    topic::{RetentionLimits, require_time_ids},
     wire::{Keys, StreamId},
 };
 
@@ -99,6 +99,10 @@ pub(crate) fn sweep(
     cutoff: StreamId,
 ) -> Result<RetentionReport> {
     let (c, stream, timeout) = (&mut *job.connection, job.stream, job.timeout);
+    if job.keys.is_existing(stream) {
+        let info = StreamInfo::without_bodies(c, stream, timeout)?;
+        require_time_ids(job.keys, stream, &info)?;
+    }
     let location = (job.topic, job.partition, stream);
     let mut readers = readers(c, job.keys, location, job.unregistered, timeout)?;
     if !job.is_scan_complete {

@@ -42,7 +42,7 @@ macro_rules! scripts {
 scripts! {
     // Publishing
     PUBLISH_EXTERNAL = "publish_external", [], "+set +del +xadd";
-    PUBLISH_DEDUPED = "publish_deduped", [], "+get +set +xadd +del";
+    PUBLISH_DEDUPED = "publish_deduped", ["map", "entry_id"], "+get +set +xadd +del";
     FORWARD = "forward", ["stream_id"], "+hget +hset +hdel +exists +set +del +xadd +xdel";
 
     // Locks and idempotency
@@ -106,8 +106,8 @@ scripts! {
     COUNT_RETRIES = "count_retries", "no-writes", [], "+zrange +zcard +xlen";
 
     // Other
-    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock"],
-        "+time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del";
+    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "entry_id"],
+        "+time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del +xinfo";
     STREAM_INFO = "stream_info", "no-writes", [], "+xinfo";
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [], "";
 }

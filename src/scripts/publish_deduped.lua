@@ -12,7 +12,7 @@ if KEYS[3] then
   redis.call('SET', KEYS[3], ARGV[3], 'PX', ARGV[2])
   first = 4
 end
-id = redis.pcall('XADD', KEYS[1], unpack(ARGV, first))
+id = redis.pcall('XADD', KEYS[1], entry_id(KEYS[1], ARGV[first]), unpack(ARGV, first + 1))
 if type(id) == 'table' then
   -- A failed cleanup must not hide the XADD error.
   if KEYS[3] then redis.pcall('DEL', KEYS[3]) end

@@ -51,6 +51,8 @@ impl Streams {
     ///
     /// Uses in-memory state only: it does not contact Redis and holds locks only briefly.
     pub fn health(&self) -> Health {
+        // Read the starts first, so that a consumer that finishes starting is in one of the lists.
+        let starts = self.context.consumers.starts();
         let consumers = self.context.consumers.all();
         let statuses = || consumers.iter().map(|c| c.status());
         // In a cluster, only nodes that store topics in use affect health.
@@ -82,6 +84,7 @@ impl Streams {
             consumers: consumers.len(),
             consumers_started: statuses().filter(|c| c.is_started()).count(),
             liveness_failures: threads.filter_map(|t| liveness_failure(&t)).collect(),
+            ..starts
         };
         evaluate(&self.partitions(), &context)
     }

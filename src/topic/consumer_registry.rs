@@ -60,13 +60,13 @@ impl CommitMode {
         matches!(self, Self::Group | Self::DeletingGroup)
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    pub(super) fn parse(text: &str) -> Option<Self> {
         let found = Self::ALL.iter().find(|(_, t, _)| *t == text);
         found.map(|(mode, ..)| *mode)
     }
 
     /// Returns the stored value and a description for errors.
-    fn texts(self) -> (&'static str, &'static str) {
+    pub(super) fn texts(self) -> (&'static str, &'static str) {
         let found = Self::ALL.iter().find(|(mode, ..)| *mode == self);
         found.map_or(("", ""), |(_, stored, label)| (stored, label))
     }
@@ -79,7 +79,7 @@ impl CommitMode {
 /// Returns a configuration error if the name is registered with an incompatible mode, or if one
 /// consumer would delete messages that another needs. A permanent server rejection is an error only
 /// for queue consumers.
-pub(crate) fn register(
+pub(super) fn register(
     connection: &mut Connection,
     keys: &Keys,
     (topic, consumer): (&str, &str),

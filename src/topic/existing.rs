@@ -2,7 +2,7 @@
 
 use super::metadata::TopicRef;
 use crate::{
-    commands::{self, Request},
+    commands::{self, Request, StreamInfo},
     error::{Error, Result},
     net::Connection,
     runtime::{
@@ -11,7 +11,7 @@ use crate::{
         log,
     },
     scripts::{IS_STREAM, RECORD_STREAMS},
-    wire::{ExistingStreams, Keys},
+    wire::{ExistingStreams, KeyKind, Keys, StreamId},
 };
 
 /// Reads the recorded streams of a topic. The reply is `None` for an ordinary topic.
@@ -20,7 +20,72 @@ pub(crate) fn read_existing(keys: &Keys, topic: &str) -> Request<Option<Existing
         .map(|values| ExistingStreams::parse([0, 1].map(|i| values[i].as_deref())))
 }
 
-/// Fails if a key holds another type, and logs a warning if it does not exist.
+/// Fails if `stream` is an existing stream whose owner assigns IDs that are not times. Call it before
+/// you convert a time to one of the stream's IDs.
+pub(crate) fn require_time_ids(keys: &Keys, stream: &[u8], info: &StreamInfo) -> Result<()> {
+    let last = info.last;
+    if !keys.is_existing(stream) || last == StreamId::MIN || last.checked_timestamp().is_some() {
+        return Ok(());
+    }
+    let message = format!(
+        "the stream's IDs, such as {last}, are not Unix times in milliseconds, so dates, ages and \
+         replaying to all consumers are not supported"
+    );
+    Err(Error::config(message).with_key(stream))
+}
+
+/// Returns the position from which to read `stream`, given the last ID before a start date.
+pub(crate) fn date_position(
+    keys: &Keys,
+    stream: &[u8],
+    info: &StreamInfo,
+    before: StreamId,
+) -> Result<StreamId> {
+    require_time_ids(keys, stream, info)?;
+    if !keys.is_existing(stream) || info.last > StreamId::MIN {
+        Ok(before)
+    } else if before.timestamp() <= clock::wall() {
+        Ok(StreamId::MIN) // Every entry will be added after the date, whatever its ID is.
+    } else {
+        let message = "the start date is in the future, and the IDs of the empty stream may not be \
+                       times; start when it has an entry, or use another start point";
+        Err(Error::config(message).with_key(stream))
+    }
+}
+
+/// Fails if `key` is a stream of a topic with another key prefix, whose consumers would be invisible.
+fn check_other_prefixes(
+    connection: &mut Connection,
+    name: &str,
+    key: &str,
+    deadline: Deadline,
+) -> Result<()> {
+    let prefixes = key.char_indices().map(|(end, _)| &key[..end]);
+    for keys in prefixes.filter_map(|prefix| Keys::with_prefix(prefix).ok()) {
+        let kinds = [KeyKind::Stream, KeyKind::SpreadStream, KeyKind::Retries];
+        let Some(own) = keys
+            .read(key.as_bytes())
+            .filter(|k| kinds.contains(&k.kind))
+        else {
+            continue;
+        };
+        match commands::exists(keys.topic_meta(own.topic)).run(connection, deadline) {
+            Ok(true) => {
+                return Err(Error::config(format!(
+                    "Streams:Topics:{name}:StreamKeys: {key:?} belongs to streamlane; consume the \
+                     topic {:?} with KeyPrefix {:?} instead",
+                    own.topic,
+                    keys.prefix()
+                )));
+            }
+            Err(e) if !e.is_connection_reusable() => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a key holds another type or belongs to streamlane, and logs a warning if it does not exist.
 pub(super) fn check_streams(
     connection: &mut Connection,
     topic: TopicRef<'_>,
@@ -29,6 +94,7 @@ pub(super) fn check_streams(
     let (name, keys) = (topic.name, &topic.settings.stream_keys);
     let types = commands::run_each(connection, keys.iter().map(commands::key_type), deadline)?;
     for (key, found) in keys.iter().zip(types) {
+        check_other_prefixes(connection, name, key, deadline)?;
         match found.as_deref() {
             // The lane reports a stream that it cannot read.
             Ok("stream") | Err(_) => {}

@@ -3,7 +3,8 @@
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
 //! - `state` has `Topic`, which caches the partition count. `extra_partitions` finds streams beyond it, and
 //!   `shrink_check` reports the entries that a lower count would lose.
-//! - `existing` records topics that consist of another application's streams.
+//! - `existing` records topics that consist of another application's streams, and
+//!   `stream_users` lists the consumers of such a stream.
 //! - `active` tracks the topics that background workers serve.
 //! - `limits` stores and caches the retention limits. `tail` detects messages lost in a failover.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
@@ -20,20 +21,22 @@ mod metadata;
 mod registry;
 mod shrink_check;
 mod state;
+mod stream_users;
 mod tail;
 
 pub use self::limits::RetentionLimits;
 pub(crate) use self::{
     active::{ActiveTopic, ActiveTopics},
-    consumer_registry::{CommitMode, register, registered},
+    consumer_registry::{CommitMode, registered},
     consumer_scan::ConsumerScan,
     create::{ensure_topic, infer_partition_count, restore_metadata},
-    existing::{read_existing, warn_of_stream_with_topic_name},
+    existing::{date_position, read_existing, require_time_ids, warn_of_stream_with_topic_name},
     extra_partitions::{StreamProbe, count_streams},
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},
     registry::TopicRegistry,
     shrink_check::PartitionList,
     state::{GROWN, Topic},
+    stream_users::{leave_streams, register_consumer, stream_users},
     tail::{ClientTails, PartitionTail, TopicTails},
 };

@@ -351,7 +351,7 @@ impl Tracing {
             .clone()
             .map(|m| m.traceparent().unwrap_or_default());
         let (parent, links) = parent_and_links(traces.map(|t| t.as_bytes()));
-        let lag = clock::wall().duration_since(last.timestamp());
+        let age = |time| clock::wall().duration_since(time).unwrap_or_default();
         let span = Span {
             kind: SpanKind::Process,
             topic: first.topic(),
@@ -362,7 +362,7 @@ impl Tracing {
             id: Some(last.id()),
             parent,
             links: &links,
-            lag: Some(lag.unwrap_or_default()),
+            lag: last.id().checked_timestamp().map(age),
         };
         Some(self.open(hooks, &span))
     }

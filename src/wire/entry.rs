@@ -154,6 +154,16 @@ pub enum DecodeError {
     Reference,
     /// An entry of an existing stream lacks the topic's `BodyField`.
     NoBodyField,
+    /// An entry of an existing stream lacks the topic's `TypeField`, so the consumer's filter cannot
+    /// be applied.
+    NoTypeField,
+}
+
+impl DecodeError {
+    /// Returns whether the cause may be a misspelt setting, which would affect every entry.
+    pub(crate) fn is_missing_field(self) -> bool {
+        matches!(self, Self::NoBodyField | Self::NoTypeField)
+    }
 }
 
 impl fmt::Display for DecodeError {
@@ -161,6 +171,7 @@ impl fmt::Display for DecodeError {
         f.write_str(match self {
             Self::NoBody => "the entry has no body (field `b`)",
             Self::NoBodyField => "the entry lacks the field that BodyField names; correct BodyField, or set OnError to DeadLetter",
+            Self::NoTypeField => "the entry lacks the field that TypeField names; correct TypeField, or set OnError to DeadLetter",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",
             Self::Headers => "the entry's header block (field `h`) is invalid",

@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    ops::Range,
     str::FromStr,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -18,6 +19,9 @@ pub(crate) const MAX_ID_BYTES: usize = 2 * MAX_DIGITS + 1;
 
 /// Other RedisEvents clients store sequence numbers as signed 64-bit integers.
 const LAST_PORTABLE_SEQ: u64 = i64::MAX as u64;
+
+/// The years 2001 to 2099 in Unix milliseconds. Counters, seconds and microseconds are outside.
+const TIME_RANGE_MS: Range<u64> = 978_307_200_000..4_102_444_800_000;
 
 /// A stream entry ID: a Unix timestamp in milliseconds and a sequence number within that
 /// millisecond.
@@ -62,8 +66,18 @@ impl StreamId {
     }
 
     /// Returns the time the entry was added, with millisecond precision.
+    ///
+    /// If the writer may have chosen the ID, use [`checked_timestamp`](Self::checked_timestamp).
     pub fn timestamp(self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.ms)
+    }
+
+    /// Returns the [`timestamp`](Self::timestamp), or `None` if it is not in the years 2001 to 2099.
+    ///
+    /// The owner of an [existing stream](crate::guide::existing_streams) may assign IDs that are not
+    /// times, such as `1-0`.
+    pub fn checked_timestamp(self) -> Option<SystemTime> {
+        TIME_RANGE_MS.contains(&self.ms).then(|| self.timestamp())
     }
 
     /// Returns the smallest ID for the given time, rounded down to milliseconds.

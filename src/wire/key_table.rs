@@ -81,6 +81,9 @@ key_table! {
     Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
         "Checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
          is not the topic name. Written by consumers.";
+    StreamUsers: "u:{TAG}", "hash", Persistent, Prefix,
+        "The consumers of existing streams with the hash tag `TAG`. Always has the prefix `re:`, \
+         because all clients share it. Written by consumers at startup.";
     Leases: "o:{T}:C", "hash", FieldsExpire, Consumer,
         "Partition leases and instance heartbeats. Written and renewed by each instance.";
     Expiries: "e:{T}:C", "zset", Persistent, Consumer,

@@ -70,6 +70,18 @@ impl Keys {
         }
     }
 
+    /// Returns whether a partition's stream is an existing stream. Validation keeps those out of the key table.
+    pub(crate) fn is_existing(&self, stream: &[u8]) -> bool {
+        self.read(stream).is_none()
+    }
+
+    /// The hash of an existing stream's consumers. It always has the default prefix, so that clients
+    /// with different prefixes find each other.
+    pub(crate) fn stream_users(stream: &[u8]) -> String {
+        let tag = String::from_utf8_lossy(hash_tag(stream));
+        format!("{DEFAULT_PREFIX}u:{{{tag}}}")
+    }
+
     /// The stream of partition 0, in the same key layout as `stream`, which stores `partition`.
     pub(crate) fn first_stream(&self, topic: &str, partition: u32, stream: &[u8]) -> String {
         let co_located = stream == self.stream(topic, partition, true).as_bytes();

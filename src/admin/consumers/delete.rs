@@ -6,13 +6,14 @@ use crate::{
     admin::{
         Admin,
         client::TopicClient,
-        members::{Leases, active_foreign_members},
+        members::{Leases, active_foreign_members, require_own_group},
         operation::Operation,
         unprocessed,
     },
     commands,
     error::Result,
     runtime::log,
+    topic::leave_streams,
     wire::StreamId,
 };
 
@@ -149,13 +150,17 @@ impl DeleteConsumer {
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the consumer is running
-    /// or has [unprocessed](DeleteConsumerReport::unprocessed) messages, unless forced. Some state
+    /// or has [unprocessed](DeleteConsumerReport::unprocessed) messages, unless forced. On an
+    /// [existing stream](crate::guide::existing_streams), also fails if the group is not this topic's. Some state
     /// may already be deleted after other errors. Safe to retry.
     pub fn apply(&self) -> Result<DeleteConsumerReport> {
         let (operation, consumer) = (&self.operation, self.operation.consumer());
         operation.run("delete consumer", |client| {
             let streams = client.streams()?;
             let found = self.inspect(client, &streams)?;
+            for partition in &found.groups {
+                require_own_group(client, operation, &streams[*partition as usize])?;
+            }
             let alive = found.alive.join(", ");
             let in_use = (!found.alive.is_empty())
                 .then(|| format!("consumer has active members: {alive} ({operation})"));
@@ -164,6 +169,8 @@ impl DeleteConsumer {
                 destroy_group(client, &streams[*partition as usize], consumer)?;
             }
             client.run_all(&found.keys, commands::unlink)?;
+            let (names, timeout) = ((client.topic, Some(consumer)), client.timeout());
+            leave_streams(client.connection, client.keys, names, &streams, timeout)?;
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);
             client.run(&commands::hdel(registry, consumer))?;
@@ -181,8 +188,12 @@ impl DeleteConsumer {
         let members = Leases::load(client, name)?.members;
         let mut alive: Vec<_> = members.iter().map(|m| m.as_str().to_owned()).collect();
         let (mut groups, mut pending) = (Vec::new(), 0);
+        let mode = client.registered()?.remove(name);
         for ((partition, stream), group) in (0..).zip(streams).zip(client.group(streams, name)?) {
             let Some(group) = group else { continue };
+            if mode.is_some_and(|mode| !mode.is_group()) && keys.is_existing(stream.as_bytes()) {
+                continue; // An unrelated group has the name of this ordered consumer.
+            }
             groups.push(partition);
             pending += group.pending;
             let mut members = active_foreign_members(client, stream, name)?;
@@ -231,7 +242,7 @@ impl DeleteConsumer {
             scheduled_retries,
             dead_letters,
             unprocessed: discarded,
-            registered: client.registered()?.contains_key(name),
+            registered: mode.is_some(),
         })
     }
 }

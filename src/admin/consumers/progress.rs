@@ -94,7 +94,7 @@ pub struct PartitionProgress {
     pub lag_above: Option<u64>,
     /// The number of delivered but unacknowledged entries. Consumer groups only.
     pub pending: Option<u64>,
-    /// The oldest unprocessed entry; its [timestamp](StreamId::timestamp) gives its age. `None` if
+    /// The oldest unprocessed entry; its [timestamp](StreamId::checked_timestamp) gives its age. `None` if
     /// the consumer is caught up, no progress is stored, or Redis rejects the query.
     pub oldest: Option<StreamId>,
     /// The overall state of the partition.

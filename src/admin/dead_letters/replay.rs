@@ -11,6 +11,7 @@ use crate::{
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     runtime::clock,
     scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
+    topic::require_time_ids,
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
         hash_tag, pack_one, slot_of,
@@ -27,7 +28,8 @@ const MAX_UNCHECKED_REPLAYS: u64 = 1000;
 #[non_exhaustive]
 pub enum ReplayTo {
     /// Publish a new message to the original partition. Every consumer receives it, including those
-    /// that already processed the original.
+    /// that already processed the original. Fails on an [existing stream](crate::guide::existing_streams) whose IDs are not
+    /// times, because the new ID could collide with the owner's next one.
     AllConsumers,
     /// Redeliver only to the consumer that failed, which must be a [work queue](crate::config::Delivery).
     /// The message keeps its ID, and its attempt count is reset.
@@ -140,7 +142,7 @@ impl DeadLetters {
         id: StreamId,
         stream: &str,
         payload: Option<&ReplayPayload<'_>>,
-        fields: &[(&[u8], &[u8])],
+        entry: (&str, &[(&[u8], &[u8])]),
     ) -> Result<Vec<u8>> {
         let (id, timeout) = (id.to_string(), client.timeout());
         let state: Vec<u8> =
@@ -160,8 +162,7 @@ impl DeadLetters {
         let args = (
             REPLAY_MARKER_TTL_MS,
             payload.map(|p| (p.ttl_ms, &*p.body)),
-            "*",
-            fields,
+            entry,
         );
         let published = PUBLISH_DEDUPED.invoke::<String>(client.connection, keys, args, timeout);
         let new_id = published.map_err(|e| PUBLISH_DEDUPED.with_acl_hint(e, &[&prefix]))?;
@@ -214,6 +215,14 @@ impl DeadLetters {
         if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
             budget.reserve(client, letter.partition, &stream, &self.scan)?;
         }
+        let mut new_id = "*";
+        if to == ReplayTo::AllConsumers && letter.existing.is_some() {
+            let info = client.stream_info(&stream)?;
+            require_time_ids(keys, stream.as_bytes(), &info)?;
+            if info.last > StreamId::MIN {
+                new_id = "last";
+            }
+        }
         let tag = if is_spread { &stream } else { client.topic };
         let payload = externalize_body(client, tag, letter, &mut fields);
         let (letters, records) = self.keys();
@@ -224,9 +233,15 @@ impl DeadLetters {
             .map(|(name, value)| (*name, &**value))
             .collect();
         let reply = if is_spread {
-            self.replay_across_slots(client, letter.id, &stream, payload.as_ref(), &fields)
+            self.replay_across_slots(
+                client,
+                letter.id,
+                &stream,
+                payload.as_ref(),
+                (new_id, &fields),
+            )
         } else {
-            let args = (letter.id.to_string(), body, fields);
+            let args = (letter.id.to_string(), body, new_id, fields);
             REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout())
         };
         let reply: Vec<u8> = reply.map_err(|e| {
@@ -396,7 +411,7 @@ mod tests {
                 "s",
                 &id,
             ];
-            let replay = [&replay[..], &["b", "body"]].concat();
+            let replay = [&replay[..], &["*", "b", "body"]].concat();
             assert!(server.command(&replay).unwrap().text().starts_with('d'));
             assert!((before - 99..before).contains(&records()), "{}", records());
             // The second replay is detected as a duplicate.

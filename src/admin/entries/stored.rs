@@ -142,8 +142,10 @@ impl StoredEntry {
 impl fmt::Display for StoredEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (id, partition) = (self.id, self.partition);
-        let at = IsoTimestamp(id.timestamp());
-        write!(f, "entry {id}  partition {partition}  {at}")?;
+        write!(f, "entry {id}  partition {partition}")?;
+        if let Some(time) = id.checked_timestamp() {
+            write!(f, "  {}", IsoTimestamp(time))?;
+        }
         if self.is_from_existing_stream() {
             return self.write_fields(f);
         }

@@ -15,6 +15,7 @@ use crate::{
     error::Result,
     net::{Connection, Interrupt},
     runtime::Deadline,
+    topic::date_position,
     wire::{FieldMap, StreamId, check_topic, slot_of},
 };
 
@@ -60,14 +61,22 @@ impl Admin {
                 streams, field_map, ..
             } = client.require_layout()?;
             let infos = client.stream_infos(&streams)?.into_iter();
-            let positions = infos.map(|info| from.in_stream(info.unwrap_or_default().last));
+            let positions = streams.iter().zip(infos).map(|(key, info)| {
+                let info = info.unwrap_or_default();
+                let position = from.in_stream(info.last);
+                match from {
+                    ResetTo::Date(_) => date_position(client.keys, key.as_bytes(), &info, position),
+                    _ => Ok(position),
+                }
+            });
+            let positions = positions.collect::<Result<_>>()?;
             Ok(Tail {
                 context: Arc::clone(&self.context),
                 topic: topic.clone(),
                 from,
                 streams,
                 field_map,
-                positions: positions.collect(),
+                positions,
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(c),
                 count: INITIAL_COUNT,

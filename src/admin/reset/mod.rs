@@ -12,7 +12,12 @@ pub use self::{
     group::PendingPolicy,
     preview::{PartitionPreview, ResetDirection, ResetPreview},
 };
-use super::{Admin, client::TopicClient, members::Leases, operation::Operation};
+use super::{
+    Admin,
+    client::TopicClient,
+    members::{Leases, require_own_group},
+    operation::Operation,
+};
 use crate::{
     commands::{self, StreamInfo},
     config::StartFrom,
@@ -22,7 +27,7 @@ use crate::{
         clock::{self, IsoTimestamp},
         log,
     },
-    topic::{CommitMode, register},
+    topic::{CommitMode, register_consumer, require_time_ids},
     wire::{InstanceId, MAX_POSITION_BYTES, PositionValue, ResetMarker, StreamId},
 };
 
@@ -39,7 +44,8 @@ pub enum ResetTo {
     End,
     /// Resume strictly after this ID in each selected partition.
     Id(StreamId),
-    /// Resume with the first entry at or after this time, with millisecond precision.
+    /// Resume with the first entry at or after this time, with millisecond precision. Fails on an
+    /// [existing stream](crate::guide::existing_streams) whose IDs are not times.
     Date(SystemTime),
 }
 
@@ -81,11 +87,13 @@ impl Admin {
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
+/// use std::time::{Duration, SystemTime};
 /// use streamlane::Streams;
 /// use streamlane::admin::reset::ResetTo;
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
-/// let reset = streams.admin().reset("orders", "billing", ResetTo::Start).partition(3);
+/// let yesterday = ResetTo::Date(SystemTime::now() - Duration::from_secs(24 * 3600));
+/// let reset = streams.admin().reset("orders", "billing", yesterday).partition(3);
 /// let preview = reset.preview()?;
 /// println!("{preview}");
 /// if !preview.any_target_trimmed() {
@@ -221,6 +229,9 @@ impl Reset {
         let operation = &self.operation;
         self.run("reset", |client| {
             let (mut resets, is_new) = self.plan(client)?;
+            for reset in resets.iter().filter(|p| p.pending.is_some()) {
+                require_own_group(client, operation, &reset.key)?;
+            }
             if !self.operation.force {
                 self.require_no_owners(&resets)?;
                 if !is_new {
@@ -234,8 +245,9 @@ impl Reset {
             } else if client.context.report_progress(0) {
                 if is_new {
                     let names = (client.topic, operation.consumer());
+                    let (streams, keys) = (client.layout()?.streams, client.keys);
                     let (mode, timeout) = (CommitMode::Positions, client.timeout());
-                    register(client.connection, client.keys, names, mode, timeout)?;
+                    register_consumer(client.connection, keys, names, &streams, mode, timeout)?;
                 }
                 self.write(client, &resets)?;
             } else {
@@ -295,6 +307,9 @@ impl Reset {
                 return Err(Error::config(message));
             }
             let stream = infos[i].unwrap_or_default();
+            if matches!(self.to, ResetTo::Date(_)) {
+                require_time_ids(keys, key.as_bytes(), &stream)?;
+            }
             let mut owner = leases.owners.get(&partition);
             let (mut current, mut pending) = (positions[i], None);
             if let Some(groups) = &groups {

@@ -9,7 +9,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     retention::RetentionPolicy,
     runtime::{Deadline, log},
-    topic::{RetentionLimits, RetentionRecord},
+    topic::{RetentionLimits, RetentionRecord, require_time_ids},
     wire::{StreamId, check_topic},
 };
 
@@ -207,7 +207,7 @@ impl AlterTopic {
         let trim = self.operation.admin.trim(client.topic, to);
         let plans = trim.plan(client, "; increase the timeout")?;
         let now = client.run(&commands::time())?;
-        let until = Deadline::after(client.timeout() / 2);
+        let (keys, until) = (client.keys, Deadline::after(client.timeout() / 2));
         for plan in plans {
             let length = plan.info.length();
             if changes.max_len.is_none() && after.is_far_exceeded_by(length) {
@@ -235,6 +235,7 @@ impl AlterTopic {
                 .low_watermark
                 .map_or(Ok(length), |low| count_up_to(low, cap))?;
             if let Some(policy) = policy {
+                require_time_ids(keys, plan.stream.as_bytes(), &plan.info)?;
                 let expired = count_up_to(policy.cutoff(now).before(), length)?;
                 excess = excess.max(policy.limits.deletable(length, processed, expired));
             }

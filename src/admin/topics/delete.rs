@@ -18,7 +18,7 @@ use crate::{
     error::Result,
     net::Connection,
     runtime::log,
-    topic::PartitionList,
+    topic::{PartitionList, leave_streams},
     wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, escape_glob},
 };
 
@@ -307,6 +307,8 @@ impl DeleteTopic {
         if !layout.co_located && !layout.has_existing_streams() {
             n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
         }
+        let names = (client.topic, None);
+        leave_streams(client.connection, keys, names, &layout.streams, timeout)?;
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
         client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
         Ok(n)
@@ -316,7 +318,10 @@ impl DeleteTopic {
 /// Parses a key name. Returns `None` if the key does not belong to the topic.
 fn parse_topic_key<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyName<'a>> {
     let name = keys.read(key)?;
-    let is_topic_key = !matches!(name.kind, KeyKind::Dedupe | KeyKind::Topics);
+    let is_topic_key = !matches!(
+        name.kind,
+        KeyKind::Dedupe | KeyKind::Topics | KeyKind::StreamUsers
+    );
     (is_topic_key && name.topic == topic).then_some(name)
 }
 

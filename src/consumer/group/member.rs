@@ -1,6 +1,15 @@
 //! The names of consumer group members.
 
-use crate::wire::LeaseHolder;
+use std::time::Duration;
+
+use crate::{
+    commands,
+    config::ConsumerSettings,
+    error::{Error, Result},
+    net::Connection,
+    runtime::log,
+    wire::LeaseHolder,
+};
 
 /// Returns this process's member name: `<pod>#<incarnation>`.
 pub(crate) fn member_name(claimant: &LeaseHolder) -> String {
@@ -11,6 +20,37 @@ pub(crate) fn member_name(claimant: &LeaseHolder) -> String {
 pub(crate) fn is_streamlane_member(name: &str) -> bool {
     let incarnation = name.rsplit_once('#').map(|(_, i)| i);
     incarnation.is_some_and(|i| i.len() == 8 && i.bytes().all(|b| b.is_ascii_hexdigit()))
+}
+
+/// Logs a warning if another application has members in the group. Fails instead if the consumer has
+/// a filter, which would acknowledge that application's messages without handling them.
+pub(crate) fn check_shared_group(
+    connection: &mut Connection,
+    settings: &ConsumerSettings,
+    group: &str,
+    streams: &[Box<[u8]>],
+    timeout: Duration,
+) -> Result<()> {
+    for stream in streams {
+        let members = commands::xinfo_consumers(stream, group).run(connection, timeout)?;
+        let Some(member) = members.iter().find(|m| !is_streamlane_member(&m.name)) else {
+            continue;
+        };
+        let (topic, key, member) = (&settings.topic, stream.escape_ascii(), &member.name);
+        if !settings.filter.is_empty() {
+            return Err(Error::config(format!(
+                "Filter would discard messages of another application, which has the member \
+                 {member:?} in the consumer group {group:?} on {key}; use another consumer name, or \
+                 remove unused members with XGROUP DELCONSUMER"
+            )));
+        }
+        log::warn!(
+            "another application uses the same consumer group, so each receives only some of the \
+             messages (event=group_shared topic={topic} consumer={group} key={key} \
+             member={member:?}); to receive all, use another consumer name"
+        );
+    }
+    Ok(())
 }
 
 #[cfg(test)]

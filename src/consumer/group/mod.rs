@@ -41,7 +41,7 @@ mod xclaim;
 pub(crate) use self::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
     context::{GroupContext, GroupKeys, GroupLanes, GroupState},
-    member::{is_streamlane_member, member_name},
+    member::{check_shared_group, is_streamlane_member, member_name},
     pool::WorkerPool,
     reclaimer::{ReclaimConfig, Reclaimer},
     recovery::{create_group, create_groups, create_groups_for_added},

@@ -20,6 +20,7 @@ use crate::{
     metrics::{Loss, report_loss},
     net::Connection,
     scripts::write_despite_oom,
+    topic::date_position,
     wire::StreamId,
 };
 
@@ -235,7 +236,12 @@ fn recreate_group(
         LaneId::Retry => GroupStart::After(StreamId::MIN),
         // The partition was added while the consumer was not running.
         LaneId::Partition(p) if known.is_some_and(|known| p >= known) => GroupStart::Beginning,
-        LaneId::Partition(_) => group.start,
+        LaneId::Partition(_) => match group.start {
+            GroupStart::After(id) if id.is_time_boundary() && checkpoint.is_none() => {
+                GroupStart::After(date_position(&group.key_names, stream, info, id)?)
+            }
+            start => start,
+        },
     };
     let (mut start, mut reason) = match checkpoint {
         Some(checkpoint) => (

@@ -413,12 +413,16 @@ impl Dispatcher {
         let (bytes, records, context) = (fetcher.bytes(), fetcher.ready_from(start), &self.context);
         let (result, delivered, done) = match self.handlers.active() {
             _ if records[0].location == BodyLocation::Missing => {
-                control.stats().add(LaneCounter::PayloadMissing, 1);
+                control.stats().record_payload_missing();
                 let message = Message::new(bytes, &records[0], context);
                 (Ok(Err(missing_payload(&message))), 1, None)
             }
+            Handler::Batches(_) | Handler::Polled(_) if records[0].missing_field().is_some() => {
+                let failure = records[0].missing_field().map(Failure::malformed);
+                (Ok(failure.map_or(Ok(()), Err)), 1, None)
+            }
             Handler::Batches(h) => {
-                let records = &records[..records.len().min(max_messages)];
+                let records = &records[..batch_len(records, max_messages)];
                 let tracker = RefCell::new(tracker);
                 let mark_done = |r: &IndexEntry| {
                     if control.has_signal(LOST) {
@@ -445,7 +449,7 @@ impl Dispatcher {
                 (result, 1, None)
             }
             Handler::Polled(lender) => {
-                let len = records.len().min(max_messages);
+                let len = batch_len(records, max_messages);
                 let batch = fetcher.arena_with_records(start..start + len);
                 match lender.lend(batch, context, INTERRUPTS | PAUSE) {
                     (processed, None) => (Ok(Ok(())), processed, None),
@@ -637,6 +641,19 @@ impl Dispatcher {
         control.stats().set_failed_calls(0);
         mem::take(&mut self.attempts)
     }
+}
+
+/// Returns how many of `records` one batch can hold. It ends before an entry with a missing field.
+#[inline]
+fn batch_len(records: &[IndexEntry], max_messages: usize) -> usize {
+    let records = &records[..records.len().min(max_messages)];
+    if !records.first().is_some_and(|r| r.is_mapped) {
+        return records.len();
+    }
+    records
+        .iter()
+        .take_while(|r| r.missing_field().is_none())
+        .count()
 }
 
 /// Marks the messages before `end` as processed. The commit of a whole batch is left to the next read.

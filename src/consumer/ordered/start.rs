@@ -14,7 +14,8 @@ use crate::{
     net::Connection,
     runtime::log,
     scripts::{APPLY_START_POINT, write_despite_oom},
-    wire::{InstanceId, MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
+    topic::date_position,
+    wire::{InstanceId, Keys, MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
 };
 
 /// The metadata field that records the applied `StartFrom`, so that a restart does not apply it
@@ -31,6 +32,7 @@ pub(crate) struct StartPoint {
 
 /// The keys, instance ID and timeout needed to resolve start positions.
 pub(crate) struct StartContext<'a> {
+    pub(crate) keys: &'a Keys,
     pub(crate) streams: &'a [Box<[u8]>],
     pub(crate) ownership: &'a str,
     pub(crate) expiries: &'a str,
@@ -293,10 +295,14 @@ fn initial_position(
                 ordinal: Some(now.added),
             }
         }
-        StartFrom::Date => CommittedPosition {
-            id: StreamId::starting_at(point.require_date()?).before(),
-            ordinal: None,
-        },
+        StartFrom::Date => {
+            let mut id = StreamId::starting_at(point.require_date()?).before();
+            if context.keys.is_existing(key) {
+                let info = StreamInfo::without_bodies(connection, key, context.timeout)?;
+                id = date_position(context.keys, key, &info, id)?;
+            }
+            CommittedPosition { id, ordinal: None }
+        }
         StartFrom::Stored => {
             return Err(Error::config(
                 "StartFromWhenMissing: Stored is not allowed, because the setting applies \

@@ -2,7 +2,7 @@ use super::*;
 
 const S: u64 = 1000;
 /// The offset of the wall clock, which IDs use, from the coarse clock.
-const WALL: u64 = 1_000_000_000;
+const WALL: u64 = 1_700_000_000_000;
 
 fn id(ms: u64) -> StreamId {
     StreamId::new(WALL + ms, 0)

@@ -151,6 +151,8 @@ pub(crate) struct LaneStats {
     pub(super) gap_throttle: Mutex<LogThrottle>,
     /// Limits the records about deleted pending entries.
     pub(super) deleted_throttle: Mutex<LogThrottle>,
+    /// When a payload was last found to be missing, on the coarse clock; 0 if never.
+    payload_missing_ms: AtomicU64,
     /// Whether the last read was empty.
     is_caught_up: AtomicBool,
     /// Time of the last empty read on the coarse clock; 0 if none.
@@ -339,6 +341,19 @@ impl LaneStats {
             Some(n) => count(LaneCounter::Lost, n),
             None => count(LaneCounter::UnsizedGaps, 1),
         };
+    }
+
+    #[cold]
+    pub(crate) fn record_payload_missing(&self) {
+        self.add(LaneCounter::PayloadMissing, 1);
+        self.payload_missing_ms
+            .store(clock::coarse_ms().max(1), Relaxed);
+    }
+
+    /// Milliseconds since the lane or one of its workers last found a payload to be missing.
+    pub(crate) fn since_payload_missing_ms(&self) -> Option<u64> {
+        let at = self.fold(0, |at, s| at.max(s.payload_missing_ms.load(Relaxed)));
+        (at > 0).then(|| clock::coarse_ms().saturating_sub(at))
     }
 
     /// Milliseconds since the last gap was found.

@@ -627,3 +627,90 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     });
     assert_eq!((seen.len(), status().unknown_gaps), (100, 0));
 }
+
+#[test]
+fn blocked_or_failed_start_is_reported() {
+    let server = server();
+    let streams = open(&server.url(), "starts", 1);
+    let start = |name| {
+        streams
+            .consumer("starts")
+            .name(name)
+            .handler(|_| Ok(()))
+            .start()
+    };
+    let mut running = Vec::new();
+    for name in ["first", "second"] {
+        let positions = format!("re:p:{{starts}}:{name}");
+        set_wrong_type(&server, &positions);
+        start(name).unwrap_err();
+        let health = streams.health();
+        assert_ne!(health.status, Status::Healthy);
+        assert!(health.description.contains(name), "{health}");
+        assert_eq!(health.is_ready(), !running.is_empty(), "{health}");
+        assert!(health.is_live());
+
+        run_command(&server, &["DEL", &positions]);
+        run_command(&server, &["CLIENT", "PAUSE", "20000", "WRITE"]);
+        thread::scope(|scope| {
+            let starting = scope.spawn(|| start(name));
+            wait_until("the start to be reported", || {
+                let health = streams.health();
+                !health.is_ready() && health.reasons.iter().any(|r| r.rule == Rule::Starting)
+            });
+            run_command(&server, &["CLIENT", "UNPAUSE"]);
+            running.push(starting.join().unwrap().unwrap());
+        });
+        wait_until("health", || streams.health().status == Status::Healthy);
+    }
+}
+
+#[test]
+fn missing_payload_degrades_health_under_every_policy() {
+    use streamlane::config::OnError::{BestEffort, DeadLetter};
+    for_modes("evicted", ALL_MODES, |mode, topic| {
+        let server = server();
+        let reference = "0123456789abcdef0123456789abcdef 70000";
+        let key = stream_key(topic, 0);
+        run_command(
+            &server,
+            &["XADD", &key, "*", "b", "", "t", "T", "x", reference],
+        );
+        for policy in [BestEffort, DeadLetter] {
+            let streams = open(&server.url(), topic, 1);
+            let mut builder = streams.consumer(topic).name(format!("{policy:?}"));
+            if mode == Delivery::WorkQueue {
+                builder = builder.concurrency(2);
+            }
+            let builder = builder.delivery(mode).on_error(policy);
+            let _consumer = builder.handler(|_| Ok(())).start().unwrap();
+            wait_until("degraded health", || {
+                streams.health().rule == Rule::PayloadMissing
+            });
+        }
+    });
+}
+
+#[test]
+fn eviction_policy_is_reported_without_config() {
+    let server = server();
+    let policy = [
+        "CONFIG",
+        "SET",
+        "maxmemory",
+        "1gb",
+        "maxmemory-policy",
+        "volatile-lru",
+    ];
+    run_command(&server, &policy);
+    run_command(&server, &["ACL", "SETUSER", "default", "-config"]);
+    let _streams = Streams::connect(server.tcp_url()).unwrap();
+    let address = format!(":{})", server.port());
+    let lines = logged(&[
+        "event=server_not_durable",
+        &address,
+        "volatile-lru",
+        "ClaimCheck",
+    ]);
+    assert_eq!(lines.len(), 1);
+}

@@ -1,5 +1,7 @@
 //! Consuming streams that another client writes. The producer is the `redis` crate.
 
+use std::time::UNIX_EPOCH;
+
 use streamlane::{
     admin::{
         dead_letters::{DeadLetterReason, ReplayTo},
@@ -47,7 +49,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     // The standard field names have no special meaning here.
     const FAILING: &str = "key 2 value fail op u b  t T x 1 h 9: c 7";
     let topic = keys[0];
-    xadd(keys[0], "key 1 value {}");
+    xadd(keys[0], "key 1 value {} op r");
     let streams = open_with_topic(url, topic, mapped(&keys));
     let builder = || {
         streams
@@ -89,7 +91,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         }
     });
     let consumer = consumer.start().unwrap();
-    assert_eq!(seen.wait_for(1), ["0|1||{}|0|key 1 value {}"]);
+    assert_eq!(seen.wait_for(1), ["0|1|r|{}|0|key 1 value {} op r"]);
 
     xadd(keys[1], FAILING);
     let operator = Streams::connect(url).unwrap();
@@ -104,7 +106,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         [&*format!("1|2|u|fail|0|{FAILING}"); 3]
     );
 
-    xadd(keys[0], "key 3");
+    xadd(keys[0], "key 3 op r");
     let reason = wait_for_dead_letters(&operator, topic, 2)[1].reason;
     assert_eq!(reason, Some(DeadLetterReason::Malformed));
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -332,4 +334,277 @@ fn wrong_body_field_blocks_instead_of_skipping() {
             );
         },
     );
+}
+
+/// Connects with one topic on `keys`, under a key prefix.
+fn open_on(server: &PrivateServer, prefix: &str, topic: &str, keys: &[&str]) -> Streams {
+    let settings = Settings::default().connection_string(server.url());
+    Streams::open(settings.key_prefix(prefix).with_topic(topic, mapped(keys))).unwrap()
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T>, text: &str) {
+    let e = result.err().expect("the call must fail");
+    assert!(e.to_string().contains(text), "{text}: {e}");
+}
+
+/// The key prefix and name of a second topic on the stream of `re:` and `a`.
+const OTHER_TOPICS: [(&str, &str); 2] = [("re:", "b"), ("other:", "a")];
+
+#[test]
+fn consumer_group_belongs_to_one_topic() {
+    for (prefix, topic) in OTHER_TOPICS {
+        let server = server();
+        xadd(&server, "cdc", "value 1 op c");
+        xadd(&server, "cdc", "value 2 op u");
+        let first = open_on(&server, "re:", "a", &["cdc"]);
+        let second = open_on(&server, prefix, topic, &["own", "cdc"]);
+        assert_eq!(drain(worker(&first, "a").filter(["c"])).unwrap(), ["1"]);
+        assert_refused(drain(worker(&second, topic)), "belongs to topic \"a\"");
+
+        let admin = second.admin();
+        let reset = admin.reset(topic, "c", ResetTo::Start).force();
+        assert_refused(reset.apply(), "belongs to topic");
+        let delete = admin.delete_consumer(topic, "c").force();
+        assert_refused(delete.apply(), "belongs to topic");
+        // An ordered consumer can have the same name.
+        assert_eq!(drain(second.consumer(topic)).unwrap(), ["1", "2"]);
+        delete.apply().unwrap();
+        assert_eq!(
+            run_command(&server, &["XINFO", "GROUPS", "cdc"])
+                .items()
+                .len(),
+            1
+        );
+        assert_eq!(drain(worker(&first, "a")).unwrap(), [""; 0]);
+
+        first.admin().delete_consumer("a", "c").apply().unwrap();
+        assert_eq!(drain(worker(&second, topic)).unwrap(), ["1", "2"]);
+        admin.delete(topic).apply().unwrap();
+        drain(worker(&first, "a")).unwrap();
+    }
+}
+
+#[test]
+fn consumer_group_of_another_application_is_protected() {
+    let server = server();
+    xadd(&server, "cdc", "value 1 op c");
+    run_command(&server, &["XGROUP", "CREATE", "cdc", "c", "0"]);
+    let streams = open_on(&server, "re:", "joined", &["cdc"]);
+    let admin = streams.admin();
+    let check_admin_calls = || {
+        let reset = admin.reset("joined", "c", ResetTo::Start);
+        assert_refused(reset.apply(), "another application");
+        assert!(admin.delete_consumer("joined", "c").apply().is_err());
+    };
+    check_admin_calls();
+    run_command(&server, &["XGROUP", "CREATECONSUMER", "cdc", "c", "app"]);
+    let builder = || worker(&streams, "joined");
+    assert_refused(drain(builder().filter(["u"])), "another application");
+    assert_eq!(drain(builder()).unwrap(), ["1"]);
+    assert_eq!(
+        logged(&["WARN", "event=group_shared topic=joined"]).len(),
+        1
+    );
+    check_admin_calls();
+    admin
+        .delete_consumer("joined", "c")
+        .force()
+        .apply()
+        .unwrap();
+}
+
+#[test]
+fn stream_of_a_topic_with_another_prefix_is_refused() {
+    let server = server();
+    let admin = admin_with_topic(&server, "orders", 1);
+    let spread = TopicSettings::default().co_locate_partitions(false);
+    admin.create("spread", spread).unwrap();
+    for key in ["re:s:{orders}:0", "re:s:spread:0"] {
+        let streams = open_on(&server, "other:", "copy", &[key]);
+        assert_refused(drain(streams.consumer("copy")), "belongs to streamlane");
+    }
+    let streams = open_on(&server, "other:", "copy", &["events:{orders}:0"]);
+    drain(streams.consumer("copy")).unwrap();
+}
+
+#[test]
+fn entries_are_kept_for_the_consumers_of_other_topics() {
+    for (prefix, topic) in OTHER_TOPICS {
+        let server = server();
+        let first = open_on(&server, "re:", "a", &["cdc"]);
+        let second = open_on(&server, prefix, topic, &["own", "cdc"]);
+        let deleting = |mode| drain(worker(&first, "a").ack_delete(mode));
+        drain(second.consumer(topic)).unwrap();
+        (0..3).for_each(|_| xadd(&server, "cdc", "value 1"));
+        assert_refused(deleting(AckDelete::Immediate), "AckDelete Immediate");
+        assert_eq!(deleting(AckDelete::AllGroups).unwrap().len(), 3);
+        let trim = first.admin().trim("a", TrimTo::Length(1));
+        assert_eq!(trim.apply().unwrap()[0].trimmed, 0);
+        assert_eq!(drain(second.consumer(topic)).unwrap().len(), 3);
+        trim.apply().unwrap();
+        assert!(command_int(&server, &["XLEN", "cdc"]) <= 1);
+
+        second.admin().delete_consumer(topic, "c").apply().unwrap();
+        deleting(AckDelete::Immediate).unwrap();
+        assert_refused(drain(second.consumer(topic)), "AckDelete Immediate");
+    }
+}
+
+#[test]
+fn group_on_the_first_stream_counts_as_a_reader_of_all() {
+    let server = server();
+    add_many(&server, "second", 0..5);
+    run_command(
+        &server,
+        &["XGROUP", "CREATE", "first", "app", "0", "MKSTREAM"],
+    );
+    let streams = open_with_topic(&server.url(), "t", raw(&["first", "second"]));
+    drain(streams.consumer("t")).unwrap();
+    // An operator's process has no settings for the topic.
+    let admin = connect_admin(&server);
+    let trimmed = admin.trim("t", TrimTo::Length(1)).apply().unwrap();
+    assert_eq!(
+        (trimmed[1].trimmed, &trimmed[1].held_by[..]),
+        (0, &["app".into()][..])
+    );
+    let alter = admin.alter("t").trim(config::Trim::Exact);
+    assert_refused(alter.clone().max_len(1).apply(), "unprocessed");
+    alter.max_len(1000).retention(Some(SECOND)).apply().unwrap();
+    assert_eq!(admin.trim_now("t").unwrap()[1].trimmed, 0);
+}
+
+#[test]
+fn entry_without_a_required_field_reaches_no_handler() {
+    let typos = [("body", "op", "BodyField"), ("value", "Op", "TypeField")];
+    for_modes("lacking", ALL_MODES, |mode, topic| {
+        for (body, kind, setting) in typos {
+            let server = server();
+            xadd(&server, "cdc", "value 1 body 1 op c Op c");
+            xadd(&server, "cdc", "value 2 op c");
+            let fields = raw(&["cdc"]).body_field(body).type_field(kind);
+            let streams = open_with_topic(&server.url(), topic, fields);
+            let policy = config::OnError::BestEffort;
+            for name in ["messages", "batches", "polling"] {
+                let builder = streams.consumer(topic).name(name).delivery(mode);
+                let builder = builder.filter(["c"]).on_error(policy).block(SHORT);
+                let (seen, calls) = (Seen::default(), Seen::default());
+                let wait_until_blocked = |consumer: &Consumer| {
+                    let status = wait_for_state(consumer, 0, consumer::LaneState::Blocked);
+                    assert!(status.reason.contains(setting), "{}", status.reason);
+                };
+                if name == "polling" {
+                    let mut consumer = builder.start_polling().unwrap();
+                    let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+                    assert_eq!(batch.len(), 1);
+                    batch.commit();
+                    wait_until_blocked(consumer.consumer());
+                } else if name == "batches" {
+                    let sizes = calls.clone();
+                    let builder = builder.batch_handler(move |batch| {
+                        sizes.push(batch.len());
+                        Ok(())
+                    });
+                    wait_until_blocked(&builder.start().unwrap());
+                    assert_eq!(calls.all(), [1]);
+                } else {
+                    wait_until_blocked(&recording(builder, &seen).start().unwrap());
+                    assert_eq!(seen.all(), ["1"]);
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn entry_without_an_optional_field_is_delivered_with_a_warning() {
+    let server = server();
+    (0..2).for_each(|_| xadd(&server, "cdc", "value 1 Key 1 Op c"));
+    let streams = open_on(&server, "re:", "optional", &["cdc"]);
+    assert_eq!(drain(streams.consumer("optional")).unwrap(), ["1", "1"]);
+    for setting in ["KeyField", "TypeField"] {
+        let lines = logged(&["WARN", "event=field_missing topic=optional", setting]);
+        assert_eq!(lines.len(), 1, "{setting}");
+    }
+}
+
+/// A counter, seconds and microseconds.
+const ID_BASES: [u64; 3] = [1, PAST_MS / 1000, PAST_MS * 1000];
+const NOT_TIMES: &str = "not Unix times";
+
+fn xadd_with_id(server: &PrivateServer, ms: u64) {
+    let id = format!("{ms}-0");
+    run_command(server, &["XADD", "cdc", &id, "value", "x"]);
+}
+
+#[test]
+fn calls_that_need_times_refuse_other_ids() {
+    let date = UNIX_EPOCH + ms(PAST_MS);
+    for base in ID_BASES {
+        let server = server();
+        let streams = open_on(&server, "re:", "t", &["cdc"]);
+        let admin = streams.admin();
+        admin.create("t", mapped(&["cdc"])).unwrap();
+        let alter = admin.alter("t").max_len(1000).retention(Some(DAY));
+        alter.apply().unwrap();
+        // The IDs of an empty stream are still unknown.
+        let mut tail = admin.tail("t", ResetTo::Date(date)).unwrap();
+        let (seen, dated) = (Seen::default(), |mode: Delivery, name: &str| {
+            let builder = streams.consumer("t").name(format!("{name}{mode:?}"));
+            builder.delivery(mode).block(SHORT).start_from_date(date)
+        });
+        let start = |mode: &Delivery| recording(dated(*mode, "early"), &seen).start().unwrap();
+        let early: Vec<_> = ALL_MODES.iter().map(start).collect();
+        xadd_with_id(&server, base);
+        seen.wait_for(early.len());
+        let entry = tail.next(WAIT_TIMEOUT).unwrap().remove(0);
+        assert!(!entry.to_string().contains("Z\n"), "{entry}");
+
+        for mode in ALL_MODES {
+            assert_refused(recording(dated(*mode, "late"), &seen).start(), NOT_TIMES);
+        }
+        let reset = admin.reset("t", "earlyOrdered", ResetTo::Date(date));
+        assert_refused(reset.force().apply(), NOT_TIMES);
+        assert_refused(admin.tail("t", ResetTo::Date(date)), NOT_TIMES);
+        assert_refused(admin.trim("t", TrimTo::Age(DAY)).force().apply(), NOT_TIMES);
+        assert_refused(admin.trim_now("t"), NOT_TIMES);
+        assert_refused(alter.apply(), NOT_TIMES);
+        admin.alter("t").retention(None).apply().unwrap();
+    }
+}
+
+#[test]
+fn lag_is_not_derived_from_other_ids() {
+    for_modes("counted", ALL_MODES, |mode, topic| {
+        let server = server();
+        (1..4).for_each(|n| xadd_with_id(&server, n));
+        let settings = Settings::default().connection_string(server.url());
+        let settings = settings.sample_interval(SAMPLE_INTERVAL);
+        let streams = Streams::open(settings.with_topic(topic, mapped(&["cdc"]))).unwrap();
+        let builder = streams.consumer(topic).delivery(mode).batch_size(1);
+        let _consumer = builder.handler(|_| Err("down").or_block()).start().unwrap();
+        let lag = || partition_status(&streams, topic, 0)?.lag;
+        wait_until("the lag to grow", || lag() >= Some(SECOND));
+        assert!(lag() < Some(HOUR), "{:?}", lag());
+    });
+}
+
+#[test]
+fn replay_leaves_the_next_id_to_the_owner() {
+    for (base, is_time) in [(1, false), (PAST_MS, true)] {
+        let server = server();
+        xadd_with_id(&server, base);
+        let streams = open_on(&server, "re:", "t", &["cdc"]);
+        let builder = streams.consumer("t").name("c");
+        let consumer = builder.handler(|_| Err("failed").or_dead_letter());
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        let letter = wait_for_dead_letters(&streams, "t", 1).remove(0);
+        let replayed = dead_letter_admin(&streams, "t").replay(letter.id, TO_ALL);
+        assert_eq!(replayed.is_ok(), is_time, "{replayed:?}");
+        let length = command_int(&server, &["XLEN", "cdc"]);
+        assert_eq!(length, 1 + i64::from(is_time));
+        let next = format!("{}-0", base + 1);
+        let added = command_text(&server, &["XADD", "cdc", &next, "value", "x"]);
+        assert_eq!(added, next);
+    }
 }

@@ -45,7 +45,14 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
             if key == EXISTING {
                 continue;
             }
-            let rows = keys_of(PREFIX, key.as_bytes());
+            let rows = keys_of(
+                if key.starts_with("re:u:") {
+                    "re:"
+                } else {
+                    PREFIX
+                },
+                key.as_bytes(),
+            );
             let [(row, documented_type, expires)] = &rows[..] else {
                 wrong.insert(format!("{key} should match one row, found {rows:?}"));
                 continue;

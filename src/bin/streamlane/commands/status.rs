@@ -217,7 +217,10 @@ pub(super) fn lag(p: &PartitionProgress) -> String {
 
 fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Duration> {
     match (p.oldest, p.state) {
-        (Some(id), _) => Some(now.duration_since(id.timestamp()).unwrap_or_default()),
+        (Some(id), _) => Some(
+            now.duration_since(id.checked_timestamp()?)
+                .unwrap_or_default(),
+        ),
         (None, ProgressState::CaughtUp) => Some(Duration::ZERO),
         (None, _) => None,
     }

@@ -34,7 +34,7 @@ pub(crate) fn to_json(entry: &StoredEntry) -> Value {
         "topic": entry.topic,
         "partition": entry.partition,
         "id": entry.id.to_string(),
-        "at": format_time(entry.id.timestamp()),
+        "at": entry.id.checked_timestamp().map(format_time),
         "external": entry.has_external_payload(),
         "payload": payload(entry.payload()),
     });
@@ -83,7 +83,7 @@ pub(crate) fn line(entry: &StoredEntry) -> String {
     };
     format!(
         "{} p{} {} {} {} {body}",
-        format_time(entry.id.timestamp()),
+        entry.id.checked_timestamp().map_or("-".into(), format_time),
         entry.partition,
         entry.id,
         text(entry.message_type()),

@@ -35,6 +35,19 @@ pub(super) fn with(state: LaneState, change: impl FnOnce(&mut PartitionStatus)) 
     p
 }
 
+fn payload_missing(ms_ago: u64) -> Vec<PartitionStatus> {
+    vec![with(Running, |p| {
+        p.since_payload_missing = Some(ms(ms_ago))
+    })]
+}
+
+fn failed_start(seconds_ago: u64, running: usize) -> HealthContext {
+    HealthContext {
+        failed_starts: vec![("orders/audit".into(), "why".into(), s(seconds_ago))],
+        ..consumers(running, running)
+    }
+}
+
 /// A partition stopped by an ownership conflict, with the given backlog.
 pub(super) fn in_conflict(seconds: u64, waiting: Option<u64>) -> PartitionStatus {
     PartitionStatus {
@@ -507,6 +520,22 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (gap(0), one(), Degraded, Rule::Gap),
         (gap(600_000), one(), Degraded, Rule::Gap),
         (gap(600_001), one(), Healthy, Rule::Healthy),
+        (
+            payload_missing(600_000),
+            one(),
+            Degraded,
+            Rule::PayloadMissing,
+        ),
+        (payload_missing(600_001), one(), Healthy, Rule::Healthy),
+        // A failed start is unhealthy for as long as no consumer runs.
+        (vec![], failed_start(600, 1), Degraded, Rule::StartFailed),
+        (vec![], failed_start(601, 1), Healthy, Rule::Healthy),
+        (
+            vec![],
+            failed_start(601, 0),
+            Unhealthy,
+            Rule::NoConsumerStarted,
+        ),
         // Pending message: idle for more than 900 s.
         (
             vec![queue(Running, |p| p.oldest_idle = Some(s(900)))],

@@ -124,6 +124,13 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
                 .finding("persistence", message)
                 .with_fix("appendonly yes")
         }
+        (Some(false), None) => {
+            let message =
+                "AOF is disabled: a crash loses all writes since the last snapshot, if any";
+            CheckStatus::Warn
+                .finding("persistence", message)
+                .with_fix("appendonly yes")
+        }
         _ => CheckStatus::Unknown
             .finding("persistence", "CONFIG GET is not permitted")
             .with_fix("grant +config|get"),
@@ -185,7 +192,7 @@ fn eviction(facts: &ServerFacts) -> Finding {
             let victims = if policy.starts_with("allkeys") {
                 "whole topics and positions"
             } else {
-                "leases and markers that have a TTL"
+                "keys with a TTL: ClaimCheck bodies, dedupe markers, idempotency claims and locks"
             };
             let evicted = facts.number("evicted_keys").unwrap_or(0);
             let message = format!(

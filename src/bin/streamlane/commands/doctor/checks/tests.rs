@@ -73,6 +73,8 @@ fn checks_persistence_settings() {
             "{config:?}"
         );
     }
+    let without_config = facts(&[("aof_enabled", "0")], &[]);
+    assert_eq!(status(&persistence(&without_config), "persistence"), Warn);
     for field in [
         "rdb_last_bgsave_status",
         "aof_last_write_status",

@@ -1,0 +1,178 @@
+//! The consumers of an existing stream, across all topics and key prefixes.
+//!
+//! Several topics can list the same stream. This registry gives each consumer group to one of them,
+//! and lets trimming wait for the ordered consumers of the others.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use serde_json::json;
+
+use super::consumer_registry::{CommitMode, register};
+use crate::{
+    commands,
+    error::{Error, Result},
+    net::Connection,
+    scripts::write_despite_oom,
+    wire::Keys,
+};
+
+/// A consumer that reads an existing stream.
+#[derive(Debug)]
+pub(crate) struct StreamUser {
+    stream: String,
+    prefix: String,
+    topic: String,
+    pub(crate) consumer: String,
+    /// The stream's partition number in `topic`.
+    pub(crate) partition: u32,
+    pub(crate) mode: CommitMode,
+}
+
+impl StreamUser {
+    pub(crate) fn is_of_topic(&self, keys: &Keys, topic: &str) -> bool {
+        self.prefix == keys.prefix() && self.topic == topic
+    }
+
+    pub(crate) fn has_group(&self, name: &str) -> bool {
+        self.mode.is_group() && self.consumer == name
+    }
+
+    pub(crate) fn positions_key(&self) -> Result<String> {
+        Ok(Keys::with_prefix(&self.prefix)?.positions(&self.topic, &self.consumer))
+    }
+
+    /// Returns the error for another topic that tries to use this consumer's group.
+    pub(crate) fn group_conflict(&self) -> Error {
+        Error::config(format!(
+            "the consumer group {:?} on {:?} belongs to {self}; use another consumer name, or \
+             delete the consumer from that topic",
+            self.consumer, self.stream
+        ))
+    }
+
+    /// Queues with the same name have the same field, because they would have the same group.
+    fn field(&self) -> String {
+        let topic = (!self.mode.is_group()).then_some([&self.prefix, &self.topic]);
+        json!((&self.stream, &self.consumer, topic)).to_string()
+    }
+
+    fn encode(&self) -> String {
+        let names = [&self.stream, &self.prefix, &self.topic, &self.consumer];
+        json!((names, self.partition, self.mode.texts().0)).to_string()
+    }
+
+    fn parse(value: &[u8]) -> Option<Self> {
+        let ([stream, prefix, topic, consumer], partition, mode): ([String; 4], _, &str) =
+            serde_json::from_slice(value).ok()?;
+        Some(Self {
+            stream,
+            prefix,
+            topic,
+            consumer,
+            partition,
+            mode: CommitMode::parse(mode)?,
+        })
+    }
+
+    /// Fails if this consumer and one of another topic would lose each other's messages.
+    fn check(&self, connection: &mut Connection, keys: &Keys, timeout: Duration) -> Result<()> {
+        for other in stream_users(connection, self.stream.as_bytes(), timeout)? {
+            if other.is_of_topic(keys, &self.topic) {
+                continue;
+            }
+            if self.mode.is_group() && other.has_group(&self.consumer) {
+                return Err(other.group_conflict());
+            }
+            if [self.mode, other.mode].contains(&CommitMode::DeletingGroup) {
+                return Err(Error::config(format!(
+                    "AckDelete Immediate deletes messages before other consumers read them, so this \
+                     consumer cannot share {:?} with consumer {:?} of {other}; set AckDelete to \
+                     AllGroups or None, or delete that consumer",
+                    self.stream, other.consumer
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Formats the topic.
+impl fmt::Display for StreamUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "topic {:?} (KeyPrefix {:?})", self.topic, self.prefix)
+    }
+}
+
+/// Returns the consumers of an existing stream.
+pub(crate) fn stream_users(
+    connection: &mut Connection,
+    stream: &[u8],
+    timeout: Duration,
+) -> Result<Vec<StreamUser>> {
+    let all: BTreeMap<Vec<u8>, Vec<u8>> =
+        commands::hgetall(Keys::stream_users(stream)).run(connection, timeout)?;
+    let users = all.values().filter_map(|value| StreamUser::parse(value));
+    Ok(users.filter(|u| u.stream.as_bytes() == stream).collect())
+}
+
+/// Registers a consumer with its topic, and with those of its `streams` that are existing streams.
+///
+/// # Errors
+///
+/// See [`register`]. Also fails if the consumer conflicts with one of another topic.
+pub(crate) fn register_consumer(
+    connection: &mut Connection,
+    keys: &Keys,
+    (topic, consumer): (&str, &str),
+    streams: &[impl AsRef<[u8]>],
+    mode: CommitMode,
+    timeout: Duration,
+) -> Result<()> {
+    let users: Vec<_> = (0..)
+        .zip(streams.iter().map(AsRef::as_ref))
+        .filter(|(_, stream)| keys.is_existing(stream))
+        .map(|(partition, stream)| StreamUser {
+            stream: String::from_utf8_lossy(stream).into(),
+            prefix: keys.prefix().into(),
+            topic: topic.into(),
+            consumer: consumer.into(),
+            partition,
+            mode,
+        })
+        .collect();
+    for user in &users {
+        user.check(connection, keys, timeout)?;
+    }
+    register(connection, keys, (topic, consumer), mode, timeout)?;
+    for user in &users {
+        let key = Keys::stream_users(user.stream.as_bytes());
+        let pair = (user.field(), user.encode());
+        // The second check finds a consumer that starts concurrently. `HSET` updates the mode.
+        let insert = commands::hsetnx(&key, &pair).into_cmd();
+        write_despite_oom(connection, key.as_bytes(), &[insert], timeout)?;
+        user.check(connection, keys, timeout)?;
+        let update = commands::hset(&key, &pair).into_cmd();
+        write_despite_oom(connection, key.as_bytes(), &[update], timeout)?;
+    }
+    Ok(())
+}
+
+/// Removes one consumer of a topic, or all of them, from the topic's existing streams.
+pub(crate) fn leave_streams(
+    connection: &mut Connection,
+    keys: &Keys,
+    (topic, consumer): (&str, Option<&str>),
+    streams: &[String],
+    timeout: Duration,
+) -> Result<()> {
+    let streams = streams.iter().map(String::as_bytes);
+    for stream in streams.filter(|stream| keys.is_existing(stream)) {
+        for user in stream_users(connection, stream, timeout)? {
+            if user.is_of_topic(keys, topic) && consumer.is_none_or(|name| name == user.consumer) {
+                commands::hdel(Keys::stream_users(stream), user.field())
+                    .run(connection, timeout)?;
+            }
+        }
+    }
+    Ok(())
+}
