@@ -17,7 +17,7 @@ use crate::{
     wire::StreamId,
 };
 
-const SCAN_HINT: &str = "; increase the timeout, or use `force` to trim without this check";
+const SCAN_HINT: &str = "; increase the timeout, or force the trim (--force) to skip this check";
 /// Maximum entries that a preview counts per partition.
 const COUNT_LIMIT: u64 = 250_000;
 
@@ -231,7 +231,7 @@ impl TrimTopic {
             if !self.operation.force && plans.iter().any(TrimBounds::deletes_untracked) {
                 let message = format!(
                     "no consumer stores progress, so the trim would discard unprocessed messages \
-                     (topic={}); process them first, or force it",
+                     (topic={}); process them first, or force it (--force)",
                     client.topic
                 );
                 return Err(Error::new(ErrorKind::Argument, "trim", message));

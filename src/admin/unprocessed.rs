@@ -160,11 +160,14 @@ pub(super) fn check_deletable(
     let message = match in_use {
         _ if operation.force => return Ok(()),
         Some(users) => {
-            format!("{users}; stop them and retry after their leases expire, or use `force`")
+            format!("{users}; stop them and retry after their leases expire, or force it (--force)")
         }
         None if list.is_empty() => return Ok(()),
         None => {
-            format!("this would discard {list} (topic={topic}); process them first, or force it")
+            format!(
+                "this would discard {list} (topic={topic}); process them first, or force it \
+                 (--force)"
+            )
         }
     };
     Err(Error::new(ErrorKind::Argument, "delete", message))

@@ -42,7 +42,7 @@ pub(crate) fn check_routing(topic: &TopicSettings) -> Result<()> {
 fn unknown_partitioner(name: &str) -> Error {
     let reason = format!(
         "the topic's Partitioner {name:?} is not built in, so a message with a key needs an \
-         explicit partition or TopicSettings::custom_partitioner"
+         explicit partition (--partition) or TopicSettings::custom_partitioner"
     );
     Error::new(ErrorKind::Argument, "publish", reason)
 }

@@ -14,9 +14,9 @@ fn connects_with_a_ca_file_or_the_system_roots() {
         CliOutput::of(&command.args(options.split(' ')).output().unwrap())
     };
     for (options, remedy) in [
-        ("--sni db.test", "set --cacert"),
-        ("--cacert ca.pem", "set --sni"),
-        ("--cacert ca.pem --sni db.test", "set --cert and --cert-key"),
+        ("--sni db.test", "(--cacert)"),
+        ("--cacert ca.pem", "(--sni)"),
+        ("--cacert ca.pem --sni db.test", "(--cert and --cert-key)"),
     ] {
         let error = run("certificate.pem", options).stderr(2);
         assert!(error.contains(remedy), "{error}");

@@ -256,8 +256,8 @@ impl DeadLetters {
                 let message = match to {
                     ReplayTo::AllConsumers => "the partition has no stream under this key",
                     ReplayTo::ThisConsumer => {
-                        "the consumer is not a work queue and has no retry stream; use \
-                         `ReplayTo::AllConsumers` to replay to all consumers"
+                        "the consumer is not a work queue and has no retry stream; \
+                         replay to all consumers instead (--to everyone)"
                     }
                 };
                 return Err(Error::config(message).with_key(&*stream));

@@ -366,8 +366,8 @@ impl Reset {
             return Ok(None);
         }
         let message = format!(
-            "unknown consumer (topic={topic} consumer={consumer}); check the name, or create it with --create \
-             (Reset::create)"
+            "unknown consumer (topic={topic} consumer={consumer}); check the name, or create it \
+             (--create)"
         );
         Err(Error::new(ErrorKind::NotFound, "reset", message))
     }
@@ -391,8 +391,8 @@ impl Reset {
             if skips || drops {
                 let message = format!(
                     "the reset would discard unprocessed messages (topic={topic} \
-                     partition={partition} consumer={consumer}); nothing was changed, use --force \
-                     (Reset::force) to proceed"
+                     partition={partition} consumer={consumer}); nothing was changed, force it \
+                     (--force) to proceed"
                 );
                 return Err(Error::new(ErrorKind::Argument, "reset", message));
             }
@@ -440,7 +440,7 @@ impl Reset {
         }
         let message = format!(
             "consumer is running: {} ({operation}); stop it and retry after its leases expire, or \
-             use `force` to reset it while it runs",
+             force the reset (--force) while it runs",
             owned.join(", ")
         );
         Err(Error::new(ErrorKind::Argument, "reset", message))
@@ -453,8 +453,8 @@ impl Reset {
             return Ok(());
         }
         let message = format!(
-            "the consumer group has {pending} pending messages ({operation}); use \
-             `PendingPolicy::Keep` to process them or `PendingPolicy::Drop` to discard them"
+            "the consumer group has {pending} pending messages ({operation}); set the pending \
+             policy to keep them (--pending keep) or drop them (--pending drop)"
         );
         Err(Error::new(ErrorKind::Argument, "reset", message))
     }

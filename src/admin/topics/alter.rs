@@ -136,7 +136,7 @@ impl AlterTopic {
             if preview.unprocessed > 0 && !self.operation.force {
                 let message = format!(
                     "the new limits would delete unprocessed messages (topic={topic} \
-                     unprocessed={}); let the consumers catch up, or force the change",
+                     unprocessed={}); let the consumers catch up, or force the change (--force)",
                     preview.unprocessed
                 );
                 return Err(Error::new(ErrorKind::Argument, OPERATION, message));
@@ -189,7 +189,7 @@ impl AlterTopic {
             if sets_limit && changes.or(stored).trim == Some(Trim::None) {
                 return Err(Error::config(format!(
                     "limits have no effect on an untrimmed topic (topic={topic} trim=None); \
-                     choose another trim mode"
+                     choose another trim mode (--trim)"
                 )));
             }
             f(client, [stored, changes])
@@ -213,7 +213,7 @@ impl AlterTopic {
             if changes.max_len.is_none() && after.is_far_exceeded_by(length) {
                 let message = format!(
                     "a partition is far longer than the recorded limit (topic={} length={length} max_len={}); give \
-                     the intended length limit as well",
+                     the intended length limit (--max-len) as well",
                     client.topic, after.max_len
                 );
                 return Err(Error::new(ErrorKind::Argument, OPERATION, message));

@@ -13,36 +13,6 @@ Exit status:
   64  invalid arguments or settings
   130 interrupted; partial results were printed";
 
-/// Library options that appear in error messages, and the flags that set them.
-const FLAGS: &[(&str, &str)] = &[
-    ("`PendingPolicy::Keep`", "--pending keep"),
-    ("`PendingPolicy::Drop`", "--pending drop"),
-    ("`ReplayTo::AllConsumers`", "--to everyone"),
-    ("`force`", "--force"),
-    ("or force the change", "or pass --force"),
-    ("or force it", "or pass --force"),
-    (" (Reset::force)", ""),
-    (" (Reset::create)", ""),
-    (" or TopicSettings::custom_partitioner", " (--partition)"),
-    ("another trim mode", "another --trim mode"),
-    ("give the intended length limit", "pass --max-len"),
-    ("set Tls:Ca", "set --cacert"),
-    ("set Tls:ServerName", "set --sni"),
-    (
-        "set Tls:Certificate and Tls:Key",
-        "set --cert and --cert-key",
-    ),
-    ("increase the timeout", "increase --timeout"),
-];
-
-fn with_flag_names(error: impl fmt::Display) -> String {
-    FLAGS
-        .iter()
-        .fold(error.to_string(), |text, (option, flag)| {
-            text.replace(option, flag)
-        })
-}
-
 /// The status of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
@@ -117,10 +87,10 @@ impl CliError {
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) | Self::Unconfirmed(message) | Self::NotFound(message) => {
-                f.write_str(message)
-            }
-            Self::Failed(e) => f.write_str(&with_flag_names(e)),
+            Self::Usage(message)
+            | Self::Unconfirmed(message)
+            | Self::NotFound(message)
+            | Self::Failed(message) => f.write_str(message),
             Self::BrokenPipe => f.write_str("broken pipe"),
         }
     }
@@ -129,7 +99,7 @@ impl fmt::Display for CliError {
 impl From<streamlane::Error> for CliError {
     fn from(e: streamlane::Error) -> Self {
         match e.kind() {
-            ErrorKind::NotFound => Self::NotFound(with_flag_names(e)),
+            ErrorKind::NotFound => Self::NotFound(e.to_string()),
             _ => Self::Failed(e.to_string()),
         }
     }

@@ -374,7 +374,7 @@ fn reset_of_owned_partition_requires_force() {
     );
     for text in [
         "topic=owned consumer=c",
-        "`force`",
+        "force the reset",
         "partition 1 is owned by",
         owner,
     ] {

@@ -65,7 +65,8 @@ fn system_roots() -> Result<Arc<RootCertStore>, String> {
     });
     if roots.is_empty() {
         return Err(
-            "the system has no root certificates; install ca-certificates or set Tls:Ca".into(),
+            "the system has no root certificates; install ca-certificates or set Tls:Ca (--cacert)"
+                .into(),
         );
     }
     Ok(Arc::clone(roots))
@@ -104,15 +105,15 @@ pub(super) fn describe(e: &rustls::Error) -> String {
         ),
         InvalidCertificate(Invalid::NotValidForName | Invalid::NotValidForNameContext { .. }) => (
             "the server's certificate is for a different name",
-            "connect by a name in the certificate, or set Tls:ServerName",
+            "connect by a name in the certificate, or set Tls:ServerName (--sni)",
         ),
         InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => (
             "the server's certificate is from an unknown CA",
-            "set Tls:Ca to the certificate of its CA",
+            "set Tls:Ca (--cacert) to the certificate of its CA",
         ),
         AlertReceived(Alert::CertificateRequired) => (
             "the server requires a client certificate",
-            "set Tls:Certificate and Tls:Key",
+            "set Tls:Certificate and Tls:Key (--cert and --cert-key)",
         ),
         AlertReceived(
             Alert::UnknownCA
