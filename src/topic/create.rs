@@ -4,7 +4,6 @@ use super::{
     existing::{check_streams, record_streams},
     limits::RetentionRecord,
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata},
-    shrink_check,
 };
 use crate::{
     commands,
@@ -100,17 +99,7 @@ pub(crate) fn ensure_topic(
         }
         check_partitioner(name, &settings.partitioner, &record)?;
     }
-    let decision = match (settings.partitions, record.partitions) {
-        (Some(to), Some(from)) if to < from => {
-            let details =
-                shrink_check::describe_unread(connection, topic, role, to..from, deadline);
-            resolve_partitions(name, Some(to), &record).map_err(|e| {
-                let description = format!("{}; {details}", e.message());
-                e.with_message(description)
-            })?
-        }
-        _ => resolve_partitions(name, settings.partitions, &record)?,
-    };
+    let decision = resolve_partitions(name, settings.partitions, &record)?;
     let streams = topic.streams(0..decision.partitions());
     if existed {
         check_layout(connection, topic, deadline)?;

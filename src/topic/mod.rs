@@ -1,8 +1,7 @@
 //! Topic metadata: creation, partition counts, and the topic and consumer registries.
 //!
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
-//! - `state` has `Topic`, which caches the partition count. `extra_partitions` finds streams beyond it, and
-//!   `shrink_check` reports the entries that a lower count would lose.
+//! - `state` has `Topic`, which caches the partition count. `extra_partitions` finds streams beyond it.
 //! - `existing` records topics that consist of another application's streams, and
 //!   `stream_users` lists the consumers of such a stream.
 //! - `active` tracks the topics that background workers serve.
@@ -19,7 +18,7 @@ mod extra_partitions;
 mod limits;
 mod metadata;
 mod registry;
-mod shrink_check;
+
 mod state;
 mod stream_users;
 mod tail;
@@ -35,7 +34,6 @@ pub(crate) use self::{
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},
     registry::TopicRegistry,
-    shrink_check::PartitionList,
     state::{GROWN, Topic},
     stream_users::{leave_streams, register_consumer, stream_users},
     tail::{ClientTails, PartitionTail, TopicTails},

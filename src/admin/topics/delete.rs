@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use super::partition_list::PartitionList;
 use crate::{
     admin::{
         Admin,
@@ -18,7 +19,7 @@ use crate::{
     error::Result,
     net::Connection,
     runtime::log,
-    topic::{PartitionList, leave_streams},
+    topic::leave_streams,
     wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, escape_glob},
 };
 

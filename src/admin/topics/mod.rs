@@ -5,12 +5,14 @@
 
 mod alter;
 mod delete;
+mod partition_list;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::SystemTime,
 };
 
+use self::partition_list::PartitionList;
 pub use self::{
     alter::{AlterPreview, AlterTopic},
     delete::{DeletePreview, DeleteTopic},
@@ -29,7 +31,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::Connection,
     runtime::{Deadline, log},
-    topic::{ClientRole, PartitionList, TopicRef, ensure_topic},
+    topic::{ClientRole, TopicRef, ensure_topic},
     wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
 };
 

@@ -249,7 +249,10 @@ fn partition_count_can_grow_but_not_shrink() {
             .unwrap_err(),
     ] {
         let error_text = e.to_string();
-        assert_eq!(e.kind(), ErrorKind::Config);
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Config, Outcome::NotApplied)
+        );
         assert!(
             ["\"count\"", "5", "4"]
                 .iter()

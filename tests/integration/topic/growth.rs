@@ -416,59 +416,6 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
 }
 
 #[test]
-fn shrink_error_lists_partitions_with_unread_messages() {
-    let server = server();
-    let streams = open(&server.url(), "less*", 5);
-    let start = |streams: &Streams, name: &str| {
-        handling(streams.consumer("less*").name(name), &Handled::default()).start()
-    };
-    let refused = |name: &str| {
-        let fewer = open(&server.url(), "less*", 2);
-        let e = start(&fewer, name).map(drop).unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Config);
-        e.to_string()
-    };
-    start(&streams, "first").unwrap().stop();
-    assert!(
-        refused("first").ends_with("have no unread entries"),
-        "{}",
-        refused("first")
-    );
-    let second = start(&streams, "second").unwrap();
-    for p in [0, 2, 4] {
-        publish_to(&streams, "less*", p, &["x"]);
-    }
-    second.drain(WAIT_TIMEOUT).unwrap();
-    let error_text = refused("second");
-    assert!(
-        error_text.ends_with("consumer has unread entries in partitions 2, 4"),
-        "{error_text}"
-    );
-    start(&streams, "first")
-        .unwrap()
-        .drain(WAIT_TIMEOUT)
-        .unwrap();
-    assert!(refused("second").ends_with("have no unread entries"));
-
-    let publisher = open(&server.url(), "less*", 2).publisher("less*").unwrap();
-    let e = publisher.publish("k", "T", "").unwrap_err();
-    assert_eq!(
-        (e.kind(), e.outcome()),
-        (ErrorKind::Config, Outcome::NotApplied)
-    );
-    let error_text = e.to_string();
-    assert!(
-        error_text.contains("has 5 partitions and is set to 2"),
-        "{error_text}"
-    );
-    assert!(
-        error_text.ends_with("may be unread entries in partitions 2, 4"),
-        "{error_text}"
-    );
-    assert_eq!(stored_partition_count(&server, "less*"), "5");
-}
-
-#[test]
 fn failing_metadata_refresh_warns_once_and_recovers() {
     let server = server();
     create_topic(&server, "no-meta", 2);
