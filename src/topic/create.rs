@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     commands,
-    error::{Error, Result, ServerErrorKind},
+    error::{Error, Result},
     net::Connection,
     runtime::{Deadline, clock, clock::IsoTimestamp, log},
     scripts::RAISE_PARTITIONS,
@@ -229,14 +229,9 @@ fn raise_partitions(
     deadline: Deadline,
 ) -> Result<()> {
     let meta = topic.keys.topic_meta(topic.name);
-    match RAISE_PARTITIONS.invoke::<u8>(connection, &meta, n, deadline.remaining()) {
-        // Fall back to `HSET`, as other RedisEvents clients do. If a race lowers the count, the
-        // process that saw the larger count restores it.
-        Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => {
-            commands::hset(&meta, (field::PARTITIONS, n)).run(connection, deadline)
-        }
-        raised => raised.map(drop),
-    }
+    RAISE_PARTITIONS
+        .invoke::<u8>(connection, &meta, n, deadline.remaining())
+        .map(drop)
 }
 
 /// Infers the partition count from existing streams and the consumer's positions and leases.

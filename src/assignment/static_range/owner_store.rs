@@ -1,11 +1,10 @@
-//! Access to the ownership hash under static assignment. The entries are informational, so plain
-//! commands suffice and script permissions are optional.
+//! Access to the ownership hash under static assignment. The entries are informational.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
     assignment::{config::AssignmentConfig, ownership::OwnerEntries},
-    commands::{self, Pipeline, run_all, run_each},
+    commands::{self, Pipeline, run_each},
     error::{Error, Result, ServerErrorKind},
     net::{Connection, Interrupt, SharedConnection},
     runtime::clock,
@@ -90,25 +89,11 @@ impl OwnerStore {
     /// Deletes this instance's entries for `partitions`, and its heartbeat if `presence` is set.
     /// Entries overwritten by another instance are kept.
     pub(super) fn release(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
-        let mut fields = self.fields(partitions, presence);
+        let fields = self.fields(partitions, presence);
         self.run("release partitions", |store, c| {
             let (config, me, timeout) = (&store.config, store.me.as_str(), store.config.timeout());
             let (owners, expiries) = (&config.owners_key, &config.expiries_key);
-            match RELEASE_LEASES.invoke(c, (owners, expiries), (me, &fields, NO_DEADLINE), timeout)
-            {
-                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => {}
-                result => return result,
-            }
-            // Without scripts, a race can delete another instance's entry until its next heartbeat.
-            let values = commands::hmget(owners, &fields).run(c, timeout)?;
-            let mut is_own = values.iter().map(|v| v.as_deref() == Some(me.as_bytes()));
-            fields.retain(|_| is_own.next() == Some(true));
-            if !fields.is_empty() {
-                let mut requests = vec![commands::hdel(owners, &fields)];
-                requests.extend((!store.has_field_ttl).then(|| commands::zrem(expiries, &fields)));
-                run_all(c, requests, timeout)?;
-            }
-            Ok(())
+            RELEASE_LEASES.invoke(c, (owners, expiries), (me, &fields, NO_DEADLINE), timeout)
         })
     }
 
@@ -254,29 +239,27 @@ mod tests {
     }
 
     #[test]
-    fn release_keeps_other_owners_with_and_without_scripts() {
+    fn release_keeps_other_owners() {
         let server = PrivateServer::start().unwrap();
         let config = config(&server, Duration::from_mins(10));
         let (a, b) = (token("svc-0"), token("svc-1"));
-        for acl in ["+@all", "-@scripting"] {
-            server.command(&["ACL", "SETUSER", "default", acl]).unwrap();
-            let (mut own, mut theirs) = (store(&config, &a), store(&config, &b));
-            own.heartbeat(&[0, 1, 2].into()).unwrap();
-            theirs.heartbeat(&[1].into()).unwrap();
-            own.release(&[2].into(), false).unwrap();
-            let presence = [a.presence(), b.presence()];
-            let all = |partitions: &[&str], of: &[String]| -> BTreeSet<String> {
-                let partitions = partitions.iter().map(|c| (*c).to_owned());
-                partitions.chain(of.iter().cloned()).collect()
-            };
-            assert_eq!(fields(&server), all(&["0", "1"], &presence), "{acl}");
-            own.release(&[0, 1].into(), true).unwrap();
-            assert_eq!(fields(&server), all(&["1"], &presence[1..]), "{acl}");
-            theirs.release(&[1].into(), true).unwrap();
-            assert_eq!(fields(&server), BTreeSet::new());
-            let left = server.command(&["ZCARD", "re:e:{t}:c"]).unwrap();
-            assert_eq!(left.text(), "0");
-        }
+
+        let (mut own, mut theirs) = (store(&config, &a), store(&config, &b));
+        own.heartbeat(&[0, 1, 2].into()).unwrap();
+        theirs.heartbeat(&[1].into()).unwrap();
+        own.release(&[2].into(), false).unwrap();
+        let presence = [a.presence(), b.presence()];
+        let all = |partitions: &[&str], of: &[String]| -> BTreeSet<String> {
+            let partitions = partitions.iter().map(|c| (*c).to_owned());
+            partitions.chain(of.iter().cloned()).collect()
+        };
+        assert_eq!(fields(&server), all(&["0", "1"], &presence));
+        own.release(&[0, 1].into(), true).unwrap();
+        assert_eq!(fields(&server), all(&["1"], &presence[1..]));
+        theirs.release(&[1].into(), true).unwrap();
+        assert_eq!(fields(&server), BTreeSet::new());
+        let left = server.command(&["ZCARD", "re:e:{t}:c"]).unwrap();
+        assert_eq!(left.text(), "0");
     }
 
     #[test]

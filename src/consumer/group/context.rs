@@ -225,7 +225,7 @@ impl GroupContext {
     }
 
     /// Counts the retries that are scheduled, due or in flight. A script reads both keys atomically, because
-    /// retries move between them in both directions. Without the `ZCARD` permission it counts up to 1000.
+    /// retries move between them in both directions.
     pub(crate) fn count_retries(
         &self,
         connection: &mut Connection,

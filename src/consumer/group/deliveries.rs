@@ -14,7 +14,7 @@ use crate::{
         Control, Delivery, FailedMessage, FailureHistory, Fetcher, LaneConfig, LaneId,
     },
     context::ISOLATION_THRESHOLD,
-    error::{Result, ServerErrorKind},
+    error::Result,
     message::IndexEntry,
     metrics::Loss,
     net::Connection,
@@ -338,16 +338,12 @@ impl Deliveries {
         let counts: Vec<_> = next
             .map(|&(id, n)| PendingUpdate::new(id, n.saturating_sub(1)))
             .collect();
-        match self.store_counts(
+        self.store_counts(
             fetcher.connection("set delivery counts")?,
             control,
             &counts,
             true,
-        ) {
-            // Reading pending entries must keep working without the XCLAIM permission.
-            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Ok(()),
-            result => result,
-        }
+        )
     }
 
     /// Counts or uncounts the current delivery of the unprocessed entries.

@@ -35,8 +35,8 @@ const BYTES_PER_MS: usize = 10_000;
 /// Schedules the gap checks that are pipelined with reads.
 #[derive(Default, Debug)]
 pub(super) struct GapCheckSchedule {
-    /// Whether the ACL permits the check; `None` on a new connection.
-    pub(super) allowed: Option<bool>,
+    /// Whether a checkpoint was written on this connection.
+    pub(super) has_checkpoint: bool,
     /// Whether the last read included a check.
     pub(super) sent: bool,
     /// The time of the last check, on the coarse clock.
@@ -48,7 +48,7 @@ impl GapCheckSchedule {
     pub(super) fn next(&mut self, size: usize) -> bool {
         let now = clock::coarse_ms();
         let interval = MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64;
-        self.sent = self.allowed == Some(true) && now.saturating_sub(self.last_ms) >= interval;
+        self.sent = self.has_checkpoint && now.saturating_sub(self.last_ms) >= interval;
         if self.sent {
             self.last_ms = now;
         }

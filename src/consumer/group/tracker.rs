@@ -30,7 +30,7 @@ use crate::{
         LaneEvent, LaneId, LaneSpec, PAUSE, PartitionLocks, RESET, Step, StoredDeadLetter, Tracker,
         poll_signals, retry,
     },
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Outcome, Result},
     message::{IndexEntry, SkipReason},
     metrics::{LaneCounter, LaneState, Loss},
     net::STOP,
@@ -208,7 +208,7 @@ impl AckTracker {
             let connection = fetcher.connection("set delivery counts")?;
             self.deliveries.store_abandoned(connection, control)?;
         }
-        if self.gap_checks.allowed.is_none() || self.in_flight.ahead().is_some() {
+        if !self.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
             self.initial_check(fetcher, control)?;
         }
         let mut max_block = Duration::MAX;
@@ -275,18 +275,12 @@ impl AckTracker {
         })
     }
 
-    /// Writes a checkpoint once per connection, which also tests the ACL permissions for gap
-    /// checks.
+    /// Writes a checkpoint once per connection, which also caches the script for pipelined gap checks.
     fn initial_check(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         let connection = fetcher.connection("check the group")?;
         let lane = (self.lane, control.key(), &*self.in_flight);
-        let checked = check_group(&self.group, connection, lane, CheckScope::All);
-        let allowed = match checked {
-            // The reclaimer logs the missing permissions.
-            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => false,
-            checked => checked.map(|()| true)?,
-        };
-        self.gap_checks.allowed = Some(allowed);
+        check_group(&self.group, connection, lane, CheckScope::All)?;
+        self.gap_checks.has_checkpoint = true;
         if let Some(delivered) = self.in_flight.ahead() {
             let connection = fetcher.connection("check the group")?;
             resolve_ahead(&self.group, connection, control, &self.in_flight, delivered)?;

@@ -248,42 +248,20 @@ fn discovered_growth_is_shared_within_process() {
 #[test]
 fn concurrent_growth_keeps_largest_count() {
     let server = server();
-    // Cover both the script and the fallback for users without scripting permission.
-    let rules = [
-        "ACL",
-        "SETUSER",
-        "u",
-        "reset",
-        "on",
-        ">p",
-        "~*",
-        "&*",
-        "+@all",
-        "-@scripting",
-    ];
-    server.command(&rules).unwrap();
-    for (topic, user) in [("race", None), ("plain", Some("u"))] {
-        for n in [2, 5, 9] {
-            let grow = |partitions| {
-                let settings = settings(&server.url(), topic, partitions);
-                let settings = match user {
-                    Some(user) => settings.username(user).password("p"),
-                    None => settings,
-                };
-                let publisher = Streams::open(settings).unwrap().publisher(topic).unwrap();
-                // Fails if the topic has already grown further.
-                let _ = publisher.publish("k", "T", "");
-            };
-            thread::scope(|s| {
-                s.spawn(|| grow(n));
-                if user.is_none() {
-                    s.spawn(|| grow(n + 1));
-                    s.spawn(|| grow(n + 2));
-                }
-            });
-            let expected = if user.is_none() { n + 2 } else { n };
-            assert_eq!(stored_partition_count(&server, topic), expected.to_string());
-        }
+    for n in [2, 5, 9] {
+        let grow = |partitions| {
+            let publisher = open(&server.url(), "race", partitions)
+                .publisher("race")
+                .unwrap();
+            // Fails if the topic has already grown further.
+            let _ = publisher.publish("k", "T", "");
+        };
+        thread::scope(|s| {
+            for partitions in n..=n + 2 {
+                s.spawn(move || grow(partitions));
+            }
+        });
+        assert_eq!(stored_partition_count(&server, "race"), (n + 2).to_string());
     }
 }
 

@@ -20,14 +20,13 @@ use crate::{
     assignment::{Assignor, ConflictingWriters, Lease},
     commands::{self, StreamInfo},
     consumer::lane::{PendingDeadLetter, StoredDeadLetter},
-    error::{Error, Result, ServerErrorKind},
+    error::Result,
     net::{Connection, Target},
     position::Position,
     resp,
     runtime::{
         Deadline,
         clock::{self, IsoTimestamp},
-        log,
     },
     scripts::{
         COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_DELIVERY_COUNT,
@@ -255,31 +254,9 @@ impl PositionStore {
         let keys = (self.key(), &*self.ownership_key, &*self.expiries_key);
         let args = (token, mode, partition, value, marker);
         let moved = SET_POSITION.invoke::<String>(connection, keys, args, timeout);
-        let add_context = |e: Error| e.with_operation("move the position").with_key(self.key());
-        match moved {
-            Ok(code) => parse_single_result(code.as_bytes()).map_err(add_context),
-            Err(e)
-                if self.lease.is_none()
-                    && e.server_error_kind() == Some(ServerErrorKind::NoPermission) =>
-            {
-                let e = add_context(
-                    SET_POSITION.with_acl_hint(e, &[&String::from_utf8_lossy(self.key())]),
-                );
-                log::warn!(
-                    "scripts are not permitted, moving the position without checking for a newer \
-                 reset: {e} (event=reset_unchecked partition={partition})"
-                );
-                let store = commands::hset(self.key(), (partition, value));
-                let marker = format!("{}{partition}", ResetMarker::FIELD);
-                let delete = commands::hdel(self.key(), marker);
-                let done = commands::run_each(connection, [store, delete], timeout)?;
-                done.into_iter()
-                    .collect::<Result<Vec<_>>>()
-                    .map_err(add_context)?;
-                Ok(PositionCommit::Stored)
-            }
-            Err(e) => Err(add_context(e)),
-        }
+        moved
+            .and_then(|code| parse_single_result(code.as_bytes()))
+            .map_err(|e| e.with_operation("move the position").with_key(self.key()))
     }
 
     /// Commits positions and calls `each` with the index and result of each one. Blocks for one

@@ -239,16 +239,6 @@ fn reset_commit_requires_matching_marker() {
 }
 
 #[test]
-fn reset_commit_falls_back_without_script_permission() {
-    let mut fixture = Fixture::new();
-    fixture.set(&["__reset:0", "5-0|a"]);
-    let no_scripts = ["ACL", "SETUSER", "default", "-@scripting"];
-    fixture.server.command(&no_scripts).unwrap();
-    assert!(fixture.commit_reset("5-0|a", 5));
-    assert!(fixture.get("0").starts_with("5-0|") && fixture.get("__reset:0").is_empty());
-}
-
-#[test]
 fn loads_markers_per_partition_and_ignores_invalid_ones() {
     let mut fixture = Fixture::new();
     fixture.set(&["0", "1-0|x", "0:updatedUtc", "now", "__reset:0", "5-0"]);
