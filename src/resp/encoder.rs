@@ -29,16 +29,6 @@ pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Adds the bytes that `write` appends as one argument.
-pub(crate) fn arg_with(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    let start = out.len();
-    write(out);
-    let len = out.len() - start;
-    write_header(out, b'$', len);
-    out[start..].rotate_left(len);
-    out.extend_from_slice(b"\r\n");
-}
-
 #[inline]
 pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
     arg(out, decimal(&mut [0; 20], n));

@@ -17,16 +17,12 @@ use crate::{
 /// The maximum number of IDs per request, to avoid blocking the server.
 const MAX_ACKS_PER_REQUEST: usize = 5000;
 
-/// With fewer entries, acknowledging a range instead of a list of IDs saves little.
-const MIN_RANGE_ENTRIES: usize = 32;
-
 /// IDs of processed entries. Each stays buffered until the server confirms its acknowledgement.
 pub(super) struct AckBuffer {
     group: Arc<GroupContext>,
     lane: LaneId,
     ids: Vec<StreamId>,
-    /// The number of entries in the last read, if they can be acknowledged as a range.
-    range_len: Option<usize>,
+
     /// The number of IDs in the outstanding request.
     in_flight: usize,
     /// A reply was lost, so some IDs may already be acknowledged.
@@ -57,25 +53,13 @@ impl AckBuffer {
             group,
             lane,
             ids: Vec::new(),
-            range_len: None,
+
             in_flight: 0,
             maybe_applied: false,
             has_acked: false,
             due_ms: 0,
             late_throttle: LogThrottle::default(),
         }
-    }
-
-    /// Records a read before its IDs are added. New entries are consecutive in the stream, so they
-    /// can be acknowledged as a range once all of them are processed.
-    pub(super) fn start_batch(&mut self, fetcher: &Fetcher) {
-        let len = fetcher.index().read() as usize;
-        let is_range = self.is_empty()
-            && !fetcher.is_reading_pending()
-            && (MIN_RANGE_ENTRIES..=MAX_ACKS_PER_REQUEST).contains(&len)
-            // `XDEL` needs the IDs.
-            && !self.group.deletes_from(self.lane);
-        self.range_len = is_range.then_some(len);
     }
 
     pub(super) fn add(&mut self, id: StreamId) {
@@ -114,7 +98,6 @@ impl AckBuffer {
 
     pub(super) fn on_reconnect(&mut self) {
         self.has_acked = false;
-        self.range_len = None; // Another server can have other entries in the range.
         self.abort_request(Outcome::Unknown);
     }
 
@@ -123,25 +106,11 @@ impl AckBuffer {
         self.due_ms = clock::coarse_ms() + self.group.ack_ms();
         self.ids.sort_unstable(); // The script requires ascending IDs.
         self.in_flight = self.ids.len().min(MAX_ACKS_PER_REQUEST);
-        let source_key = (self.lane, stream);
-        let begin = |out: &mut Vec<u8>, args| {
-            self.group
-                .begin_script((&ACK, eval), out, source_key, &[], args);
-        };
-        let (ids, buf) = (&self.ids[..self.in_flight], &mut [0; MAX_ID_BYTES]);
-        if self.range_len.take() == Some(ids.len()) {
-            begin(out, 5);
-            resp::arg(out, b"range");
-            resp::arg_number(out, ids.len() as u64);
-            resp::arg(out, ids[0].encode(buf));
-            resp::arg(out, ids[ids.len() - 1].encode(buf));
-            // The script parses these only if it cannot use the range.
-            resp::arg_with(out, |out| encode_runs(out, ids));
-        } else {
-            begin(out, ids.len());
-            for id in ids {
-                resp::arg(out, id.encode(buf));
-            }
+        self.group
+            .begin_script((&ACK, eval), out, (self.lane, stream), &[], self.in_flight);
+        let buf = &mut [0; MAX_ID_BYTES];
+        for id in &self.ids[..self.in_flight] {
+            resp::arg(out, id.encode(buf));
         }
     }
 
@@ -198,7 +167,6 @@ impl AckBuffer {
 
     /// Acknowledges on a new connection, because the stop signal has closed the lane's own.
     pub(super) fn flush_on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
-        self.range_len = None;
         let (unacked, timeout) = (self.ids.len(), control.config().read.connect_timeout);
         let send = |mut connection| self.send(&mut connection, control, timeout);
         if unacked > 0
@@ -262,44 +230,5 @@ impl AckBuffer {
                  processed twice (event=ack_too_late {control} count={late} first={first}){suppressed}; \
                  check whether this process was suspended, or raise Claim:IdleMs",
         );
-    }
-}
-
-/// Encodes ascending IDs, shortening each run of consecutive sequence numbers to `first..last`.
-fn encode_runs(out: &mut Vec<u8>, ids: &[StreamId]) {
-    let buf = &mut [0; MAX_ID_BYTES];
-    // Lua cannot count through large sequence numbers exactly.
-    let is_next = |a: &StreamId, b: &StreamId| {
-        a.ms() == b.ms() && a.seq() < u32::MAX.into() && a.seq() + 1 == b.seq()
-    };
-    for run in ids.chunk_by(is_next) {
-        out.extend_from_slice(run[0].encode(buf));
-        if let [_, .., last] = run {
-            out.extend_from_slice(b"..");
-            out.extend_from_slice(last.encode(buf));
-        }
-        out.push(b' ');
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn runs_cover_only_consecutive_small_sequence_numbers() {
-        let ids = [
-            (1, 0),
-            (1, 1),
-            (1, 2),
-            (1, 4),
-            (2, 5),
-            (2, 6),
-            (2, 1 << 32),
-            (2, (1 << 32) + 1),
-        ];
-        let mut out = Vec::new();
-        encode_runs(&mut out, &ids.map(|(ms, seq)| StreamId::new(ms, seq)));
-        assert_eq!(out, b"1-0..1-2 1-4 2-5..2-6 2-4294967296 2-4294967297 ");
     }
 }

@@ -350,7 +350,6 @@ impl AckTracker {
 
     /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
     fn start_batch(&mut self, fetcher: &mut Fetcher, control: &Control) {
-        self.acks.start_batch(fetcher);
         let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
         for (id, reason) in fetcher.index().skipped() {
             self.acks.add(*id);

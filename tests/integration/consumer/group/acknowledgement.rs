@@ -305,31 +305,31 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
 
 #[test]
 fn large_batch_acknowledges_only_its_own_entries() {
-    // The positions in the batch that another member claims, the position outside it that this member
-    // gains, and an ACL rule.
-    let cases: [(&[isize], Option<isize>, &str); 8] = [
-        (&[], None, "-xack"),
-        (&[], None, "-xgroup|delconsumer"),
-        (&[0], None, "+xack"),
-        (&[7, 39], None, "+xack"),
-        (&[], Some(-1), "+xack"),
-        (&[], Some(40), "+xack"),
-        (&[7], Some(-1), "+xack"),
-        (&[7], Some(40), "+xack"),
+    // The positions in the batch that another member claims, and the position outside it that this
+    // member gains.
+    let cases: [(&[isize], Option<isize>); 7] = [
+        (&[], None),
+        (&[0], None),
+        (&[7, 39], None),
+        (&[], Some(-1)),
+        (&[], Some(40)),
+        (&[7], Some(-1)),
+        (&[7], Some(40)),
     ];
-    for case @ (lost, gained, rule) in cases {
+    for case @ (lost, gained) in cases {
         let server = server();
-        let (streams, key) = (open(&server.url(), "range", 1), stream_key("range", 0));
-        // Alternates single IDs with runs of three sequence numbers.
-        let id = |n: u64| StreamId::new(1 + n / 4, [0, 9, 10, 11][n as usize % 4]);
-        let ids: Vec<_> = (0..200).map(id).collect();
+        let (streams, key) = (
+            open(&server.url(), "large-batch", 1),
+            stream_key("large-batch", 0),
+        );
+        let ids: Vec<_> = (1..=200).map(|ms| StreamId::new(ms, 0)).collect();
         for id in &ids {
             run_command(
                 &server,
                 &["XADD", &key, &id.to_string(), "b", "job", "t", "T"],
             );
         }
-        let builder = worker(&streams, "range").batch_size(40);
+        let builder = worker(&streams, "large-batch").batch_size(40);
         let mut consumer = builder.start_polling().unwrap();
         let batch = loop {
             let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
@@ -353,32 +353,33 @@ fn large_batch_acknowledges_only_its_own_entries() {
         let is_in_batch = |id: &str| batch.messages().any(|m| m.id().to_string() == id);
         expected.retain(|(id, owner, _)| *owner != member || !is_in_batch(id));
         assert_eq!(expected.len(), lost.len() + gained.iter().len());
-        run_command(&server, &["ACL", "SETUSER", "default", rule]);
 
         batch.commit();
         wait_until(&format!("the acknowledgement of {case:?}"), || {
             pending_entries(&server, &key) == expected
                 && consumer.consumer().partitions()[0].late == lost.len() as u64
         });
-        assert!(member_names(&server, &key).contains(&member), "{case:?}");
+        assert_eq!(call_count(&server, "xgroup|delconsumer"), 0, "{case:?}");
         if let Some(&at) = lost.first() {
             let field = format!("first={})", id_at(at));
             wait_until("the first late ID to be logged", || {
-                warned(&field).iter().any(|l| l.contains("topic=range "))
+                warned(&field)
+                    .iter()
+                    .any(|l| l.contains("topic=large-batch "))
             });
         }
     }
 }
 
-/// Adds the entries `1-0` to `48-0`. A new member reads 16 of them, and then 32 as a range.
+/// Adds the entries `1-0` to `48-0`. A new member reads 16 of them, and then 32.
 fn add_two_batches(server: &PrivateServer, key: &str) {
     let script = "for n = 1, 48 do redis.call('XADD', KEYS[1], n, 'b', n, 't', 'T') end";
     run_command(server, &["EVAL", script, "1", key]);
 }
 
 #[test]
-fn range_does_not_acknowledge_entries_of_recreated_stream() {
-    let (server, topic) = (server(), "range-recreated");
+fn batch_does_not_acknowledge_entries_of_recreated_stream() {
+    let (server, topic) = (server(), "batch-recreated");
     let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
     add_two_batches(&server, &key);
     let mut consumer = worker(&streams, topic).start_polling().unwrap();
@@ -401,8 +402,8 @@ fn range_does_not_acknowledge_entries_of_recreated_stream() {
 }
 
 #[test]
-fn range_acknowledgement_survives_lost_reply_and_failover() {
-    let (pair, topic) = (Replicated::start(), "range-failover");
+fn acknowledgement_survives_lost_reply_and_failover() {
+    let (pair, topic) = (Replicated::start(), "batch-failover");
     let (primary, replica) = (&pair.primary, &pair.replica);
     let relay = Relay::to(primary).unwrap();
     let (streams, key) = (open(&relay.url(), topic, 1), stream_key(topic, 0));
@@ -414,9 +415,7 @@ fn range_acknowledgement_survives_lost_reply_and_failover() {
 
     relay.fault(Direction::Replies, Fault::Swallow);
     batch.commit();
-    wait_until("the range to be acknowledged", || {
-        command_text(primary, &["INFO", "commandstats"]).contains("xgroup|delconsumer")
-    });
+    wait_until("the acknowledgement", || pending_count(primary, &key) == 0);
     pair.catch_up();
     assert_eq!(pending_count(replica, &key), 0);
     assert_eq!(member_names(replica, &key), members);
