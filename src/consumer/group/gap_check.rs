@@ -6,8 +6,7 @@
 
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
-    commands::StreamInfo,
-    consumer::lane::{Control, Fetcher, Gap, GapCause, LaneId, probe_stream},
+    consumer::lane::{Gap, GapCause, LaneId},
     error::{Error, ErrorKind, Result},
     net::Connection,
     resp,
@@ -45,53 +44,13 @@ pub(super) struct GapCheckSchedule {
 
 impl GapCheckSchedule {
     /// Decides whether the next read includes a check. `size` is the average message size.
-    pub(super) fn next(&mut self, size: usize) -> bool {
+    pub(super) fn next(&mut self, size: usize) {
         let now = clock::coarse_ms();
         let interval = MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64;
         self.sent = self.has_checkpoint && now.saturating_sub(self.last_ms) >= interval;
         if self.sent {
             self.last_ms = now;
         }
-        self.sent
-    }
-}
-
-/// A larger reply to the probe costs more than the check, which transfers no entries.
-const MAX_PROBE_BYTES: usize = 16 * 1024;
-
-/// Replaces the gap check of an idle lane with one command, while its stream is unchanged.
-#[derive(Default)]
-pub(super) struct IdleProbe {
-    /// Whether the last read was empty.
-    is_idle: bool,
-    /// The stream's counters before the last check.
-    checked: Option<StreamInfo>,
-    /// Set once large entries have made a probe expensive, or may have broken the connection.
-    is_disabled: bool,
-}
-
-impl IdleProbe {
-    #[inline]
-    pub(super) fn record_read(&mut self, is_empty: bool) {
-        self.is_idle = is_empty;
-        if !is_empty {
-            self.checked = None;
-        }
-    }
-
-    /// Blocks for one round trip if the lane is idle. After `false`, the caller must check for gaps.
-    pub(super) fn is_unchanged(
-        &mut self,
-        fetcher: &mut Fetcher,
-        control: &Control,
-    ) -> Result<bool> {
-        if !self.is_idle || self.is_disabled {
-            return Ok(false);
-        }
-        let probed = probe_stream(fetcher, control);
-        self.is_disabled = !matches!(probed, Ok((_, ..=MAX_PROBE_BYTES)));
-        let (info, _) = probed.map_err(|e| control.error_at(control.key(), e))?;
-        Ok(std::mem::replace(&mut self.checked, info) == info && info.is_some())
     }
 }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::context::GroupKeys;
 use crate::{
-    commands,
     consumer::lane::{Control, Fetcher},
     delay::DelayQueue,
     error::Result,
@@ -15,21 +14,6 @@ use crate::{
 /// The number of metadata fields in the dead letter of a corrupt retry item, including the
 /// timestamps and error.
 const DEAD_LETTER_FIELDS: &str = "12";
-
-/// Costs the server one command, while [`move_due_retries`] costs at least four.
-pub(super) fn is_delay_queue_empty(
-    keys: &GroupKeys,
-    fetcher: &mut Fetcher,
-    control: &Control,
-) -> Result<bool> {
-    let connection = fetcher.connection("move due retries")?;
-    let first = commands::zrange_with_scores(&keys.delay_queue, 0);
-    match first.run(connection, control.config().read.slack) {
-        // The script reports the error with its remedy.
-        Err(e) if e.is_connection_reusable() => Ok(false),
-        first => Ok(first?.is_empty()),
-    }
-}
 
 /// Moves due retries into the retry stream. Returns the time until the next one is due.
 pub(super) fn move_due_retries(

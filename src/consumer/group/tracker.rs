@@ -11,7 +11,7 @@ use super::{
     acks::{AckBuffer, AckResult},
     context::GroupContext,
     deliveries::Deliveries,
-    gap_check::{CheckScope, GapCheckSchedule, IdleProbe, apply_check, check_group, encode_check},
+    gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
     in_flight::{InFlight, LaneIdentity},
     pool::{PoolSender, WorkerPool},
     processed_ids::ProcessedIds,
@@ -19,7 +19,7 @@ use super::{
     recovery::{recover_group, resolve_ahead},
     reject::{RejectResult, send_reject},
     retry_router::RetryRouter,
-    retry_stream::{is_delay_queue_empty, move_due_retries},
+    retry_stream::move_due_retries,
     xclaim::{ClaimedEntries, claim_pending},
 };
 use crate::{
@@ -53,7 +53,6 @@ pub(crate) struct AckTracker {
     acks: AckBuffer,
     deliveries: Deliveries,
     gap_checks: GapCheckSchedule,
-    idle_probe: IdleProbe,
     processed: Rc<RefCell<ProcessedIds>>,
     /// Whether this member's pending entries must be read before new ones.
     must_read_pending: bool,
@@ -61,8 +60,6 @@ pub(crate) struct AckTracker {
     has_claimed: bool,
     retry_move_throttle: LogThrottle,
     retry_router: RetryRouter,
-    /// Whether the delay queue was empty at the last check.
-    has_no_retries: bool,
     read_limit: Arc<ReadLimit>,
     batch_started: Instant,
     /// Set for a lane whose messages are processed by workers.
@@ -107,11 +104,9 @@ impl AckTracker {
             acks: AckBuffer::new(Arc::clone(group), lane),
             deliveries: Deliveries::new(Arc::clone(group)),
             gap_checks: GapCheckSchedule::default(),
-            idle_probe: IdleProbe::default(),
             processed,
             must_read_pending: true,
             has_claimed: false,
-            has_no_retries: false,
             retry_move_throttle: LogThrottle::default(),
             retry_router: RetryRouter::default(),
             read_limit: Arc::default(),
@@ -214,13 +209,7 @@ impl AckTracker {
         let mut max_block = Duration::MAX;
         if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
-            let keys = &self.group.keys;
-            let next_due = if self.has_no_retries && is_delay_queue_empty(keys, fetcher, control)? {
-                None
-            } else {
-                move_due_retries(keys, fetcher, control, throttle)?
-            };
-            self.has_no_retries = next_due.is_none();
+            let next_due = move_due_retries(&self.group.keys, fetcher, control, throttle)?;
             max_block = next_due.unwrap_or(max_block).max(Duration::from_millis(1));
             if control.config().on_error == OnError::Retry {
                 // A retry that is scheduled during the read is then not due before the read ends.
@@ -260,10 +249,7 @@ impl AckTracker {
     /// Sends the buffered acknowledgements, a gap check if one is due, and the read, in one write.
     fn ack_and_request(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         let average_size = fetcher.bytes().len() / fetcher.records().len().max(1);
-        if self.gap_checks.next(average_size) && self.idle_probe.is_unchanged(fetcher, control)? {
-            // The probe counts as the check, unless it took so long that the next check is due.
-            self.gap_checks.next(average_size);
-        }
+        self.gap_checks.next(average_size);
         fetcher.request(control.stats().state() != LaneState::Running, |out| {
             if !self.acks.is_empty() {
                 self.acks.encode(EvalMode::EvalSha, out, control.key());
@@ -479,8 +465,7 @@ impl Tracker for AckTracker {
 
     fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched> {
         let result = self.read(fetcher, control);
-        self.idle_probe
-            .record_read(matches!(result, Ok(FetchResult::Empty)));
+
         let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));
         self.read_limit.record_read(fetcher.index().read(), is_full);
         if let Some(pool) = &mut self.pool {

@@ -10,7 +10,7 @@
 //!
 //! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters,
 //! and `span` adds tracing to handlers. `loan` replaces the handler call when the application
-//! polls, and `rebalance_hooks` reports assignments. `probe` checks the stream of an idle lane.
+//! polls, and `rebalance_hooks` reports assignments.
 
 mod backoff;
 mod config;
@@ -26,7 +26,6 @@ mod handlers;
 mod history;
 mod loan;
 mod partition_lock;
-mod probe;
 mod rebalance_hooks;
 mod run_loop;
 mod semaphore;
@@ -47,7 +46,6 @@ pub(crate) use self::{
     history::ReadHistories,
     loan::{Lender, Loan, LoanQueue},
     partition_lock::PartitionLocks,
-    probe::probe_stream,
     rebalance_hooks::RebalanceHooks,
     run_loop::Lane,
     semaphore::Semaphore,

@@ -79,10 +79,6 @@ impl Committer {
         &mut self.store
     }
 
-    pub(super) fn resets(&self) -> &LaneResets {
-        &self.resets
-    }
-
     pub(super) fn has_pending_commit(&self) -> bool {
         self.pending_commit.is_some()
     }

@@ -270,7 +270,7 @@ impl Flusher {
         self.store.lease()
     }
 
-    /// Polls a group's reset markers and signals the affected lanes. Also records which positions exist.
+    /// Polls a group's reset markers and signals the affected lanes.
     fn poll_resets(&mut self, group: usize) {
         self.owned.clear();
         for p in self.partitions_of(group) {
@@ -284,10 +284,8 @@ impl Flusher {
         let polled = self.with_connection("look for reset markers", |f, connection| {
             let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
             let found = |i: usize, value: &[u8]| {
-                let p = owned[i % owned.len()];
-                if i >= owned.len() {
-                    resets.confirm_position(p);
-                } else if let Some(reset) = resets.offer(p, value) {
+                let p = owned[i];
+                if let Some(reset) = resets.offer(p, value) {
                     log::warn!(
                         "reset marker found: {reset} (event=reset_found {name} partition={p})"
                     );
@@ -295,7 +293,7 @@ impl Flusher {
             };
             connection
                 .request(f.timeout, |out| f.store.encode_marker_poll(out, owned))?
-                .for_each_value(2 * owned.len(), found)
+                .for_each_value(owned.len(), found)
         });
         match polled {
             // Only the flusher sees this rejection. The lanes report an unreachable server.

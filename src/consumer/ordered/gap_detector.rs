@@ -10,7 +10,7 @@ use super::{
 use crate::{
     commands::StreamInfo,
     config::{Persist, PositionAhead},
-    consumer::lane::{Control, Fetcher, Gap, GapCause, probe_stream},
+    consumer::lane::{Control, Fetcher, Gap, GapCause},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::{Loss, TrimCounters},
     resp::{self, Cursor, Head},
@@ -20,8 +20,7 @@ use crate::{
 
 /// The interval between checks. A check also runs after connecting.
 const CHECK_INTERVAL_MS: u64 = 2000;
-/// The number of checks of an unchanged stream between queries of its TTL.
-const MAX_IDLE_CHECKS: u32 = 14;
+
 /// The number of checks to skip between saves of the stream info.
 const SAVE_EVERY: u32 = 16;
 /// After this many consecutive checks that broke the connection, reconnecting no longer triggers a
@@ -53,8 +52,7 @@ pub(super) struct GapDetector {
     last_info: Option<StreamInfo>,
     /// Checks remaining until the stream info is saved again.
     checks_until_save: u32,
-    /// Checks remaining that may query only the stream info.
-    idle_checks_left: u32,
+
     validity: PositionValidity,
     /// Consecutive checks that broke the connection.
     failed_checks: u32,
@@ -84,7 +82,7 @@ impl GapDetector {
             backoff: CheckBackoff::default(),
             last_info: None,
             checks_until_save: 0,
-            idle_checks_left: 0,
+
             validity: PositionValidity::default(),
             failed_checks: 0,
             unavailable: false,
@@ -96,7 +94,6 @@ impl GapDetector {
 
     /// Schedules an immediate check, because the new connection may be to a different server.
     pub(super) fn on_reconnect(&mut self) {
-        self.idle_checks_left = 0;
         if self.failed_checks < MAX_FAILED_CHECKS {
             self.due_ms = 0;
             self.checks_until_save = 0;
@@ -153,17 +150,7 @@ impl GapDetector {
         committer: &mut Committer,
     ) -> Result<()> {
         let began_ms = clock::coarse_ms();
-        let results = match self.is_unchanged(fetcher, control, committer) {
-            Ok(true) => {
-                self.schedule_next(began_ms);
-                if let Some(info) = self.last_info {
-                    self.save_stream_info(fetcher, control, committer, &info);
-                }
-                return Ok(());
-            }
-            changed => changed.and_then(|_| self.query_stream(fetcher, control, committer)),
-        };
-        let results = match results {
+        let results = match self.query_stream(fetcher, control, committer) {
             Ok(results) => results,
             Err(e) => {
                 // Back off, so that a check that always breaks the connection cannot prevent
@@ -178,12 +165,7 @@ impl GapDetector {
             }
         };
         self.failed_checks = 0;
-        // Entries deleted after the cursor are only counted by a check at the end of the stream.
-        let is_at_end = results
-            .info
-            .as_ref()
-            .is_ok_and(|info| info.last == fetcher.cursor());
-        self.idle_checks_left = if is_at_end { MAX_IDLE_CHECKS } else { 0 };
+
         self.schedule_next(began_ms);
         self.check_ttl(control, results.ttl);
         match results.info {
@@ -206,27 +188,6 @@ impl GapDetector {
             self.restore_position(control, committer);
         }
         Ok(())
-    }
-
-    /// Checks an idle lane with one command. Returns `false` if the full check is needed.
-    fn is_unchanged(
-        &mut self,
-        fetcher: &mut Fetcher,
-        control: &Control,
-        committer: &Committer,
-    ) -> Result<bool> {
-        let config = control.config();
-        let is_stored =
-            config.persist == Persist::None || committer.resets().take_position_confirmation();
-        let is_idle = self.validity == PositionValidity::Valid
-            && self
-                .last_info
-                .is_some_and(|info| info.last == fetcher.cursor());
-        if !is_stored || !is_idle || self.idle_checks_left == 0 {
-            return Ok(false);
-        }
-        self.idle_checks_left -= 1;
-        Ok(probe_stream(fetcher, control)?.0 == self.last_info)
     }
 
     /// Sends all queries in one round trip.

@@ -31,8 +31,6 @@ struct PartitionResets {
     stage: Stage,
     /// The last position that the lane may have committed itself, for example with a dead letter.
     lane_commit: StreamId,
-    /// Whether the latest poll found the stored position.
-    is_position_confirmed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -53,7 +51,6 @@ impl Resets {
             lane: Some(Arc::clone(interrupt)),
             stage: Stage::None,
             lane_commit: StreamId::MIN,
-            is_position_confirmed: false,
         };
         LaneResets {
             resets: Arc::clone(self),
@@ -68,13 +65,8 @@ impl Resets {
         if matches!(slot.stage, Stage::Committed(_)) {
             slot.stage = Stage::None;
         }
-        slot.is_position_confirmed = false;
-        slot.lane.is_some()
-    }
 
-    /// Records that a poll found the stored position, which saves an idle lane that query.
-    pub(crate) fn confirm_position(&self, partition: u32) {
-        self.slot(partition).is_position_confirmed = true;
+        slot.lane.is_some()
     }
 
     /// Passes a new marker to the lane and returns it. Ignores a marker that is already known.
@@ -142,11 +134,6 @@ impl LaneResets {
                 None
             }
         }
-    }
-
-    /// Returns whether the latest poll found the stored position. Each poll counts once.
-    pub(crate) fn take_position_confirmation(&self) -> bool {
-        mem::take(&mut self.resets.slot(self.partition).is_position_confirmed)
     }
 
     /// Sets the initial state from the marker that the lane loaded, if any.

@@ -69,7 +69,7 @@ fn threads_and_connections_added_during_a_stall_are_released() {
 
 #[test]
 fn idle_consumers_send_few_commands() {
-    for (delivery, max_per_second) in [(Delivery::Ordered, 13.0), (Delivery::WorkQueue, 19.0)] {
+    for (delivery, max_per_second) in [(Delivery::Ordered, 17.0), (Delivery::WorkQueue, 65.0)] {
         let server = server();
         let consumers = start_idle(&server, 10, delivery);
         let total = || server_stat(&server, "total_commands_processed");

@@ -160,16 +160,13 @@ impl PositionStore {
         write_despite_oom(connection, &self.meta_key, &[cmd], timeout).map(drop)
     }
 
-    /// Encodes an `HMGET` of these partitions' reset markers, followed by their positions.
+    /// Encodes an `HMGET` of these partitions' reset markers.
     pub(crate) fn encode_marker_poll(&mut self, out: &mut Vec<u8>, partitions: &[u32]) {
-        resp::command(out, 2 + 2 * partitions.len());
+        resp::command(out, 2 + partitions.len());
         resp::arg(out, b"HMGET");
         resp::arg(out, &self.positions_key);
         for p in partitions {
             self.arg(out, format_args!("{}{p}", ResetMarker::FIELD));
-        }
-        for p in partitions {
-            resp::arg_number(out, u64::from(*p));
         }
     }
 

@@ -265,8 +265,8 @@ fn loads_markers_per_partition_and_ignores_invalid_ones() {
     let each =
         |i, value: &[u8]| seen.push((i, StoredMarker::parse(value).map(|m| m.reset.target.ms())));
     let reply = fixture.connection.request(LONG, poll).unwrap();
-    reply.for_each_value(6, each).unwrap();
-    seen.retain(|(i, _)| *i < 3); // The positions follow the markers.
+    reply.for_each_value(3, each).unwrap();
+
     assert_eq!(seen, [(0, Some(7)), (2, Some(5))]);
 }
 
