@@ -187,6 +187,8 @@ struct Repr {
     key: Option<Box<str>>,
     endpoint: Option<Box<str>>,
     message: Cow<'static, str>,
+    /// How to grant a missing ACL permission. Displayed last, so that it can be copied.
+    acl_advice: Option<Box<str>>,
     is_node_failure: bool,
     /// The server's error reply. Unlike `message`, it is never reworded.
     reply: Option<(ServerErrorKind, Box<str>)>,
@@ -312,6 +314,7 @@ impl Error {
             endpoint: None,
             message: message.into(),
             reply: None,
+            acl_advice: None,
             is_node_failure: false,
             source: None,
             details: None,
@@ -451,6 +454,21 @@ impl Error {
         self
     }
 
+    /// Returns `true` if the ACL denied a command or key.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.server_error_kind() == Some(ServerErrorKind::NoPermission)
+    }
+
+    pub(crate) fn has_acl_advice(&self) -> bool {
+        self.0.acl_advice.is_some()
+    }
+
+    #[must_use]
+    pub(crate) fn with_acl_advice(mut self, advice: String) -> Self {
+        self.0.acl_advice = Some(advice.into());
+        self
+    }
+
     #[must_use]
     pub(crate) fn with_details(mut self, details: impl Any + Send + Sync) -> Self {
         self.0.details = Some(Arc::new(details));
@@ -496,7 +514,10 @@ impl fmt::Display for Error {
             Outcome::NotApplied => Ok(()),
             Outcome::Applied => f.write_str(" (it was applied)"),
             Outcome::Unknown => f.write_str(" (it may have been applied)"),
-        }
+        }?;
+        e.acl_advice
+            .iter()
+            .try_for_each(|advice| write!(f, "; {advice}"))
     }
 }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     commands,
-    config::Settings,
+    config::{AclRole, AclRules, Settings},
     error::Result,
     metrics::{DeadLetterStats, TrimCounters},
     net::{Connection, Target, follow_redirects},
@@ -50,7 +50,8 @@ impl AdminContext {
     /// Connects to the server that holds a key. In a cluster, probes with `EXISTS` because the slot
     /// may have moved.
     pub(super) fn connect_for_key(&self, key: &[u8], deadline: Deadline) -> Result<Connection> {
-        let target = self.target.for_slot(slot_of(key));
+        let rules = AclRules::of(AclRole::Admin).keys(self.keys.prefix());
+        let target = self.target.for_slot(slot_of(key)).with_acl(rules);
         follow_redirects(&target, deadline, || {
             let mut c = self.connect_to(&target, deadline)?;
             let probe = commands::exists(key);

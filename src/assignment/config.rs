@@ -48,7 +48,7 @@ impl AssignmentConfig {
             Ok(_) => Ok(true),
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => Ok(false),
             // The command exists. The next request reports the missing permissions.
-            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Ok(true),
+            Err(e) if e.is_denied() => Ok(true),
             Err(e) => Err(self.with_context(e)),
         }
     }

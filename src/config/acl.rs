@@ -1,14 +1,14 @@
-//! The ACL permissions of each role: the source of the guide's table, startup errors and `doctor`.
+//! The ACL permissions of each role: the source of the guide's table, permission errors and `doctor`.
 //!
-//! Permissions are not checked in advance, because many are optional. When Redis denies a startup
-//! command, the error lists the complete rules instead.
+//! Permissions are not checked in advance. A `Target` and its connections know the rules of their client, and add all
+//! of them to the error of a denied command.
 
 use super::{
     consumer::{AckDelete, ConsumerSettings, Instances},
     topic::TopicSettings,
 };
 use crate::{
-    error::{Error, ServerErrorKind},
+    error::Error,
     wire::{DEFAULT_PREFIX, Keys, escape_glob, hash_tag},
 };
 
@@ -51,7 +51,7 @@ roles! {
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
     Database, "A database other than 0": "select";
-    Markers, "Dedupe IDs, `Idempotency`, and publishing with `ClaimCheck`": "del get set";
+    Markers, "Dedupe IDs, `Idempotency`, and publishing with `ClaimCheck`": "del eval evalsha get set";
     Delay, "Every client of a topic with delayed messages":
         "del get hdel pexpire set time zrange zrangebyscore zrem zrevrangebyscore";
     Outbox, "Outbox and state store, in addition to your own commands":
@@ -66,27 +66,56 @@ roles! {
     ExistingStreams, "Existing streams": "type xinfo|groups";
     ServerCheck, "Optional checks of persistence. Also reveals passwords in the server's configuration":
         "config|get";
+    Sentinel, "The user on the sentinels": "sentinel|get-master-addr-by-name sentinel|master";
 }
+
+/// Commands that clients can work without.
+const OPTIONAL: [&str; 6] = [
+    "client|list",
+    "client|setname",
+    "config|get",
+    "info",
+    "ping",
+    "scan",
+];
 
 impl AclRole {
     /// Returns the commands as ACL rules name them, such as `xadd` or `xinfo|stream`.
     pub fn commands(self) -> impl Iterator<Item = &'static str> {
         ROLES[self as usize].1.split(' ')
     }
+
+    /// Returns `true` if clients still run when `command` is denied, without the checks or features that use it.
+    pub fn is_optional(command: &str) -> bool {
+        OPTIONAL.contains(&command)
+    }
 }
 
 /// The arguments of an `ACL SETUSER` command.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct AclRules {
     roles: Vec<AclRole>,
+    /// Whether [`AclRole::FieldExpiry`] is needed if the server supports it, which is not known yet.
+    may_need_field_expiry: bool,
     patterns: Vec<String>,
 }
 
 impl AclRules {
+    pub(crate) fn of(role: AclRole) -> Self {
+        Self::default().with(role, true)
+    }
+
     /// Adds a role if `is_needed`.
     pub(crate) fn with(mut self, role: AclRole, is_needed: bool) -> Self {
         self.roles.extend(is_needed.then_some(role));
         self
+    }
+
+    /// Adds [`AclRole::FieldExpiry`] if the server supports it, or mentions it if that is unknown. `ACL SETUSER`
+    /// rejects commands that the server does not have.
+    pub(crate) fn field_expiry(mut self, is_supported: Option<bool>) -> Self {
+        self.may_need_field_expiry = is_supported.is_none();
+        self.with(AclRole::FieldExpiry, is_supported == Some(true))
     }
 
     pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
@@ -137,35 +166,55 @@ impl AclRules {
             .with(AclRole::Trimming, !topic.background_trim_interval.is_zero())
     }
 
+    /// Adds a placeholder for the keys of a topic, for a service that handles many.
+    pub(crate) fn any_topic(mut self, prefix: &str) -> Self {
+        self.patterns
+            .push(format!("{}*{{<topic>}}*", escape(prefix)));
+        self
+    }
+
     /// Adds all keys that start with `prefix`.
     pub(crate) fn keys(mut self, prefix: &str) -> Self {
         self.patterns.push(format!("{}*", escape(prefix)));
         self
     }
 
-    /// Returns the complete command, with a placeholder for the user.
-    pub(crate) fn command(&self) -> String {
+    /// Returns the rules, such as `+xadd ~re:topics`.
+    pub(crate) fn list(&self) -> String {
         let commands = self.roles.iter().flat_map(|role| role.commands());
         let mut rules: Vec<_> = commands.map(|command| format!("+{command}")).collect();
         rules.sort_unstable();
         rules.dedup();
         rules.extend(self.patterns.iter().map(|pattern| format!("~{pattern}")));
-        format!("ACL SETUSER <user> {}", rules.join(" "))
+        rules.join(" ")
     }
-}
 
-/// Adds the complete rules for `purpose` to a permission error, in place of any narrower advice.
-#[cold]
-pub(crate) fn with_acl_rules(e: Error, purpose: &str, rules: impl FnOnce() -> AclRules) -> Error {
-    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
-        return e;
+    /// Adds these rules to a permission error, in place of any others.
+    #[cold]
+    pub(crate) fn advise(&self, e: Error) -> Error {
+        if !e.is_denied() {
+            return e;
+        }
+        let note = if self.may_need_field_expiry {
+            let rules = Self::of(AclRole::FieldExpiry).list();
+            format!(" (on Redis 7.4, Valkey 9 or later, add {rules})")
+        } else {
+            String::new()
+        };
+        let rules = self.list();
+        e.with_acl_advice(format!(
+            "grant everything needed{note} with ACL SETUSER <user> {rules}"
+        ))
     }
-    let clauses = e.message().split("; ");
-    let kept: Vec<_> = clauses.filter(|c| !c.contains("ACL SETUSER")).collect();
-    let (cause, command) = (kept.join("; "), rules().command());
-    e.with_message(format!(
-        "{cause}; grant everything needed {purpose} with {command}"
-    ))
+
+    /// Adds these rules and those for a cluster to a permission error, unless it already has rules.
+    #[cold]
+    pub(crate) fn advise_once(&self, e: Error, is_in_cluster: bool) -> Error {
+        if !e.is_denied() || e.has_acl_advice() {
+            return e;
+        }
+        self.clone().with(AclRole::Cluster, is_in_cluster).advise(e)
+    }
 }
 
 /// Escapes glob characters. An ACL pattern cannot contain a space, so `?` matches it.

@@ -50,7 +50,7 @@ pub use self::{
     url::ConnectionString,
 };
 pub(crate) use self::{
-    acl::{AclRules, with_acl_rules},
+    acl::AclRules,
     codec::{Named, is_list, is_secret},
     credentials::CredentialsProvider,
     root::Settings,

@@ -90,7 +90,7 @@ fn start_validated(
     let is_queue = settings.delivery.is_queue();
     let group = is_queue.then(|| startup.group(&assignor));
     let group = group.transpose()?.map(Arc::new);
-    let target = context.topic_target(topic);
+    let target = context.consumer_target(entry);
     let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
     let (recorded, starts) = context
         .retry_until_ready(&target, |c| {
@@ -239,7 +239,7 @@ fn lane_config(
         on_gap: hooks.on_gap.clone(),
         rebalance: hooks.rebalance.clone(),
         has_workers: settings.concurrency.is_some(),
-        target: context.topic_target(&settings.topic),
+        target: context.consumer_target(settings),
     }
 }
 
@@ -289,7 +289,7 @@ impl Startup<'_> {
         let config = AssignmentConfig {
             topic: topic.as_str().into(),
             consumer: consumer.into(),
-            target: context.topic_target(topic),
+            target: context.consumer_target(self.settings),
             tasks: Arc::clone(&context.renewers),
             connect_timeout: self.timeout,
             owners_key: context.keys.ownership(topic, consumer),

@@ -22,9 +22,9 @@ use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
 use crate::{
     background::TaskPool,
     commands,
-    config::{AclRole, ConsumerSettings, Settings, TopicSettings, with_acl_rules},
+    config::{AclRole, AclRules, ConsumerSettings, Settings, TopicSettings},
     delay::SchedulerHandle,
-    error::{Error, ErrorKind, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Result},
     health::Sampler,
     net::{Connection, Target},
     retention::Retention,
@@ -89,7 +89,11 @@ impl Context {
         let consumers = Arc::new(ConsumerSet::new());
         let counters = TopicCounters::default();
         let delays = SchedulerHandle::new(crate::delay::SchedulerConfig {
-            target: Arc::clone(&target),
+            target: target.with_acl(
+                AclRules::of(AclRole::Publisher)
+                    .with(AclRole::Delay, true)
+                    .any_topic(keys.prefix()),
+            ),
             keys: keys.clone(),
             client_name: client_name(&["streams-delays", &pod]),
             timeout: settings.connect_timeout,
@@ -97,7 +101,7 @@ impl Context {
         });
         let context = Self {
             retention: Retention::new(crate::retention::RetentionConfig {
-                target: Arc::clone(&target),
+                target: target.with_acl(AclRules::of(AclRole::Trimming).any_topic(keys.prefix())),
                 keys: keys.clone(),
                 client_name: client_name(&["streams-retention", &pod]),
                 token: delays.token().to_owned(),
@@ -160,32 +164,40 @@ impl Context {
     /// Completes a permission error from `SELECT` or cluster discovery. The client's role and the
     /// server's version are still unknown.
     fn with_all_acl_rules(&self, e: Error) -> Error {
-        let purpose =
-            "to publish and consume (on Redis 7.4, Valkey 9 or later, add +hpexpire +hpttl)";
-        with_acl_rules(e, purpose, || {
-            (self.target.acl_rules().keys(self.keys.prefix()))
-                .with(AclRole::Cluster, self.target.options().db == 0)
-                .with(AclRole::Publisher, true)
-                .with(AclRole::OrderedConsumer, true)
-                .with(AclRole::QueueConsumer, true)
-        })
+        let rules = AclRules::of(AclRole::Publisher)
+            .with(AclRole::OrderedConsumer, true)
+            .with(AclRole::QueueConsumer, true)
+            .with(AclRole::Cluster, self.target.options().db == 0)
+            .field_expiry(None)
+            .keys(self.keys.prefix());
+        self.target.with_acl(rules).add_context(e)
     }
 
-    /// Adds all of a consumer's ACL rules to a permission error. Connects to the server, because
-    /// `ACL SETUSER` rejects commands that the server does not have.
+    /// Returns the target of a consumer, which knows its ACL rules.
+    pub(crate) fn consumer_target(&self, consumer: &ConsumerSettings) -> Arc<Target> {
+        let (topic, prefix) = (&consumer.topic, self.keys.prefix());
+        let rules = AclRules::default().consumer(consumer).field_expiry(None);
+        self.topic_target(topic)
+            .with_acl(rules.topic(prefix, topic, &self.settings.topic(topic)))
+    }
+
+    /// Completes the ACL rules in a consumer's startup error. Connects to check for hash field expiry.
     pub(crate) fn with_consumer_acl_rules(&self, e: Error, consumer: &ConsumerSettings) -> Error {
-        with_acl_rules(e, "for this consumer", || {
-            let (topic, timeout) = (&consumer.topic, self.settings.connect_timeout);
-            let probe = commands::hpttl(self.keys.topic_meta(topic), "");
-            let connection = self.dial(&self.topic_target(topic), "streams-admin", timeout);
-            let reply = connection.and_then(|mut c| c.call(&probe, timeout));
-            let has_field_expiry = reply
-                .err()
-                .is_none_or(|e| e.server_error_kind() == Some(ServerErrorKind::NoPermission));
-            (self.target.acl_rules().consumer(consumer))
-                .with(AclRole::FieldExpiry, has_field_expiry)
-                .topic(self.keys.prefix(), topic, &self.settings.topic(topic))
-        })
+        if !e.is_denied() {
+            return e;
+        }
+        let (target, timeout) = (
+            self.consumer_target(consumer),
+            self.settings.connect_timeout,
+        );
+        let probe = commands::hpttl(self.keys.topic_meta(&consumer.topic), "");
+        let connection = self.dial(&target, "streams-admin", timeout);
+        let reply = connection.and_then(|mut c| c.call(&probe, timeout));
+        let has_field_expiry = reply.err().is_none_or(|e| e.is_denied());
+        target
+            .acl_rules()
+            .field_expiry(Some(has_field_expiry))
+            .advise(e)
     }
 
     /// Starts the background services for a topic. They run for as long as the result exists.

@@ -89,10 +89,7 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
         if self.allow_oom && reply.as_ref().is_err_and(is_oom) {
             reply = PUBLISH_DUE_DESPITE_OOM.invoke(connection, &keys, args, timeout);
         }
-        let reply = reply.map_err(|e| {
-            let keys = [self.queue, self.items].map(String::from_utf8_lossy);
-            PUBLISH_DUE.with_acl_hint(e, &[&keys[0], &keys[1]])
-        });
+
         parse_reply(&reply?).ok_or_else(|| {
             let description = "unexpected reply from the delay queue script";
             let e = Error::new(ErrorKind::Protocol, "publish due messages", description);

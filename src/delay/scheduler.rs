@@ -13,13 +13,12 @@ use std::{
 use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult};
 use crate::{
     commands::{self, lock, run_each},
-    config::TopicSettings,
+    config::{AclRole, AclRules, TopicSettings},
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, ConnectionPool, Interrupt, Target, Worker},
     resp,
     runtime::{Deadline, LogThrottle, clock, jittered, log, random},
-    scripts::PUBLISH_DUE,
     topic::{ActiveTopic, ActiveTopics, MAX_PARTITIONS, StreamKeys, Topic, TopicRef},
     wire::{
         Keys,
@@ -38,9 +37,6 @@ const MAX_KEYS_PER_POLL: usize = 256;
 
 /// How long a queue is skipped after a `NOPERM` error.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
-
-/// ACL permissions for polling and locking, in addition to those of [`PUBLISH_DUE`].
-const SCHEDULER_PERMISSIONS: &str = "+exists +get +set +pexpire +del";
 
 /// Interrupt bit: a new message is due earlier than the scheduler expects.
 const ADDED: u32 = 1 << 1;
@@ -589,18 +585,14 @@ impl Scheduler {
         if e.is_outage_or_shutdown() || !should_warn {
             log::debug!("failed to poll delayed messages: {e}");
         } else {
-            let mut grant = String::new();
-            if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
-                let (acl_rules, prefix) = (PUBLISH_DUE.acl_rules, self.shared.config.keys.prefix());
-                grant = format!(
-                    "; grant access to the topic's keys and run ACL SETUSER <user> {acl_rules} \
-                     {SCHEDULER_PERMISSIONS} ~{prefix}dl:* ~{prefix}di:*"
-                );
-            }
+            let rules = AclRules::of(AclRole::Publisher).with(AclRole::Delay, true);
+            let e = rules
+                .any_topic(self.shared.config.keys.prefix())
+                .advise(e.clone());
             log::warn_throttled!(
                 self.log_throttle,
                 "failed to poll delayed messages, retrying: {e} \
-                 (event=delayed_poll_failed){grant}{suppressed}"
+                 (event=delayed_poll_failed){suppressed}"
             );
         }
     }

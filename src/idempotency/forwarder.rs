@@ -348,16 +348,7 @@ impl ForwardState {
                 done => done,
             }
         });
-        let reply = reply.map_err(|e| {
-            let prefixes = [
-                &*config.keys.idempotency_prefix(&config.topic),
-                &*forwarder.marks_key,
-                &*config.keys.payload(&config.topic),
-            ];
-            let prefixes = &prefixes[..if config.settings.claim_check { 3 } else { 2 }];
-            FORWARD.with_acl_hint(e, prefixes)
-        })?;
-        let result = parse_reply(reply, messages.len())?;
+        let result = parse_reply(reply?, messages.len())?;
         for (i, p) in partitions.iter().enumerate() {
             match &result {
                 ForwardResult::Forwarded(ids) => encoder.count_stored(*p, ids[i]),

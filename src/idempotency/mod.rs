@@ -18,6 +18,7 @@ use redis::{Cmd, Value};
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     commands,
+    config::{AclRole, AclRules},
     context::Context,
     error::{Error, Result},
     net::{LazyConnection, Target, follow_redirects},
@@ -73,7 +74,10 @@ impl Idempotency {
         let prefix = context.keys.idempotency_prefix(scope);
         Self {
             shared: Arc::new(IdempotencyShared {
-                target: context.target.for_slot(slot_of(prefix.as_bytes())),
+                target: context
+                    .target
+                    .for_slot(slot_of(prefix.as_bytes()))
+                    .with_acl(AclRules::of(AclRole::Markers).keys(&prefix)),
                 client_name: client_name(&["streams-dedupe", scope, &context.pod]),
                 connect_timeout: context.settings.connect_timeout,
                 timeout: context.settings.publish_timeout,
@@ -304,9 +308,7 @@ impl Claim {
             self.shared
                 .call(&script.command(mode, &self.key[..], args), deadline)
         };
-        let reply = with_eval_fallback(run).map_err(|e| {
-            script.with_acl_hint(e.with_operation(operation), &[&self.shared.prefix])
-        })?;
+        let reply = with_eval_fallback(run).map_err(|e| e.with_operation(operation))?;
         Ok(reply == Value::Int(1))
     }
 }

@@ -10,7 +10,7 @@ use super::{
     routing::{check_partition, check_routing},
 };
 use crate::{
-    config::{AclRole, TopicSettings, with_acl_rules},
+    config::TopicSettings,
     delay::SchedulerHandle,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
@@ -29,8 +29,7 @@ pub(crate) struct PublishConfig {
     pub(crate) topic: String,
     pub(crate) settings: TopicSettings,
     pub(crate) client_name: String,
-    /// The role of the publishing API, for permission errors.
-    pub(crate) acl_role: AclRole,
+
     pub(crate) connect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) max_message_bytes: usize,
@@ -173,15 +172,6 @@ impl PublishConfig {
         self.partitions.tails.init(c, deadline.remaining())?;
         self.partitions.update_and_notify(count);
         Ok(streams)
-    }
-
-    /// Adds all of this publisher's ACL rules to a permission error.
-    pub(crate) fn with_acl_rules(&self, e: Error) -> Error {
-        with_acl_rules(e, "to publish", || {
-            let (prefix, rules) = (self.keys.prefix(), self.target.acl_rules());
-            let rules = rules.publisher(&self.settings).with(self.acl_role, true);
-            rules.topic(prefix, &self.topic, &self.settings)
-        })
     }
 
     /// Fails if the topic is spread over a cluster, where a transaction cannot span its keys.

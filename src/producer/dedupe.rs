@@ -6,6 +6,7 @@ use super::{
     marker::{Dedupe, invalid_marker},
 };
 use crate::{
+    config::AclRole,
     error::{Error, ErrorKind, Result},
     resp,
     resp::Head,
@@ -77,7 +78,7 @@ pub(super) fn parse_reply(
 ) -> Result<PublishAck> {
     let Some(marker) = text.strip_prefix(DUPLICATE_PREFIX) else {
         let id = encoder.parse_id(head, text, partition).map(PublishAck::new);
-        return id.map_err(|e| encoder.with_acl_hint(e, &PUBLISH_DEDUPED, ["once:"]));
+        return id.map_err(|e| encoder.config().target.advise_with(e, AclRole::Markers));
     };
     if let Some(id) = StreamId::parse(marker) {
         encoder.count_repeated();

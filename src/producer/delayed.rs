@@ -11,6 +11,7 @@ use super::{
     marker::{Dedupe, invalid_marker},
 };
 use crate::{
+    config::AclRole,
     delay::{DelayQueueKeys, LOCK_TTL, item},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
@@ -243,7 +244,7 @@ pub(super) fn parse_schedule_reply(
     let config = encoder.config();
     if let Head::Error(_) = head {
         let e = Error::server("publish", text);
-        return Err(encoder.with_acl_hint(e, &SCHEDULE, ["dl:", "di:", "once:"]));
+        return Err(encoder.config().target.advise_with(e, AclRole::Delay));
     }
     if text == b"far" {
         return Err(delay_too_long());
@@ -293,7 +294,7 @@ pub(super) fn parse_cancel_reply(encoder: &Encoder, head: Head, text: &[u8]) -> 
         (Head::Scalar(_), b"1") => Ok(true),
         (Head::Error(_), _) => {
             let e = Error::server("cancel", text);
-            Err(encoder.with_acl_hint(e, &CANCEL_SCHEDULED, ["dl:", "di:"]))
+            Err(encoder.config().target.advise_with(e, AclRole::Delay))
         }
         _ => Err(protocol_error(
             "cancel",

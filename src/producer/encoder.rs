@@ -22,7 +22,7 @@ use crate::{
     resp,
     resp::Head,
     runtime::Deadline,
-    scripts::{EvalMode, PUBLISH_EXTERNAL, Script},
+    scripts::{EvalMode, PUBLISH_EXTERNAL},
     topic::{PartitionTail, RetentionLimits, StreamKeys},
     wire::{Entry, Keys, StreamId},
 };
@@ -65,7 +65,10 @@ impl Encoder {
     ) -> Result<Arc<Self>> {
         match config.ensure_topic(c, deadline) {
             Ok(streams) => Ok(Arc::new(Self::new(config, streams))),
-            Err(e) => Err(config.with_acl_rules(e).with_outcome(Outcome::NotApplied)),
+            Err(e) => Err(config
+                .target
+                .add_context(e)
+                .with_outcome(Outcome::NotApplied)),
         }
     }
 
@@ -279,32 +282,10 @@ impl Encoder {
         }
     }
 
-    /// Adds the context and ACL hint to the error of an append.
-    #[cold]
-    #[inline(never)]
-    fn append_error(&self, mut e: Error, partition: u32) -> Error {
-        if self.config.settings.claim_check {
-            e = self.with_acl_hint(e, &PUBLISH_EXTERNAL, ["x:"]);
-        }
-        self.add_context(e, partition)
-    }
-
-    /// Adds the permissions that `script` needs on these key families to a permission error.
-    #[cold]
-    pub(super) fn with_acl_hint<const N: usize>(
-        &self,
-        e: Error,
-        script: &Script,
-        families: [&str; N],
-    ) -> Error {
-        let prefixes = families.map(|family| format!("{}{family}", self.config.keys.prefix()));
-        script.with_acl_hint(e, &prefixes.each_ref().map(String::as_str))
-    }
-
     /// Parses an `XADD` reply and counts the stored message.
     #[inline]
     pub(super) fn parse_id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
-        let id = parse_xadd_reply(head, text).map_err(|e| self.append_error(e, partition))?;
+        let id = parse_xadd_reply(head, text).map_err(|e| self.add_context(e, partition))?;
         self.count_stored(partition, id);
         Ok(id)
     }

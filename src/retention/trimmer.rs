@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{
     commands::{self, StreamInfo, TrimOptions, TrimStrategy, lock, trim},
-    config::{AclRole, AclRules, TopicSettings, Trim},
-    error::{Error, Result, ServerErrorKind},
+    config::{TopicSettings, Trim},
+    error::{Error, Result},
     metrics::TrimCounters,
     net::{ConnectionPool, Interrupt, STOP, Target, Worker},
     runtime::{Deadline, LogThrottle, clock, jittered, log},
@@ -480,11 +480,10 @@ impl Trimmer {
         let state = &mut self.topics[i];
         let topic = &state.topic.name;
         let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
-        let acl_hint = acl_hint(&e, self.shared.config.keys.prefix(), topic);
         log::error_throttled!(
             state.failure_throttle,
             "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
-             topic={topic}{partition_label}){suppressed}{acl_hint}"
+             topic={topic}{partition_label}){suppressed}"
         );
         Ok(())
     }
@@ -536,10 +535,9 @@ impl Trimmer {
         if e.is_outage_or_shutdown() {
             log::debug!("cannot trim topics by age: {e}");
         } else {
-            let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), "<topic>");
             log::warn_throttled!(
                 self.log_throttle,
-                "cannot trim topics by age, retrying: {e} (event=retention_failed){suppressed}{acl_hint}"
+                "cannot trim topics by age, retrying: {e} (event=retention_failed){suppressed}"
             );
         }
     }
@@ -562,15 +560,6 @@ impl TopicState {
 /// Returns the trim interval for dead letters with this maximum age.
 fn trim_interval(age: Duration) -> Duration {
     (age / 10).clamp(Duration::from_secs(1), Duration::from_mins(1))
-}
-
-/// Returns the ACL hint to append for a permission error, or an empty string.
-fn acl_hint(e: &Error, prefix: &str, topic: &str) -> String {
-    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
-        return String::new();
-    }
-    let command = AclRules::default().with(AclRole::Trimming, true).command();
-    format!("; trimming needs {command} ~{prefix}*{{{topic}}}*")
 }
 
 #[cfg(all(test, not(loom)))]

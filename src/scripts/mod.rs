@@ -18,12 +18,12 @@ use crate::{
     net::Connection,
 };
 
-/// Declares scripts as `NAME = file, optional shebang flags, [preludes], ACL rules;`.
+/// Declares scripts as `NAME = file, optional shebang flags, [preludes];`.
 ///
 /// Every script gets a shebang. Without `allow-oom`, it makes Redis reject the script up front at
 /// `maxmemory` instead of running part of it.
 macro_rules! scripts {
-    ($($name:ident = $file:literal, $($flags:literal,)? [$($prelude:literal),*], $acl:literal;)*) => {
+    ($($name:ident = $file:literal, $($flags:literal,)? [$($prelude:literal),*];)*) => {
         $(pub(crate) static $name: Script = {
             const SOURCE: &str = concat!(
                 "#!lua", $(" flags=", $flags,)? "\n",
@@ -31,7 +31,7 @@ macro_rules! scripts {
                 include_str!(concat!($file, ".lua")),
             );
             const CODE: &[u8; SOURCE.len()] = &script::strip_comments(SOURCE.as_bytes());
-            Script::new(CODE.trim_ascii_end(), concat!("+eval +evalsha ", $acl))
+            Script::new(CODE.trim_ascii_end())
         };)*
 
         #[cfg(all(test, not(loom)))]
@@ -41,75 +41,58 @@ macro_rules! scripts {
 
 scripts! {
     // Publishing
-    PUBLISH_EXTERNAL = "publish_external", [], "+set +del +xadd";
-    PUBLISH_DEDUPED = "publish_deduped", ["map", "entry_id"], "+get +set +xadd +del";
-    FORWARD = "forward", ["stream_id"], "+hget +hset +hdel +exists +set +del +xadd +xdel";
+    PUBLISH_EXTERNAL = "publish_external", [];
+    PUBLISH_DEDUPED = "publish_deduped", ["map", "entry_id"];
+    FORWARD = "forward", ["stream_id"];
 
     // Locks and idempotency
-    ACQUIRE_LOCK = "acquire_lock", "allow-oom", [], "+get +set +pexpire";
-    RELEASE_LOCK = "release_lock", "allow-oom", [], "+get +del";
-    COMPLETE_CLAIM = "complete_claim", "allow-oom", [], "+get +set";
+    ACQUIRE_LOCK = "acquire_lock", "allow-oom", [];
+    RELEASE_LOCK = "release_lock", "allow-oom", [];
+    COMPLETE_CLAIM = "complete_claim", "allow-oom", [];
 
     // Topics
-    RAISE_PARTITIONS = "raise_partitions", [], "+hget +hset";
-    RAISE_LIMITS = "raise_limits", "allow-oom", [], "+hget +hset";
-    RECORD_STREAMS = "record_streams", "allow-oom", [], "+hmget +hset +hsetnx";
-    IS_STREAM = "is_stream", "no-writes", [], "";
-    REGISTER_CONSUMER = "register_consumer", "allow-oom", [], "+hget +hset +hgetall +exists";
+    RAISE_PARTITIONS = "raise_partitions", [];
+    RAISE_LIMITS = "raise_limits", "allow-oom", [];
+    RECORD_STREAMS = "record_streams", "allow-oom", [];
+    IS_STREAM = "is_stream", "no-writes", [];
+    REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
 
     // Delay queues
-    SCHEDULE = "schedule", [], "+time +zrange +zrevrangebyscore +zadd +hsetnx +get +set";
-    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [], "+zrem +hdel";
-    PUBLISH_DUE = "publish_due", ["clock"],
-        "+time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd";
-    PUBLISH_DUE_DESPITE_OOM = "publish_due", "allow-oom", ["clock"],
-        "+time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd";
+    SCHEDULE = "schedule", [];
+    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [];
+    PUBLISH_DUE = "publish_due", ["clock"];
+    PUBLISH_DUE_DESPITE_OOM = "publish_due", "allow-oom", ["clock"];
 
     // Partition leases
-    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline"],
-        "+time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +del +zadd +zrem +zscore +zrangebyscore";
-    RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"],
-        "+time +hget +hdel +zrem";
-    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"],
-        "+time +hgetall +zscore";
+    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline"];
+    RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"];
+    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"];
 
     // Ordered consumers
-    COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"],
-        "+time +hmget +hset +zmscore";
-    SET_POSITION = "set_position", "allow-oom", ["clock", "lease"],
-        "+time +hget +hset +hdel +zscore";
-    STORE_DELIVERY_COUNT = "store_delivery_count", "allow-oom", ["clock", "lease"],
-        "+time +hget +hset +zscore";
-    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"],
-        "+time +hget +hmget +hset +hexists +zscore +xadd +xlen +xrange +xtrim";
-    APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"],
-        "+time +hget +hset +hdel +hkeys +zscore";
+    COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
+    SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
+    STORE_DELIVERY_COUNT = "store_delivery_count", "allow-oom", ["clock", "lease"];
+    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"];
+    APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"];
 
     // Consumer groups
-    ACK = "ack", "allow-oom", ["clock", "lease", "group"],
-        "+time +hget +zscore +xpending +xack +xdel";
-    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", ["clock", "lease", "group", "dead_letter"],
-        "+time +hget +zscore +xpending +xack +xdel +xadd +xlen +xtrim";
-    RETRY_AND_ACK = "retry_and_ack", "allow-oom", ["clock", "lease", "group"],
-        "+time +hget +zscore +xpending +xack +xdel +hset +hexists +zadd";
-    CLAIM = "claim", "allow-oom", ["clock", "lease", "group"],
-        "+time +hget +zscore +xpending +xclaim";
-    CLAIM_IDLE = "claim_idle", "allow-oom", ["map", "stream_id"], "+xpending +xinfo +xautoclaim";
-    KEEP_ALIVE = "keep_alive", "allow-oom", ["map", "stream_id"], "+xpending +xinfo +xclaim";
-    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", ["map", "stream_id"],
-        "+xpending +xinfo +xclaim";
-    REMOVE_MEMBER = "remove_member", "allow-oom", [], "+xpending +xgroup +hdel";
-    CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"],
-        "+xpending +xinfo +xlen +xgroup +hget +hset";
-    DROP_PENDING = "drop_pending", "allow-oom", [], "+xpending +xack +xgroup";
-    HAS_REPLICA = "has_replica", "no-writes", [], "+info";
-    COUNT_RETRIES = "count_retries", "no-writes", [], "+zrange +zcard +xlen";
+    ACK = "ack", "allow-oom", ["clock", "lease", "group"];
+    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", ["clock", "lease", "group", "dead_letter"];
+    RETRY_AND_ACK = "retry_and_ack", "allow-oom", ["clock", "lease", "group"];
+    CLAIM = "claim", "allow-oom", ["clock", "lease", "group"];
+    CLAIM_IDLE = "claim_idle", "allow-oom", ["map", "stream_id"];
+    KEEP_ALIVE = "keep_alive", "allow-oom", ["map", "stream_id"];
+    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", ["map", "stream_id"];
+    REMOVE_MEMBER = "remove_member", "allow-oom", [];
+    CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"];
+    DROP_PENDING = "drop_pending", "allow-oom", [];
+    HAS_REPLICA = "has_replica", "no-writes", [];
+    COUNT_RETRIES = "count_retries", "no-writes", [];
 
     // Other
-    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "entry_id"],
-        "+time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del +xinfo";
-    STREAM_INFO = "stream_info", "no-writes", [], "+xinfo";
-    RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [], "";
+    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "entry_id"];
+    STREAM_INFO = "stream_info", "no-writes", [];
+    RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }
 
 /// Pipelines small bookkeeping writes that must succeed even at `maxmemory`, because a full server needs its
@@ -131,7 +114,7 @@ pub(crate) fn write_despite_oom(
                 }
             }
             match connection.call(&eval, timeout) {
-                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Err(oom),
+                Err(e) if e.is_denied() => Err(oom),
                 reply => reply,
             }
         }

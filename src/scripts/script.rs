@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use redis::{Cmd, FromRedisValue, ToRedisArgs};
 
 use crate::{
-    error::{Error, Result, ServerErrorKind},
+    error::Result,
     net::Connection,
     resp::{self, Reply},
     runtime::Deadline,
@@ -17,8 +17,6 @@ use crate::{
 pub(crate) struct Script {
     pub(crate) text: &'static str,
     sha1: OnceLock<[u8; 40]>,
-    /// The ACL rules that the script requires.
-    pub(crate) acl_rules: &'static str,
 }
 
 /// The command used to run a script.
@@ -76,14 +74,13 @@ pub(super) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N]
 }
 
 impl Script {
-    pub(super) const fn new(code: &'static [u8], acl_rules: &'static str) -> Self {
+    pub(super) const fn new(code: &'static [u8]) -> Self {
         let Ok(text) = str::from_utf8(code) else {
             unreachable!()
         };
         Self {
             text,
             sha1: OnceLock::new(),
-            acl_rules,
         }
     }
 
@@ -141,29 +138,12 @@ impl Script {
             EvalMode::EvalSha => ("EVALSHA", self.sha1()),
         }
     }
-
-    /// Adds the required ACL rules to a permission error. `keys` are the prefixes of the script's
-    /// non-stream keys.
-    #[cold]
-    pub(crate) fn with_acl_hint(&self, e: Error, keys: &[&str]) -> Error {
-        if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
-            return e;
-        }
-        let keys: Vec<_> = keys.iter().map(|prefix| format!("~{prefix}*")).collect();
-        let description = format!(
-            "{}; the script needs ACL SETUSER <user> {} {}",
-            e.message(),
-            self.acl_rules,
-            keys.join(" ")
-        );
-        e.with_message(description)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::error::{Error, ErrorKind};
 
     #[test]
     fn noscript_falls_back_to_eval_once() {
@@ -194,7 +174,7 @@ mod tests {
 
     #[test]
     fn script_call_header_is_encoded() {
-        let script = Script::new(b"return 1", "+eval");
+        let script = Script::new(b"return 1");
         for (mode, wire) in [
             (
                 EvalMode::EvalSha,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::{
     admin::Admin,
-    config::{AclRole, Settings},
+    config::{AclRole, AclRules, Settings},
     consumer::ConsumerBuilder,
     context::Context,
     error::Result,
@@ -197,14 +197,18 @@ impl Streams {
         }
         let published = &context.counters.published;
         let counts = Arc::clone(published.lock().entry(topic.clone()).or_default());
+        let rules = AclRules::of(acl_role).publisher(&topic_settings).topic(
+            context.keys.prefix(),
+            &topic,
+            &topic_settings,
+        );
         Ok(PublishConfig {
-            target: context.topic_target(&topic),
+            target: context.topic_target(&topic).with_acl(rules),
             keys: context.keys.clone(),
             partitions: context.watch_topic(&topic, &topic_settings),
             settings: topic_settings,
             client_name: client_name(&[name, &topic, &context.pod]),
             topic,
-            acl_role,
             connect_timeout: settings.connect_timeout,
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,

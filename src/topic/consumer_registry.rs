@@ -96,7 +96,6 @@ pub(super) fn register(
             return Ok(());
         }
         Err(e) => {
-            let e = REGISTER_CONSUMER.with_acl_hint(e, &[&key, &positions]);
             return Err(e
                 .with_operation("register consumer")
                 .with_key(key.as_bytes()));

@@ -124,9 +124,8 @@ pub(super) fn record_streams(
         &existing.encode()[..],
         IsoTimestamp(clock::wall()).to_string(),
     );
-    let conflict: Option<String> = RECORD_STREAMS
-        .invoke(connection, &meta, args, deadline.remaining())
-        .map_err(|e| RECORD_STREAMS.with_acl_hint(e, &[&meta]))?;
+    let conflict: Option<String> =
+        RECORD_STREAMS.invoke(connection, &meta, args, deadline.remaining())?;
     let problem = match conflict.as_deref() {
         None => return Ok(()),
         Some("") => "the topic already exists with its own streams;".to_owned(),

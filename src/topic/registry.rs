@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     commands,
-    error::{Result, ServerErrorKind},
+    error::Result,
     net::{Connection, Target},
     runtime::{Deadline, log},
     wire::{Keys, slot_of},
@@ -75,16 +75,15 @@ impl TopicRegistry {
             }
             Err(e) => e,
         };
-        let is_permanent = e.server_error_kind() == Some(ServerErrorKind::NoPermission)
-            || e.server_code() == Some("WRONGTYPE");
+        let is_permanent = e.is_denied() || e.server_code() == Some("WRONGTYPE");
         if !is_permanent {
             log::debug!("failed to register topic, will retry: {e} (topic={topic})");
         } else if !self.warned.swap(true, Relaxed) {
             let key = &self.key;
             log::warn!(
                 "cannot register topics, so they will be missing from topic lists: {e} \
-                 (event=topic_register_failed topic={topic}); run ACL SETUSER <user> ~{key} \
-                 +zadd, or use Admin::adopt"
+                 (event=topic_register_failed topic={topic}); allow writes to {key}, or use \
+                 Admin::adopt"
             );
         }
         Ok(is_permanent)

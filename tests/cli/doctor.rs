@@ -169,7 +169,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             .iter()
             .filter(|f| f["status"] == "error")
             .count()
-            == 2,
+            == 4,
         "{findings:?}"
     );
     run(&server, &["doctor", "--user", "svc", "--prefix", "re:x:"]).stdout(1);

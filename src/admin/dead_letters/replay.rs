@@ -164,8 +164,7 @@ impl DeadLetters {
             payload.map(|p| (p.ttl_ms, &*p.body)),
             entry,
         );
-        let published = PUBLISH_DEDUPED.invoke::<String>(client.connection, keys, args, timeout);
-        let new_id = published.map_err(|e| PUBLISH_DEDUPED.with_acl_hint(e, &[&prefix]))?;
+        let new_id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, timeout)?;
         REPLAY_DEAD_LETTER.invoke(
             client.connection,
             self.keys(),
@@ -244,10 +243,7 @@ impl DeadLetters {
             let args = (letter.id.to_string(), body, new_id, fields);
             REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout())
         };
-        let reply: Vec<u8> = reply.map_err(|e| {
-            let e = REPLAY_DEAD_LETTER.with_acl_hint(e, &[&letters, &keys.payload(client.topic)]);
-            e.with_key(&stream)
-        })?;
+        let reply: Vec<u8> = reply.map_err(|e| e.with_key(&stream))?;
         let result = match reply.split_first() {
             Some((b'd', id)) => StreamId::parse(id).map(ReplayResult::Replayed),
             Some((b'a', record)) => ReplayRecord::parse(record).map(ReplayResult::AlreadyReplayed),

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use crate::{
     commands::{self, Request},
-    error::{Error, Result, ServerErrorKind},
+    error::Result,
     net::Connection,
     wire::PayloadRef,
 };
@@ -108,24 +108,10 @@ impl PayloadFetch {
     fn bytes_of(&self, reply: Result<Vec<u8>>, n: usize) -> Result<Option<Vec<u8>>> {
         match reply {
             Ok(bytes) if bytes.len() == n => Ok(Some(bytes)),
-            Err(e) if e.server_code() != Some("WRONGTYPE") => {
-                Err(with_acl_hint(e).with_key(&self.key))
-            }
+            Err(e) if e.server_code() != Some("WRONGTYPE") => Err(e.with_key(&self.key)),
             _ => Ok(None),
         }
     }
-}
-
-#[cold]
-fn with_acl_hint(e: Error) -> Error {
-    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
-        return e;
-    }
-    let message = format!(
-        "{}; reading external payloads requires ACL SETUSER <user> +getrange",
-        e.message()
-    );
-    e.with_message(message)
 }
 
 /// Fetches the payloads, about 1 MiB per round trip.

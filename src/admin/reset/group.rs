@@ -45,7 +45,7 @@ pub(super) fn reset_group(
             match DROP_PENDING.invoke::<u64>(client.connection, key, &args, client.timeout()) {
                 Ok(ACK_CHUNK..) => {}
                 Ok(_) => break Ok(()),
-                Err(e) => break Err(DROP_PENDING.with_acl_hint(e, &[key]).with_key(key)),
+                Err(e) => break Err(e.with_key(key)),
             }
         }
     } else {

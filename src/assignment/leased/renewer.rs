@@ -553,10 +553,9 @@ impl Renewer {
         let connection = self.connection.get_or_connect(timeout)?;
         let has_field_ttl = config.has_field_ttl(connection, timeout)?;
         let requested_ms = clock::boot_ms();
-        let ms = config.time(connection, timeout).map_err(|e| {
-            let e = e.with_operation("renew leases");
-            RENEW_LEASES.with_acl_hint(e, &[&config.owners_key, &config.expiries_key])
-        })?;
+        let ms = config
+            .time(connection, timeout)
+            .map_err(|e| e.with_operation("renew leases"))?;
         self.server = ServerClock { ms, requested_ms };
         self.lease.set_has_field_ttl(has_field_ttl);
         self.probed = Some(self.connection.id());
@@ -639,7 +638,7 @@ impl Renewer {
                 let description = "the request reached the server after its deadline";
                 return config.with_context(Error::new(ErrorKind::Timeout, operation, description));
             }
-            let e = script.with_acl_hint(e, &[&config.owners_key, &config.expiries_key]);
+
             config.with_context(e.with_operation(operation))
         })
     }

@@ -5,15 +5,12 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::{
     assignment::{config::AssignmentConfig, ownership::OwnerEntries},
     commands::{self, Pipeline, run_each},
-    error::{Error, Result, ServerErrorKind},
+    error::Result,
     net::{Connection, Interrupt, SharedConnection},
     runtime::clock,
     scripts::RELEASE_LEASES,
     wire::LeaseHolder,
 };
-
-/// The required ACL permissions, excluding those for expiry.
-const ACL_RULES: &str = "+hset +hgetall +hdel +hmget";
 
 /// A script deadline that never passes.
 const NO_DEADLINE: u64 = u64::MAX;
@@ -115,7 +112,7 @@ impl OwnerStore {
         self.connection.restore(connection);
         result.map_err(|e| {
             self.connection.on_error(&e);
-            self.with_acl_hint(e.with_operation(operation))
+            self.config.with_context(e.with_operation(operation))
         })
     }
 
@@ -125,27 +122,6 @@ impl OwnerStore {
             self.probed = Some(self.connection.id());
         }
         Ok(())
-    }
-
-    /// Adds context to an error reply, and the required ACL rules to a permission error.
-    fn with_acl_hint(&self, e: Error) -> Error {
-        let config = &self.config;
-        let e = config.with_context(e);
-        if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
-            return e;
-        }
-        let more = if self.has_field_ttl {
-            "+hpexpire +hpttl"
-        } else {
-            "+time +zadd +zrem +zrangebyscore +watch +unwatch +multi +exec"
-        };
-        let description = format!(
-            "{}; static assignment needs ACL SETUSER <user> {ACL_RULES} {more} ~{}* ~{}*",
-            e.message(),
-            config.owners_key,
-            config.expiries_key
-        );
-        e.with_message(description)
     }
 }
 
@@ -263,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn permission_error_names_acl_rule_and_leaves_no_entry() {
+    fn denied_expiry_leaves_no_entry() {
         let server = PrivateServer::start().unwrap();
         let config = config(&server, Duration::from_mins(10));
         let me = token("svc-0");
@@ -280,7 +256,7 @@ mod tests {
             .unwrap();
         let e = store.heartbeat(&[0].into()).unwrap_err();
         assert!(!e.is_retryable() && e.key() == Some(HASH), "{e}");
-        assert!(e.to_string().contains(&format!("+{needed}")), "{e}");
+        assert!(e.is_denied() && e.reply_contains(needed), "{e}");
         assert_eq!(fields(&server), BTreeSet::new());
     }
 }

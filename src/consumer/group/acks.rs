@@ -193,8 +193,7 @@ impl AckBuffer {
             self.due_ms = clock::coarse_ms() + self.group.ack_ms();
             let result = sent.map_err(|e| {
                 self.abort_request(e.outcome());
-                let key = String::from_utf8_lossy(control.key());
-                ACK.with_acl_hint(e.with_operation("acknowledge"), &[&key])
+                e.with_operation("acknowledge")
             })?;
             self.record(control, result);
         }

@@ -98,10 +98,7 @@ pub(super) fn check_group(
         encode_check(group, mode, out, (stream, in_flight), scope);
     });
     let result = reply.and_then(|reply| apply_check(group, (lane, in_flight), reply.text()?));
-    result.map_err(|e| {
-        let (stream, meta) = (String::from_utf8_lossy(stream), in_flight.checkpoints_key());
-        CHECKPOINT.with_acl_hint(e.with_operation("check the group"), &[&*stream, meta])
-    })
+    result.map_err(|e| e.with_operation("check the group"))
 }
 
 pub(super) fn encode_check(

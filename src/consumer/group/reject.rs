@@ -135,7 +135,7 @@ fn run_script(
             Some("NOLEASE" | "NOTOWNER") => stream,
             _ => keys[0].as_bytes(),
         };
-        Err(control.error_at(key, script.with_acl_hint(e, &keys)))
+        Err(control.error_at(key, e))
     })
 }
 

@@ -35,7 +35,7 @@ use crate::{
     metrics::{LaneCounter, LaneState, Loss},
     net::STOP,
     runtime::{LogThrottle, clock, log},
-    scripts::{ACK, EvalMode},
+    scripts::EvalMode,
     wire::StreamId,
 };
 
@@ -187,8 +187,7 @@ impl AckTracker {
                     e.outcome()
                 };
                 self.acks.abort_request(outcome);
-                let key = String::from_utf8_lossy(control.key());
-                Err(ACK.with_acl_hint(e, &[&key]))
+                Err(e)
             }
             // No pending entries remain, so read new ones.
             Ok(FetchResult::Empty) if was_reading_pending => self.read(fetcher, control),

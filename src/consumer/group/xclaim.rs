@@ -61,10 +61,7 @@ fn claim_chunk(
         );
         connection.query(&cmd, group.timeout)
     })
-    .map_err(|e| {
-        let e = CLAIM.with_acl_hint(e, &[&*String::from_utf8_lossy(stream)]);
-        e.with_operation("claim pending messages").with_key(stream)
-    })?;
+    .map_err(|e| e.with_operation("claim pending messages").with_key(stream))?;
     let invalid_reply = || {
         let description = "unexpected script reply";
         Error::new(ErrorKind::Protocol, "claim pending messages", description)

@@ -234,11 +234,7 @@ fn apply(
         context.expiries,
     );
     let reply = APPLY_START_POINT.invoke::<String>(connection, keys, &args, context.timeout);
-    let reply = reply.map_err(|e| {
-        let key = String::from_utf8_lossy(store.key());
-        let keys = [&*key, context.ownership, context.expiries];
-        APPLY_START_POINT.with_acl_hint(e.with_operation("apply StartFrom"), &keys)
-    })?;
+    let reply = reply.map_err(|e| e.with_operation("apply StartFrom"))?;
     match reply.strip_prefix(PRESENCE) {
         Some(other) => log::warn!(
             "StartFrom {label} is not applied while another instance is running \

@@ -27,7 +27,7 @@ pub(super) use self::{
 pub(crate) use self::{duplex::Duplex, history_id::HistoryId};
 use super::transport::Interrupt;
 use crate::{
-    config::Address,
+    config::{AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result},
     resp::ReplyReader,
     runtime::Deadline,
@@ -98,6 +98,8 @@ pub(crate) struct Connection {
     /// How long to busy-poll for a reply before blocking.
     spin: Duration,
     history_id: Option<HistoryId>,
+    /// The permissions that the current user of this connection needs, for errors.
+    acl: Option<Arc<AclRules>>,
 }
 
 /// The sockets of a connection.
@@ -149,6 +151,7 @@ impl Connection {
             reader,
             spin: Duration::ZERO,
             history_id: None,
+            acl: None,
         }
     }
 
@@ -159,6 +162,12 @@ impl Connection {
 
     pub(super) fn set_router(&mut self, router: Box<dyn CommandRouter>) {
         self.channel.router = Some(router);
+    }
+
+    pub(in crate::net) fn set_acl(&mut self, rules: Option<&Arc<AclRules>>) {
+        if self.acl.as_ref().map(Arc::as_ptr) != rules.map(Arc::as_ptr) {
+            self.acl = rules.cloned();
+        }
     }
 
     pub(super) fn set_home_slot(&mut self, slot: u16) {

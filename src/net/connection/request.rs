@@ -167,11 +167,19 @@ impl Connection {
     /// Adds the server, and the name and key of the `nth` command in the send buffer.
     #[cold]
     fn add_context(&self, e: Error, nth: usize) -> Error {
-        let e = match e.endpoint() {
+        add_encoded_context(self.add_server_context(e), &self.out, nth)
+    }
+
+    /// Adds the server, and the ACL rules if the command was denied.
+    fn add_server_context(&self, e: Error) -> Error {
+        let e = match &self.acl {
+            Some(rules) => rules.advise_once(e, self.is_in_cluster()),
+            None => e,
+        };
+        match e.endpoint() {
             Some(_) => e,
             None => e.with_endpoint(self.endpoint()),
-        };
-        add_encoded_context(e, &self.out, nth)
+        }
     }
 }
 
@@ -253,7 +261,7 @@ impl Connection {
     fn last_value(&self) -> Result<Result<Value>> {
         let reply = self.last_reply();
         if let Err(e) = reply.check() {
-            return Ok(Err(e.with_endpoint(self.endpoint())));
+            return Ok(Err(self.add_server_context(e)));
         }
         let value = redis::parse_redis_value(reply.bytes()).map(Ok);
         value.map_err(|e| self.channel.node.fail_invalid(&e.to_string()))

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use super::monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem};
 use crate::{
-    config::Address,
+    config::{AclRole, AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{connection::Connection, handshake::RequiredRole},
 };
@@ -97,11 +97,12 @@ fn discovery_error(hosts: &[Host<Announcement>]) -> Error {
         return Error::new(ErrorKind::Connect, "connect", SUMMARY);
     };
     let remedy = match e.server_error_kind() {
-        Some(ServerErrorKind::Auth) => "; check sentinelUser and sentinelPassword",
-        Some(ServerErrorKind::NoPermission) => {
-            "; grant +sentinel|master +sentinel|get-master-addr-by-name on the sentinels"
-        }
-        _ => "",
+        Some(ServerErrorKind::Auth) => "; check sentinelUser and sentinelPassword".into(),
+        Some(ServerErrorKind::NoPermission) => format!(
+            "; grant {} on the sentinels",
+            AclRules::of(AclRole::Sentinel).list()
+        ),
+        _ => String::new(),
     };
     let kind = match e.kind() {
         kind @ (ErrorKind::Config | ErrorKind::Protocol) => kind,

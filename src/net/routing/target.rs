@@ -21,6 +21,8 @@ pub(crate) struct Target {
     slot: u16,
     endpoint: Arc<str>,
     process: Process,
+    /// The permissions that the client needs, for errors.
+    acl: Option<Arc<AclRules>>,
 }
 
 impl Target {
@@ -30,6 +32,7 @@ impl Target {
             router: Arc::new(Router::new(options)),
             slot: 0,
             process: Process::default(),
+            acl: None,
         }
     }
 
@@ -99,11 +102,26 @@ impl Target {
         self.router.problem()
     }
 
-    /// Returns the ACL rules that every client of this deployment needs.
+    /// Returns this target for a client that needs `rules`. Its permission errors and those of its connections list them.
+    #[must_use]
+    pub(crate) fn with_acl(&self, rules: AclRules) -> Arc<Self> {
+        let mut target = self.clone();
+        target.acl = Some(Arc::new(
+            rules.with(AclRole::Database, self.options().db != 0),
+        ));
+        Arc::new(target)
+    }
+
+    /// Returns the client's rules, including those for this deployment.
     pub(crate) fn acl_rules(&self) -> AclRules {
-        AclRules::default()
-            .with(AclRole::Cluster, self.is_in_cluster())
-            .with(AclRole::Database, self.options().db != 0)
+        let rules = self.acl.as_deref().cloned().unwrap_or_default();
+        rules.with(AclRole::Cluster, self.is_in_cluster())
+    }
+
+    /// Lists the client's rules and those of `role` in a permission error, for a call that uses an optional feature.
+    #[cold]
+    pub(crate) fn advise_with(&self, e: Error, role: AclRole) -> Error {
+        self.acl_rules().with(role, true).advise(e)
     }
 
     fn owner(&self) -> Option<Address> {
@@ -118,6 +136,7 @@ impl Target {
     /// Makes a connection of another target behave as if this target had opened it.
     pub(crate) fn adopt(&self, connection: &mut Connection) {
         connection.set_home_slot(self.slot);
+        connection.set_acl(self.acl.as_ref());
     }
 
     /// Returns whether both targets map to the same server.
@@ -167,6 +186,7 @@ impl Target {
         let mut connection = self
             .router
             .connect(self.slot, client_name, &interrupt, timeout)?;
+        connection.set_acl(self.acl.as_ref());
         if connection.is_in_cluster() {
             let home = (self.slot, connection.address().clone());
             let router = KeyRouter::new(Arc::clone(&self.router), home, client_name, interrupt);
@@ -175,7 +195,7 @@ impl Target {
         Ok(connection)
     }
 
-    /// Adds the endpoint to an error if it has none, and updates the slot map from the error.
+    /// Adds the endpoint and ACL rules to an error if it has none, and updates the slot map from the error.
     #[cold]
     pub(crate) fn add_context(&self, e: Error) -> Error {
         let e = match (e.endpoint(), self.owner()) {
@@ -184,7 +204,10 @@ impl Target {
             (None, None) => e.with_endpoint(self.endpoint()),
         };
         self.update_slot_map(&e);
-        e
+        match &self.acl {
+            Some(rules) => rules.advise_once(e, self.is_in_cluster()),
+            None => e,
+        }
     }
 
     pub(super) fn update_slot_map(&self, e: &Error) {

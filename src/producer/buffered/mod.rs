@@ -437,7 +437,6 @@ mod tests {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
         let keys = Keys::with_prefix("re:").expect("a prefix");
         let config = PublishConfig {
-            acl_role: crate::config::AclRole::Publisher,
             scheduler: Arc::new(SchedulerHandle::new(SchedulerConfig {
                 target: Arc::clone(&target),
                 keys: keys.clone(),

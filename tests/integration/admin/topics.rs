@@ -94,7 +94,7 @@ fn denied_registry_write_warns_once_and_topic_works() {
         .filter(|l| l.contains("re:topics"))
         .collect();
     assert_eq!(about.len(), 1, "{warnings:?}");
-    assert!(about[0].contains("ACL SETUSER <user> ~re:topics +zadd"));
+    assert!(about[0].contains(" +zadd ") && about[0].contains(" ~re:topics "));
     assert!(registered_topics(&server).is_empty());
     drop(consumer);
     let adopted = connect_admin(&server).adopt().unwrap();

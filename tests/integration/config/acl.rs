@@ -237,6 +237,7 @@ fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<(
     set_user(server, "app", &format!("-@all resetkeys {rules}"));
     let error = start().unwrap_err().to_string();
     let (cause, advice) = error.split_once("ACL SETUSER <user>").expect(&error);
+    assert!(!advice.contains("SETUSER"), "{error}");
     set_user(server, "app", advice);
     if cause.contains("add +hpexpire +hpttl") && knows(server, "hpexpire") {
         set_user(server, "app", "+hpexpire +hpttl");

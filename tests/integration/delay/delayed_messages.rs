@@ -837,7 +837,8 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
         "{e}"
     );
     assert!(
-        e.to_string().contains("~re:dl:*") && e.to_string().contains("+zadd"),
+        e.to_string().contains("~re:*{denied-delays}*")
+            && e.to_string().contains("+zrevrangebyscore"),
         "{e}"
     );
 }
@@ -867,10 +868,10 @@ fn scheduler_logs_required_acl_permissions() {
         command_text(&server, &["ACL", "SETUSER", "part", &deny]);
         wait_until("a warning", || {
             let log_lines = warned("event=delayed_");
-            let grant = "+exists +get +set +pexpire +del ~re:dl:* ~re:di:*";
+            let grant = [&format!(" +{denied} "), " +pexpire ", " ~re:*{<topic>}*"];
             log_lines
                 .iter()
-                .any(|l| l.contains(&format!("'{denied}'")) && l.contains(grant))
+                .any(|l| l.contains(&format!("'{denied}'")) && grant.iter().all(|g| l.contains(g)))
         });
         if denied == "zrange" {
             let polls = call_count(&server, "exists");

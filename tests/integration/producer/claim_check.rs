@@ -843,7 +843,9 @@ fn payload_acl_errors_list_required_permissions() {
     wait_until("the error to be logged", || {
         !logged(&[
             "topic=rights partition=0 consumer=c",
-            "+getrange +strlen ~re:x:{rights}:*",
+            "+getrange",
+            "+strlen",
+            "~re:*{rights}*",
         ])
         .is_empty()
     });
@@ -858,7 +860,7 @@ fn payload_acl_errors_list_required_permissions() {
     writer.publish("k", "T", "small").unwrap();
     let e = writer.publish("k", "T", json_document(0, MB)).unwrap_err();
     assert!(
-        e.to_string().contains("+eval") && e.to_string().contains("~re:x:*"),
+        e.to_string().contains("+eval") && e.to_string().contains("~re:*{rights}*"),
         "{e}"
     );
 }

@@ -447,8 +447,9 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
             Some(ServerErrorKind::NoPermission),
             "{forbidden}: {e}"
         );
-        let grant = "+eval +evalsha +get +set +xadd +del ~re:once:*";
-        assert!(e.to_string().contains(grant), "{e}");
+        for rule in "+eval +evalsha +get +set +xadd +del ~re:*{orders}*".split(' ') {
+            assert!(e.to_string().contains(&format!(" {rule} ")), "{rule}: {e}");
+        }
         assert_eq!(stream_len(&server, "orders", 0), 1, "{forbidden}");
     }
     command_text(
@@ -470,7 +471,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
         .dedupe("id", HOUR)
         .publish()
         .unwrap_err();
-    assert!(e.to_string().contains("~re:once:*"), "{e}");
+    assert!(e.to_string().contains("~re:*{orders}*"), "{e}");
     publisher.publish("", "T", "B").unwrap();
     // The failed attempts left no marker.
     let publisher = open(&server.url(), "orders", 1)

@@ -324,7 +324,7 @@ fn wrong_sentinel_settings_are_refused_with_the_fix() {
         (
             &sentinel,
             "serviceName=main,sentinelUser=limited",
-            "grant +sentinel|master",
+            "+sentinel|master on the sentinels",
         ),
     ] {
         let text = format!("{},{options}", host_list([host]));

@@ -83,10 +83,7 @@ impl ReclaimerClient {
         args: &[&str],
     ) -> Result<Option<Value>> {
         let timeout = self.group.timeout;
-        let done = script.invoke(self.connection()?, keys, args, timeout);
-        let keys: Vec<_> = keys.iter().map(|k| String::from_utf8_lossy(k)).collect();
-        let keys: Vec<&str> = keys.iter().map(|k| &**k).collect();
-        ignore_missing(done.map_err(|e| script.with_acl_hint(e, &keys)))
+        ignore_missing(script.invoke(self.connection()?, keys, args, timeout))
     }
 
     /// Like [`run_script`](Self::run_script), for a command.

@@ -9,7 +9,7 @@ use super::{
     receive::{not_connected, receive_more},
 };
 use crate::{
-    error::{Error, ErrorKind, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Result},
     message::{Arena, Index},
     net::Connection,
     resp::{self, ByteRange, Cursor, Head, ParseError},
@@ -249,17 +249,7 @@ impl Payloads {
                     return Ok(None);
                 }
                 connection.on_error_reply(text.of(received));
-                let e = if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
-                    let prefix = String::from_utf8_lossy(&self.prefix);
-                    let description = format!(
-                        "{}; external payloads need ACL SETUSER <user> +getrange +strlen \
-                         ~{prefix}*",
-                        e.message()
-                    );
-                    e.with_message(description)
-                } else {
-                    e
-                };
+
                 Err(e)
             }
             _ => Err(invalid_reply("an aggregate")),

@@ -442,14 +442,7 @@ impl PositionStore {
         let reply = eval(connection, timeout, |out, mode| {
             self.encode_dead_letter(mode, out, letter, position);
         });
-        let done = reply.and_then(|reply| parse_dead_letter_reply(reply.text()?));
-        done.map_err(|e| {
-            let key = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-            DEAD_LETTER_AND_COMMIT.with_acl_hint(
-                e,
-                &[&key(&self.dead_letters_key), &key(&self.positions_key)],
-            )
-        })
+        parse_dead_letter_reply(reply?.text()?)
     }
 
     fn encode_dead_letter(

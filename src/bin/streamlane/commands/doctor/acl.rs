@@ -7,20 +7,12 @@ use streamlane::{ErrorKind, admin::Session, config::AclRole, outbox::Command};
 use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
-/// The roles to check, with their names and the commands that they cannot work without.
-pub(super) const ROLES: [(AclRole, &str, &[&str]); 4] = [
-    (
-        AclRole::Publisher,
-        "publishing",
-        &["xadd", "hmget", "exists"],
-    ),
-    (
-        AclRole::OrderedConsumer,
-        "ordered consumers",
-        &["xread", "hgetall", "hset", "hdel", "eval", "evalsha"],
-    ),
-    (AclRole::QueueConsumer, "work queues", &[]),
-    (AclRole::Admin, "the command-line tool", &[]),
+/// The roles to check, with their names.
+pub(super) const ROLES: [(AclRole, &str); 4] = [
+    (AclRole::Publisher, "publishing"),
+    (AclRole::OrderedConsumer, "ordered consumers"),
+    (AclRole::QueueConsumer, "work queues"),
+    (AclRole::Admin, "the command-line tool"),
 ];
 
 /// One command that a role needs.
@@ -76,7 +68,7 @@ pub(super) fn check(
     is_in_cluster: bool,
 ) -> Result<Vec<Permission>> {
     let (mut permissions, mut known) = (Vec::new(), BTreeMap::new());
-    for (role, ..) in ROLES {
+    for (role, _) in ROLES {
         let is_consumer = matches!(role, AclRole::OrderedConsumer | AclRole::QueueConsumer);
         let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use streamlane::health::KnownServerBug;
 
+use streamlane::config::AclRole;
+
 use super::{
     acl::{Access, Permission, ROLES},
     finding::{CheckStatus, Finding},
@@ -242,12 +244,14 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
     let user = user.unwrap_or("this user");
     let mut found = Vec::new();
     let is_denied = |p: &&Permission| matches!(p.access, Access::Denied(_));
-    let denied = || permissions.iter().filter(is_denied);
+    let required = permissions
+        .iter()
+        .filter(|p| !AclRole::is_optional(p.command));
     // A user that was created for one role is expected to lack the others.
     let has_a_role = ROLES
         .iter()
-        .any(|(role, ..)| denied().all(|p| p.role != *role));
-    for (role, name, essential) in ROLES {
+        .any(|(role, _)| required.clone().filter(is_denied).all(|p| p.role != *role));
+    for (role, name) in ROLES {
         let of_role = || permissions.iter().filter(move |r| r.role == role);
         let missing = || of_role().filter(is_denied);
         if let Some(Access::Denied(reason)) = missing().next().map(|p| &p.access) {
@@ -259,10 +263,10 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 .map(|p| format!("+{}", p.command))
                 .collect();
             let message = format!("{user} lacks permissions for {name}: {reason}");
-            let status = if !has_a_role && missing().any(|p| essential.contains(&p.command)) {
-                CheckStatus::Error
-            } else {
+            let status = if has_a_role {
                 CheckStatus::Warn
+            } else {
+                CheckStatus::Error
             };
             found.push(status.finding("acl", message).with_fix(format!(
                 "ACL SETUSER {user} {} and allow the topic keys, if the user needs this role",
