@@ -1,7 +1,18 @@
 //! Schedules the periodic work of a client.
 //!
-//! - `task_pool`: runs tasks on few threads, and lends them connections.
+//! - `task_pool`: the scheduler. It runs each [`Task`] on few threads, and lends it a connection.
+//! - `service`: a task that serves the whole client. It starts on first use and stops on drop.
+//! - `round`: gives a service one connection per server, and collects its errors.
+//! - `lock`: selects one process for work that needs to be done only once.
 
+mod lock;
+mod round;
+mod service;
 mod task_pool;
 
-pub(crate) use self::task_pool::{NextStep, Task, TaskHandle, TaskPool};
+pub(crate) use self::{
+    lock::{BackgroundLock, release_locks},
+    round::{Round, RoundErrors, group_by_server},
+    service::{Service, ServiceHandle, WAKE},
+    task_pool::{NextStep, Task, TaskHandle, TaskPool},
+};

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use super::request::{Request, request};
 use crate::{
-    error::Result,
-    net::Connection,
-    runtime::{clock, log},
+    runtime::clock,
     scripts::{ACQUIRE_LOCK, RELEASE_LOCK},
 };
 
@@ -18,16 +16,9 @@ pub(crate) fn acquire(key: &str, token: &str, ttl: Duration) -> Request<bool> {
     request("EVAL", (ACQUIRE_LOCK.text, 1, key, token, ttl_ms))
 }
 
-/// Deletes a lock if `token` holds it. Fails only if the connection fails, because the lock expires
-/// anyway.
-pub(crate) fn release(c: &mut Connection, key: &str, token: &str, timeout: Duration) -> Result<()> {
-    match RELEASE_LOCK.invoke(c, key, token, timeout) {
-        Err(e) if e.is_connection_reusable() => {
-            log::debug!("cannot release a lock: {e} (key={key})");
-            Ok(())
-        }
-        result => result,
-    }
+/// Deletes a lock if `token` holds it.
+pub(crate) fn release(key: &str, token: &str) -> Request<()> {
+    request("EVAL", (RELEASE_LOCK.text, 1, key, token))
 }
 
 #[cfg(all(test, not(loom)))]
@@ -45,7 +36,7 @@ mod tests {
         let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();
         assert!((1..=60_000).contains(&ttl), "{ttl}");
         for token in ["b", "a"] {
-            release(c, "lock", token, minute).unwrap();
+            release("lock", token).run(c, minute).unwrap();
             assert_eq!(holds(c, "b"), token == "a");
         }
     }

@@ -83,8 +83,7 @@ fn start_validated(
         timeout: context.settings.connect_timeout,
     };
     let partitions = context.watch_topic(topic, &startup.topic_settings);
-    let (retention, max_age) = (&context.retention, settings.dead_letters_max_age);
-    retention.watch_dead_letters((topic, consumer), max_age, &partitions);
+    context.expire_dead_letters(&partitions, consumer, settings.dead_letters_max_age);
     let mut store = PositionStore::new(&context.keys, topic, consumer, context.instance);
     let assignor = startup.assignor();
     let is_queue = settings.delivery.is_queue();
@@ -271,7 +270,7 @@ impl Startup<'_> {
         let count = streams.len() as u32;
         partitions.note_consumer();
         partitions.limits.refresh(c, count, deadline())?;
-        partitions.register(c, name, deadline())?;
+        partitions.register(c, deadline())?;
         let commit_mode =
             CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete);
         if commit_mode.is_group() && self.topic_settings.has_existing_streams() {

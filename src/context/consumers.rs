@@ -123,14 +123,8 @@ impl ConsumerSet {
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<dyn RunningConsumer>> {
-        let mut all = Vec::new();
-        self.collect_into(&mut all);
-        all
-    }
-
-    /// Like [`all`](Self::all), but reuses a buffer.
-    pub(super) fn collect_into(&self, all: &mut Vec<Arc<dyn RunningConsumer>>) {
-        all.extend(self.consumers.lock().iter().filter_map(Weak::upgrade));
+        let consumers = self.consumers.lock();
+        consumers.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Stops all consumers, then unblocks [`wait`](Self::wait).

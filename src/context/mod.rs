@@ -1,8 +1,8 @@
 //! The services that all publishers and consumers of one client share.
 //!
 //! - `consumers`: the started consumers and the shutdown signal.
-//! - `topic_watcher`: the thread that detects new partitions and changed retention limits.
 //! - `isolation`: the lock that suspected poison messages take.
+//! - `topic_watcher`: the service that detects new partitions and changed retention limits.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: startup warnings about the server's configuration.
 
@@ -12,7 +12,13 @@ mod durability_check;
 mod isolation;
 mod topic_watcher;
 
-use std::{env, sync::Arc, time::Duration};
+use std::{
+    env,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
 
 pub(crate) use self::{
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
@@ -20,16 +26,16 @@ pub(crate) use self::{
 };
 use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
 use crate::{
-    background::TaskPool,
+    background::{ServiceHandle, TaskPool},
     commands,
     config::{AclRole, AclRules, ConsumerSettings, Settings, TopicSettings},
-    delay::SchedulerHandle,
+    delay::DelayScheduler,
     error::{Error, ErrorKind, Result},
     health::Sampler,
-    net::{Connection, Target},
-    retention::Retention,
-    runtime::{clock, jittered, log},
-    topic::Topic,
+    net::{Connection, SharedPool, Target},
+    retention::Trimmer,
+    runtime::{clock, jittered, log, random},
+    topic::{ActiveTopics, Topic, TopicStates},
     trace::Tracing,
     wire::{InstanceId, Keys, client_name, pod_name, slot_of},
 };
@@ -47,13 +53,18 @@ pub(crate) struct Context {
     pub(crate) pod: String,
     pub(crate) consumers: Arc<ConsumerSet>,
     pub(crate) isolation: Arc<IsolationLock>,
-    pub(crate) topics: TopicWatcher,
+    pub(crate) topics: Arc<ActiveTopics>,
+    /// Identifies this client in background locks and in the IDs of delayed messages (16 hex digits).
+    pub(crate) token: Arc<str>,
+    publisher_pool: Arc<Mutex<Weak<SharedPool>>>,
     pub(crate) renewers: Arc<TaskPool>,
     pub(crate) flushers: Arc<TaskPool>,
     pub(crate) reclaimers: Arc<TaskPool>,
-    sampler: Sampler,
-    pub(crate) delays: Arc<SchedulerHandle>,
-    pub(crate) retention: Retention,
+    /// Shared with the publishers, which can outlive the client.
+    pub(crate) watcher: Arc<ServiceHandle>,
+    pub(crate) delays: Arc<ServiceHandle>,
+    sampler: ServiceHandle,
+    trimmer: ServiceHandle,
     pub(crate) counters: TopicCounters,
     pub(crate) trace: Tracing,
 }
@@ -86,41 +97,31 @@ impl Context {
                 .collect(),
         );
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
-        let consumers = Arc::new(ConsumerSet::new());
-        let counters = TopicCounters::default();
-        let delays = SchedulerHandle::new(crate::delay::SchedulerConfig {
-            target: target.with_acl(
-                AclRules::of(AclRole::Publisher)
-                    .with(AclRole::Delay, true)
-                    .any_topic(keys.prefix()),
-            ),
-            keys: keys.clone(),
-            client_name: client_name(&["streams-delays", &pod]),
-            timeout: settings.connect_timeout,
-            counts: Arc::clone(&counters.published),
-        });
+        let service =
+            |name, target| ServiceHandle::new(name, &pod, target, settings.connect_timeout);
+        let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
+        let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
+        let trimmer_target = with_acl(AclRules::of(AclRole::Trimming));
+        let watcher = service("topics", &target);
+        let registry_client = client_name(&["streams-topics", &pod]);
+        let topics = ActiveTopics::new(&keys, &target, registry_client, watcher.interrupt());
         let context = Self {
-            retention: Retention::new(crate::retention::RetentionConfig {
-                target: target.with_acl(AclRules::of(AclRole::Trimming).any_topic(keys.prefix())),
-                keys: keys.clone(),
-                client_name: client_name(&["streams-retention", &pod]),
-                token: delays.token().to_owned(),
-                timeout: settings.connect_timeout,
-                counts: Arc::clone(&counters.trims),
-                dead_letters: Arc::clone(&counters.dead_letters),
-            }),
-            delays: Arc::new(delays),
-            topics: TopicWatcher::new(&settings, &target, &keys, &pod, &consumers, &counters),
-            counters,
+            topics: Arc::new(topics),
+            token: hex::encode(random::bytes::<8>()).into(),
+            publisher_pool: Arc::default(),
+            counters: TopicCounters::default(),
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
-            sampler: Sampler::new(&settings, &pod),
+            watcher: Arc::new(watcher),
+            delays: Arc::new(service("delays", &delays_target)),
+            sampler: service("sampler", &target),
+            trimmer: service("retention", &trimmer_target),
             keys,
             instance: InstanceId::from_env(lookup),
             pod,
             target,
-            consumers,
+            consumers: Arc::new(ConsumerSet::new()),
             isolation: Arc::default(),
             trace: Tracing::default(),
             settings,
@@ -201,28 +202,61 @@ impl Context {
     }
 
     /// Starts the background services for a topic. They run for as long as the result exists.
-    pub(crate) fn watch_topic(&self, topic: &str, settings: &TopicSettings) -> Arc<Topic> {
-        let partitions = self.topics.watch(topic, settings);
+    pub(crate) fn watch_topic(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
+        let (topic, counters) = (self.topics.open(name, settings), &self.counters);
+        self.watcher.start(|| TopicWatcher {
+            topics: TopicStates::new(&self.topics),
+            interval: self.settings.topic_refresh,
+            consumers: Arc::clone(&self.consumers),
+            counters: counters.clone(),
+            publisher_pool: Arc::clone(&self.publisher_pool),
+        });
         if !settings.has_existing_streams() {
-            self.delays.watch(topic, settings, &partitions);
+            (self.delays)
+                .start(|| DelayScheduler::new(&self.topics, &self.token, &counters.published));
         }
-        self.retention.watch(topic, settings, &partitions);
-        partitions
+        if Trimmer::is_needed(&topic) {
+            self.wake_trimmer();
+        }
+        topic
+    }
+
+    /// Deletes a consumer's dead letters that are older than `age`, for as long as the topic is active.
+    /// Does nothing if `age` is zero.
+    pub(crate) fn expire_dead_letters(&self, topic: &Topic, consumer: &str, age: Duration) {
+        if !age.is_zero() {
+            topic.expire_dead_letters(consumer, age);
+            self.wake_trimmer();
+        }
+    }
+
+    fn wake_trimmer(&self) {
+        let (trims, dead_letters) = (&self.counters.trims, &self.counters.dead_letters);
+        (self.trimmer).start(|| Trimmer::new(&self.topics, &self.token, trims, dead_letters));
+        self.trimmer.wake();
+    }
+
+    /// Creates a pool whose surplus connections the topic watcher closes.
+    pub(crate) fn new_publisher_pool(&self) -> Arc<SharedPool> {
+        let pool = Arc::default();
+        *self.publisher_pool.lock() = Arc::downgrade(&pool);
+        pool
     }
 
     /// Includes a consumer in topic growth, lag sampling, health checks and shutdown.
     pub(crate) fn register<C: RunningConsumer + 'static>(&self, consumer: &Arc<C>) {
         self.consumers.add(Arc::<C>::downgrade(consumer));
         let consumers = Arc::clone(&self.consumers);
-        self.sampler.start(move || {
+        let targets = move || {
             let consumers = consumers.all();
             consumers.iter().flat_map(|c| c.status().sample()).collect()
-        });
+        };
+        (self.sampler).start(|| Sampler::new(self.settings.sample_interval, targets));
     }
 
     /// Returns the server that stores `topic`.
     pub(crate) fn topic_target(&self, topic: &str) -> Arc<Target> {
-        self.target.for_slot(self.keys.slot(topic))
+        self.topics.server(topic)
     }
 
     /// Connects within `timeout` or `ConnectTimeoutMs`, whichever is shorter.

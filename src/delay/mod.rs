@@ -6,7 +6,7 @@
 //!
 //! - `item`: the encoding of a stored entry.
 //! - `queue`: the keys of one queue, and publishing its due items.
-//! - `scheduler`: the thread that polls the queues of all topics in use.
+//! - `scheduler`: the service that polls the queues of all active topics.
 
 pub(crate) mod item;
 mod queue;
@@ -16,5 +16,5 @@ mod tests;
 
 pub(crate) use self::{
     queue::{DelayQueue, DelayQueueKeys, LOCK_TTL},
-    scheduler::{SchedulerConfig, SchedulerHandle},
+    scheduler::DelayScheduler,
 };

@@ -1,4 +1,4 @@
-//! The background thread that samples partition lag from Redis. It is independent of lanes and
+//! The service that samples partition lag from Redis. It is independent of lanes and
 //! handlers. If sampling fails, it retries later.
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -9,17 +9,15 @@ use super::{
     lag_tracker::{LagTracker, ServerSample},
 };
 use crate::{
-    commands::StreamInfo,
-    commands::is_group_missing,
-    config::Settings,
+    background::{Round, Service},
+    commands::{StreamInfo, is_group_missing},
     error::{Error, ErrorKind, Result},
     metrics::{LaneStats, Loss, report_loss},
-    net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
+    net::{Connection, Target},
     position::Position,
     resp,
     resp::{Cursor, Head},
-    runtime::{LogThrottle, clock, log},
-    wire::client_name,
+    runtime::{LogThrottle, OutageLog, clock, log},
 };
 
 /// How often to record local progress and check for due samples.
@@ -62,52 +60,12 @@ impl fmt::Display for SampleTarget {
     }
 }
 
-#[derive(Clone)]
-struct SamplerConfig {
-    client_name: String,
+/// Samples the lag of the running consumers.
+pub(crate) struct Sampler {
+    /// Called on every tick.
+    targets: Box<dyn Fn() -> Vec<SampleTarget> + Send>,
     /// The time between samples of a partition.
     interval: Duration,
-    /// The timeout for connecting and for each round trip.
-    timeout: Duration,
-    interrupt: Arc<Interrupt>,
-}
-
-/// The lag sampler. Its thread starts on first use.
-pub(crate) struct Sampler {
-    config: SamplerConfig,
-    thread: Worker,
-}
-
-impl Sampler {
-    pub(crate) fn new(settings: &Settings, pod: &str) -> Self {
-        let config = SamplerConfig {
-            client_name: client_name(&["streams-sampler", pod]),
-            interval: settings.sample_interval,
-            timeout: settings.connect_timeout,
-            interrupt: Arc::default(),
-        };
-        let thread = Worker::new(Arc::clone(&config.interrupt), Duration::ZERO);
-        Self { config, thread }
-    }
-
-    /// Starts the thread if it is not running. It calls `targets` on every tick. If spawning fails,
-    /// consumers still work but their lag is unknown.
-    pub(crate) fn start(&self, targets: impl Fn() -> Vec<SampleTarget> + Send + 'static) {
-        self.thread.start("sampler", "consumer lag is unknown", || {
-            let mut sampler = SamplerLoop {
-                config: self.config.clone(),
-                requests: Vec::new(),
-                pipeline_size: INITIAL_PIPELINE,
-                strip_bodies: false,
-                throttle: LogThrottle::default(),
-            };
-            move || sampler.run(&targets)
-        });
-    }
-}
-
-struct SamplerLoop {
-    config: SamplerConfig,
     requests: Vec<u8>,
     /// The number of streams in the next round trip.
     pipeline_size: usize,
@@ -116,34 +74,64 @@ struct SamplerLoop {
     throttle: LogThrottle,
 }
 
-impl SamplerLoop {
-    fn run(&mut self, targets: impl Fn() -> Vec<SampleTarget>) {
-        let config = &self.config;
-        let mut pool = ConnectionPool::new(&config.client_name, &config.interrupt, config.timeout);
-        while !self.config.interrupt.sleep(TICK, STOP) {
-            let mut due = targets();
-            let now_ms = clock::coarse_ms();
-            // Round to the nearest tick, so that a sample is not a whole tick late.
-            due.retain(|s| s.lag_tracker.is_due(now_ms + TICK.as_millis() as u64 / 2));
-            if due.is_empty() {
-                continue;
-            }
-            let result = pool.for_each_server(&mut due, |s| &s.node, |c, due| self.sample(c, due));
-            if let Err(e) = result
-                && self.config.interrupt.bits() & STOP == 0
-            {
-                self.log_failure(&e);
-            }
+impl Service for Sampler {
+    const IF_NOT_STARTED: &str = "consumer lag is unknown";
+
+    fn idle_time(&self) -> Duration {
+        TICK
+    }
+
+    fn run_round(&mut self, round: &mut Round, _: bool) {
+        let (mut due, timeout) = ((self.targets)(), round.timeout());
+        let now_ms = clock::coarse_ms();
+        // Round to the nearest tick, so that a sample is not a whole tick late.
+        due.retain(|s| s.lag_tracker.is_due(now_ms + TICK.as_millis() as u64 / 2));
+        round.for_each_server(
+            &mut due,
+            |s| &s.node,
+            |c, due, _| self.sample(c, due, timeout),
+        );
+    }
+
+    fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
+        // Lanes already log a server that is not ready.
+        if e.kind() == ErrorKind::Server {
+            return log::debug!("lag sampling failed: {e}");
+        }
+        log::warn_throttled!(
+            failures,
+            "lag sampling failed, retrying: {e} (event=lag_sample_failed){suppressed}"
+        );
+    }
+}
+
+impl Sampler {
+    pub(crate) fn new(
+        interval: Duration,
+        targets: impl Fn() -> Vec<SampleTarget> + Send + 'static,
+    ) -> Self {
+        Self {
+            targets: Box::new(targets),
+            interval,
+            requests: Vec::new(),
+            pipeline_size: INITIAL_PIPELINE,
+            strip_bodies: false,
+            throttle: LogThrottle::default(),
         }
     }
 
     /// Samples the due partitions of one server.
-    fn sample(&mut self, connection: &mut Connection, due: &[SampleTarget]) -> Result<()> {
+    fn sample(
+        &mut self,
+        connection: &mut Connection,
+        due: &[SampleTarget],
+        timeout: Duration,
+    ) -> Result<()> {
         let mut rest = due;
         let mut retryable = None;
-        while !rest.is_empty() && self.config.interrupt.bits() & STOP == 0 {
+        while !rest.is_empty() {
             let (chunk, more) = rest.split_at(self.pipeline_size.min(rest.len()));
-            if let Err(e) = self.sample_chunk(connection, chunk) {
+            if let Err(e) = self.sample_chunk(connection, chunk, timeout) {
                 if !e.is_connection_reusable() {
                     self.strip_bodies |= self.pipeline_size == 1 && e.kind() == ErrorKind::Io;
                     self.pipeline_size = 1;
@@ -158,8 +146,12 @@ impl SamplerLoop {
 
     /// Samples partitions in one round trip. Returns connection errors and retryable server errors,
     /// and logs the others.
-    fn sample_chunk(&mut self, connection: &mut Connection, chunk: &[SampleTarget]) -> Result<()> {
-        let config = &self.config;
+    fn sample_chunk(
+        &mut self,
+        connection: &mut Connection,
+        chunk: &[SampleTarget],
+        timeout: Duration,
+    ) -> Result<()> {
         self.requests.clear();
         let mut sent = Vec::new();
         for (i, target) in chunk.iter().enumerate() {
@@ -172,12 +164,11 @@ impl SamplerLoop {
             out.extend_from_slice(&self.requests);
             sent.len()
         };
-        let result =
-            connection.exchange_without_long_strings(config.timeout, encode, |n, reply| {
-                let (i, request) = sent[n];
-                replies[i].on_reply(request, reply.bytes(), &chunk[i]);
-                Ok(())
-            });
+        let result = connection.exchange_without_long_strings(timeout, encode, |n, reply| {
+            let (i, request) = sent[n];
+            replies[i].on_reply(request, reply.bytes(), &chunk[i]);
+            Ok(())
+        });
         result.map_err(|e| e.with_operation("sample consumer lag"))?;
         let now_ms = clock::coarse_ms();
         let took = now_ms.saturating_sub(started_ms);
@@ -186,7 +177,7 @@ impl SamplerLoop {
         } else if took < FAST_MS {
             self.pipeline_size = (self.pipeline_size * 2).min(MAX_PIPELINE);
         }
-        let interval_ms = config.interval.as_millis() as u64;
+        let interval_ms = self.interval.as_millis() as u64;
         let mut retryable = None;
         for (target, parsed) in chunk.iter().zip(replies) {
             let endpoint = connection.endpoint();
@@ -230,21 +221,6 @@ impl SamplerLoop {
             "cannot sample {quantity} for health checks: {e} (event=lag_sample_rejected \
          {target}){suppressed}; check the XINFO and XPENDING permissions"
         );
-    }
-
-    fn log_failure(&mut self, e: &Error) {
-        // Lanes already log outages.
-        match e.kind() {
-            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Server => {
-                log::debug!("lag sampling failed: {e}");
-            }
-            _ => {
-                log::warn_throttled!(
-                    self.throttle,
-                    "lag sampling failed, retrying: {e} (event=lag_sample_failed){suppressed}"
-                );
-            }
-        }
     }
 }
 

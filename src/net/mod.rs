@@ -25,7 +25,7 @@ pub(crate) use self::{
     connection::{Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing},
     lazy_connection::LazyConnection,
     pool::{ConnectionPool, SharedPool},
-    routing::{RedirectState, Target, TopologyProblem, Worker, follow_redirects, is_redirect},
+    routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
     transport::{Interrupt, STOP},
 };

@@ -7,9 +7,6 @@ use parking_lot::Mutex;
 use super::{connection::Connection, routing::Target, transport::Interrupt};
 use crate::{error::Result, runtime::clock};
 
-/// Connect timeout for a server known to be down, so that it does not delay work on other servers.
-const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Idle connections that any thread can take. Callers never wait for a connection that is in use.
 #[derive(Debug, Default)]
 pub(crate) struct SharedPool(Mutex<Vec<PoolEntry>>);
@@ -86,10 +83,6 @@ impl ConnectionPool {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_empty()
-    }
-
     /// Closes all connections.
     pub(crate) fn clear(&mut self) {
         self.open.clear();
@@ -117,45 +110,5 @@ impl ConnectionPool {
         let c = target.connect(&self.client_name, interrupt, timeout)?;
         self.open.push(c);
         Ok(self.open.len() - 1)
-    }
-
-    /// Groups the items by server, reordering them, and calls `f` for each group.
-    ///
-    /// # Errors
-    ///
-    /// Continues with the other servers after a failure and returns the last error.
-    pub(crate) fn for_each_server<T>(
-        &mut self,
-        mut items: &mut [T],
-        target_of: impl Fn(&T) -> &Arc<Target>,
-        mut f: impl FnMut(&mut Connection, &mut [T]) -> Result<()>,
-    ) -> Result<()> {
-        let (mut result, count) = (Ok(()), items.len());
-        while let Some(first) = items.first() {
-            let target = Arc::clone(target_of(first));
-            let mut group_len = 0;
-            for i in 0..items.len() {
-                if target_of(&items[i]).same_node(&target) {
-                    items.swap(group_len, i);
-                    group_len += 1;
-                }
-            }
-            let (group, rest) = items.split_at_mut(group_len);
-            let timeout = if group_len < count && target.outage().is_some() {
-                self.connect_timeout.min(OUTAGE_CONNECT_TIMEOUT)
-            } else {
-                self.connect_timeout
-            };
-            let done = self.find_or_connect(&target, timeout).and_then(|at| {
-                let done = f(&mut self.open[at], group);
-                if done.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
-                    self.open.swap_remove(at);
-                }
-                done
-            });
-            result = done.and(result);
-            items = rest;
-        }
-        result
     }
 }

@@ -101,6 +101,18 @@ impl SharedConnection {
         &self.target
     }
 
+    /// Makes the next connection one to `target`.
+    pub(crate) fn set_target(&mut self, target: Arc<Target>) {
+        self.release();
+        self.target = target;
+    }
+
+    /// Closes the connections of all tasks, except those in use.
+    pub(crate) fn close_all(&mut self) {
+        self.borrowed = None;
+        self.pool.clear();
+    }
+
     /// Identifies the last borrowed connection. Another ID may mean another server.
     pub(crate) fn id(&self) -> u64 {
         self.id

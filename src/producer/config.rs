@@ -10,13 +10,13 @@ use super::{
     routing::{check_partition, check_routing},
 };
 use crate::{
+    background::ServiceHandle,
     config::TopicSettings,
-    delay::SchedulerHandle,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
-    net::{Connection, Interrupt, Target, Worker},
+    net::{Connection, Interrupt, Target},
     runtime::Deadline,
-    topic::{ClientRole, ClientTails, StreamKeys, Topic, TopicRef, ensure_topic},
+    topic::{ActiveTopics, ClientRole, StreamKeys, Topic, TopicRef, ensure_topic},
     trace::Tracing,
     wire::{Entry, Keys, Traceparent},
 };
@@ -37,12 +37,14 @@ pub(crate) struct PublishConfig {
     pub(crate) counts: Arc<PublishCounts>,
     /// Shared by all publishers and consumers of the topic.
     pub(crate) partitions: Arc<Topic>,
-    pub(crate) tails: Arc<ClientTails>,
+    /// All topics of the client, because their publishers share connections.
+    pub(crate) topics: Arc<ActiveTopics>,
     pub(crate) trace: Tracing,
-    /// Keeps the scheduler thread alive while a publisher exists.
-    pub(crate) scheduler: Arc<SchedulerHandle>,
-    /// Keeps the topic refresh running for a publisher that outlives its `Streams`.
-    pub(crate) _refresh: Arc<Worker>,
+    /// Keeps the delay scheduler running for a publisher that outlives its `Streams`.
+    pub(crate) scheduler: Arc<ServiceHandle>,
+    pub(crate) scheduler_token: Arc<str>,
+    /// Does the same for the topic watcher.
+    pub(crate) _watcher: Arc<ServiceHandle>,
 }
 
 /// Reusable storage for an entry's encoded headers and captured trace context.
@@ -155,7 +157,9 @@ impl PublishConfig {
         deadline: Deadline,
     ) -> Result<Connection> {
         let c = dial(target, name, self.connect_timeout, interrupt, deadline);
-        self.tails.on_connect();
+        for topic in self.topics.all() {
+            topic.tails.on_connect();
+        }
         c.map_err(|e| self.add_context(e))
     }
 
@@ -168,7 +172,7 @@ impl PublishConfig {
         let streams = ensure_topic(c, self.topic_ref(), ClientRole::Publisher, deadline)?;
         let count = streams.len() as u32;
         self.partitions.limits.load(c, count, deadline)?;
-        self.partitions.register(c, &self.topic, deadline)?;
+        self.partitions.register(c, deadline)?;
         self.partitions.tails.init(c, deadline.remaining())?;
         self.partitions.update_and_notify(count);
         Ok(streams)

@@ -226,7 +226,7 @@ pub(super) fn encode_schedule(
     resp::arg(out, time_base);
     resp::arg_number(out, ms);
     resp::arg(out, scratch);
-    resp::arg(out, encoder.config().scheduler.token().as_bytes());
+    resp::arg(out, encoder.config().scheduler_token.as_bytes());
     resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
     if let Some(dedupe) = dedupe {
         resp::arg_number(out, clock::ceil_ms(dedupe.ttl));

@@ -676,7 +676,7 @@ impl ExclusiveConnection {
         self.connection = None;
     }
 
-    /// Connects, creates the topic and runs a deferred length check, each only if necessary.
+    /// Connects and creates the topic, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         if let Some(c) = &mut self.connection
             && (c.has_unread_data()
@@ -687,7 +687,6 @@ impl ExclusiveConnection {
         }
         if self.connection.is_some()
             && let Some(encoder) = &mut self.encoder
-            && self.config.partitions.limits.try_activate()
         {
             encoder.refresh();
             return Ok(Arc::clone(encoder));
@@ -722,13 +721,6 @@ impl ExclusiveConnection {
             self.connection.insert(c)
         };
         if let Some(encoder) = &mut self.encoder {
-            let topic = &self.config.partitions;
-            if !topic.limits.try_activate()
-                && let Err(e) = topic.limits.activate(c, topic.count(), deadline)
-            {
-                self.on_error(&e);
-                return Err(self.config.add_context(e).with_outcome(Outcome::NotApplied));
-            }
             encoder.refresh();
             return Ok(Arc::clone(encoder));
         }

@@ -303,11 +303,7 @@ impl PublisherShared {
         loop {
             let known = self.routes.lock().clone();
             let routes = match known {
-                Some(routes)
-                    if self.config.partitions.limits.try_activate() && !routes.is_stale() =>
-                {
-                    routes
-                }
+                Some(routes) if !routes.is_stale() => routes,
                 _ => self.update_routes(deadline)?,
             };
             let encoder = routes.encoder();
@@ -344,16 +340,14 @@ impl PublisherShared {
         }
     }
 
-    /// Rebuilds missing or stale routes, after any pending topic creation or length check.
+    /// Rebuilds missing or stale routes, after any pending topic creation.
     #[cold]
     fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
         let mut setup = self.check_out(self.lock(&self.setup, deadline)?);
         let known = self.routes.lock().clone();
         let encoder = match &known {
-            Some(routes) if self.config.partitions.limits.try_activate() => {
-                Arc::clone(routes.encoder())
-            }
-            _ => setup.ensure_ready(deadline)?,
+            Some(routes) => Arc::clone(routes.encoder()),
+            None => setup.ensure_ready(deadline)?,
         };
         if let Some(routes) = known.as_ref().filter(|routes| !routes.is_stale()) {
             return Ok(Arc::clone(routes));

@@ -7,7 +7,7 @@
 //! - `low_watermark`: finds the readers of a partition and their progress.
 //! - `trim_bound`: decides whether unread messages are still protected.
 //! - `sweep`: trims one partition. `report_log` logs the result.
-//! - `trimmer`: the thread that schedules consumer scans and sweeps.
+//! - `trimmer`: the service that schedules consumer scans and sweeps.
 
 mod low_watermark;
 mod report_log;
@@ -19,5 +19,5 @@ pub use self::sweep::RetentionReport;
 pub(crate) use self::{
     low_watermark::{LowWatermark, PartitionReader, low_watermark, readers, slowest},
     sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
-    trimmer::{Retention, RetentionConfig},
+    trimmer::Trimmer,
 };

@@ -1,188 +1,87 @@
-//! The retention thread: acquires trim locks, schedules sweeps and expires dead letters.
+//! The retention service: acquires trim locks, schedules sweeps and expires dead letters.
 //!
 //! Unregistered consumers can only be found with `SCAN`, which may miss a consumer that starts
 //! meanwhile. Each sweep therefore has three steps: take a [`ScanBaseline`], scan, and trim the
-//! entries that had expired at the snapshot. A large keyspace makes sweeps less frequent.
+//! entries that had expired at the baseline. A large keyspace makes sweeps less frequent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Weak},
+    mem,
+    sync::Arc,
     time::{Duration, Instant},
 };
-
-use parking_lot::Mutex;
 
 use super::{
     report_log::ReportLog,
     sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
 };
 use crate::{
-    commands::{self, StreamInfo, TrimOptions, TrimStrategy, lock, trim},
-    config::{TopicSettings, Trim},
+    background::{BackgroundLock, Round, RoundErrors, Service, release_locks},
+    commands::{self, StreamInfo, TrimOptions, TrimStrategy, run_each, trim},
+    config::Trim,
     error::{Error, Result},
-    metrics::TrimCounters,
-    net::{ConnectionPool, Interrupt, STOP, Target, Worker},
-    runtime::{Deadline, LogThrottle, clock, jittered, log},
-    topic::{ActiveTopic, ActiveTopics, ConsumerScan, MAX_PARTITIONS, Topic},
-    wire::{Keys, StreamId, topic::field},
+    metrics::{DeadLetterStats, TrimCounters},
+    net::{Connection, Target},
+    runtime::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
+    topic::{
+        ActiveTopics, ConsumerScan, MAX_PARTITIONS, ServedTopic, Topic, TopicStates,
+        read_partition_count,
+    },
+    wire::StreamId,
 };
 
 /// The TTL of a trim lock.
 const LOCK_TTL: Duration = Duration::from_secs(6);
 /// How often locks are renewed or acquired.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay after a failure.
+/// Delay after a server has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Caps the delay between consumer scans of a very large keyspace.
 const MAX_SCAN_COOLDOWN: Duration = Duration::from_mins(10);
 
-/// Signals that a topic or dead-letter stream was added.
-const ADDED: u32 = 1 << 1;
-/// How long the trimmer may take to release its locks at shutdown.
-const GRACE: Duration = Duration::from_millis(300);
-
-pub(crate) struct RetentionConfig {
-    pub(crate) target: Arc<Target>,
-    pub(crate) keys: Keys,
-    pub(crate) client_name: String,
-    /// The 16-digit lock token that identifies this client.
-    pub(crate) token: String,
-    pub(crate) timeout: Duration,
-    pub(crate) counts: Arc<TrimCounters>,
-    /// Dead-letter counters.
-    pub(crate) dead_letters: Arc<crate::metrics::DeadLetterStats>,
-}
-
-impl RetentionConfig {
-    fn stream(&self, topic: &ActiveTopic, partition: u32) -> String {
-        let co_located = topic.settings.co_locate_partitions;
-        self.keys.stream(&topic.name, partition, co_located)
-    }
-
-    /// Returns the server that stores `topic`.
-    fn server(&self, topic: &str) -> Arc<Target> {
-        self.target.for_slot(self.keys.slot(topic))
-    }
-}
-
-/// A handle to the trimmer thread, which stops on drop.
-pub(crate) struct Retention {
-    shared: Arc<TrimmerState>,
-    thread: Worker,
-}
-
-struct TrimmerState {
-    config: RetentionConfig,
-    interrupt: Arc<Interrupt>,
-    topics: ActiveTopics,
-    /// By topic and consumer.
-    dead_letters: Mutex<BTreeMap<[String; 2], DeadLetterRetention>>,
-}
-
-impl TrimmerState {
-    /// Returns a dead-letter stream that is due, with its maximum age, and schedules its next trim.
-    fn take_due_dead_letters(&self, now: Instant) -> Option<([String; 2], Duration)> {
-        let mut streams = self.dead_letters.lock();
-        let (names, stream) = streams.iter_mut().find(|(_, d)| d.due <= now)?;
-        stream.due = now + trim_interval(stream.age);
-        Some((names.clone(), stream.age))
-    }
-}
-
-/// A dead-letter stream with a maximum age.
-struct DeadLetterRetention {
-    due: Instant,
-    age: Duration,
-    /// Dropped when the topic is no longer in use.
-    partitions: Weak<Topic>,
-}
-
-impl Retention {
-    pub(crate) fn new(config: RetentionConfig) -> Self {
-        let interrupt = Arc::<Interrupt>::default();
-        Self {
-            thread: Worker::new(Arc::clone(&interrupt), GRACE),
-            shared: Arc::new(TrimmerState {
-                config,
-                interrupt,
-                topics: ActiveTopics::default(),
-                dead_letters: Mutex::default(),
-            }),
-        }
-    }
-
-    /// Trims the topic by age, if configured, for as long as `partitions` is alive.
-    pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Topic>) {
-        if settings.background_trim_interval.is_zero() || settings.trim == Trim::None {
-            return;
-        }
-        let TrimmerState { config, topics, .. } = &*self.shared;
-        if topics.insert(name, config.server(name), settings, partitions) {
-            self.start();
-        }
-    }
-
-    /// Deletes a consumer's dead letters older than `age`, for as long as `partitions` is alive.
-    /// Does nothing if `age` is zero.
-    pub(crate) fn watch_dead_letters(
-        &self,
-        (topic, consumer): (&str, &str),
-        age: Duration,
-        partitions: &Arc<Topic>,
-    ) {
-        if age.is_zero() {
-            return;
-        }
-        let names = [topic, consumer].map(str::to_owned);
-        let mut streams = self.shared.dead_letters.lock();
-        let scheduled = streams.get(&names).map(|stream| stream.due);
-        let stream = DeadLetterRetention {
-            due: scheduled.unwrap_or_else(|| clock::now() + trim_interval(age)),
-            age,
-            partitions: Arc::downgrade(partitions),
-        };
-        streams.insert(names, stream);
-        drop(streams);
-        self.start();
-    }
-
-    fn start(&self) {
-        let trim = || {
-            let mut trimmer = Trimmer::new(Arc::clone(&self.shared));
-            move || trimmer.run()
-        };
-        let consequence = "this process will not trim topics by age";
-        if self.thread.start("retention", consequence, trim) {
-            self.shared.interrupt.set(ADDED);
-        }
-    }
-}
-
-/// The state of the retention thread.
-struct Trimmer {
-    shared: Arc<TrimmerState>,
-    pool: ConnectionPool,
-    topics: Vec<TopicState>,
+/// Trims topics and dead letters by age. Wake it after adding either.
+pub(crate) struct Trimmer {
+    topics: TopicStates<TrimState>,
+    /// Identifies this client in locks.
+    token: Arc<str>,
+    counts: Arc<TrimCounters>,
+    dead_letters: Arc<DeadLetterStats>,
     /// When to next renew or acquire locks.
     next_renewal: Instant,
-    /// The end of the backoff after a failure.
+    /// Whether a server has failed in the current round.
+    has_server_failed: bool,
+    /// The end of the backoff after such a round.
     retry_at: Instant,
     /// The scan in progress. Servers are scanned one at a time.
     scan: Option<(Arc<Target>, ConsumerScan)>,
-    log_throttle: LogThrottle,
 }
 
 /// The trimming state of one topic.
-struct TopicState {
-    topic: Arc<ActiveTopic>,
-    holds_lock: bool,
+struct TrimState {
+    server: Arc<Target>,
+    /// `None` if this process trims only the topic's dead letters.
+    lock: Option<BackgroundLock>,
+    /// When the next sweep starts.
     due: Instant,
-    /// Set while the topic waits for the scan in progress.
-    snapshot: Option<ScanBaseline>,
+    phase: Phase,
     /// Consumers found by scanning for position keys.
     unregistered: BTreeSet<String>,
+    /// By consumer.
+    dead_letters: BTreeMap<String, DeadLetterRetention>,
     report_log: ReportLog,
     failure_throttle: LogThrottle,
+}
+
+type TrimmedTopic<'a> = ServedTopic<'a, TrimState>;
+
+/// The progress of a topic's sweep.
+#[derive(Default)]
+enum Phase {
+    #[default]
+    Idle,
+    /// Waits for the scan in progress.
+    Scanning(ScanBaseline),
+    Trimming(TrimProgress),
 }
 
 /// The state of a topic before a consumer scan.
@@ -192,369 +91,419 @@ struct ScanBaseline {
     last_ids: Vec<StreamId>,
 }
 
-impl Trimmer {
-    fn new(shared: Arc<TrimmerState>) -> Self {
-        let (now, config) = (clock::now(), &shared.config);
-        Self {
-            pool: ConnectionPool::new(&config.client_name, &shared.interrupt, config.timeout),
-            shared,
-            topics: Vec::new(),
-            // Start after a delay, so that short-lived processes do not trim.
-            next_renewal: now + jittered(RENEW_INTERVAL / 8),
-            retry_at: now,
-            scan: None,
-            log_throttle: LogThrottle::default(),
-        }
-    }
+struct TrimProgress {
+    baseline: ScanBaseline,
+    is_scan_complete: bool,
+    /// The next partition to trim.
+    partition: u32,
+}
 
-    fn run(&mut self) {
-        let interrupt = Arc::clone(&self.shared.interrupt);
-        while interrupt.next_round(self.idle_time(), ADDED).is_some() {
-            if let Err(e) = self.run_once() {
-                self.pool.clear();
-                self.retry_at = clock::now() + RETRY_DELAY;
-                self.next_renewal = self.retry_at;
-                self.log_failure(&e);
-            }
-        }
-        if !self.pool.is_empty() {
-            let topics = std::mem::take(&mut self.topics);
-            let _ = self.release_locks(&topics); // After a failure, the locks expire.
-        }
-    }
+/// A dead-letter stream with a maximum age.
+struct DeadLetterRetention {
+    due: Instant,
+    age: Duration,
+}
 
-    /// Returns the time until the next task is due.
+impl Service for Trimmer {
+    const IF_NOT_STARTED: &str = "this process will not trim topics by age";
+    const USES_LOCKS: bool = true;
+
     fn idle_time(&self) -> Duration {
         let scan_step = self.scan.as_ref().map(|(_, scan)| scan.next);
         let sweep = scan_step.or_else(|| Some(self.next_topic()?.due));
-        let dead_letters = self.shared.dead_letters.lock();
-        let times = dead_letters.values().map(|d| d.due).chain(sweep);
+        let dead_letters = self.topics.states().flat_map(|t| t.dead_letters.values());
+        let times = dead_letters.map(|d| d.due).chain(sweep);
         let next = times.fold(self.next_renewal, Instant::min);
         clock::until(next.max(self.retry_at))
     }
 
-    /// Returns the topic that this process sweeps next.
-    fn next_topic(&self) -> Option<&TopicState> {
-        let locked = self.topics.iter().filter(|t| t.holds_lock);
-        locked.min_by_key(|t| t.due)
+    fn run_round(&mut self, round: &mut Round, _: bool) {
+        self.sync_topics(round);
+        if clock::now() < self.retry_at {
+            return;
+        }
+        self.renew_locks(round);
+        self.start_scan(round);
+        self.continue_scan(round);
+        self.trim_topics(round);
+        self.trim_dead_letters(round);
+        if mem::take(&mut self.has_server_failed) {
+            self.retry_at = clock::now() + RETRY_DELAY;
+            self.next_renewal = self.retry_at;
+        }
     }
 
-    /// Runs all tasks that are due.
-    fn run_once(&mut self) -> Result<()> {
-        let TrimmerState {
-            topics,
-            dead_letters,
-            ..
-        } = &*self.shared;
-        let unused = topics.sync(&mut self.topics, |t| &t.topic, TopicState::new);
-        dead_letters
-            .lock()
-            .retain(|_, d| d.partitions.strong_count() > 0);
-        let is_idle = self.topics.is_empty() && dead_letters.lock().is_empty();
-        self.release_locks(&unused)?;
-        if is_idle {
-            self.pool.clear();
-            self.scan = None;
-        }
-        // A failure on one server must not stop the work on the others.
-        let result = self.renew_locks().and(self.start_scan());
-        let result = result.and(self.continue_scan());
-        if result.is_err() && self.next_topic().is_none() {
-            return result;
-        }
-        result.and(self.trim_dead_letters())
-    }
-
-    /// Calls `f` for each topic. After an error, skips the other topics on that server and treats
-    /// their locks as lost.
-    fn for_each_topic(&mut self, mut f: impl FnMut(&mut Self, usize) -> Result<()>) -> Result<()> {
-        let (mut result, mut failed) = (Ok(()), Vec::<Arc<Target>>::new());
-        for i in 0..self.topics.len() {
-            let target = Arc::clone(&self.topics[i].topic.server);
-            if failed.iter().any(|server| server.same_node(&target)) {
-                continue;
-            }
-            if let Err(e) = f(self, i) {
-                self.pool.clear();
-                self.topics_on(&target).for_each(|t| t.holds_lock = false);
-                failed.push(target);
-                result = Err(e);
-            }
-        }
-        result
-    }
-
-    /// Renews held locks and acquires free ones, if that is due.
-    fn renew_locks(&mut self) -> Result<()> {
-        if clock::now() < self.next_renewal {
-            return Ok(());
-        }
-        self.next_renewal = clock::now() + jittered(RENEW_INTERVAL);
-        self.for_each_topic(Self::renew_lock)
-    }
-
-    fn renew_lock(&mut self, i: usize) -> Result<()> {
-        let (config, state) = (&self.shared.config, &mut self.topics[i]);
-        let key = config.keys.trim_lock(&state.topic.name);
-        let connection = self.pool.get(&state.topic.server)?;
-        let result = lock::acquire(&key, &config.token, LOCK_TTL).run(connection, config.timeout);
-        let was_held = std::mem::replace(&mut state.holds_lock, matches!(result, Ok(true)));
-        match result {
-            Ok(true) if !was_held => log::info!(
-                "this process now trims the topic by age (event=retention_started topic={})",
-                state.topic.name
-            ),
-            Ok(_) => {}
-            Err(e) if e.is_connection_reusable() => {
-                self.log_failure(&e.with_key(key));
-            }
-            Err(e) => return Err(e),
-        }
-        Ok(())
-    }
-
-    /// Releases locks so that other processes can take over immediately.
-    fn release_locks(&mut self, topics: &[TopicState]) -> Result<()> {
-        let config = &self.shared.config;
-        for TopicState { topic, .. } in topics.iter().filter(|t| t.holds_lock) {
-            let key = config.keys.trim_lock(&topic.name);
-            let connection = self.pool.get(&topic.server)?;
-            lock::release(connection, &key, &config.token, config.timeout.min(GRACE))?;
-        }
-        Ok(())
-    }
-
-    /// Takes a snapshot of the due topics on one server and starts a consumer scan for them.
-    fn start_scan(&mut self) -> Result<()> {
-        let now = clock::now();
-        let server = match self.next_topic() {
-            Some(t) if t.due <= now && self.scan.is_none() => Arc::clone(&t.topic.server),
-            _ => return Ok(()),
-        };
-        self.for_each_topic(|trimmer, i| {
-            let state = &mut trimmer.topics[i];
-            state.snapshot = None;
-            if state.holds_lock && state.due <= now && state.topic.server.same_node(&server) {
-                state.due = now + state.topic.settings.background_trim_interval;
-                let result = trimmer.take_snapshot(i);
-                result.or_else(|e| trimmer.on_sweep_error(i, None, e))?;
-            }
-            Ok(())
-        })?;
-        if self.topics.iter().any(|t| t.snapshot.is_some()) {
-            self.scan = Some((server, ConsumerScan::new(&self.shared.config.keys, None)));
-        }
-        Ok(())
-    }
-
-    /// Does nothing if the topic has no age limit.
-    fn take_snapshot(&mut self, i: usize) -> Result<()> {
-        let (topic, timeout) = (
-            Arc::clone(&self.topics[i].topic),
-            self.shared.config.timeout,
+    fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
+        log::warn_throttled!(
+            failures,
+            "cannot trim topics by age, retrying: {e} (event=retention_failed){suppressed}"
         );
-        let Some((_, partitions)) = self.load_policy(&topic)? else {
-            return Ok(());
-        };
-        let server_ms = commands::time().run(self.pool.get(&topic.server)?, timeout)?;
-        let mut last_ids = vec![StreamId::MIN; partitions as usize];
-        for (partition, last_id) in (0..).zip(&mut last_ids) {
-            let stream = self.shared.config.stream(&topic, partition);
-            let connection = self.pool.get(&topic.server)?;
-            match StreamInfo::without_bodies(connection, stream.as_bytes(), timeout) {
-                Ok(info) => *last_id = info.last,
-                Err(e) => self.on_sweep_error(i, Some(partition), e.with_key(stream))?,
-            }
-        }
-        self.topics[i].snapshot = Some(ScanBaseline {
-            server_ms,
-            last_ids,
-        });
-        Ok(())
     }
 
-    /// Returns a topic's current policy and partition count, or `None` if it has no age limit.
-    fn load_policy(&mut self, topic: &ActiveTopic) -> Result<Option<(RetentionPolicy, u32)>> {
-        let RetentionConfig { keys, timeout, .. } = &self.shared.config;
-        let c = self.pool.get(&topic.server)?;
-        let request = commands::hget(keys.topic_meta(&topic.name), field::PARTITIONS);
-        let stored = request.run(c, *timeout)?.unwrap_or(0).min(MAX_PARTITIONS);
-        let Some(local) = topic.partitions.upgrade().filter(|_| stored > 0) else {
-            return Ok(None);
-        };
-        let limits = local.limits.load(c, stored, Deadline::after(*timeout))?;
-        let policy = RetentionPolicy::from_settings(limits);
-        Ok(policy.map(|policy| (policy, stored.max(local.readable()))))
-    }
-
-    /// Runs one step of the consumer scan. After the last step, sweeps the topics that waited for it.
-    fn continue_scan(&mut self) -> Result<()> {
-        let Some((server, mut scan)) = self.scan.take_if(|(_, s)| s.next <= clock::now()) else {
-            return Ok(());
-        };
-        let RetentionConfig { keys, timeout, .. } = &self.shared.config;
-        let connection = self.pool.get(&server);
-        match connection.and_then(|c| scan.step(c, keys, *timeout)) {
-            Ok(found) => {
-                for (topic, consumer) in found {
-                    if let Some(state) = self.topics.iter_mut().find(|t| t.topic.name == topic) {
-                        state.unregistered.insert(consumer);
-                    }
-                }
-                if !scan.done {
-                    self.scan = Some((server, scan));
-                    return Ok(());
-                }
-            }
-            // Without SCAN, the sweep treats all entries as unread.
-            Err(e) if e.is_permanent_rejection() => self.log_failure(&e),
-            Err(e) => {
-                self.pool.clear();
-                return Err(e);
-            }
-        }
-        let next_scan = clock::now() + scan.cooldown().min(MAX_SCAN_COOLDOWN);
-        self.topics_on(&server)
-            .for_each(|t| t.due = t.due.max(next_scan));
-        self.for_each_topic(|trimmer, i| {
-            let result = trimmer.sweep(i, scan.done);
-            result.or_else(|e| trimmer.on_sweep_error(i, None, e))
-        })
-    }
-
-    /// Trims the partitions of a topic that has a snapshot.
-    fn sweep(&mut self, i: usize, is_scan_complete: bool) -> Result<()> {
-        let (shared, topic) = (Arc::clone(&self.shared), Arc::clone(&self.topics[i].topic));
-        let Some(snapshot) = self.topics[i].snapshot.take() else {
-            return Ok(());
-        };
-        // The limits may have been raised during the scan.
-        let Some((policy, _)) = self.load_policy(&topic)? else {
-            return Ok(());
-        };
-        let (config, mut partition) = (&shared.config, 0);
-        while let Some(last_id) = snapshot.last_ids.get(partition as usize) {
-            let renewed = self.renew_locks();
-            if !self.topics[i].holds_lock || shared.interrupt.bits() & STOP != 0 {
-                return renewed;
-            }
-            let stream = config.stream(&topic, partition);
-
-            let counts = config.counts.for_partition(&topic.name, partition);
-            let mut is_interrupted = false;
-            let mut job = TrimJob {
-                keys: &config.keys,
-                topic: &topic.name,
-                partition,
-                unregistered: &self.topics[i].unregistered,
-                is_scan_complete,
-                connection: self.pool.get(&topic.server)?,
-                stream: stream.as_bytes(),
-                counts: &counts,
-                timeout: config.timeout,
-                should_continue: &mut |_| {
-                    is_interrupted = clock::now() >= self.next_renewal;
-                    !is_interrupted && shared.interrupt.bits() & STOP == 0
-                },
-            };
-            let cutoff = policy.cutoff(snapshot.server_ms).min(last_id.next());
-            match sweep(&mut job, &policy, cutoff) {
-                Ok(report) => {
-                    if self.topics[i].report_log.log(&topic.name, &report) {
-                        report.held_by.iter().for_each(|c| counts.record_release(c));
-                    }
-                }
-                Err(e) => self.on_sweep_error(i, Some(partition), e.with_key(stream))?,
-            }
-            // Repeat an interrupted partition after renewing the lock.
-            partition += u32::from(!is_interrupted);
-        }
-        Ok(())
-    }
-
-    /// Logs an error that affects only one topic or partition. Returns a connection failure.
-    fn on_sweep_error(&mut self, i: usize, partition: Option<u32>, e: Error) -> Result<()> {
-        if !e.is_connection_reusable() {
-            return Err(e);
-        }
-        let state = &mut self.topics[i];
-        let topic = &state.topic.name;
-        let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
-        log::error_throttled!(
-            state.failure_throttle,
-            "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
-             topic={topic}{partition_label}){suppressed}"
-        );
-        Ok(())
-    }
-
-    /// Deletes expired dead letters.
-    fn trim_dead_letters(&mut self) -> Result<()> {
-        let (shared, now) = (Arc::clone(&self.shared), clock::now());
-        let (config, timeout) = (&shared.config, shared.config.timeout);
-        while let Some(([topic, consumer], age)) = shared.take_due_dead_letters(now) {
-            let key = config.keys.dead_letters(&topic, &consumer);
-            let c = self.pool.get(&config.server(&topic))?;
-            let result = commands::time().run(c, timeout).and_then(|ms| {
-                let strategy = TrimStrategy::MinId(expiry_cutoff(ms, age));
-                let options = TrimOptions {
-                    exact: true,
-                    timeout,
-                };
-                let mut should_continue = |_| shared.interrupt.bits() & STOP == 0;
-                trim(c, key.as_bytes(), strategy, options, &mut should_continue)
-            });
-            match result {
-                Ok(0) => {}
-                Ok(n) => {
-                    let stats = &config.dead_letters;
-                    stats.count(&topic, &consumer, |counts| counts.trimmed += n);
-                    log::info!(
-                        "deleted expired dead letters (event=dead_letters_expired topic={topic} \
-                         consumer={consumer} count={n} key={key})"
-                    );
-                }
-                Err(e) if e.is_connection_reusable() => {
-                    self.log_failure(&e.with_key(key));
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the topics stored on the given server.
-    fn topics_on(&mut self, server: &Target) -> impl Iterator<Item = &mut TopicState> {
-        self.topics
-            .iter_mut()
-            .filter(|t| t.topic.server.same_node(server))
-    }
-
-    fn log_failure(&mut self, e: &Error) {
-        // Other threads already report an unreachable server.
-        if e.is_outage_or_shutdown() {
-            log::debug!("cannot trim topics by age: {e}");
-        } else {
-            log::warn_throttled!(
-                self.log_throttle,
-                "cannot trim topics by age, retrying: {e} (event=retention_failed){suppressed}"
-            );
-        }
+    fn locks(&mut self) -> Vec<&mut BackgroundLock> {
+        (self.topics.states_mut().flat_map(|t| &mut t.lock)).collect()
     }
 }
 
-impl TopicState {
-    fn new(topic: Arc<ActiveTopic>) -> Self {
+impl Trimmer {
+    pub(crate) fn new(
+        topics: &Arc<ActiveTopics>,
+        token: &Arc<str>,
+        counts: &Arc<TrimCounters>,
+        dead_letters: &Arc<DeadLetterStats>,
+    ) -> Self {
         Self {
-            holds_lock: false,
-            due: clock::now() + topic.settings.background_trim_interval,
-            snapshot: None,
-            unregistered: BTreeSet::new(),
-            report_log: ReportLog::default(),
-            failure_throttle: LogThrottle::default(),
-            topic,
+            topics: TopicStates::new(topics),
+            token: Arc::clone(token),
+            counts: Arc::clone(counts),
+            dead_letters: Arc::clone(dead_letters),
+            // Start after a delay, so that short-lived processes do not trim.
+            next_renewal: clock::now() + jittered(RENEW_INTERVAL / 8),
+            has_server_failed: false,
+            retry_at: clock::now(),
+            scan: None,
         }
     }
+
+    /// Returns whether the trimmer has any work for `topic`.
+    pub(crate) fn is_needed(topic: &Topic) -> bool {
+        is_trimmed_by_age(topic) || !topic.dead_letter_ages().is_empty()
+    }
+
+    /// Adds new topics and dead-letter streams, and releases the locks of inactive topics.
+    fn sync_topics(&mut self, round: &mut Round) {
+        let new_state = |t: &Topic| Self::is_needed(t).then(|| TrimState::new(t, &self.token));
+        let mut unused = self.topics.sync(new_state);
+        release_locks(round, unused.iter_mut().flat_map(|t| &mut t.lock).collect());
+        if self.topics.is_empty() {
+            round.disconnect();
+            self.scan = None;
+        }
+        for ServedTopic { topic, state } in self.topics.select(|_| true) {
+            for (consumer, age) in topic.dead_letter_ages() {
+                let due = clock::now() + trim_interval(age);
+                let stream = state.dead_letters.entry(consumer);
+                stream.or_insert(DeadLetterRetention { due, age }).age = age;
+            }
+        }
+    }
+
+    /// Returns the topic that this process sweeps next.
+    fn next_topic(&self) -> Option<&TrimState> {
+        let locked = self.topics.states().filter(|t| t.holds_lock());
+        locked.min_by_key(|t| t.due)
+    }
+
+    /// Calls `f` with the selected topics of each server. If it fails, their locks count as lost.
+    fn for_each_server(
+        &mut self,
+        round: &mut Round,
+        filter: impl Fn(&TrimState) -> bool,
+        mut f: impl FnMut(&mut Connection, &mut [TrimmedTopic<'_>], &mut RoundErrors) -> Result<()>,
+    ) {
+        let mut topics = self.topics.select(filter);
+        for t in round.for_each_server(&mut topics, ServedTopic::server, &mut f) {
+            t.state.lock.iter_mut().for_each(BackgroundLock::forget);
+            t.state.phase = Phase::Idle;
+            self.has_server_failed = true;
+        }
+    }
+
+    /// Renews held locks and acquires free ones, if that is due.
+    fn renew_locks(&mut self, round: &mut Round) {
+        if clock::now() < self.next_renewal {
+            return;
+        }
+        self.next_renewal = clock::now() + jittered(RENEW_INTERVAL);
+        let (timeout, has_lock) = (round.timeout(), |t: &TrimState| t.lock.is_some());
+        self.for_each_server(round, has_lock, |c, topics, errors| {
+            let locks = topics.iter().flat_map(|t| &t.state.lock);
+            let replies = run_each(c, locks.map(|lock| lock.acquire(LOCK_TTL)), timeout)?;
+            for (ServedTopic { topic, state }, reply) in topics.iter_mut().zip(replies) {
+                if let Some(lock) = &mut state.lock
+                    && errors.check(lock.on_reply(reply))? == Some(true)
+                {
+                    log::info!(
+                        "this process now trims the topic by age (event=retention_started topic={})",
+                        topic.name
+                    );
+                }
+            }
+            Ok(())
+        });
+    }
+
+    /// Takes the baseline of the due topics on one server and starts a consumer scan for them.
+    fn start_scan(&mut self, round: &mut Round) {
+        let (now, timeout) = (clock::now(), round.timeout());
+        let server = match self.next_topic() {
+            Some(t) if t.due <= now && self.scan.is_none() => Arc::clone(&t.server),
+            _ => return,
+        };
+        let is_due = |t: &TrimState| t.holds_lock() && t.due <= now && t.server.same_node(&server);
+        self.for_each_server(round, is_due, |c, topics, _| {
+            for t in topics {
+                t.state.due = now + t.topic.settings.background_trim_interval;
+                take_baseline(c, t, timeout).or_else(|e| on_sweep_error(t, None, e))?;
+            }
+            Ok(())
+        });
+        if (self.topics.states()).any(|t| matches!(t.phase, Phase::Scanning(_))) {
+            let scan = ConsumerScan::new(self.topics.active().keys(), None);
+            self.scan = Some((server, scan));
+        }
+    }
+
+    /// Runs one step of the consumer scan. After the last step, the topics that waited for it are
+    /// ready to trim.
+    fn continue_scan(&mut self, round: &mut Round) {
+        let Some((server, mut scan)) = self.scan.take_if(|(_, s)| s.next <= clock::now()) else {
+            return;
+        };
+        let (keys, timeout) = (self.topics.active().keys(), round.timeout());
+        let (mut found, mut is_denied) = (Vec::new(), false);
+        let step = |c: &mut Connection, _: &mut [_], errors: &mut RoundErrors| {
+            match scan.step(c, keys, timeout) {
+                // Without SCAN, the sweep treats all entries as unread.
+                Err(e) if e.is_permanent_rejection() => {
+                    errors.add(e);
+                    is_denied = true;
+                }
+                result => found = result?,
+            }
+            Ok(())
+        };
+        let servers = &mut [Arc::clone(&server)];
+        let has_failed = !round.for_each_server(servers, |s| s, step).is_empty();
+        self.has_server_failed |= has_failed;
+        for (topic, consumer) in found {
+            if let Some(state) = self.topics.get_mut(&topic) {
+                state.unregistered.insert(consumer);
+            }
+        }
+        if !(scan.done || is_denied || has_failed) {
+            self.scan = Some((server, scan));
+            return;
+        }
+        let next_scan = clock::now() + scan.cooldown().min(MAX_SCAN_COOLDOWN);
+        for state in self.topics.states_mut() {
+            let phase = mem::take(&mut state.phase);
+            if has_failed {
+                continue;
+            }
+            if state.server.same_node(&server) {
+                state.due = state.due.max(next_scan);
+            }
+            if let Phase::Scanning(baseline) = phase {
+                state.phase = Phase::Trimming(TrimProgress {
+                    baseline,
+                    is_scan_complete: scan.done,
+                    partition: 0,
+                });
+            }
+        }
+    }
+
+    /// Trims the topics whose scan has ended. Pauses to renew the locks.
+    fn trim_topics(&mut self, round: &mut Round) {
+        let is_trimming = |t: &TrimState| matches!(t.phase, Phase::Trimming(_));
+        let (is_stopping, timeout) = (round.stop_signal(), round.timeout());
+        let counts = Arc::clone(&self.counts);
+        while !self.topics.select(is_trimming).is_empty() && !is_stopping() {
+            self.renew_locks(round);
+            let next_renewal = self.next_renewal;
+            let should_pause = || clock::now() >= next_renewal || is_stopping();
+            self.for_each_server(round, is_trimming, |c, topics, _| {
+                for t in topics {
+                    let result = trim_partitions(c, t, &counts, timeout, &should_pause);
+                    result.or_else(|e| on_sweep_error(t, None, e))?;
+                    if should_pause() {
+                        break;
+                    }
+                }
+                Ok(())
+            });
+        }
+    }
+
+    /// Deletes expired dead letters.
+    fn trim_dead_letters(&mut self, round: &mut Round) {
+        let (now, timeout, is_stopping) = (clock::now(), round.timeout(), round.stop_signal());
+        let has_due = |t: &TrimState| t.dead_letters.values().any(|d| d.due <= now);
+        let stats = Arc::clone(&self.dead_letters);
+        self.for_each_server(round, has_due, |c, topics, errors| {
+            for ServedTopic { topic, state } in topics {
+                for (consumer, stream) in state.dead_letters.iter_mut() {
+                    if stream.due > now {
+                        continue;
+                    }
+                    stream.due = now + trim_interval(stream.age);
+                    let key = topic.keys.dead_letters(&topic.name, consumer);
+                    let deleted = delete_expired(c, &key, stream.age, timeout, &is_stopping);
+                    if let Some(n @ 1..) = errors.check(deleted)? {
+                        stats.count(&topic.name, consumer, |counts| counts.trimmed += n);
+                        log::info!(
+                            "deleted expired dead letters (event=dead_letters_expired topic={} \
+                             consumer={consumer} count={n} key={key})",
+                            topic.name
+                        );
+                    }
+                }
+            }
+            Ok(())
+        });
+    }
+}
+
+impl TrimState {
+    fn new(topic: &Topic, token: &Arc<str>) -> Self {
+        let lock = || BackgroundLock::new(topic.keys.trim_lock(&topic.name), token, &topic.target);
+        Self {
+            server: Arc::clone(&topic.target),
+            lock: is_trimmed_by_age(topic).then(lock),
+            due: clock::now() + topic.settings.background_trim_interval,
+            phase: Phase::Idle,
+            unregistered: BTreeSet::new(),
+            dead_letters: BTreeMap::new(),
+            report_log: ReportLog::default(),
+            failure_throttle: LogThrottle::default(),
+        }
+    }
+
+    fn holds_lock(&self) -> bool {
+        self.lock.as_ref().is_some_and(BackgroundLock::is_held)
+    }
+}
+
+fn is_trimmed_by_age(Topic { settings, .. }: &Topic) -> bool {
+    !settings.background_trim_interval.is_zero() && settings.trim != Trim::None
+}
+
+/// Returns a topic's current policy and partition count, or `None` if it has no age limit.
+fn load_policy(
+    c: &mut Connection,
+    topic: &Topic,
+    timeout: Duration,
+) -> Result<Option<(RetentionPolicy, u32)>> {
+    let Some(stored) = read_partition_count(topic).run(c, timeout)? else {
+        return Ok(None);
+    };
+    let stored = stored.min(MAX_PARTITIONS);
+    let limits = topic.limits.load(c, stored, Deadline::after(timeout))?;
+    let policy = RetentionPolicy::from_settings(limits);
+    Ok(policy.map(|policy| (policy, stored.max(topic.readable()))))
+}
+
+/// Makes the topic wait for a scan, unless it has no age limit.
+fn take_baseline(c: &mut Connection, t: &mut TrimmedTopic<'_>, timeout: Duration) -> Result<()> {
+    let Some((_, partitions)) = load_policy(c, &t.topic, timeout)? else {
+        return Ok(());
+    };
+    let server_ms = commands::time().run(c, timeout)?;
+    let mut last_ids = vec![StreamId::MIN; partitions as usize];
+    for (partition, last_id) in (0..).zip(&mut last_ids) {
+        let stream = t.topic.stream(partition);
+        match StreamInfo::without_bodies(c, stream.as_bytes(), timeout) {
+            Ok(info) => *last_id = info.last,
+            Err(e) => on_sweep_error(t, Some(partition), e.with_key(stream))?,
+        }
+    }
+    t.state.phase = Phase::Scanning(ScanBaseline {
+        server_ms,
+        last_ids,
+    });
+    Ok(())
+}
+
+/// Trims the remaining partitions of a topic, or until `should_pause` returns `true`.
+fn trim_partitions(
+    c: &mut Connection,
+    t: &mut TrimmedTopic<'_>,
+    counters: &TrimCounters,
+    timeout: Duration,
+    should_pause: &impl Fn() -> bool,
+) -> Result<()> {
+    let mut progress = match mem::take(&mut t.state.phase) {
+        Phase::Trimming(progress) if t.state.holds_lock() => progress,
+        _ => return Ok(()),
+    };
+    // The limits may have been raised since the baseline was taken.
+    let Some((policy, _)) = load_policy(c, &t.topic, timeout)? else {
+        return Ok(());
+    };
+    while let Some(last_id) = progress.baseline.last_ids.get(progress.partition as usize) {
+        let (topic, partition) = (&t.topic, progress.partition);
+        let stream = topic.stream(partition);
+        let counts = counters.for_partition(&topic.name, partition);
+        let mut is_interrupted = false;
+        let mut job = TrimJob {
+            keys: &topic.keys,
+            topic: &topic.name,
+            partition,
+            unregistered: &t.state.unregistered,
+            is_scan_complete: progress.is_scan_complete,
+            connection: c,
+            stream: stream.as_bytes(),
+            counts: &counts,
+            timeout,
+            should_continue: &mut |_| {
+                is_interrupted = should_pause();
+                !is_interrupted
+            },
+        };
+        let cutoff = (policy.cutoff(progress.baseline.server_ms)).min(last_id.next());
+        match sweep(&mut job, &policy, cutoff) {
+            Ok(report) => {
+                if t.state.report_log.log(&topic.name, &report) {
+                    report.held_by.iter().for_each(|c| counts.record_release(c));
+                }
+            }
+            Err(e) => on_sweep_error(t, Some(partition), e.with_key(stream))?,
+        }
+        // Repeat an interrupted partition after the pause.
+        progress.partition += u32::from(!is_interrupted);
+        if should_pause() {
+            t.state.phase = Phase::Trimming(progress);
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Logs an error that affects only one topic or partition. Returns a connection failure.
+fn on_sweep_error(
+    ServedTopic { topic, state }: &mut TrimmedTopic<'_>,
+    partition: Option<u32>,
+    e: Error,
+) -> Result<()> {
+    if !e.is_connection_reusable() {
+        return Err(e);
+    }
+    let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
+    log::error_throttled!(
+        state.failure_throttle,
+        "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
+         topic={}{partition_label}){suppressed}",
+        topic.name
+    );
+    Ok(())
+}
+
+/// Deletes the entries of a stream that are older than `age`, and returns their number.
+fn delete_expired(
+    c: &mut Connection,
+    key: &str,
+    age: Duration,
+    timeout: Duration,
+    is_stopping: &impl Fn() -> bool,
+) -> Result<u64> {
+    let cutoff = expiry_cutoff(commands::time().run(c, timeout)?, age);
+    let (strategy, exact) = (TrimStrategy::MinId(cutoff), true);
+    let options = TrimOptions { exact, timeout };
+    trim(c, key.as_bytes(), strategy, options, &mut |_| {
+        !is_stopping()
+    })
+    .map_err(|e| e.with_key(key))
 }
 
 /// Returns the trim interval for dead letters with this maximum age.

@@ -127,7 +127,7 @@ impl Streams {
             let name = client_name(&["streams-pub", &self.context.pod]);
             Arc::new(PublisherConnections::new(
                 name,
-                self.context.topics.new_publisher_pool(),
+                self.context.new_publisher_pool(),
             ))
         });
         *open = Arc::downgrade(&connections);
@@ -215,8 +215,9 @@ impl Streams {
             counts,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
-            tails: context.topics.tails(),
-            _refresh: context.topics.worker(),
+            scheduler_token: Arc::clone(&context.token),
+            topics: Arc::clone(&context.topics),
+            _watcher: Arc::clone(&context.watcher),
         })
     }
 

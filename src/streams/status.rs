@@ -80,7 +80,9 @@ impl Streams {
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
             connection_error: targets.iter().find_map(|target| target.outage()),
             publish_failures,
-            lost_tails: self.context.topics.lost_tails(),
+            lost_tails: (self.context.topics.all().iter())
+                .filter_map(|topic| Some((topic.name.clone(), topic.tails.recent_loss()?)))
+                .collect(),
             consumers: consumers.len(),
             consumers_started: statuses().filter(|c| c.is_started()).count(),
             liveness_failures: threads.filter_map(|t| liveness_failure(&t)).collect(),

@@ -1,4 +1,4 @@
-//! The topics that a background worker serves for as long as this process uses them.
+//! The topics that this client uses, and the state that a background service keeps for each.
 
 use std::{
     collections::BTreeMap,
@@ -7,70 +7,162 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::state::Topic;
-use crate::{config::TopicSettings, net::Target};
+use super::{limits::LimitsCache, metadata::TopicRef, registry::TopicRegistry, state::Topic};
+use crate::{
+    config::TopicSettings,
+    net::{Interrupt, Target},
+    wire::Keys,
+};
 
+/// The topics that have a publisher or consumer. Does not keep them alive.
 #[derive(Debug)]
-pub(crate) struct ActiveTopic {
-    pub(crate) name: String,
-    /// The server that stores the topic.
-    pub(crate) server: Arc<Target>,
-    pub(crate) settings: TopicSettings,
-    /// Dropped when the topic is no longer in use.
-    pub(crate) partitions: Weak<Topic>,
+pub(crate) struct ActiveTopics {
+    keys: Keys,
+    target: Arc<Target>,
+    registry: Arc<TopicRegistry>,
+    watcher: Arc<Interrupt>,
+    topics: Mutex<BTreeMap<String, TopicEntry>>,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct ActiveTopics(Mutex<BTreeMap<String, Arc<ActiveTopic>>>);
+#[derive(Debug)]
+struct TopicEntry {
+    topic: Weak<Topic>,
+    /// Configured limits outlive the topic, so that opening it again does not undo `Admin::alter`.
+    limits: Arc<LimitsCache>,
+}
 
 impl ActiveTopics {
-    /// Adds a topic for as long as `partitions` is alive. Returns `false` if it is already active.
-    pub(crate) fn insert(
-        &self,
-        name: &str,
-        server: Arc<Target>,
-        settings: &TopicSettings,
-        partitions: &Arc<Topic>,
-    ) -> bool {
-        let (mut topics, partitions) = (self.0.lock(), Arc::downgrade(partitions));
-        let known = topics.get(name);
-        if known.is_some_and(|t| t.partitions.ptr_eq(&partitions)) {
-            return false;
+    /// `client_name` is for registering topics, and `watcher` wakes the topic watcher.
+    pub(crate) fn new(
+        keys: &Keys,
+        target: &Arc<Target>,
+        client_name: String,
+        watcher: &Arc<Interrupt>,
+    ) -> Self {
+        Self {
+            keys: keys.clone(),
+            target: Arc::clone(target),
+            registry: Arc::new(TopicRegistry::new(keys, target, client_name)),
+            watcher: Arc::clone(watcher),
+            topics: Mutex::default(),
         }
-        let topic = ActiveTopic {
-            name: name.to_owned(),
-            server,
-            settings: settings.clone(),
-            partitions,
-        };
-        topics.insert(name.to_owned(), Arc::new(topic));
-        true
     }
 
-    /// Updates a worker's `states` to one per active topic, and returns the removed ones.
-    pub(crate) fn sync<S>(
-        &self,
-        states: &mut Vec<S>,
-        topic_of: fn(&S) -> &Arc<ActiveTopic>,
-        new_state: impl Fn(Arc<ActiveTopic>) -> S,
-    ) -> Vec<S> {
-        let mut topics = self.0.lock();
-        topics.retain(|_, t| t.partitions.strong_count() > 0);
-        let is_unused = |state: &mut S| {
-            let topic = topic_of(state);
-            topics
-                .get(&topic.name)
-                .is_none_or(|t| !Arc::ptr_eq(t, topic))
-        };
-        let unused = states.extract_if(.., is_unused).collect();
-        if states.len() == topics.len() {
-            return unused;
+    pub(crate) fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Returns the server that stores the topic `name`.
+    pub(crate) fn server(&self, name: &str) -> Arc<Target> {
+        self.target.for_slot(self.keys.slot(name))
+    }
+
+    /// Returns the topic, which is active for as long as a reference to it exists. Does no I/O.
+    pub(crate) fn open(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
+        let mut topics = self.topics.lock();
+        if let Some(topic) = topics.get(name).and_then(|entry| entry.topic.upgrade()) {
+            return topic;
         }
-        for topic in topics.values() {
-            if !states.iter().any(|s| Arc::ptr_eq(topic, topic_of(s))) {
-                states.push(new_state(Arc::clone(topic)));
+        topics.retain(|_, entry| entry.topic.strong_count() > 0 || entry.limits.is_configured());
+        let entry = topics.entry(name.to_owned()).or_insert_with(|| TopicEntry {
+            topic: Weak::new(),
+            limits: Arc::new(LimitsCache::new(&self.keys, name, settings)),
+        });
+        let topic = Arc::new(Topic::new(
+            TopicRef::new(&self.keys, name, settings),
+            self.server(name),
+            &entry.limits,
+            &self.registry,
+            &self.watcher,
+        ));
+        entry.topic = Arc::downgrade(&topic);
+        topic
+    }
+
+    /// Returns the active topics, sorted by name.
+    pub(crate) fn all(&self) -> Vec<Arc<Topic>> {
+        let topics = self.topics.lock();
+        topics.values().filter_map(|e| e.topic.upgrade()).collect()
+    }
+
+    /// Returns the topics of a client whose server is unreachable.
+    #[cfg(test)]
+    pub(crate) fn unreachable() -> Self {
+        let target = Arc::new(Target::parse("redis://127.0.0.1:1").unwrap());
+        Self::new(&Keys::default(), &target, String::new(), &Arc::default())
+    }
+}
+
+/// The state that one service keeps for each active topic.
+pub(crate) struct TopicStates<S> {
+    active: Arc<ActiveTopics>,
+    states: BTreeMap<String, (Weak<Topic>, S)>,
+}
+
+/// A topic and a service's state for it, for the duration of a round.
+pub(crate) struct ServedTopic<'a, S> {
+    pub(crate) topic: Arc<Topic>,
+    pub(crate) state: &'a mut S,
+}
+
+impl<S> ServedTopic<'_, S> {
+    pub(crate) fn server(&self) -> &Arc<Target> {
+        &self.topic.target
+    }
+}
+
+impl<S> TopicStates<S> {
+    pub(crate) fn new(active: &Arc<ActiveTopics>) -> Self {
+        Self {
+            active: Arc::clone(active),
+            states: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn active(&self) -> &ActiveTopics {
+        &self.active
+    }
+
+    /// Adds a state for each new topic, unless `new_state` returns `None`. Removes and returns the
+    /// states of the topics that are no longer active.
+    pub(crate) fn sync(&mut self, new_state: impl Fn(&Topic) -> Option<S>) -> Vec<S> {
+        // Read first, so that a topic that was opened again replaces its predecessor now.
+        let active = self.active.all();
+        let unused = (self.states).extract_if(.., |_, (topic, _)| topic.strong_count() == 0);
+        let unused = unused.map(|(_, (_, state))| state).collect();
+        for topic in active {
+            if !self.states.contains_key(&topic.name)
+                && let Some(state) = new_state(&topic)
+            {
+                (self.states).insert(topic.name.clone(), (Arc::downgrade(&topic), state));
             }
         }
         unused
+    }
+
+    /// Returns the topics that are still active and satisfy `filter`.
+    pub(crate) fn select(&mut self, filter: impl Fn(&S) -> bool) -> Vec<ServedTopic<'_, S>> {
+        let selected = self.states.values_mut().filter(|(_, state)| filter(state));
+        let upgraded = selected.filter_map(|(topic, state)| {
+            let topic = topic.upgrade()?;
+            Some(ServedTopic { topic, state })
+        });
+        upgraded.collect()
+    }
+
+    pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut S> {
+        self.states.get_mut(name).map(|(_, state)| state)
+    }
+
+    pub(crate) fn states(&self) -> impl Iterator<Item = &S> {
+        self.states.values().map(|(_, state)| state)
+    }
+
+    pub(crate) fn states_mut(&mut self) -> impl Iterator<Item = &mut S> {
+        self.states.values_mut().map(|(_, state)| state)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.states.is_empty()
     }
 }

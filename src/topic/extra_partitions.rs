@@ -7,7 +7,13 @@
 use std::ops::Range;
 
 use super::metadata::MAX_PARTITIONS;
-use crate::{commands, error::Result, net::Connection, resp, runtime::Deadline, wire::slot_of};
+use crate::{
+    commands::{self, Request},
+    error::Result,
+    net::Connection,
+    runtime::Deadline,
+    wire::slot_of,
+};
 
 /// The search ends after this many consecutive missing streams.
 const WINDOW: u32 = 64;
@@ -59,24 +65,7 @@ pub(crate) fn count_streams(
     Ok(known)
 }
 
-/// Caches the first command of [`count_streams`], so that a periodic check does not allocate.
-#[derive(Debug, Default)]
-pub(crate) struct StreamProbe {
-    known: Option<u32>,
-    command: Vec<u8>,
-}
-
-impl StreamProbe {
-    /// The encoded `EXISTS` for the streams that follow the `known` partitions.
-    pub(crate) fn command(&mut self, key: impl Fn(u32) -> String, known: u32) -> &[u8] {
-        if self.known.replace(known) != Some(known) {
-            self.command.clear();
-            resp::command(&mut self.command, 1 + window(known).len());
-            resp::arg(&mut self.command, b"EXISTS");
-            for partition in window(known) {
-                resp::arg(&mut self.command, key(partition).as_bytes());
-            }
-        }
-        &self.command
-    }
+/// Returns the first request of [`count_streams`], for checking many topics in one round trip.
+pub(crate) fn has_more_streams(key: impl Fn(u32) -> String, known: u32) -> Request<bool> {
+    commands::exists(window(known).map(key).collect::<Vec<_>>())
 }

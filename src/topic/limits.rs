@@ -5,11 +5,8 @@
 //! and is restored. A topic without an age limit keeps messages of any age, so adding one counts as lowering.
 
 use std::{
-    fmt,
-    sync::atomic::{
-        AtomicBool, AtomicU8, AtomicU32,
-        Ordering::{Acquire, Relaxed, Release},
-    },
+    array, fmt,
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -17,11 +14,10 @@ use parking_lot::Mutex;
 
 use super::metadata::TopicRef;
 use crate::{
-    commands,
+    commands::{self, Request},
     config::{Section, TopicSettings, Trim},
     error::{Error, Result, ServerErrorKind},
     net::Connection,
-    resp,
     runtime::{Deadline, LogThrottle, log},
     scripts::RAISE_LIMITS,
     wire::{
@@ -30,7 +26,7 @@ use crate::{
     },
 };
 
-/// The metadata fields, in the order that [`RetentionRecord::read`] and [`RetentionRecord::fields`] use.
+/// The metadata fields, in the order that [`RetentionRecord::parse`] and [`RetentionRecord::fields`] use.
 const FIELDS: [&str; 5] = [
     field::MAX_LEN,
     "trim",
@@ -48,13 +44,6 @@ const TRIM_MODES: [(Trim, &str); 3] = [
 
 /// Two stream nodes of the default size. Approximate trimming keeps up to one node more than the limit.
 const MIN_SLACK: u64 = 200;
-
-/// The topic was published to since the last poll.
-const ACTIVE: u8 = 0;
-/// The topic was not published to since the last poll.
-const IDLE: u8 = 1;
-/// The topic is idle, and its stream lengths must be checked before the next publish.
-const UNCHECKED: u8 = 2;
 
 /// The retention limits of a topic. See [`Admin::alter`](crate::admin::Admin::alter).
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -126,51 +115,38 @@ impl RetentionRecord {
 
     /// Reads the record in one round trip. Invalid values count as unset.
     pub(crate) fn read(c: &mut Connection, meta: &str, by: Deadline) -> Result<Self> {
-        Ok(Self::read_with_partitions(c, meta, by)?.0)
+        let read = Self::request(meta).run(c, by);
+        Ok(read
+            .map_err(|e| e.with_operation("read retention limits"))?
+            .0)
     }
 
-    /// Like [`read`](Self::read), but also returns the recorded partition count.
-    fn read_with_partitions(
-        c: &mut Connection,
-        meta: &str,
-        by: Deadline,
-    ) -> Result<(Self, Option<u32>)> {
-        let encode = |out: &mut Vec<u8>| {
-            resp::command(out, 3 + FIELDS.len());
-            for arg in ["HMGET", meta]
-                .iter()
-                .chain(&FIELDS)
-                .chain(&[field::PARTITIONS])
-            {
-                resp::arg(out, arg.as_bytes());
-            }
+    /// Returns the request for the record and the recorded partition count.
+    fn request(meta: &str) -> Request<(Self, Option<u32>)> {
+        let fields = FIELDS.into_iter().chain([field::PARTITIONS]);
+        commands::hmget(meta, fields).map(|values| Self::parse(&values))
+    }
+
+    fn parse(values: &[Option<Vec<u8>>]) -> (Self, Option<u32>) {
+        let [max_len, trim, threshold, seconds, version] = array::from_fn(|i| {
+            let value = values[i].as_deref().unwrap_or_default();
+            str::from_utf8(value).unwrap_or_default().trim()
+        });
+        let positive = |text: &str| text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
+        let mut record = Self {
+            max_len: positive(max_len),
+            trim: TRIM_MODES.iter().find(|m| m.1 == trim).map(|m| m.0),
+            threshold: threshold.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
+            seconds: positive(seconds).or((seconds == "None").then_some(u64::MAX)),
+            version: positive(version),
         };
-        let (mut record, mut partitions) = (Self::default(), None);
-        let store = |i, value: &[u8]| {
-            let text = str::from_utf8(value).unwrap_or_default().trim();
-            let positive = text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
-            match i {
-                0 => record.max_len = positive,
-                1 => record.trim = TRIM_MODES.iter().find(|m| m.1 == text).map(|m| m.0),
-                2 => record.threshold = text.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
-                3 => record.seconds = positive.or((text == "None").then_some(u64::MAX)),
-                4 => record.version = positive,
-                _ => partitions = TopicRecord::parse([Some(value), None, None]).partitions,
-            }
-        };
-        let read = c
-            .request(by, encode)
-            .and_then(|reply| reply.for_each_value(FIELDS.len() + 1, store));
-        read.map_err(|e| {
-            e.with_operation("read retention limits")
-                .with_key(meta)
-                .with_endpoint(c.endpoint())
-        })?;
+        let partitions =
+            TopicRecord::parse([values[FIELDS.len()].as_deref(), None, None]).partitions;
         if record.seconds.is_some() {
             // The default is already in effect, so a later process must not record a lower one.
             record.threshold = Some(record.limits().clamp_release_threshold);
         }
-        Ok((record, partitions))
+        (record, partitions)
     }
 
     /// Returns the name and value of each field that is set.
@@ -239,7 +215,6 @@ impl RetentionRecord {
 
 /// The limits of one topic, shared by everything in a `Streams` that appends to it or trims it.
 #[derive(Debug)]
-#[cfg_attr(test, derive(Default))]
 pub(crate) struct LimitsCache {
     keys: Keys,
     topic: String,
@@ -251,10 +226,18 @@ pub(crate) struct LimitsCache {
     generation: AtomicU32,
     /// Whether this process trims the topic. Other processes need not check stream lengths.
     enforced: AtomicBool,
-    /// [`ACTIVE`], [`IDLE`] or [`UNCHECKED`].
-    activity: AtomicU8,
     /// Never held across a round trip or a log call.
     state: Mutex<LimitsState>,
+}
+
+/// The reply to [`LimitsCache::request`].
+#[derive(Clone, Copy)]
+pub(crate) struct LimitsReply {
+    stored: RetentionRecord,
+    /// The cached record from before the request was sent.
+    known: Option<RetentionRecord>,
+    /// The recorded partition count, which the same command reads.
+    pub(crate) partitions: Option<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -267,7 +250,8 @@ struct LimitsState {
     shrinking: bool,
     /// The ACL denies `XLEN`.
     lengths_denied: bool,
-    streams: Vec<Box<[u8]>>,
+    /// The highest partition count that a caller has passed.
+    partitions: u32,
     suspended_log: LogThrottle,
     write_log: LogThrottle,
 }
@@ -289,7 +273,6 @@ impl LimitsCache {
             read_only: false,
             generation: AtomicU32::new(0),
             enforced: AtomicBool::new(false),
-            activity: AtomicU8::new(ACTIVE),
             state: Mutex::default(),
         }
     }
@@ -334,64 +317,19 @@ impl LimitsCache {
     /// Reads the record and raises it where necessary. Only the first call applies the configured limits, so
     /// that a running process does not undo `Admin::alter`.
     pub(crate) fn refresh(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
+        let reply = self.request().run(c, by);
+        let reply = reply.map_err(|e| e.with_operation("read retention limits"))?;
+        self.apply(c, partitions, reply, by)
+    }
+
+    /// The first half of [`refresh`](Self::refresh), for reading many topics in one round trip.
+    pub(crate) fn request(&self) -> Request<LimitsReply> {
         let known = self.state.lock().record;
-        let stored = RetentionRecord::read(c, &self.meta, by)?;
-        self.apply(c, partitions, (stored, known), by)
-    }
-
-    /// Like [`refresh`](Self::refresh), but also returns the recorded partition count. With `may_defer`,
-    /// leaves the length check of an idle, unchanged topic to the next publish.
-    pub(crate) fn poll(
-        &self,
-        c: &mut Connection,
-        partitions: u32,
-        may_defer: bool,
-        by: Deadline,
-    ) -> Result<Option<u32>> {
-        let state = self.state.lock();
-        let (known, is_settled) = (
-            state.record,
-            !state.suspended && !state.shrinking && !state.lengths_denied,
-        );
-        drop(state);
-        let (stored, recorded) = RetentionRecord::read_with_partitions(c, &self.meta, by)?;
-        let is_deferred = may_defer
-            && is_settled
-            && known == Some(stored)
-            && self.checks_length(stored)
-            && self.change_activity(IDLE, UNCHECKED) != ACTIVE;
-        if !is_deferred {
-            self.apply(c, partitions, (stored, known), by)?;
-        }
-        Ok(recorded)
-    }
-
-    /// Returns whether the topic was published to since the last call.
-    pub(crate) fn take_activity(&self) -> bool {
-        self.change_activity(ACTIVE, IDLE) == ACTIVE
-    }
-
-    /// Call before each publish. Returns `false` if [`activate`](Self::activate) is required.
-    #[inline]
-    pub(crate) fn try_activate(&self) -> bool {
-        self.activity.load(Acquire) == ACTIVE || self.change_activity(IDLE, ACTIVE) != UNCHECKED
-    }
-
-    /// Runs the deferred length check, in one round trip.
-    pub(crate) fn activate(&self, c: &mut Connection, partitions: u32, by: Deadline) -> Result<()> {
-        let known = self.state.lock().record;
-        self.apply(c, partitions, (known.unwrap_or_default(), known), by)?;
-        // Release: a publisher that sees this must also see the new generation.
-        self.activity.store(ACTIVE, Release);
-        Ok(())
-    }
-
-    /// Changes the activity if it is `from`, and returns the previous value.
-    #[cold]
-    fn change_activity(&self, from: u8, to: u8) -> u8 {
-        let (Ok(previous) | Err(previous)) =
-            self.activity.compare_exchange(from, to, Acquire, Acquire);
-        previous
+        RetentionRecord::request(&self.meta).map(move |(stored, partitions)| LimitsReply {
+            stored,
+            known,
+            partitions,
+        })
     }
 
     fn checks_length(&self, stored: RetentionRecord) -> bool {
@@ -400,12 +338,12 @@ impl LimitsCache {
         self.enforced.load(Relaxed) && (max_len.is_none() || max_len < stored.max_len)
     }
 
-    /// Merges `stored` into the cache, which held `known` before `stored` was read.
-    fn apply(
+    /// The second half of [`refresh`](Self::refresh): merges the stored record into the cache.
+    pub(crate) fn apply(
         &self,
         c: &mut Connection,
         partitions: u32,
-        (stored, known): (RetentionRecord, Option<RetentionRecord>),
+        LimitsReply { stored, known, .. }: LimitsReply,
         by: Deadline,
     ) -> Result<()> {
         let known_version = known.map(|r| r.version);
@@ -492,22 +430,14 @@ impl LimitsCache {
         if state.lengths_denied {
             return Ok(None);
         }
-        let topic = TopicRef::new(&self.keys, &self.topic, &self.settings);
-        let added = topic.streams(state.streams.len() as u32..partitions);
-        state.streams.extend(added);
+        state.partitions = state.partitions.max(partitions);
+        let partitions = state.partitions;
         drop(state);
-        let encode = |out: &mut Vec<u8>| {
-            let state = self.state.lock();
-            for stream in &state.streams {
-                resp::encode_command(out, &[b"XLEN", stream]);
-            }
-            state.streams.len()
-        };
+        let streams = TopicRef::new(&self.keys, &self.topic, &self.settings).streams(0..partitions);
         let mut longest = None;
-        let read = c.exchange(by, encode, |_, reply| {
-            let length = str::from_utf8(reply.text()?).ok();
-            longest = longest.max(length.and_then(|n| n.parse().ok()));
-            Ok(())
+        let read = commands::run_each(c, streams.iter().map(commands::xlen), by).and_then(|all| {
+            longest = all.iter().flatten().max().copied();
+            all.into_iter().try_for_each(|length| length.map(drop))
         });
         match read {
             // Trimming stays as it is until all lengths are known.

@@ -1,10 +1,10 @@
 //! Topic metadata: creation, partition counts, and the topic and consumer registries.
 //!
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
-//! - `state` has `Topic`, which caches the partition count. `extra_partitions` finds streams beyond it.
+//! - `state` has `Topic`, the cached state of a topic in use, and `active` lists those topics.
+//! - `extra_partitions` finds streams beyond the partition count.
 //! - `existing` records topics that consist of another application's streams, and
 //!   `stream_users` lists the consumers of such a stream.
-//! - `active` tracks the topics that background workers serve.
 //! - `limits` stores and caches the retention limits. `tail` detects messages lost in a failover.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
@@ -25,16 +25,15 @@ mod tail;
 
 pub use self::limits::RetentionLimits;
 pub(crate) use self::{
-    active::{ActiveTopic, ActiveTopics},
+    active::{ActiveTopics, ServedTopic, TopicStates},
     consumer_registry::{CommitMode, registered},
     consumer_scan::ConsumerScan,
     create::{ensure_topic, infer_partition_count, restore_metadata},
     existing::{date_position, read_existing, require_time_ids, warn_of_stream_with_topic_name},
-    extra_partitions::{StreamProbe, count_streams},
+    extra_partitions::{count_streams, has_more_streams},
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},
-    registry::TopicRegistry,
-    state::{GROWN, Topic},
+    state::{Topic, read_partition_count},
     stream_users::{leave_streams, register_consumer, stream_users},
-    tail::{ClientTails, PartitionTail, TopicTails},
+    tail::{PartitionTail, TopicTails},
 };

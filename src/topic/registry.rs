@@ -89,12 +89,3 @@ impl TopicRegistry {
         Ok(is_permanent)
     }
 }
-
-/// A registry on an unreachable host.
-#[cfg(test)]
-impl Default for TopicRegistry {
-    fn default() -> Self {
-        let nowhere = Target::parse("nowhere.invalid").unwrap();
-        Self::new(&Keys::default(), &nowhere, String::new())
-    }
-}

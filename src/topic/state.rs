@@ -1,26 +1,43 @@
-//! The cached partition count of a topic.
+//! A topic that this client uses.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU32, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::Duration,
 };
 
-use super::{limits::LimitsCache, registry::TopicRegistry, tail::TopicTails};
+use parking_lot::Mutex;
+
+use super::{limits::LimitsCache, metadata::TopicRef, registry::TopicRegistry, tail::TopicTails};
 use crate::{
+    background::WAKE,
+    commands::{self, Request},
+    config::TopicSettings,
     error::Result,
-    net::{Connection, Interrupt},
+    net::{Connection, Interrupt, Target},
     runtime::Deadline,
+    wire::{
+        Keys,
+        topic::{TopicRecord, field},
+    },
 };
 
-/// Interrupt bit for the topic watcher: this process added or found new partitions.
-pub(crate) const GROWN: u32 = 1 << 1;
-
-/// A topic's partition count, shared by its publishers and consumers in this process. It never
-/// decreases.
+/// The settings and cached metadata of a topic, shared by its publishers and consumers in one client.
+///
+/// The background services serve the topic for as long as this exists.
 #[derive(Debug)]
-#[cfg_attr(test, derive(Default))]
 pub(crate) struct Topic {
-    /// 0 until the metadata is first read.
+    pub(crate) name: String,
+    pub(crate) settings: TopicSettings,
+    pub(crate) keys: Keys,
+    /// The server that stores the metadata.
+    pub(crate) target: Arc<Target>,
+    pub(crate) limits: Arc<LimitsCache>,
+    pub(crate) tails: Arc<TopicTails>,
+    /// The recorded partition count, or 0 until the metadata is first read. It never decreases.
     count: AtomicU32,
     /// One more than the highest partition found to have a stream.
     streams: AtomicU32,
@@ -29,26 +46,43 @@ pub(crate) struct Topic {
     /// Whether registering the topic has succeeded or failed permanently.
     registered: AtomicBool,
     has_consumer: AtomicBool,
-    pub(crate) limits: Arc<LimitsCache>,
-    pub(crate) tails: Arc<TopicTails>,
+    /// The maximum age of dead letters, by consumer.
+    dead_letter_ages: Mutex<BTreeMap<String, Duration>>,
 }
 
 impl Topic {
-    pub(crate) fn new(
-        watcher: Arc<Interrupt>,
-        registry: Arc<TopicRegistry>,
-        limits: Arc<LimitsCache>,
+    pub(super) fn new(
+        topic: TopicRef<'_>,
+        target: Arc<Target>,
+        limits: &Arc<LimitsCache>,
+        registry: &Arc<TopicRegistry>,
+        watcher: &Arc<Interrupt>,
     ) -> Self {
         Self {
+            name: topic.name.to_owned(),
+            settings: topic.settings.clone(),
+            keys: topic.keys.clone(),
+            target,
+            limits: Arc::clone(limits),
+            tails: Arc::default(),
             count: AtomicU32::new(0),
             streams: AtomicU32::new(0),
-            watcher,
-            registry,
+            watcher: Arc::clone(watcher),
+            registry: Arc::clone(registry),
             registered: AtomicBool::new(false),
             has_consumer: AtomicBool::new(false),
-            limits,
-            tails: Arc::default(),
+            dead_letter_ages: Mutex::default(),
         }
+    }
+
+    pub(crate) fn to_ref(&self) -> TopicRef<'_> {
+        TopicRef::new(&self.keys, &self.name, &self.settings)
+    }
+
+    /// Returns the stream key of a partition.
+    pub(crate) fn stream(&self, partition: u32) -> String {
+        let co_located = self.settings.co_locate_partitions;
+        self.keys.stream(&self.name, partition, co_located)
     }
 
     /// Adds the topic to the registry on first use, which takes one round trip.
@@ -56,27 +90,19 @@ impl Topic {
     /// # Errors
     ///
     /// Fails only if the connection has become unusable.
-    pub(crate) fn register(
-        &self,
-        c: &mut Connection,
-        topic: &str,
-        deadline: Deadline,
-    ) -> Result<()> {
-        if !self.registered.load(Ordering::Relaxed) && self.registry.register(c, topic, deadline)? {
+    pub(crate) fn register(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
+        if !self.registered.load(Ordering::Relaxed)
+            && self.registry.register(c, &self.name, deadline)?
+        {
             self.registered.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Registers the topic again, in case its registry entry was deleted.
-    pub(crate) fn register_again(
-        &self,
-        c: &mut Connection,
-        topic: &str,
-        deadline: Deadline,
-    ) -> Result<()> {
+    pub(crate) fn register_again(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
         self.registered.store(false, Ordering::Relaxed);
-        self.register(c, topic, deadline)
+        self.register(c, deadline)
     }
 
     pub(crate) fn note_consumer(&self) {
@@ -120,18 +146,34 @@ impl Topic {
 
     /// Wakes the topic watcher.
     pub(crate) fn request_refresh(&self) {
-        self.watcher.set(GROWN);
+        self.watcher.set(WAKE);
     }
+
+    /// Makes the trimmer delete the dead letters of `consumer` that are older than `age`.
+    pub(crate) fn expire_dead_letters(&self, consumer: &str, age: Duration) {
+        self.dead_letter_ages.lock().insert(consumer.into(), age);
+    }
+
+    pub(crate) fn dead_letter_ages(&self) -> BTreeMap<String, Duration> {
+        self.dead_letter_ages.lock().clone()
+    }
+}
+
+/// Reads the recorded partition count. A missing or invalid count is `None`.
+pub(crate) fn read_partition_count(topic: &Topic) -> Request<Option<u32>> {
+    commands::hget::<Vec<u8>>(topic.keys.topic_meta(&topic.name), field::PARTITIONS)
+        .map(|count| TopicRecord::parse([count.as_deref(), None, None]).partitions)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::topic::ActiveTopics;
 
     #[test]
     fn count_never_decreases_and_growth_wakes_watcher() {
-        let watcher = Arc::<Interrupt>::default();
-        let p = Topic::new(Arc::clone(&watcher), Arc::default(), Arc::default());
+        let p = ActiveTopics::unreachable().open("orders", &TopicSettings::default());
+        let watcher = &p.watcher;
         p.update_and_notify(4);
         assert_eq!(
             (p.count(), watcher.bits()),
@@ -142,6 +184,6 @@ mod tests {
         p.update_and_notify(2);
         assert_eq!((p.update(6), p.count(), watcher.bits()), (4, 6, 0));
         p.update_and_notify(8);
-        assert_eq!((p.count(), watcher.bits()), (8, GROWN));
+        assert_eq!((p.count(), watcher.bits()), (8, WAKE));
     }
 }

@@ -14,10 +14,11 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
+    background::Round,
     commands::{Presence, find_entry, history_id},
     error::Result,
     metrics::{Loss, report_loss},
-    net::{Connection, ConnectionPool, HistoryId, Target},
+    net::{Connection, HistoryId, Target},
     runtime::clock,
     wire::StreamId,
 };
@@ -33,32 +34,6 @@ const LOSS_REPORT_MS: u64 = 600_000;
 
 /// Limits the samples that a burst of connects can displace before the next check.
 const MAX_CONNECT_SAMPLES: u64 = 16;
-
-/// The tails of all topics of a client, whose publishers share connections.
-#[derive(Debug, Default)]
-pub(crate) struct ClientTails(Mutex<Vec<Weak<TopicTails>>>);
-
-impl ClientTails {
-    pub(crate) fn add(&self, topic: &Arc<TopicTails>) {
-        let mut topics = self.0.lock();
-        topics.retain(|topic| topic.strong_count() > 0);
-        topics.push(Arc::downgrade(topic));
-    }
-
-    /// Samples the latest IDs before a publisher uses a new connection. After a fast failover, the next
-    /// publish would overwrite them.
-    pub(crate) fn on_connect(&self) {
-        for topic in self.0.lock().iter().filter_map(Weak::upgrade) {
-            for tail in &*topic.partitions.lock() {
-                let last = tail.last.load(Relaxed);
-                let is_new = last != 0 && tail.samples.lock().front() != Some(&last);
-                if is_new && tail.connect_samples.fetch_add(1, Relaxed) < MAX_CONNECT_SAMPLES {
-                    tail.add_sample(last);
-                }
-            }
-        }
-    }
-}
 
 /// The published IDs and the latest loss of one topic.
 #[derive(Debug, Default)]
@@ -95,6 +70,18 @@ impl TopicTails {
             self.first_server.lock().get_or_insert(server);
         }
         Ok(())
+    }
+
+    /// Samples the latest IDs before a publisher uses a new connection. After a fast failover, the next
+    /// publish would overwrite them.
+    pub(crate) fn on_connect(&self) {
+        for tail in &*self.partitions.lock() {
+            let last = tail.last.load(Relaxed);
+            let is_new = last != 0 && tail.samples.lock().front() != Some(&last);
+            if is_new && tail.connect_samples.fetch_add(1, Relaxed) < MAX_CONNECT_SAMPLES {
+                tail.add_sample(last);
+            }
+        }
     }
 
     /// Returns the tail of each stream.
@@ -142,28 +129,28 @@ impl TopicTails {
 
     /// Reports recorded messages that are missing. Sends no commands unless the server has changed.
     ///
-    /// Returns `false` if a partition was skipped because its server is unreachable.
-    pub(crate) fn check(
-        &self,
-        pool: &mut ConnectionPool,
-        topic: &str,
-        timeout: Duration,
-    ) -> Result<bool> {
-        let (mut first, mut is_complete) = (None, true);
-        self.watched.lock().retain(|tail| tail.strong_count() > 0);
-        let all = (0..)
-            .map_while(|i| self.watched.lock().get(i).map(Weak::upgrade))
-            .flatten();
-        let result = all
+    /// Returns `false` if a partition could not be checked.
+    pub(crate) fn check(&self, round: &mut Round, topic: &str) -> bool {
+        let mut watched = self.watched.lock();
+        watched.retain(|tail| tail.strong_count() > 0);
+        let tails: Vec<_> = watched.iter().filter_map(Weak::upgrade).collect();
+        drop(watched);
+        let (mut reachable, skipped): (Vec<_>, Vec<_>) = (tails.into_iter())
             .filter(|tail| tail.last.load(Relaxed) != 0)
-            .try_for_each(|tail| {
-                if tail.target.outage().is_some() {
-                    is_complete = false;
-                } else if let Some(id) = tail.find_lost(pool.get(&tail.target)?, timeout)? {
-                    first.get_or_insert((tail.partition, id));
+            .partition(|tail| tail.target.outage().is_none());
+        let (mut first, timeout) = (None, round.timeout());
+        let failed = round.for_each_server(
+            &mut reachable,
+            |tail| &tail.target,
+            |c, tails, _| {
+                for tail in tails {
+                    if let Some(id) = tail.find_lost(c, timeout)? {
+                        first.get_or_insert((tail.partition, id));
+                    }
                 }
                 Ok(())
-            });
+            },
+        );
         if let Some((partition, id)) = first {
             self.record_loss(topic, partition, id);
             report_loss(
@@ -172,7 +159,7 @@ impl TopicTails {
                 format_args!("topic={topic} partition={partition}"),
             );
         }
-        result.map(|()| is_complete).inspect_err(|_| pool.clear())
+        skipped.is_empty() && failed.is_empty()
     }
 
     /// Forgets the published IDs of a deleted topic.

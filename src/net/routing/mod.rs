@@ -5,6 +5,7 @@
 //! - `router`: detects the kind of deployment and delegates to the modules below.
 //! - `standalone`: connects to the first usable configured address.
 //! - `monitor`: polls the configured hosts with `sentinel` or `replication` to select the primary.
+//!   `worker` runs the thread of each host.
 //! - `primary`: keeps all connections on the selected primary.
 //! - `cluster`: finds the Redis Cluster node that owns a hash slot.
 //! - `key_router`: routes each command of a cluster connection by its key, over one `link` per node.
@@ -28,5 +29,4 @@ pub(crate) use self::{
     monitor::TopologyProblem,
     redirect::{RedirectState, follow_redirects, is_redirect},
     target::Target,
-    worker::Worker,
 };

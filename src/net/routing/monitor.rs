@@ -116,11 +116,7 @@ impl Monitor {
                 connection: LazyConnection::default(),
                 grace_end: clock::after(STARTUP_GRACE),
             };
-            let worker = Worker::new(Arc::clone(&poller.interrupt), Duration::ZERO);
-            worker.start("monitor", "a failover may be missed", || {
-                move || poller.run()
-            });
-            worker
+            Worker::start(Arc::clone(&poller.interrupt), move || poller.run())
         };
         Self {
             _workers: (0..options.addresses.len()).map(start).collect(),

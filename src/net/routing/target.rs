@@ -41,6 +41,10 @@ impl Target {
         ConnectOptions::parse(text).map(Self::new)
     }
 
+    pub(crate) fn slot(&self) -> u16 {
+        self.slot
+    }
+
     /// Returns the target for another slot of the same deployment.
     #[must_use]
     pub(crate) fn for_slot(&self, slot: u16) -> Arc<Self> {

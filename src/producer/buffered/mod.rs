@@ -422,13 +422,8 @@ impl Drop for SenderHandle {
 mod tests {
     use super::*;
     use crate::{
-        config::TopicSettings,
-        delay::{SchedulerConfig, SchedulerHandle},
-        error::Outcome,
-        metrics::PublishCounts,
-        net::{Target, Worker},
-        trace::Tracing,
-        wire::Keys,
+        background::ServiceHandle, config::TopicSettings, error::Outcome, metrics::PublishCounts,
+        net::Target, topic::ActiveTopics, trace::Tracing, wire::Keys,
     };
 
     const LONG: Duration = Duration::from_secs(20);
@@ -436,14 +431,11 @@ mod tests {
     fn shared(settings: ProducerSettings) -> Arc<SharedQueue> {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
         let keys = Keys::with_prefix("re:").expect("a prefix");
+        let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
+        let topics = Arc::new(ActiveTopics::unreachable());
         let config = PublishConfig {
-            scheduler: Arc::new(SchedulerHandle::new(SchedulerConfig {
-                target: Arc::clone(&target),
-                keys: keys.clone(),
-                client_name: "test".to_owned(),
-                timeout: LONG,
-                counts: Arc::default(),
-            })),
+            scheduler: Arc::clone(&service),
+            scheduler_token: "token".into(),
             target,
             keys,
             topic: "orders".to_owned(),
@@ -453,9 +445,9 @@ mod tests {
             timeout: LONG,
             max_message_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
-            partitions: Arc::default(),
-            tails: Arc::default(),
-            _refresh: Arc::new(Worker::new(Arc::default(), Duration::ZERO)),
+            partitions: topics.open("orders", &TopicSettings::default()),
+            topics,
+            _watcher: service,
             trace: Tracing::default(),
         };
         Arc::new(SharedQueue::new(config, settings))

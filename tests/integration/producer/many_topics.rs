@@ -34,8 +34,8 @@ fn refreshing(url: &str) -> Settings {
         .publish_timeout(WAIT_TIMEOUT)
 }
 
-/// Waits for enough refreshes that all topics count as idle.
-fn wait_until_idle(server: &PrivateServer, topics: u64) {
+/// Waits until every topic has been refreshed.
+fn wait_for_refreshes(server: &PrivateServer, topics: u64) {
     let before = call_count(server, "hmget");
     wait_until("three refreshes", || {
         call_count(server, "hmget") > before + 3 * topics
@@ -43,21 +43,22 @@ fn wait_until_idle(server: &PrivateServer, topics: u64) {
 }
 
 #[test]
-fn idle_topics_share_connections_and_cost_one_command_per_refresh() {
+fn idle_topics_share_connections_and_are_only_polled() {
     let server = server();
     let streams = Streams::open(refreshing(&server.url()).topic_refresh(ms(300))).unwrap();
     let all = publishers(&streams, 200);
-    wait_until_idle(&server, 200);
-    // This poll may still connect, or omit the latest topics.
-    let polls = call_count(&server, "exists");
-    wait_until("a poll", || call_count(&server, "exists") > polls);
-    let (monitor, polls) = (Monitor::of(&server), call_count(&server, "exists"));
-    wait_until("two polls", || call_count(&server, "exists") >= polls + 2);
+    wait_for_refreshes(&server, 200);
+    wait_until("the scheduler to connect", || {
+        let clients = command_text(&server, &["CLIENT", "LIST"]);
+        (clients.lines()).any(|l| l.contains("streams-delays") && l.contains("cmd=exists"))
+    });
+    let monitor = Monitor::of(&server);
+    wait_for_refreshes(&server, 200);
     let mut reads = Vec::new();
     for command in monitor.commands(&server, &[]) {
         match &*command[0] {
             "HMGET" => reads.push(command[1].clone()),
-            "EXISTS" => assert_eq!(command.len(), 201, "{command:?}"),
+            "EXISTS" | "XLEN" => {}
             _ => assert_eq!(command, ["INFO", "commandstats"]),
         }
     }
@@ -97,7 +98,7 @@ fn idle_topics_follow_changes_by_other_clients() {
     };
     let long: Vec<_> = (0..apis).map(open_api).collect();
     let all = publishers(&streams, 20);
-    wait_until_idle(&server, 20 + apis as u64);
+    wait_for_refreshes(&server, 20 + apis as u64);
 
     let fill = |topic: &str, n| {
         run_command(&server, &["DEL", &stream_key(topic, 0)]);
@@ -121,7 +122,7 @@ fn idle_topics_follow_changes_by_other_clients() {
         .publish()
         .unwrap();
     drop(exited);
-    wait_until_idle(&server, 20 + apis as u64);
+    wait_for_refreshes(&server, 20 + apis as u64);
 
     all[0].message("T", "b").partition(2).publish().unwrap();
     all[1].message("T", "b").partition(0).publish().unwrap();

@@ -1,0 +1,87 @@
+//! A lock in Redis that selects one process for background work.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use super::round::Round;
+use crate::{
+    commands::{Request, lock, run_each},
+    error::Result,
+    net::{Connection, Target},
+    runtime::log,
+};
+
+/// An expiring lock. Two processes can briefly hold it at once, so the work must tolerate that.
+#[derive(Debug)]
+pub(crate) struct BackgroundLock {
+    key: String,
+    /// Identifies this client.
+    token: Arc<str>,
+    server: Arc<Target>,
+    is_held: bool,
+}
+
+impl BackgroundLock {
+    pub(crate) fn new(key: String, token: &Arc<str>, server: &Arc<Target>) -> Self {
+        Self {
+            key,
+            token: Arc::clone(token),
+            server: Arc::clone(server),
+            is_held: false,
+        }
+    }
+
+    /// Returns whether this process held the lock at the last attempt to acquire it.
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// Returns the request that acquires or renews the lock. Pass its reply to [`Self::on_reply`].
+    pub(crate) fn acquire(&self, ttl: Duration) -> Request<bool> {
+        lock::acquire(&self.key, &self.token, ttl)
+    }
+
+    /// Returns whether the lock was newly acquired.
+    pub(crate) fn on_reply(&mut self, reply: Result<bool>) -> Result<bool> {
+        let was_held = mem::take(&mut self.is_held);
+        self.is_held = reply.map_err(|e| e.with_key(&self.key))?;
+        Ok(self.is_held && !was_held)
+    }
+
+    /// Treats the lock as lost, and leaves it to expire.
+    pub(crate) fn forget(&mut self) {
+        self.is_held = false;
+    }
+
+    /// Lets another process take over immediately. Fails only if the connection fails.
+    pub(crate) fn release(&mut self, c: &mut Connection, timeout: Duration) -> Result<()> {
+        release_all(c, &mut [self], timeout)
+    }
+}
+
+/// Releases the locks that are held, in one round trip per server.
+pub(crate) fn release_locks(round: &mut Round, mut locks: Vec<&mut BackgroundLock>) {
+    locks.retain(|lock| lock.is_held);
+    let timeout = round.timeout();
+    round.for_each_server(
+        &mut locks,
+        |lock| &lock.server,
+        |c, locks, _| release_all(c, locks, timeout),
+    );
+}
+
+fn release_all(
+    c: &mut Connection,
+    locks: &mut [&mut BackgroundLock],
+    timeout: Duration,
+) -> Result<()> {
+    let requests = locks.iter().map(|l| lock::release(&l.key, &l.token));
+    let replies = run_each(c, requests, timeout)?;
+    for (lock, reply) in locks.iter_mut().zip(replies) {
+        lock.forget();
+        if let Err(e) = reply {
+            // The lock expires anyway.
+            log::debug!("cannot release a lock: {e} (key={})", lock.key);
+        }
+    }
+    Ok(())
+}

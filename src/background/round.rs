@@ -1,0 +1,122 @@
+//! The connections and errors of one round of a service.
+
+use std::{iter, mem, sync::Arc, time::Duration};
+
+use crate::{
+    error::{Error, ErrorKind, Result},
+    net::{Connection, Interrupt, STOP, SharedConnection, Target},
+};
+
+/// Connect timeout for a server known to be down, so that it does not delay work on other servers.
+const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the commands of a service, on one connection per server.
+pub(crate) struct Round {
+    pub(super) connection: SharedConnection,
+    pub(super) errors: RoundErrors,
+    timeout: Duration,
+}
+
+/// Keeps the error to log after a round: the first that is not an outage, otherwise the first.
+#[derive(Default)]
+pub(crate) struct RoundErrors(pub(super) Option<Error>);
+
+impl RoundErrors {
+    pub(crate) fn add(&mut self, e: Error) {
+        let is_outage = Error::is_outage_or_shutdown;
+        if (self.0.as_ref()).is_none_or(|first| is_outage(first) && !is_outage(&e)) {
+            self.0 = Some(e);
+        }
+    }
+
+    /// Records an error that affects only one request, and returns `None` for it. Fails if the
+    /// connection is unusable.
+    pub(crate) fn check<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(e) if e.is_connection_reusable() => {
+                self.add(e);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}
+
+impl Round {
+    pub(super) fn new(connection: SharedConnection, timeout: Duration) -> Self {
+        Self {
+            connection,
+            errors: RoundErrors::default(),
+            timeout,
+        }
+    }
+
+    /// Returns the timeout for connecting and for each round trip.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns a function that long work should poll. It returns `true` once the service must stop.
+    pub(crate) fn stop_signal(&self) -> impl Fn() -> bool + use<> {
+        let interrupt: Arc<Interrupt> = Arc::clone(self.connection.interrupt());
+        move || interrupt.bits() & STOP != 0
+    }
+
+    /// Closes all connections. For a service that has no work.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection.close_all();
+    }
+
+    /// Groups the items by server, and calls `f` for each group. A failure is recorded and does not
+    /// affect the other servers.
+    ///
+    /// Returns the items of the groups that failed, unless the cause is that the service is stopping.
+    pub(crate) fn for_each_server<'a, T>(
+        &mut self,
+        items: &'a mut [T],
+        server_of: fn(&T) -> &Arc<Target>,
+        mut f: impl FnMut(&mut Connection, &mut [T], &mut RoundErrors) -> Result<()>,
+    ) -> Vec<&'a mut T> {
+        let (mut failed, count) = (Vec::new(), items.len());
+        for group in group_by_server(items, server_of) {
+            let server = server_of(&group[0]);
+            let timeout = if group.len() < count && server.outage().is_some() {
+                self.timeout.min(OUTAGE_CONNECT_TIMEOUT)
+            } else {
+                self.timeout
+            };
+            // The service's own target has its ACL rules.
+            let target = self.connection.target().for_slot(server.slot());
+            self.connection.set_target(target);
+            let connection = self.connection.get_or_connect(timeout);
+            if let Err(e) = connection.and_then(|c| f(c, group, &mut self.errors)) {
+                self.connection.on_error(&e);
+                if e.kind() != ErrorKind::Stopped {
+                    failed.extend(group);
+                }
+                self.errors.add(e);
+            }
+        }
+        failed
+    }
+}
+
+/// Reorders the items, and yields those of one server at a time.
+pub(crate) fn group_by_server<T>(
+    mut items: &mut [T],
+    server_of: fn(&T) -> &Arc<Target>,
+) -> impl Iterator<Item = &mut [T]> {
+    iter::from_fn(move || {
+        let server = Arc::clone(server_of(items.first()?));
+        let mut len = 1;
+        for i in 1..items.len() {
+            if server_of(&items[i]).same_node(&server) {
+                items.swap(len, i);
+                len += 1;
+            }
+        }
+        let (group, rest) = mem::take(&mut items).split_at_mut(len);
+        items = rest;
+        Some(group)
+    })
+}

@@ -1,0 +1,286 @@
+//! Background work for a whole client, which starts on first use and stops when its handle is dropped.
+
+use std::{fmt, mem, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use super::{
+    lock::{BackgroundLock, release_locks},
+    round::Round,
+    task_pool::{NextStep, Task, TaskHandle, TaskPool},
+};
+use crate::{
+    error::Error,
+    net::{Interrupt, STOP, SharedConnection, Target},
+    runtime::{OutageLog, clock, fork, log},
+    wire::client_name,
+};
+
+/// Interrupt bit: starts the next round immediately.
+pub(crate) const WAKE: u32 = 1 << 1;
+
+/// How long a service that uses locks has to finish its round at shutdown, and to release them.
+const STOP_GRACE: Duration = Duration::from_millis(300);
+/// How long a drop waits for the service after aborting its I/O.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Periodic work on any number of servers.
+pub(crate) trait Service: Send + 'static {
+    /// The effect of failing to start the thread, for the log.
+    const IF_NOT_STARTED: &str;
+    /// Whether [`Self::locks`] can return any. Other services are aborted at once on shutdown.
+    const USES_LOCKS: bool = false;
+
+    /// Returns the time until the next round.
+    fn idle_time(&self) -> Duration;
+
+    /// Does the work that is due. `is_woken` is set if [`WAKE`] started the round.
+    fn run_round(&mut self, round: &mut Round, is_woken: bool);
+
+    /// Logs the error of a round. Not called for an unreachable server, which `net` reports.
+    fn log_failure(&self, failures: &mut OutageLog, e: &Error);
+
+    /// Returns the locks to release at shutdown.
+    fn locks(&mut self) -> Vec<&mut BackgroundLock> {
+        Vec::new()
+    }
+}
+
+/// Starts a service on its own thread. Dropping the handle stops the service and waits for it.
+pub(crate) struct ServiceHandle {
+    name: &'static str,
+    /// Has only one task, so it needs no standby thread.
+    pool: Arc<TaskPool>,
+    target: Arc<Target>,
+    timeout: Duration,
+    interrupt: Arc<Interrupt>,
+    /// The running task and its time to stop.
+    task: Mutex<Option<(TaskHandle, Duration)>>,
+}
+
+impl ServiceHandle {
+    /// `name` names the thread and the connections. `timeout` is for connecting and for each round trip.
+    pub(crate) fn new(
+        name: &'static str,
+        pod: &str,
+        target: &Arc<Target>,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            name,
+            pool: TaskPool::new(name, &client_name(&[&format!("streams-{name}"), pod])),
+            target: Arc::clone(target),
+            timeout,
+            interrupt: Arc::default(),
+            task: Mutex::default(),
+        }
+    }
+
+    /// Starts the service unless it is running. A failure is logged, and the next call retries.
+    pub(crate) fn start<S: Service>(&self, new_service: impl FnOnce() -> S) {
+        let mut running = self.task.lock();
+        if running.is_some() {
+            return;
+        }
+        let connection = self.pool.connection(&self.target, &self.interrupt);
+        let task = ServiceTask {
+            name: self.name,
+            service: new_service(),
+            pool: Arc::clone(&self.pool),
+            target: Arc::clone(&self.target),
+            round: Round::new(connection, self.timeout),
+            failures: OutageLog::default(),
+            has_waited: false,
+        };
+        match self.pool.spawn(format_args!("service={}", self.name), task) {
+            Ok(task) => *running = Some((task, STOP_GRACE * u32::from(S::USES_LOCKS))),
+            Err(e) => log::warn!(
+                "failed to start a background thread, {}: {e} (event=worker_spawn_failed thread={})",
+                S::IF_NOT_STARTED,
+                self.name
+            ),
+        }
+    }
+
+    /// Starts the next round immediately.
+    pub(crate) fn wake(&self) {
+        self.interrupt.set(WAKE);
+    }
+
+    /// Returns the interrupt that takes [`WAKE`]. Unlike the handle, it does not keep the service running.
+    pub(crate) fn interrupt(&self) -> &Arc<Interrupt> {
+        &self.interrupt
+    }
+}
+
+impl Drop for ServiceHandle {
+    fn drop(&mut self) {
+        let Some((task, grace)) = self.task.get_mut().take() else {
+            return;
+        };
+        if self.target.process().is_forked() {
+            return fork::leak(task);
+        }
+        self.interrupt.set(STOP);
+        // A task can drop the last reference to a client, and must not wait for itself.
+        if !TaskPool::is_pool_thread() {
+            task.join(clock::after(grace));
+            self.interrupt.abort(STOP);
+            task.join(clock::after(ABORT_TIMEOUT));
+        }
+    }
+}
+
+impl fmt::Debug for ServiceHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ServiceHandle").field(&self.name).finish()
+    }
+}
+
+/// Runs one round of a service per step.
+struct ServiceTask<S> {
+    name: &'static str,
+    service: S,
+    pool: Arc<TaskPool>,
+    target: Arc<Target>,
+    round: Round,
+    failures: OutageLog,
+    /// A new task is due at once, but a service first waits for its idle time.
+    has_waited: bool,
+}
+
+impl<S: Service> Task for ServiceTask<S> {
+    fn step(&mut self) -> Option<NextStep> {
+        let interrupt = self.round.connection.interrupt();
+        let bits = interrupt.bits();
+        if bits & STOP != 0 {
+            self.release_locks();
+            return None;
+        }
+        // Clear first, so that a signal during the round causes another one.
+        interrupt.clear(bits & WAKE);
+        if mem::replace(&mut self.has_waited, true) || bits & WAKE != 0 {
+            self.service.run_round(&mut self.round, bits & WAKE != 0);
+            self.log_result();
+        }
+        let due = clock::after(self.service.idle_time());
+        Some(NextStep::at(due, STOP | WAKE))
+    }
+
+    fn connection(&mut self) -> &mut SharedConnection {
+        &mut self.round.connection
+    }
+}
+
+impl<S: Service> ServiceTask<S> {
+    fn log_result(&mut self) {
+        let (name, has_connected) = (self.name, self.round.connection.current().is_some());
+        match self.round.errors.0.take() {
+            Some(e) if e.is_outage_or_shutdown() => {
+                log::debug!("background work failed: {e} (thread={name})");
+            }
+            Some(e) => self.service.log_failure(&mut self.failures, &e),
+            None if has_connected => {
+                if let Some(outage) = self.failures.end() {
+                    log::debug!("background work recovered after {outage} (thread={name})");
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// After a failure, the locks expire.
+    fn release_locks(&mut self) {
+        // The task's own interrupt no longer permits taking a connection.
+        let connection = self.pool.connection(&self.target, &Arc::default());
+        let mut round = Round::new(connection, STOP_GRACE);
+        release_locks(&mut round, self.service.locks());
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::time::Instant;
+
+    use crossbeam_channel::{Sender, unbounded};
+
+    use super::*;
+    use crate::{runtime::thread::RESTART_DELAY, testing::PrivateServer};
+
+    const LONG: Duration = Duration::from_secs(30);
+
+    /// Calls a closure in each round, and runs only when woken.
+    struct TestService<F>(F, BackgroundLock);
+
+    impl<F: FnMut(&mut Round, &mut BackgroundLock) + Send + 'static> Service for TestService<F> {
+        const IF_NOT_STARTED: &str = "the test fails";
+        const USES_LOCKS: bool = true;
+
+        fn idle_time(&self) -> Duration {
+            LONG * 2
+        }
+
+        fn run_round(&mut self, round: &mut Round, _: bool) {
+            self.0(round, &mut self.1);
+        }
+
+        fn log_failure(&self, _: &mut OutageLog, _: &Error) {}
+
+        fn locks(&mut self) -> Vec<&mut BackgroundLock> {
+            vec![&mut self.1]
+        }
+    }
+
+    fn start(
+        url: &str,
+        mut round: impl FnMut(&mut Round, &mut BackgroundLock, &Arc<Target>) + Send + 'static,
+    ) -> ServiceHandle {
+        let target = Arc::new(Target::parse(url).unwrap());
+        let handle = ServiceHandle::new("test", "pod", &target, LONG * 2);
+        let lock = BackgroundLock::new("lock".into(), &"token".into(), &target);
+        let run = move |r: &mut Round, lock: &mut BackgroundLock| round(r, lock, &target);
+        handle.start(|| TestService(run, lock));
+        handle.wake();
+        handle
+    }
+
+    fn send_now(times: &Sender<Instant>) {
+        times.send(clock::now()).unwrap();
+    }
+
+    #[test]
+    fn service_restarts_after_panic_with_delay() {
+        let (tx, calls) = unbounded();
+        let _handle = start("nowhere.invalid", move |_, _, _| {
+            send_now(&tx);
+            panic!("injected panic");
+        });
+        let [first, second] = [(); 2].map(|()| calls.recv_timeout(LONG).unwrap());
+        assert!(second - first >= RESTART_DELAY, "{:?}", second - first);
+    }
+
+    #[test]
+    fn drop_aborts_a_blocked_round_after_the_grace_period_and_releases_locks() {
+        let server = PrivateServer::start().unwrap();
+        let (tx, events) = unbounded();
+        let handle = start(&server.url(), move |round, lock, target| {
+            round.for_each_server(
+                &mut [target],
+                |t| t,
+                |c, _, _| {
+                    let reply = lock.acquire(LONG * 2).run(c, LONG);
+                    assert!(lock.on_reply(reply)?);
+                    send_now(&tx);
+                    c.call(redis::cmd("BLPOP").arg("empty").arg(0), LONG * 2)
+                        .map(drop)
+                },
+            );
+            send_now(&tx);
+        });
+        events.recv_timeout(LONG).unwrap();
+        let dropped = clock::now();
+        drop(handle);
+        assert!(events.try_recv().unwrap() - dropped >= STOP_GRACE);
+        assert_eq!(server.command(&["EXISTS", "lock"]).unwrap().int(), Some(0));
+    }
+}
