@@ -109,6 +109,9 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
     out
 }
 
+/// With `serde_json/arbitrary_precision`, a float is a map from this key to its digits.
+const NUMBER_KEY: &str = "$serde_json::private::Number";
+
 /// Collects each JSON leaf with its path. Deserializing to a map would hide duplicate keys.
 struct Flatten<'a> {
     path: Vec<String>,
@@ -186,6 +189,10 @@ impl<'de> Visitor<'de> for Flatten<'_> {
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
         let mut empty = true;
         while let Some(name) = map.next_key::<String>()? {
+            if name == NUMBER_KEY {
+                let number = map.next_value::<String>()?.parse();
+                return self.visit_f64(number.map_err(A::Error::custom)?);
+            }
             map.next_value_seed(self.below(name))?;
             empty = false;
         }

@@ -1,6 +1,6 @@
 //! Maps the variants of an enum to message types and bodies.
 
-use std::error::Error as StdError;
+use std::{cell::Cell, error::Error as StdError, marker::PhantomData};
 
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -9,7 +9,6 @@ use serde::{
         value::{BytesDeserializer, EnumAccessDeserializer},
     },
 };
-use serde_json::de::SliceRead;
 
 use crate::message::Scratch;
 
@@ -59,62 +58,70 @@ impl<E: Serialize + DeserializeOwned> Event for E {
         message_type: &[u8],
         body: &[u8],
     ) -> Result<Option<Self>, Box<dyn StdError + Send + Sync>> {
-        let mut variant = StoredVariant {
+        let seed = EventSeed {
             name: message_type,
-            body: serde_json::Deserializer::from_slice(body),
-            is_known: None,
+            is_known: Cell::new(None),
+            event: PhantomData,
         };
-        let event = E::deserialize(EnumAccessDeserializer::new(&mut variant));
-        if !variant.is_known.ok_or(NOT_AN_ENUM)? {
-            return Ok(None);
+        let event = Scratch::default().decode_seed(&seed, body);
+        if seed.is_known.get().ok_or(NOT_AN_ENUM)? {
+            Ok(Some(event?))
+        } else {
+            Ok(None)
         }
-        let event = event?;
-        variant.body.end()?;
-        Ok(Some(event))
+    }
+}
+
+/// Decodes a body as the variant `name` of `E`.
+struct EventSeed<'a, E> {
+    name: &'a [u8],
+    /// Whether the enum has this variant. `None` until serde requests the name.
+    is_known: Cell<Option<bool>>,
+    event: PhantomData<E>,
+}
+
+impl<'de, E: Deserialize<'de>> DeserializeSeed<'de> for &EventSeed<'_, E> {
+    type Value = E;
+
+    fn deserialize<D: Deserializer<'de>>(self, body: D) -> Result<E, D::Error> {
+        E::deserialize(EnumAccessDeserializer::new(StoredVariant {
+            name: self.name,
+            is_known: &self.is_known,
+            body,
+        }))
     }
 }
 
 /// Presents a message type and a body to serde as an enum variant.
-struct StoredVariant<'de> {
-    name: &'de [u8],
-    body: serde_json::Deserializer<SliceRead<'de>>,
-    /// Whether the enum has this variant. `None` until serde requests the name.
-    is_known: Option<bool>,
+struct StoredVariant<'a, D> {
+    name: &'a [u8],
+    is_known: &'a Cell<Option<bool>>,
+    body: D,
 }
 
-impl<'de> EnumAccess<'de> for &mut StoredVariant<'de> {
-    type Error = serde_json::Error;
+impl<'de, D: Deserializer<'de>> EnumAccess<'de> for StoredVariant<'_, D> {
+    type Error = D::Error;
     type Variant = Self;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(
-        self,
-        seed: S,
-    ) -> serde_json::Result<(S::Value, Self)> {
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), D::Error> {
         let variant = seed.deserialize(BytesDeserializer::new(self.name));
-        self.is_known = Some(variant.is_ok());
+        self.is_known.set(Some(variant.is_ok()));
         variant.map(|variant| (variant, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for &mut StoredVariant<'de> {
-    type Error = serde_json::Error;
+impl<'de, D: Deserializer<'de>> VariantAccess<'de> for StoredVariant<'_, D> {
+    type Error = D::Error;
 
-    fn unit_variant(self) -> serde_json::Result<()> {
-        IgnoredAny::deserialize(&mut self.body).map(|_| ())
+    fn unit_variant(self) -> Result<(), D::Error> {
+        IgnoredAny::deserialize(self.body).map(|_| ())
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(
-        self,
-        seed: S,
-    ) -> serde_json::Result<S::Value> {
-        seed.deserialize(&mut self.body)
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, D::Error> {
+        seed.deserialize(self.body)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(
-        self,
-        len: usize,
-        visitor: V,
-    ) -> serde_json::Result<V::Value> {
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, D::Error> {
         self.body.deserialize_tuple(len, visitor)
     }
 
@@ -122,7 +129,7 @@ impl<'de> VariantAccess<'de> for &mut StoredVariant<'de> {
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> serde_json::Result<V::Value> {
+    ) -> Result<V::Value, D::Error> {
         self.body.deserialize_struct("", fields, visitor)
     }
 }

@@ -131,7 +131,7 @@ impl<V> RedisViewStore<V> {
 impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
     fn get(&self, id: &str) -> Result<Option<V>, StoreError> {
         let reply = self.outbox.read(&self.command("HGET").arg(check_id(id)?))?;
-        let view = reply.text().map(serde_json::from_slice);
+        let view = reply.text().map(|json| Scratch::default().decode(json));
         view.transpose().map_err(|e| self.invalid(id, e))
     }
 
@@ -153,6 +153,7 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
 
     fn list(&self) -> Result<BTreeMap<String, V>, StoreError> {
         let (mut views, mut cursor) = (BTreeMap::new(), b"0".to_vec());
+        let mut scratch = Scratch::default();
         loop {
             let scan = self.command("HSCAN").arg(&cursor).arg("COUNT").arg(500);
             let page = self.outbox.read(&scan)?;
@@ -161,7 +162,7 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
             };
             for [id, json] in pairs.items().as_chunks().0 {
                 let id = String::from_utf8_lossy(id.text().unwrap_or_default());
-                let view = serde_json::from_slice(json.text().unwrap_or_default());
+                let view = scratch.decode(json.text().unwrap_or_default());
                 let view = view.map_err(|e| self.invalid(&id, e))?;
                 views.insert(id.into_owned(), view);
             }

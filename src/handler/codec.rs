@@ -1,5 +1,7 @@
 //! The trait for decoding message bodies.
 
+use std::marker::PhantomData;
+
 use serde::Deserialize;
 
 use super::failure::HandlerResult;
@@ -59,7 +61,7 @@ pub trait Codec<'a, V> {
 
 impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
     fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V> {
-        Ok(self.parse(body, scratch, || body)?)
+        Ok(self.parse(PhantomData, body, scratch, || body)?)
     }
 }
 

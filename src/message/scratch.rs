@@ -3,14 +3,14 @@
 //! Bodies are copied before decoding, because in-place parsing would corrupt the arena for
 //! redelivery. The copy costs about 1% of the parse.
 
-use std::{any::type_name, cell::Cell, error::Error as StdError, fmt, mem};
+use std::{any::type_name, cell::Cell, error::Error as StdError, fmt, marker::PhantomData, mem};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeSeed};
 use simd_json::{Buffers, Tape, fill_tape_padded};
 
 use super::{
     encode::{Encode, JsonEncoder, append_body},
-    tape::TapeValue,
+    tape::{TapeValue, correct_floats},
 };
 use crate::error::Result;
 
@@ -60,26 +60,29 @@ impl Json {
     /// enough.
     ///
     /// `original` returns the bytes of `json` for the `serde_json` fallback to borrow from.
-    pub(crate) fn parse<'t, T: Deserialize<'t>>(
+    pub(crate) fn parse<'t, S: DeserializeSeed<'t> + Copy>(
         &mut self,
+        seed: S,
         json: &[u8],
         text: &'t mut Vec<u8>,
         original: impl FnOnce() -> &'t [u8],
-    ) -> serde_json::Result<T> {
+    ) -> serde_json::Result<S::Value> {
         text.clear();
         text.extend_from_slice(json);
         // The SIMD parser reads past the end of the input.
         text.resize(json.len() + simd_json::INPUT_PADDING, 0);
         let mut tape = mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let filled = fill_tape_padded(text, json.len(), &mut self.buffers, &mut tape);
+        let filled = filled.is_ok() && correct_floats(&mut tape, json);
         let inexact = &Cell::new(false);
         let value = match (filled, &tape.0[..]) {
-            (Ok(()), [node, rest @ ..]) => T::deserialize(TapeValue {
-                node,
-                rest,
-                inexact,
-            })
-            .ok(),
+            (true, [node, rest @ ..]) => seed
+                .deserialize(TapeValue {
+                    node,
+                    rest,
+                    inexact,
+                })
+                .ok(),
             _ => None,
         };
         let nodes = tape.0.len();
@@ -89,7 +92,7 @@ impl Json {
         }
         match value {
             Some(value) if !inexact.get() => Ok(value),
-            value => fall_back(original(), value),
+            value => fall_back(seed, original(), value),
         }
     }
 }
@@ -125,12 +128,21 @@ impl Scratch {
         &'s mut self,
         json: &[u8],
     ) -> serde_json::Result<T> {
+        self.decode_seed(PhantomData, json)
+    }
+
+    /// Like [`decode`](Self::decode), for a value that needs more input than the document.
+    pub(crate) fn decode_seed<'s, S: DeserializeSeed<'s> + Copy>(
+        &'s mut self,
+        seed: S,
+        json: &[u8],
+    ) -> serde_json::Result<S::Value> {
         if is_oversized(self.text.capacity(), json.len()) {
             self.text = Vec::new();
             self.original = Vec::new();
         }
         let original = &mut self.original;
-        self.json.parse(json, &mut self.text, move || {
+        self.json.parse(seed, json, &mut self.text, move || {
             json.clone_into(original);
             original
         })
@@ -179,10 +191,18 @@ pub(crate) fn recycle_vec<A, B>(mut values: Vec<A>) -> Vec<B> {
 
 /// Decodes with `serde_json`. `inexact` is the result of the fast path, which alone can borrow escaped strings.
 #[cold]
-fn fall_back<'t, T: Deserialize<'t>>(json: &'t [u8], inexact: Option<T>) -> serde_json::Result<T> {
-    serde_json::from_slice(json).or_else(|e| {
-        inexact.ok_or_else(|| serde::de::Error::custom(describe(&e, type_name::<T>())))
-    })
+fn fall_back<'t, S: DeserializeSeed<'t>>(
+    seed: S,
+    json: &'t [u8],
+    inexact: Option<S::Value>,
+) -> serde_json::Result<S::Value> {
+    let mut parser = serde_json::Deserializer::from_slice(json);
+    let value = seed.deserialize(&mut parser);
+    value
+        .and_then(|value| parser.end().map(|()| value))
+        .or_else(|e| {
+            inexact.ok_or_else(|| serde::de::Error::custom(describe(&e, type_name::<S::Value>())))
+        })
 }
 
 /// Adds the target type to an error and removes the quoted string value, which may be large or confidential.

@@ -3,7 +3,7 @@
 //! The deserializer of simd-json rounds `f32` twice, drops the sign of `-0` and rejects some map keys. This one
 //! makes the same visitor calls as `serde_json`, and sets a flag when the tape lacks the information to do so.
 
-use std::{cell::Cell, error::Error, fmt};
+use std::{cell::Cell, error::Error, fmt, sync::LazyLock};
 
 use serde::{
     de::{
@@ -12,10 +12,46 @@ use serde::{
     },
     forward_to_deserialize_any,
 };
-use simd_json::{Node, StaticNode};
+use simd_json::{Node, StaticNode, Tape};
 
 /// Whether another crate enabled `serde_json/arbitrary_precision`, which stores numbers as strings.
 const ARBITRARY_PRECISION: bool = std::mem::needs_drop::<serde_json::Number>();
+
+/// Whether another crate enabled `simd-json/approx-number-parsing`, which computes 0.3 as 3 * 0.1.
+static APPROXIMATES: LazyLock<bool> = LazyLock::new(|| {
+    let is_exact = |tape: Tape<'_>| match tape.0[..] {
+        [Node::Static(StaticNode::F64(n))] => float(n).to_bits() == 0.3_f64.to_bits(),
+        _ => false,
+    };
+    !simd_json::to_tape(&mut b"0.3".to_owned()).is_ok_and(is_exact)
+});
+
+/// Ensures that the floats on the tape of `json` are rounded correctly. Returns `false` if one is out of range.
+#[inline]
+pub(super) fn correct_floats(tape: &mut Tape<'_>, json: &[u8]) -> bool {
+    !*APPROXIMATES || parse_floats_again(tape, json).is_some()
+}
+
+#[cold]
+fn parse_floats_again(tape: &mut Tape<'_>, json: &[u8]) -> Option<()> {
+    let (mut in_string, mut is_escaped) = (false, false);
+    let words = json.split(|byte| {
+        in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        in_string || byte.is_ascii_whitespace() || b"[]{}:,\"".contains(byte)
+    });
+    // Each word outside the strings is a number, a boolean or null, in the order of the tape.
+    let mut words = words.filter(|word| !word.is_empty());
+    for node in &mut tape.0 {
+        if let Node::Static(value) = node
+            && let (StaticNode::F64(_), Some(word)) = (*value, words.next())
+        {
+            let exact: f64 = str::from_utf8(word).ok()?.parse().ok()?;
+            *value = exact.is_finite().then_some(exact)?.into();
+        }
+    }
+    Some(())
+}
 
 /// An error without details. The caller gets them by decoding again with `serde_json`.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::{fmt, ops::Range};
 
-use redis::Value;
+use redis::{ToRedisArgs, Value};
 
 use crate::{
     error::{Error, ErrorKind},
@@ -266,7 +266,9 @@ impl Reply {
             Value::Int(n) => Self::Int(n),
             Value::Boolean(b) => Self::Int(b.into()),
             Value::Okay => Self::Text(b"OK".to_vec()),
-            Value::BulkString(bytes) | Value::BigNumber(bytes) => Self::Text(bytes),
+            Value::BulkString(bytes) => Self::Text(bytes),
+            // The type of `n` depends on the feature `redis/num-bigint`.
+            Value::BigNumber(n) => Self::Text(n.to_redis_args().concat()),
             Value::SimpleString(text) | Value::VerbatimString { text, .. } => {
                 Self::Text(text.into_bytes())
             }
@@ -377,6 +379,7 @@ mod tests {
             (b"+fine\r\n", text("fine")),
             (b"$2\r\nab\r\n", text("ab")),
             (b",1.5\r\n", text("1.5")),
+            (b"(-12\r\n", text("-12")),
             (b"=6\r\ntxt:ab\r\n", text("ab")),
             (
                 b"%1\r\n+k\r\n*1\r\n:1\r\n",

@@ -102,7 +102,7 @@ fn readiness(health: &Health) -> HttpResponse {
 
 fn status(streams: &Streams) -> Value {
     let health = streams.health();
-    json!({
+    let mut status = json!({
         "health": {
             "status": format!("{:?}", health.status),
             "rule": format!("{:?}", health.rule),
@@ -111,7 +111,10 @@ fn status(streams: &Streams) -> Value {
         "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
         "published": streams.publish_stats().iter().map(published).collect::<Vec<_>>(),
-    })
+    });
+    // The order would otherwise depend on the feature `serde_json/preserve_order`.
+    status.sort_all_objects();
+    status
 }
 
 fn ms(time: Option<Duration>) -> Value {
