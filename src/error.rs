@@ -336,6 +336,11 @@ impl Error {
     #[cold]
     pub(crate) fn server(operation: impl Into<Cow<'static, str>>, reply: &[u8]) -> Self {
         let text = String::from_utf8_lossy(reply);
+        // The reply to an unknown command repeats its arguments, which may include a body.
+        let text = text
+            .split(", with args beginning with:")
+            .next()
+            .unwrap_or_default();
         let text = text.trim_end();
         let mut e = Self::new(ErrorKind::Server, operation, text.to_owned());
         e.0.reply = Some((ServerErrorKind::classify(text.as_bytes()), text.into()));

@@ -105,14 +105,18 @@ pub use crate::{
     wire::StreamId,
 };
 
-/// Helpers for this crate's own tests and fuzz targets. Not covered by semantic versioning.
+/// Helpers for this crate's own tool, tests and fuzz targets. Not covered by semantic versioning.
 #[doc(hidden)]
 pub mod __private {
     #[cfg(fuzzing)]
     pub use crate::fuzzing::{entry, header_block, json, resp_value, stream_id, xread_index};
     pub use crate::{
         config::{acl::acl_table, display::settings_table},
-        wire::{keys_of, keys_table},
+        runtime::escape::{Escaped, escape_json},
+        wire::{
+            keys_of, keys_table,
+            topic::{MAX_PARTITIONS, excess_partitions_error},
+        },
     };
 }
 

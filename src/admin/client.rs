@@ -13,7 +13,7 @@ use super::{
 use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
     config::TopicSettings,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{Connection, Interrupt},
     retention::{PartitionReader, readers},
     runtime::{
@@ -27,7 +27,7 @@ use crate::{
     },
     wire::{
         ExistingStreams, FieldMap, Keys, StreamId, slot_of,
-        topic::{TopicRecord, field},
+        topic::{TopicRecord, excess_partitions_error, field},
     },
 };
 
@@ -146,15 +146,28 @@ impl<'a> TopicClient<'a> {
             .iter()
             .chain(&[field::CREATED, field::MAX_LEN])
             .chain(&ExistingStreams::FIELDS);
-        let values = self.run(&commands::hmget(keys.topic_meta(topic), fields))?;
-        let get = |i: usize| values[i].as_deref();
+        // Corrupt metadata counts as missing, so that the topic can be inspected and deleted.
+        let report = |e| log::error!("{e} (event=topic_metadata_corrupt topic={topic})");
+        let values = match self.run(&commands::hmget(keys.topic_meta(topic), fields)) {
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::WrongType) => {
+                report(e);
+                Vec::new()
+            }
+            values => values?,
+        };
+        let get = |i: usize| values.get(i)?.as_deref();
         let text = |i| str::from_utf8(get(i)?).ok();
         let record = TopicRecord::parse([get(0), get(1), get(2)]);
+        if record.has_excess_partitions {
+            report(excess_partitions_error(topic));
+        }
         let created = text(3).and_then(|t| parse_timestamp(t).ok());
         let max_len = text(4).and_then(|n| n.parse().ok());
-        let existing = match record.partitions {
-            Some(_) => ExistingStreams::parse([get(5), get(6)]),
-            None => self.context.settings.topic(topic).existing_streams(),
+        let existing = match ExistingStreams::parse([get(5), get(6)]) {
+            None if record.partitions.is_none() => {
+                self.context.settings.topic(topic).existing_streams()
+            }
+            recorded => recorded,
         };
         if let Some(ExistingStreams {
             keys: streams,

@@ -5,7 +5,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, fmt, time::Duration};
 
 use super::{Admin, client::TopicClient, members::MAX_LISTED_MEMBERS, operation::Operation};
-use crate::{commands, error::Result, health::PartitionStatus, wire::StreamId};
+use crate::{commands, error::Result, health::PartitionStatus, runtime::Escaped, wire::StreamId};
 
 const RETRIES: u32 = PartitionStatus::RETRIES;
 
@@ -93,9 +93,10 @@ pub struct PendingMessage {
     pub partition: u32,
     /// The ID in that stream.
     pub id: StreamId,
-    /// The [name](GroupMember::name) of the member that owns the message.
+    /// The [name](GroupMember::name) of the member that owns the message. Empty if another client released
+    /// the message with `XNACK`.
     pub member: String,
-    /// The time since the message was delivered or its owner last reset its idle time.
+    /// The time since the message was delivered or its owner last reset its idle time. Zero if it has no owner.
     pub idle: Duration,
     /// The delivery count.
     pub deliveries: u64,
@@ -119,7 +120,7 @@ impl fmt::Display for PendingMessage {
             RETRIES => f.write_str("retry")?,
             p => write!(f, "p{p}")?,
         }
-        let (id, member, idle) = (self.id, &self.member, self.idle);
+        let (id, member, idle) = (self.id, Escaped(&self.member), self.idle);
         let n = self.deliveries;
         write!(f, "  {id}  {member}  idle {idle:.1?}  deliveries {n}")
     }

@@ -8,7 +8,7 @@ use crate::{
     consumer::is_streamlane_member,
     error::{Error, ErrorKind, Result},
     topic::stream_users,
-    wire::{LeaseHolder, PRESENCE, PROCESS},
+    wire::{LeaseHolder, PRESENCE, PROCESS, topic::parse_partition},
 };
 
 /// Members of larger groups are not listed, because `XINFO CONSUMERS` would block the server.
@@ -46,10 +46,10 @@ impl Leases {
                 continue;
             }
             leases.exist |= !field.starts_with(PROCESS.as_bytes());
-            let (field, holder) = (String::from_utf8_lossy(&field), LeaseHolder::read(&value));
-            if field.starts_with(PRESENCE) {
+            let holder = LeaseHolder::read(&value);
+            if field.starts_with(PRESENCE.as_bytes()) {
                 leases.members.push(holder);
-            } else if let Ok(partition) = field.parse() {
+            } else if let Some(partition) = parse_partition(&field) {
                 leases.owners.insert(partition, holder);
             }
         }

@@ -12,7 +12,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::TrimReason,
     retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
-    runtime::{Deadline, log},
+    runtime::{Deadline, Escaped, log},
     topic::{LimitsCache, require_time_ids},
     wire::StreamId,
 };
@@ -149,7 +149,7 @@ impl fmt::Display for PartitionTrim {
         if let [first, ..] = &self.held_by[..] {
             let committed = self.committed.unwrap_or_default();
             let others = self.held_by.len() - 1;
-            write!(f, ", held back by {first}")?;
+            write!(f, ", held back by {}", Escaped(first))?;
             if others > 0 {
                 write!(f, " and {others} more")?;
             }

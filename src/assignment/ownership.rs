@@ -9,7 +9,8 @@ use std::{
 
 use crate::{
     config::Instances,
-    wire::{LeaseHolder, PRESENCE},
+    runtime::Escaped,
+    wire::{LeaseHolder, PRESENCE, topic::parse_partition},
 };
 
 /// The assignment of a consumer's partitions to its instances, as last seen by this process.
@@ -90,10 +91,11 @@ impl From<&LeaseHolder> for Member {
 
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pod = Escaped(&self.pod);
         if self.instance.bytes().all(|b| b"0-".contains(&b)) {
-            return f.write_str(&self.pod); // The lease has no instance ID.
+            return pod.fmt(f); // The lease has no instance ID.
         }
-        write!(f, "{}({:.8})", self.pod, self.instance)
+        write!(f, "{pod}({:.8})", self.instance)
     }
 }
 
@@ -157,10 +159,9 @@ impl OwnerEntries {
     pub(super) fn parse(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Self {
         let mut entries = Self::default();
         for (field, value) in fields {
-            let field = String::from_utf8_lossy(&field);
-            if field.starts_with(PRESENCE) {
+            if field.starts_with(PRESENCE.as_bytes()) {
                 entries.members.insert(LeaseHolder::read(&value));
-            } else if let (Ok(p), false) = (field.parse(), field.starts_with('+')) {
+            } else if let Some(p) = parse_partition(&field) {
                 entries.owners.insert(p, LeaseHolder::read(&value));
             }
         }

@@ -26,6 +26,11 @@ pub(crate) struct PendingSummary {
     pub(crate) members: Vec<String>,
 }
 
+/// Converts the idle time in an `XPENDING` reply. It is -1 for an entry that `XNACK` released.
+pub(crate) fn idle_time(ms: i64) -> Duration {
+    Duration::from_millis(ms.try_into().unwrap_or(0))
+}
+
 /// Lists the pending entries in an inclusive ID range, optionally only those of one member.
 pub(crate) fn xpending(
     key: impl AsRef<[u8]>,
@@ -38,7 +43,7 @@ pub(crate) fn xpending(
         Ok(PendingEntry {
             id: parse_id(&id)?,
             member: String::from_utf8_lossy(&member).into(),
-            idle: Duration::from_millis(idle),
+            idle: idle_time(idle),
             deliveries,
         })
     };

@@ -17,10 +17,7 @@ use crate::{
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, Target},
     runtime::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
-    topic::{
-        ActiveTopics, MAX_PARTITIONS, ServedTopic, StreamKeys, Topic, TopicStates,
-        read_partition_count,
-    },
+    topic::{ActiveTopics, ServedTopic, StreamKeys, Topic, TopicStates, read_partition_count},
 };
 
 /// Poll interval before jitter.
@@ -320,7 +317,7 @@ fn refresh_partitions(
     let replies = run_each(c, requests, timeout)?;
     for (ServedTopic { topic, state }, reply) in topics.into_iter().zip(replies) {
         match reply {
-            Ok(n) => state.add_partitions(topic, n.unwrap_or(0).min(MAX_PARTITIONS), &config.token),
+            Ok(n) => state.add_partitions(topic, n.unwrap_or(0), &config.token),
             Err(e) => errors.add(e),
         }
     }

@@ -96,9 +96,9 @@ pub(crate) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
 /// Summarizes an extended `XPENDING` reply. Returns the default if the reply is malformed.
 pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
     // ID, member, idle milliseconds and delivery count.
-    let entries: Vec<(Value, Value, u64, u64)> = decode(reply).unwrap_or_default();
+    let entries: Vec<(Value, Value, i64, u64)> = decode(reply).unwrap_or_default();
     PendingSample {
-        oldest_idle: entries.iter().map(|e| Duration::from_millis(e.2)).max(),
+        oldest_idle: entries.iter().map(|e| commands::idle_time(e.2)).max(),
         max_deliveries: entries.iter().map(|e| e.3).max(),
     }
 }

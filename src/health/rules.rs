@@ -10,6 +10,7 @@ use crate::{
     assignment::{LeaseState, Ownership},
     config::Instances,
     metrics::LaneState,
+    runtime::Escaped,
 };
 
 /// How long a gap, a missing payload or a failed start degrades health.
@@ -160,7 +161,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         reasons.push(Reason {
             rule,
             subject,
-            message,
+            message: Escaped(message).to_string(),
         });
     };
     for (rule, reason) in [
@@ -214,7 +215,8 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     }
     reasons.sort_by_key(|r| r.rule);
     let rule = reasons.first().map_or(Rule::Healthy, |r| r.rule);
-    let mut liveness_failures = context.liveness_failures.clone();
+    let failures = context.liveness_failures.iter();
+    let mut liveness_failures: Vec<_> = failures.map(|f| Escaped(f).to_string()).collect();
     if !reasons.iter().any(|r| r.rule == Rule::ConnectionDown) {
         let behind = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
         liveness_failures.extend(behind.map(|r| r.message.clone()));

@@ -9,8 +9,10 @@
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 // Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
+// `decode_error` removes the contents of a body from the errors of both.
 
 mod arena;
+mod decode_error;
 pub(crate) mod encode;
 mod finite;
 mod index;

@@ -1,11 +1,11 @@
 //! The MessagePack codec, with the LZ4 framing of MessagePack-CSharp.
 
-use std::{any::type_name, cell::Cell, error::Error as StdError};
+use std::{any::type_name, cell::Cell, error::Error as StdError, io::Write};
 
 use lz4_flex::block::{self, CompressTable};
 use serde::{Deserialize, Serialize};
 
-use super::{encode::Encode, scratch::describe};
+use super::{decode_error::redact, encode::Encode};
 
 type CodecResult<T> = Result<T, Box<dyn StdError + Send + Sync>>;
 
@@ -26,6 +26,9 @@ thread_local! {
 /// Decodes structs from maps or arrays, and detects the `Lz4BlockArray` and `Lz4Block` compression
 /// of MessagePack-CSharp. Strings can be borrowed, also from a compressed body. A body must hold
 /// exactly one value, nested at most 128 levels deep.
+///
+/// JavaScript libraries encode large integers as floats. A body that does not match the type is therefore
+/// decoded again with each float that has no fraction as an integer, so `Deserialize` can run twice.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct MessagePack {
@@ -80,16 +83,36 @@ impl MessagePack {
         body: &'a [u8],
         scratch: &'a mut Vec<u8>,
     ) -> CodecResult<V> {
-        let plain = self.decompress(body, scratch)?;
+        let is_compressed = self.decompress(body, scratch)?;
+        let plain = if is_compressed { &scratch[..] } else { body };
         // rmp-serde ignores trailing bytes, and a recursive enum bypasses its depth limit.
         let mut tokens = PackReader(plain);
-        tokens.skip(1, MAX_DEPTH)?;
+        let integers = tokens.skip(1, MAX_DEPTH)?;
         tokens.finish()?;
-        rmp_serde::from_slice(plain).map_err(|e| describe(&e, type_name::<V>()).into())
+
+        // The first attempt borrows the buffer, so reserve room for the second now. An f32 grows by 4 bytes.
+        let start = scratch.len();
+        if integers > 0 {
+            scratch.resize(start + plain.len() + 4 * integers, 0);
+        }
+        let (decompressed, converted) = scratch.split_at_mut(start);
+        let plain = if is_compressed { decompressed } else { body };
+        let mut value = rmp_serde::from_slice(plain);
+        if value.is_err() && integers > 0 {
+            convert_floats(plain, converted)?;
+            value = rmp_serde::from_slice(converted);
+        }
+        value.map_err(|e| {
+            let text = match e {
+                rmp_serde::decode::Error::Syntax(message) => redact(&message),
+                e => e.to_string(),
+            };
+            format!("decoding {}: {text}", type_name::<V>()).into()
+        })
     }
 
-    /// Returns `body` itself if it is not compressed.
-    fn decompress<'a>(&self, body: &'a [u8], out: &'a mut Vec<u8>) -> CodecResult<&'a [u8]> {
+    /// Decompresses `body` into `out`. Returns `false` if it is not compressed.
+    fn decompress(&self, body: &[u8], out: &mut Vec<u8>) -> CodecResult<bool> {
         out.clear();
         let mut tokens = PackReader(body);
         match tokens.read()? {
@@ -100,7 +123,7 @@ impl MessagePack {
             }
             PackToken::Array(items @ 1..) => {
                 let PackToken::Extension([LZ4_BLOCK_ARRAY, lengths @ ..]) = tokens.read()? else {
-                    return Ok(body);
+                    return Ok(false);
                 };
                 let mut lengths = PackReader(lengths);
                 for _ in 1..items {
@@ -111,10 +134,10 @@ impl MessagePack {
                 }
                 lengths.finish()?;
             }
-            _ => return Ok(body),
+            _ => return Ok(false),
         }
         tokens.finish()?;
-        Ok(out)
+        Ok(true)
     }
 
     fn append_block(&self, data: &[u8], len: usize, out: &mut Vec<u8>) -> CodecResult<()> {
@@ -184,10 +207,37 @@ fn compress(out: &mut Vec<u8>, start: usize) -> CodecResult<()> {
     Ok(())
 }
 
+/// Returns the marker and the bytes of the integer that has exactly this value.
+#[expect(clippy::cast_precision_loss)]
+fn as_integer(float: f64) -> Option<(u8, [u8; 8])> {
+    let n = Some(float as i128).filter(|n| (*n as f64).to_bits() == float.to_bits())?;
+    match u64::try_from(n) {
+        Ok(n) => Some((0xcf, n.to_be_bytes())),
+        Err(_) => Some((0xd3, i64::try_from(n).ok()?.to_be_bytes())),
+    }
+}
+
+/// Copies `plain` to `out`, and converts the floats that are integers.
+fn convert_floats(plain: &[u8], mut out: &mut [u8]) -> CodecResult<()> {
+    let mut tokens = PackReader(plain);
+    while let rest @ [_, ..] = tokens.0 {
+        if let PackToken::Float(float) = tokens.read()?
+            && let Some((marker, bytes)) = as_integer(float)
+        {
+            out.write_all(&[marker])?;
+            out.write_all(&bytes)?;
+        } else {
+            out.write_all(&rest[..rest.len() - tokens.0.len()])?;
+        }
+    }
+    Ok(())
+}
+
 /// A scalar, or the header of a collection.
 enum PackToken<'a> {
     /// The big-endian bytes of an integer.
     Integer(&'a [u8]),
+    Float(f64),
     Binary(&'a [u8]),
     /// The type byte, followed by the data.
     Extension(&'a [u8]),
@@ -201,7 +251,7 @@ struct PackReader<'a>(&'a [u8]);
 
 impl<'a> PackReader<'a> {
     fn read(&mut self) -> Result<PackToken<'a>, &'static str> {
-        use PackToken::{Array, Binary, Extension, Integer, Map, Other};
+        use PackToken::{Array, Binary, Extension, Float, Integer, Map, Other};
         let first = self.take(1)?;
         let marker = usize::from(first[0]);
         // Within each range of markers, the width doubles from one marker to the next.
@@ -212,7 +262,8 @@ impl<'a> PackReader<'a> {
             0xa0..=0xbf => self.take(marker - 0xa0).map(|_| Other)?,
             0xc4..=0xc6 => Binary(self.take_prefixed(1 << (marker - 0xc4), 0)?),
             0xc7..=0xc9 => Extension(self.take_prefixed(1 << (marker - 0xc7), 1)?),
-            0xca..=0xcb => self.take(4 << (marker - 0xca)).map(|_| Other)?,
+            0xca => Float(f32::from_be_bytes(self.take_array()?).into()),
+            0xcb => Float(f64::from_be_bytes(self.take_array()?)),
             0xcc..=0xd3 => Integer(self.take(1 << (marker % 4))?),
             0xd4..=0xd8 => Extension(self.take(1 + (1 << (marker - 0xd4)))?),
             0xd9..=0xdb => self.take_prefixed(1 << (marker - 0xd9), 0).map(|_| Other)?,
@@ -229,20 +280,26 @@ impl<'a> PackReader<'a> {
         }
     }
 
-    /// Skips `values` values that contain at most `depth` levels of collections.
-    fn skip(&mut self, values: usize, depth: usize) -> Result<(), &'static str> {
+    /// Skips `values` values that contain at most `depth` levels of collections. Returns how many of
+    /// their floats are integers.
+    fn skip(&mut self, values: usize, depth: usize) -> Result<usize, &'static str> {
+        let mut integers = 0;
         for _ in 0..values {
             let nested = match self.read()? {
                 PackToken::Array(items) => items,
                 PackToken::Map(pairs) => pairs.saturating_mul(2),
+                PackToken::Float(n) => {
+                    integers += usize::from(as_integer(n).is_some());
+                    continue;
+                }
                 _ => continue,
             };
             let depth = depth
                 .checked_sub(1)
                 .ok_or("the value is nested too deeply")?;
-            self.skip(nested, depth)?;
+            integers += self.skip(nested, depth)?;
         }
-        Ok(())
+        Ok(integers)
     }
 
     fn finish(self) -> Result<(), &'static str> {
@@ -256,6 +313,11 @@ impl<'a> PackReader<'a> {
     fn take_prefixed(&mut self, width: usize, extra: usize) -> Result<&'a [u8], &'static str> {
         let len = big_endian(self.take(width)?);
         self.take(len.saturating_add(extra))
+    }
+
+    fn take_array<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
+        let bytes = self.take(N)?;
+        Ok(std::array::from_fn(|i| bytes[i]))
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], &'static str> {

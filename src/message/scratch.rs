@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize, de::DeserializeSeed};
 use simd_json::{Buffers, Tape, fill_tape_padded};
 
 use super::{
+    decode_error::redact,
     encode::{Encode, JsonEncoder, append_body},
     tape::{TapeValue, correct_floats},
 };
@@ -200,20 +201,20 @@ fn fall_back<'t, S: DeserializeSeed<'t>>(
     let value = seed.deserialize(&mut parser);
     value
         .and_then(|value| parser.end().map(|()| value))
-        .or_else(|e| {
-            inexact.ok_or_else(|| serde::de::Error::custom(describe(&e, type_name::<S::Value>())))
-        })
+        .or_else(|e| inexact.ok_or_else(|| describe(&e, type_name::<S::Value>())))
 }
 
-/// Adds the target type to an error and removes the quoted string value, which may be large or confidential.
-pub(super) fn describe(error: &dyn fmt::Display, target: &str) -> String {
+/// Adds the target type to an error and removes the contents of the document.
+fn describe(error: &serde_json::Error, target: &str) -> serde_json::Error {
     let mut text = error.to_string();
-    if let (Some(start), Some(end)) = (text.find(" \""), text.rfind("\", expected "))
-        && start < end
-    {
-        text.replace_range(start..=end, "");
+    if error.is_data() {
+        let position = format!(" at line {} column {}", error.line(), error.column());
+        text = match text.strip_suffix(&position) {
+            Some(message) => redact(message) + &position,
+            None => redact(&text),
+        };
     }
-    format!("decoding {target}: {text}")
+    serde::de::Error::custom(format_args!("decoding {target}: {text}"))
 }
 
 #[cfg(test)]

@@ -23,10 +23,7 @@ use crate::{
     metrics::{DeadLetterStats, TrimCounters},
     net::{Connection, Target},
     runtime::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
-    topic::{
-        ActiveTopics, ConsumerScan, MAX_PARTITIONS, ServedTopic, Topic, TopicStates,
-        read_partition_count,
-    },
+    topic::{ActiveTopics, ConsumerScan, ServedTopic, Topic, TopicStates, read_partition_count},
     wire::StreamId,
 };
 
@@ -388,7 +385,6 @@ fn load_policy(
     let Some(stored) = read_partition_count(topic).run(c, timeout)? else {
         return Ok(None);
     };
-    let stored = stored.min(MAX_PARTITIONS);
     let limits = topic.limits.load(c, stored, Deadline::after(timeout))?;
     let policy = RetentionPolicy::from_settings(limits);
     Ok(policy.map(|policy| (policy, stored.max(topic.readable()))))

@@ -80,7 +80,7 @@ pub(crate) struct IsoTimestamp(pub(crate) SystemTime);
 
 impl fmt::Display for IsoTimestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let t = Timestamp::try_from(self.0).unwrap_or(Timestamp::UNIX_EPOCH);
+        let t = Timestamp::try_from(self.0).unwrap_or(Timestamp::MAX);
         write!(f, "{:.7}+00:00", Offset::UTC.to_datetime(t))
     }
 }

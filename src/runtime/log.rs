@@ -1,11 +1,13 @@
 //! Logging macros that catch panics in the application's logger. A panic loses only that record.
+//!
+//! Each record is [`Escaped`], so callers can include stored names and the errors of handlers.
 
 use std::panic::Location;
 
 pub(crate) use ::log::Level;
 use ::log::{Metadata, Record, STATIC_MAX_LEVEL, logger, max_level};
 
-use super::unwind;
+use super::{Escaped, unwind};
 
 /// Logs a record. The arguments are evaluated only if the level is enabled.
 macro_rules! log {
@@ -80,6 +82,7 @@ pub(crate) fn is_enabled(level: Level, module: &str) -> bool {
 pub(crate) fn write(level: Level, module: &'static str, text: std::fmt::Arguments<'_>) {
     let location = Location::caller();
     let _ = unwind::catch(|| {
+        let text = format_args!("{}", Escaped(text));
         let line = Record::builder()
             .level(level)
             .target(module)

@@ -2,7 +2,7 @@
 //!
 //! - Time: `clock` reads all clocks, `deadline` bounds a call, `backoff` computes retry delays.
 //! - Logging: `log` has the macros, `log_throttle` limits recurring records, and `outage_log` pairs a
-//!   failure with its recovery.
+//!   failure with its recovery. `escape` makes stored text safe to print.
 //! - Threads: `thread` spawns them, `sync` has the locks that loom can model, `unwind` catches panics.
 //! - `fence` tracks the expiry of a lease, and `random` generates tokens.
 //! - Platform: `os` separates Linux from macOS, `fork` detects a forked child.
@@ -10,6 +10,7 @@
 mod backoff;
 pub(crate) mod clock;
 mod deadline;
+pub(crate) mod escape;
 pub(crate) mod fence;
 pub(crate) mod fork;
 pub(crate) mod log;
@@ -24,6 +25,7 @@ pub(crate) mod unwind;
 pub(crate) use self::{
     backoff::{BlockBackoff, CheckBackoff, IdleBackoff, exponential, jittered},
     deadline::Deadline,
+    escape::Escaped,
     log_throttle::{LogThrottle, Suppressed},
     outage_log::OutageLog,
 };

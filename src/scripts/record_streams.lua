@@ -7,7 +7,9 @@
 local meta_key, streams = KEYS[1], cjson.decode(ARGV[1])
 local recorded, partitions = unpack(redis.call('HMGET', meta_key, 'streamKeys', 'partitions'))
 if partitions and not recorded then return '' end
-for i, key in ipairs(cjson.decode(recorded or '[]')) do
+local is_json, keys = pcall(cjson.decode, recorded or '[]')
+if not is_json or type(keys) ~= 'table' then return recorded end
+for i, key in ipairs(keys) do
   if streams[i] ~= key then return recorded end
 end
 redis.call('HSET', meta_key, 'streamKeys', ARGV[1], 'fieldMap', ARGV[2], 'partitions', #streams, 'v', 0)

@@ -10,6 +10,7 @@ use crate::{
     error::Result,
     health::{Health, HttpResponse, HttpServer, PartitionStatus, Routes},
     metrics::PublishStats,
+    runtime::escape::escape_json,
     wire::StreamId,
 };
 
@@ -73,7 +74,9 @@ impl Routes for WeakStreams {
             "/metrics" => |s: &Streams| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
             "/healthz" => |s: &Streams| liveness(&s.health()),
             "/readyz" => |s: &Streams| readiness(&s.health()),
-            "/status" => |s: &Streams| HttpResponse::ok(JSON, format!("{:#}\n", status(s))),
+            "/status" => {
+                |s: &Streams| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s))))
+            }
             _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
         };
         match self.upgrade() {

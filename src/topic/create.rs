@@ -3,7 +3,7 @@
 use super::{
     existing::{check_streams, record_streams},
     limits::RetentionRecord,
-    metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata},
+    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
 use crate::{
     commands,
@@ -13,7 +13,10 @@ use crate::{
     scripts::RAISE_PARTITIONS,
     wire::{
         InstanceId, XXH3, topic,
-        topic::{PartitionDecision, TopicRecord, check_partitioner, field, resolve_partitions},
+        topic::{
+            MAX_PARTITIONS, PartitionDecision, TopicRecord, check_partitioner,
+            excess_partitions_error, field, parse_partition, resolve_partitions,
+        },
     },
 };
 
@@ -33,7 +36,8 @@ const OPEN_REBUILT: &str = "rebuilt";
 /// # Errors
 ///
 /// Fails if fewer partitions are configured than stored, a publisher's partitioner differs from the
-/// stored one, the codec version is unknown, or a Redis request fails.
+/// stored one, the codec version is unknown, or a Redis request fails. Only an operator can replace
+/// a stored count that is too large.
 pub(crate) fn ensure_topic(
     connection: &mut Connection,
     topic: TopicRef<'_>,
@@ -55,6 +59,9 @@ pub(crate) fn ensure_topic(
 
     let metadata = read_metadata(topic.keys, name);
     let mut record = metadata.run(connection, deadline)?;
+    if record.has_excess_partitions && role != ClientRole::Operator {
+        return Err(excess_partitions_error(name));
+    }
     let existed = record.partitions.is_some();
     if record.partitions.is_none() || record.version.is_none() {
         let wanted = resolve_partitions(name, settings.partitions, &record)?.partitions();
@@ -80,9 +87,12 @@ pub(crate) fn ensure_topic(
             open,
             deadline,
         )?;
-        if let Some(n) = inferred {
+        // `create_metadata` does not replace an invalid count.
+        if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
             raise_partitions(connection, topic, n, deadline)?;
-            record.partitions = record.partitions.max(inferred);
+            record.partitions = record.partitions.max(Some(n));
+        }
+        if let Some(n) = inferred {
             log::error!(
                 "topic metadata was missing and was rebuilt from the existing partitions \
                  (event=topic_metadata_recreated topic={name} partitions={n} \
@@ -148,6 +158,7 @@ pub(crate) fn restore_metadata(
     };
     let problem = match found {
         Some(found) => format!("listed only {found} partitions"),
+        None if record.has_excess_partitions => "listed too many partitions".to_owned(),
         None => "was missing".to_owned(),
     };
     log::error!(
@@ -264,18 +275,11 @@ pub(crate) fn infer_partition_count(
                 Err(e) if e.is_connection_reusable() => continue,
                 Err(e) => return Err(e),
             };
-            let highest = fields.iter().filter_map(|f| partition(f)).max();
+            let highest = fields.iter().filter_map(|f| parse_partition(f)).max();
             found = found.max(highest.map(|p| p + 1));
         }
     }
     Ok(found)
-}
-
-/// Parses a hash field name as a partition number.
-fn partition(field: &[u8]) -> Option<u32> {
-    let digits = field.iter().all(u8::is_ascii_digit);
-    let p = str::from_utf8(field).ok()?.parse().ok()?;
-    (digits && p < MAX_PARTITIONS).then_some(p)
 }
 
 /// Fails if the topic's streams exist only under the keys of the other `CoLocatePartitions` value.
@@ -326,27 +330,4 @@ fn create_streams(
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn partition_field_must_be_plain_decimal() {
-        for (field, p) in [
-            ("0", Some(0)),
-            ("12", Some(12)),
-            ("65535", Some(65_535)),
-            ("65536", None),
-            ("99999999999", None),
-            ("+1", None),
-            (" 1", None),
-            ("", None),
-            ("i:1b3a45ca", None),
-            ("__reset:3", None),
-        ] {
-            assert_eq!(partition(field.as_bytes()), p, "{field:?}");
-        }
-    }
 }

@@ -6,7 +6,7 @@ use crate::{
     error::{Error, Result},
     net::Connection,
     runtime::{
-        Deadline,
+        Deadline, Escaped,
         clock::{self, IsoTimestamp},
         log,
     },
@@ -130,6 +130,7 @@ pub(super) fn record_streams(
         None => return Ok(()),
         Some("") => "the topic already exists with its own streams;".to_owned(),
         Some(keys) => {
+            let keys = Escaped(keys);
             format!("the topic's positions refer to {keys}; begin the list with these keys,")
         }
     };

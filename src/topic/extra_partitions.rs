@@ -6,13 +6,12 @@
 
 use std::ops::Range;
 
-use super::metadata::MAX_PARTITIONS;
 use crate::{
     commands::{self, Request},
     error::Result,
     net::Connection,
     runtime::Deadline,
-    wire::slot_of,
+    wire::{slot_of, topic::MAX_PARTITIONS},
 };
 
 /// The search ends after this many consecutive missing streams.

@@ -8,8 +8,6 @@ use crate::{
     wire::{Keys, PositionValue, StreamId, topic::TopicRecord},
 };
 
-pub(crate) const MAX_PARTITIONS: u32 = 65_536;
-
 /// The stream key of each partition of a topic.
 pub(crate) type StreamKeys = Vec<Box<[u8]>>;
 

@@ -32,7 +32,7 @@ pub(crate) use self::{
     existing::{date_position, read_existing, require_time_ids, warn_of_stream_with_topic_name},
     extra_partitions::{count_streams, has_more_streams},
     limits::{LimitsCache, RetentionRecord},
-    metadata::{ClientRole, MAX_PARTITIONS, StreamKeys, TopicRef, read_metadata, read_positions},
+    metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
     state::{Topic, read_partition_count},
     stream_users::{leave_streams, register_consumer, stream_users},
     tail::{PartitionTail, TopicTails},

@@ -11,6 +11,7 @@ use tracing::{
 };
 
 use super::{Span, SpanEnd, SpanHooks, SpanKind, SpanValue, Traceparent};
+use crate::runtime::Escaped;
 
 thread_local! {
     static CONTEXT: Cell<Option<Traceparent>> = const { Cell::new(None) };
@@ -113,7 +114,7 @@ impl SpanHooks for TracingHooks {
             end.attributes(&mut |name, value| record(span, name, value));
             if let Some(error) = end.error {
                 span.record("otel.status_code", "ERROR");
-                span.record("error", display(error));
+                span.record("error", display(Escaped(error)));
             }
         }
     }
@@ -128,7 +129,7 @@ impl fmt::Debug for TracingHooks {
 fn record(span: &tracing::Span, name: &str, value: SpanValue<'_>) {
     match value {
         SpanValue::Number(n) => span.record(name, n),
-        _ => span.record(name, display(value)),
+        _ => span.record(name, display(Escaped(value))),
     };
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::entry::Field;
+use super::{entry::Field, topic::MAX_PARTITIONS};
 
 /// The names of the fields that hold a message's body, key and type. Each is optional.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -61,8 +61,9 @@ impl ExistingStreams {
     }
 
     pub(crate) fn parse([keys, fields]: [Option<&[u8]>; 2]) -> Option<Self> {
+        let is_valid = |keys: &Vec<_>| (1..=MAX_PARTITIONS as usize).contains(&keys.len());
         Some(Self {
-            keys: serde_json::from_slice(keys?).ok()?,
+            keys: serde_json::from_slice(keys?).ok().filter(is_valid)?,
             fields: FieldMap(Arc::new(serde_json::from_slice(fields?).ok()?)),
         })
     }

@@ -59,7 +59,8 @@ impl Ordinal {
         let (id, entries) = split_at_byte(value, b' ');
         Some(Self {
             id: StreamId::parse(id)?,
-            entries: decimal::parse(entries?)?,
+            // Redis counts entries in a signed integer. Adding to a larger number could overflow.
+            entries: decimal::parse(entries?).filter(|n| i64::try_from(*n).is_ok())?,
         })
     }
 
@@ -163,7 +164,7 @@ mod tests {
         };
         let mut buf = [0; MAX_ORDINAL_BYTES];
         assert_eq!(ordinal.encode(&mut buf).len(), MAX_ORDINAL_BYTES);
-        assert_eq!(Ordinal::parse(&buf), Some(ordinal));
+        assert_eq!(Ordinal::parse(&buf), None, "Redis cannot count this far");
     }
 
     #[test]
@@ -196,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_round_trip(ms: u64, seq: u64, entries: u64, name in ".{0,8}") {
+        fn values_round_trip(ms: u64, seq: u64, entries in 0..1_u64 << 63, name in ".{0,8}") {
             let id = StreamId::new(ms, seq);
             let marker = ResetMarker { target: id, issued: Some(UNIX_EPOCH + Duration::from_millis(ms >> 24)) };
             prop_assert_eq!(ResetMarker::parse(marker.to_string().as_bytes()), Some(marker));

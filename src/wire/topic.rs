@@ -1,6 +1,8 @@
 //! Topic metadata, and validation of the configured partition count and partitioner against it.
 
-use super::partitioner::XXH3;
+use std::num::IntErrorKind;
+
+use super::{decimal, partitioner::XXH3};
 use crate::error::Error;
 
 /// The version of the entry format this crate writes, and the only one it reads.
@@ -10,6 +12,15 @@ pub(crate) const VERSION: u32 = 1;
 const EXISTING_VERSION: i64 = 0;
 
 pub(crate) const DEFAULT_PARTITIONS: u32 = 2;
+
+/// The maximum number of partitions. Every stored count is checked against it, because it sizes allocations.
+pub const MAX_PARTITIONS: u32 = 65_536;
+
+/// Parses a stored partition number.
+pub(crate) fn parse_partition(text: &[u8]) -> Option<u32> {
+    let partition = u32::try_from(decimal::parse(text)?).ok()?;
+    (partition < MAX_PARTITIONS).then_some(partition)
+}
 
 /// Fields of the metadata hash.
 pub(crate) mod field {
@@ -31,8 +42,10 @@ pub(crate) mod field {
 /// A topic's stored metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TopicRecord {
-    /// At least 1, or `None` if missing or invalid.
+    /// From 1 to [`MAX_PARTITIONS`], or `None` if missing or invalid.
     pub(crate) partitions: Option<u32>,
+    /// Whether the stored count is above [`MAX_PARTITIONS`].
+    pub(crate) has_excess_partitions: bool,
     /// `None` if missing or not a number, which is tolerated.
     pub(crate) version: Option<i64>,
     /// `None` means [`XXH3`], as for topics created by other RedisEvents clients.
@@ -45,12 +58,16 @@ impl TopicRecord {
 
     pub(crate) fn parse([partitions, version, partitioner]: [Option<&[u8]>; 3]) -> Self {
         // Accept signs and whitespace, as other RedisEvents clients do.
-        let number = |value| str::from_utf8(value).ok()?.trim().parse::<i64>().ok();
+        let number = |value| match str::from_utf8(value).ok()?.trim().parse::<i64>() {
+            Err(e) if *e.kind() == IntErrorKind::PosOverflow => Some(i64::MAX),
+            parsed => parsed.ok(),
+        };
+        let count = partitions.and_then(number);
         Self {
-            partitions: partitions
-                .and_then(number)
+            partitions: count
                 .and_then(|n| u32::try_from(n).ok())
-                .filter(|n| *n >= 1),
+                .filter(|n| (1..=MAX_PARTITIONS).contains(n)),
+            has_excess_partitions: count > Some(MAX_PARTITIONS.into()),
             version: version.and_then(number),
             partitioner: partitioner.map(|name| String::from_utf8_lossy(name).into()),
         }
@@ -80,6 +97,14 @@ pub(crate) fn read_only_error(topic: &str) -> Error {
     Error::config(format!(
         "topic {topic:?} consists of streams that another application writes; list them in \
          Streams:Topics:{topic}:StreamKeys to consume them or add partitions, and publish to another topic"
+    ))
+}
+
+/// Returns the error for a stored partition count above [`MAX_PARTITIONS`].
+pub fn excess_partitions_error(topic: &str) -> Error {
+    Error::config(format!(
+        "topic {topic:?} has corrupt metadata, which lists more than {MAX_PARTITIONS} partitions; restore the \
+         count with `streamlane topics grow {topic} <partitions>`, or delete the topic"
     ))
 }
 
@@ -145,12 +170,31 @@ mod tests {
     }
 
     #[test]
+    fn partition_field_must_be_plain_decimal() {
+        for (field, p) in [
+            ("0", Some(0)),
+            ("12", Some(12)),
+            ("65535", Some(65_535)),
+            ("65536", None),
+            ("99999999999", None),
+            ("+1", None),
+            (" 1", None),
+            ("", None),
+            ("i:1b3a45ca", None),
+            ("__reset:3", None),
+        ] {
+            assert_eq!(parse_partition(field.as_bytes()), p, "{field:?}");
+        }
+    }
+
+    #[test]
     fn invalid_stored_count_is_ignored() {
         for (text, n) in [
             ("1", Some(1)),
             ("16", Some(16)),
             (" 4 ", Some(4)),
-            ("4294967295", Some(u32::MAX)),
+            ("65536", Some(MAX_PARTITIONS)),
+            ("65537", None),
             ("4294967296", None),
             ("0", None),
             ("-1", None),

@@ -20,6 +20,7 @@ mod status;
 mod tail;
 mod tls;
 mod topics;
+mod untrusted;
 
 #[allow(dead_code, unreachable_pub)]
 #[path = "../support/tls.rs"]

@@ -12,7 +12,7 @@ use crate::{
     },
     commands,
     error::Result,
-    runtime::log,
+    runtime::{Escaped, log},
     topic::leave_streams,
     wire::StreamId,
 };
@@ -97,7 +97,7 @@ impl fmt::Display for DeleteConsumerReport {
         let (pending, waiting) = (self.pending, self.scheduled_retries);
         let dead_letters = self.dead_letters;
         for key in &self.keys {
-            writeln!(f, "key {key}")?;
+            writeln!(f, "key {}", Escaped(key))?;
         }
         writeln!(f, "groups in {} partitions", self.groups.len())?;
         write!(
@@ -106,7 +106,7 @@ impl fmt::Display for DeleteConsumerReport {
              letters"
         )?;
         if !self.alive.is_empty() {
-            write!(f, "\nactive members: {}", self.alive.join(", "))?;
+            write!(f, "\nactive members: {}", Escaped(self.alive.join(", ")))?;
         }
         Ok(())
     }

@@ -26,7 +26,10 @@ use crate::{
     assignment::Member,
     commands::{self, GroupInfo, StreamInfo},
     error::Result,
-    runtime::clock::{self, parse_timestamp},
+    runtime::{
+        Escaped,
+        clock::{self, parse_timestamp},
+    },
     topic::CommitMode,
     wire::{Ordinal, StreamId},
 };
@@ -60,8 +63,8 @@ pub struct ConsumerInfo {
     /// The lowest committed ID among the non-empty partitions. `None` if one of them has no stored
     /// progress or all partitions are empty.
     pub committed: Option<StreamId>,
-    /// The time between the committed ID and the newest message, maximized over partitions. Zero if
-    /// caught up, `None` if a non-empty partition has no stored progress.
+    /// The time between the committed ID and the newest message, maximized over partitions. Starts at the
+    /// oldest message if that is later. Zero if caught up, `None` if a non-empty partition has no stored progress.
     pub time_lag: Option<Duration>,
     /// The number of unprocessed messages, if known.
     pub lag: Option<u64>,
@@ -80,10 +83,15 @@ impl fmt::Display for ConsumerInfo {
             ConsumerKind::Group => "group",
             ConsumerKind::Ephemeral => "no stored progress",
         };
-        write!(f, "{}: {kind}, {} members", self.name, self.members.len())?;
+        write!(
+            f,
+            "{}: {kind}, {} members",
+            Escaped(&self.name),
+            self.members.len()
+        )?;
         match self.time_lag {
             None => write!(f, ", lag unknown")?,
-            Some(Duration::ZERO) => write!(f, ", caught up")?,
+            Some(_) if self.lag == Some(0) => write!(f, ", caught up")?,
             Some(time_lag) => write!(f, ", {time_lag:?} behind")?,
         }
         if let Some(lag) = self.lag {
@@ -223,7 +231,8 @@ impl TopicStreams {
             };
             committed.push(position);
             if position < Some(newest) {
-                let time_lag = position.map(|id| Duration::from_millis(newest.ms() - id.ms()));
+                let from = position.map(|id| id.max(stream.first.unwrap_or(id)));
+                let time_lag = from.map(|id| Duration::from_millis(newest.ms() - id.ms()));
                 info.time_lag = info.time_lag.zip(time_lag).map(|(a, b)| a.max(b));
                 let ordinal = ordinal.filter(|ordinal| position == Some(ordinal.id));
                 // Trimmed entries do not count as lag.

@@ -25,7 +25,10 @@ use crate::{
     commands::{self, StreamEntry},
     error::{Error, ErrorKind, Result},
     net::Interrupt,
-    runtime::clock::{self, IsoTimestamp},
+    runtime::{
+        Escaped,
+        clock::{self, IsoTimestamp},
+    },
     topic::read_existing,
     wire::{ExistingStreams, FieldMap, ParsedDeadLetter, StreamId},
 };
@@ -226,13 +229,13 @@ impl fmt::Display for DeadLetter {
             f,
             "{}  {}[{}] {}  type {}  {reason}, deliveries {}, {}: {}",
             self.id,
-            self.topic,
+            Escaped(&self.topic),
             self.partition,
             self.last_id,
             self.message_type().unwrap_or(b"(none)").escape_ascii(),
             self.deliveries,
             IsoTimestamp(self.last_failure),
-            self.error,
+            Escaped(&self.error),
         )?;
         match &self.replayed {
             Some(replayed) => write!(f, "  replayed as {}", replayed.id),

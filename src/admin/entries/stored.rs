@@ -7,7 +7,7 @@ use crate::{
     admin::paging::fields_size,
     commands::StreamEntry,
     error::Result,
-    runtime::clock::IsoTimestamp,
+    runtime::{Escaped, clock::IsoTimestamp},
     wire::{
         DecodeError, Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, StreamId, hash_tag,
     },
@@ -167,8 +167,8 @@ impl fmt::Display for StoredEntry {
             line("trace", trace)?;
         }
         if headers > 0 {
-            let shown = Headers::new(message.headers);
-            write!(f, "\n{:<9} {headers}  {shown:?}", "headers")?;
+            let shown = format_args!("{:?}", Headers::new(message.headers));
+            write!(f, "\n{:<9} {headers}  {}", "headers", Escaped(shown))?;
         }
         match (self.payload(), self.body()) {
             (Some(payload), None) => write!(f, "\n{:<9} {payload}", "body")?,
@@ -187,17 +187,8 @@ impl fmt::Display for StoredEntry {
     }
 }
 
-/// Escapes control characters for terminal output.
 fn escape_control(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
-    for c in String::from_utf8_lossy(bytes).chars() {
-        if c.is_control() {
-            out.extend(c.escape_default());
-        } else {
-            out.push(c);
-        }
-    }
-    out
+    Escaped(String::from_utf8_lossy(bytes)).to_string()
 }
 
 /// Displays the length of a byte string, and its prefix as hex and ASCII.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::ResetTo;
-use crate::{runtime::clock::IsoTimestamp, wire::StreamId};
+use crate::{runtime::Escaped, runtime::clock::IsoTimestamp, wire::StreamId};
 
 /// The expected effect of a [`Reset`](crate::admin::reset::Reset). Displays as one line per partition.
 #[derive(Clone, PartialEq, Debug)]
@@ -112,7 +112,11 @@ impl fmt::Display for ResetPreview {
         for p in &self.partitions {
             if let Some(owner) = &p.owner {
                 let n = p.partition;
-                write!(f, "\nWarning: partition {n} has a live owner, {owner}")?;
+                write!(
+                    f,
+                    "\nWarning: partition {n} has a live owner, {}",
+                    Escaped(owner)
+                )?;
             }
         }
         Ok(())

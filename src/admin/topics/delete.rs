@@ -16,9 +16,9 @@ use crate::{
         unprocessed,
     },
     commands::{self, StreamInfo},
-    error::Result,
+    error::{Result, ServerErrorKind},
     net::Connection,
-    runtime::log,
+    runtime::{Escaped, log},
     topic::leave_streams,
     wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, escape_glob},
 };
@@ -110,13 +110,13 @@ impl fmt::Display for DeletePreview {
             write!(f, "\n  {kind}  {n}")?;
         }
         for (kind, n) in &self.kept {
-            write!(f, "\n  kept: {kind}  {n}")?;
+            write!(f, "\n  kept: {}  {n}", Escaped(kind))?;
         }
         for message in &self.unprocessed {
-            write!(f, "\nWarning: discards {message}")?;
+            write!(f, "\nWarning: discards {}", Escaped(message))?;
         }
         for member in &self.alive {
-            write!(f, "\nWarning: in use by {member}")?;
+            write!(f, "\nWarning: in use by {}", Escaped(member))?;
         }
         Ok(())
     }
@@ -215,33 +215,84 @@ impl DeleteTopic {
             }
             Ok(true)
         })?;
-        let (mut alive, mut pending) = (BTreeSet::new(), 0);
-        for consumer in &with_leases {
+        let patterns = |deleted| -> Vec<_> {
+            let kinds = key_counts
+                .iter()
+                .filter(|(kind, _)| self.deletes(**kind) == deleted);
+            kinds
+                .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern(), *n))
+                .collect()
+        };
+        let existing = layout
+            .streams
+            .iter()
+            .filter(|_| layout.has_existing_streams());
+        let mut preview = DeletePreview {
+            topic: client.topic.into(),
+            partitions: layout.partitions,
+            entries: 0,
+            pending: 0,
+            deleted: patterns(true),
+            kept: existing
+                .map(|key| (key.clone(), 1))
+                .chain(patterns(false))
+                .collect(),
+            alive: Vec::new(),
+            unprocessed: Vec::new(),
+        };
+        match self.find_usage(client, layout, [&with_leases, &with_failures], &mut preview) {
+            // A corrupt key must not prevent a forced deletion.
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::WrongType) => {
+                preview
+                    .unprocessed
+                    .push(format!("messages that cannot be checked ({e})"));
+            }
+            checked => checked?,
+        }
+        preview.alive.sort();
+        preview.alive.dedup();
+        Ok(preview)
+    }
+
+    /// Adds the active consumers and the unprocessed messages to `preview`.
+    fn find_usage(
+        &self,
+        client: &mut TopicClient<'_>,
+        layout: &StoredLayout,
+        [with_leases, with_failures]: [&BTreeSet<String>; 2],
+        preview: &mut DeletePreview,
+    ) -> Result<()> {
+        for consumer in with_leases {
             let leases = Leases::load(client, consumer)?;
             let holders = leases.owners.values().chain(&leases.members);
-            alive.extend(holders.map(|holder| format!("{consumer}: {}", holder.as_str())));
+            preview
+                .alive
+                .extend(holders.map(|holder| format!("{consumer}: {}", holder.as_str())));
         }
-        let (own, existing) = match layout.field_map {
-            None => (&layout.streams[..], &[][..]),
-            Some(_) => (&[][..], &layout.streams[..]),
+        let own = if layout.has_existing_streams() {
+            &[]
+        } else {
+            &layout.streams[..]
         };
         let infos = client.stream_infos(own)?;
-        let entries = infos.iter().flatten().map(StreamInfo::length).sum();
+        preview.entries = infos.iter().flatten().map(StreamInfo::length).sum();
         let groups = client.run_all(own, commands::xinfo_groups)?;
         for (stream, groups) in own.iter().zip(groups) {
             for group in groups {
-                pending += group.pending;
+                preview.pending += group.pending;
                 let name = group.display_name();
                 let members = match group.members {
                     0 => continue,
                     1..=MAX_LISTED_MEMBERS => active_foreign_members(client, stream, &name)?,
                     n => vec![format!("{n} members, too many to list")],
                 };
-                alive.extend(members.iter().map(|member| format!("{name}: {member}")));
+                preview
+                    .alive
+                    .extend(members.iter().map(|member| format!("{name}: {member}")));
             }
         }
-        let mut discarded = Vec::new();
-        if entries > 0 {
+        let discarded = &mut preview.unprocessed;
+        if preview.entries > 0 {
             let unread = unprocessed::partitions(client, layout, 0)?;
             if !unread.is_empty() {
                 let list = PartitionList(&unread);
@@ -252,33 +303,12 @@ impl DeleteTopic {
         if delayed > 0 {
             discarded.push(format!("{delayed} delayed messages"));
         }
-        for consumer in &with_failures {
+        for consumer in with_failures {
             let admin = &self.operation.admin;
             let failed = unprocessed::failed_messages(admin, client, consumer, self.dead_letters)?;
             discarded.extend(failed);
         }
-        let patterns = |deleted| -> Vec<_> {
-            let kinds = key_counts
-                .iter()
-                .filter(|(kind, _)| self.deletes(**kind) == deleted);
-            kinds
-                .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern(), *n))
-                .collect()
-        };
-        Ok(DeletePreview {
-            topic: client.topic.into(),
-            partitions: layout.partitions,
-            entries,
-            pending,
-            deleted: patterns(true),
-            kept: existing
-                .iter()
-                .map(|key| (key.clone(), 1))
-                .chain(patterns(false))
-                .collect(),
-            alive: alive.into_iter().collect(),
-            unprocessed: discarded,
-        })
+        Ok(())
     }
 
     /// Deletes the metadata last, so that an interrupted deletion can be retried.

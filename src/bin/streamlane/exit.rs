@@ -2,7 +2,7 @@
 
 use std::{fmt, io, process::ExitCode};
 
-use streamlane::ErrorKind;
+use streamlane::{__private::Escaped, ErrorKind};
 
 pub(crate) const EXIT_STATUS: &str = "\
 Exit status:
@@ -99,8 +99,10 @@ impl fmt::Display for CliError {
 impl From<streamlane::Error> for CliError {
     fn from(e: streamlane::Error) -> Self {
         match e.kind() {
-            ErrorKind::NotFound => Self::NotFound(e.to_string()),
-            _ => Self::Failed(e.to_string()),
+            ErrorKind::NotFound => Self::NotFound(Escaped(e).to_string()),
+            // These have one line for each problem.
+            ErrorKind::Config => Self::Failed(e.to_string()),
+            _ => Self::Failed(Escaped(e).to_string()),
         }
     }
 }

@@ -37,7 +37,9 @@ fn main() -> ExitCode {
         Ok(exit) => exit.code(),
         Err(e) => {
             if !matches!(e, CliError::BrokenPipe) {
-                stderr::print_err(format_args!("streamlane: {e}"));
+                for line in format!("streamlane: {e}").lines() {
+                    stderr::print_err(format_args!("{line}"));
+                }
             }
             e.code()
         }

@@ -15,7 +15,7 @@
 use crate::{
     message::IndexEntry,
     resp::Cursor,
-    wire::{StreamId, decimal},
+    wire::{StreamId, decimal, topic::parse_partition},
 };
 
 /// A retried message's original location and retry history.
@@ -75,7 +75,7 @@ impl RetryMetadata {
             let (name, value, end) = pair()?;
             at = end;
             match name {
-                b"!partition" => partition = u32::try_from(decimal::parse(value)?).ok(),
+                b"!partition" => partition = parse_partition(value),
                 b"!first" => first = StreamId::parse(value),
                 b"!since" => since_ms = decimal::parse(value)?,
                 b"!attempts" => attempts = u32::try_from(decimal::parse(value)?).ok()?,

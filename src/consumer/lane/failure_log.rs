@@ -1,6 +1,6 @@
 //! Logs handler failures and dead letters, with one throttle per kind of record.
 
-use std::{fmt, sync::Arc, time::Instant};
+use std::{fmt, slice::EscapeAscii, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 
@@ -14,6 +14,8 @@ use crate::{
     metrics::LaneCounter,
     runtime::{LogThrottle, Suppressed, log, unwind},
 };
+
+const MAX_LOGGED_TYPE_BYTES: usize = 200;
 
 /// The workers of a lane share its throttles.
 pub(crate) type SharedFailureLog = Arc<Mutex<FailureLog>>;
@@ -70,7 +72,7 @@ impl FailureLog {
             NextAction::Continue | NextAction::Block => log::Level::Error,
             _ => log::Level::Warn,
         };
-        let message_type = records[0].message_type.of(bytes).escape_ascii();
+        let message_type = logged_type(&records[0], bytes);
         log::log!(
             level,
             "handler failed, {action_text}: {}: {} \
@@ -112,7 +114,7 @@ impl FailureLog {
             Some(_) => log::Level::Error,
             None => log::Level::Debug,
         };
-        let message_type = record.message_type.of(bytes).escape_ascii();
+        let message_type = logged_type(&record, bytes);
         let (topic, consumer) = (&control.spec().topic, &control.spec().consumer);
         log::log!(
             level,
@@ -151,6 +153,12 @@ impl FailureLog {
             );
         }
     }
+}
+
+/// Returns the message type, shortened because a publisher can make it any length.
+fn logged_type<'a>(record: &IndexEntry, bytes: &'a [u8]) -> EscapeAscii<'a> {
+    let name = record.message_type.of(bytes);
+    name[..name.len().min(MAX_LOGGED_TYPE_BYTES)].escape_ascii()
 }
 
 /// Displays a message ID, or `first..last` for several.

@@ -321,7 +321,8 @@ impl Tracker for PositionTracker {
         let record = &message.record;
         let stored = retry(self, fetcher, control, |tracker, fetcher| {
             let mut letter = message.dead_letter(control);
-            letter.metadata.deliveries += tracker.poison.deliveries_of(record.id);
+            let earlier = tracker.poison.deliveries_of(record.id);
+            letter.metadata.deliveries = letter.metadata.deliveries.saturating_add(earlier);
             tracker
                 .committer
                 .dead_letter(fetcher, control, record, &letter)

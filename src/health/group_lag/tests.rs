@@ -181,6 +181,8 @@ fn pending_summary_reports_maxima() {
         max_deliveries: Some(7),
     };
     assert_eq!(parse_pending(reply.as_bytes()), want);
+    let released = parse_pending(b"*1\r\n*4\r\n$3\r\n1-1\r\n$0\r\n\r\n:-1\r\n:1\r\n");
+    assert_eq!(released.oldest_idle, Some(Duration::ZERO));
     for none in [
         "*0\r\n",
         "-ERR no\r\n",

@@ -7,6 +7,7 @@ mod histogram;
 
 use std::{
     collections::BTreeMap,
+    fmt::Write,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -21,7 +22,7 @@ pub(crate) use self::{
     errors::{ErrorAction, ErrorCount},
     histogram::{DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
-use crate::runtime::{LogThrottle, clock};
+use crate::runtime::{Escaped, LogThrottle, clock};
 
 /// The state of a lane, the thread that reads one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -79,7 +80,7 @@ pub(crate) struct ConsumerCounters {
 
 impl ConsumerCounters {
     pub(crate) fn record_commit_error(&self, error: String) {
-        *self.commit_error.lock() = Some(error);
+        *self.commit_error.lock() = Some(Escaped(error).to_string());
         self.flush_failures.fetch_add(1, Relaxed);
     }
 
@@ -233,7 +234,7 @@ impl LaneStats {
             self.state.store(state as u8, Relaxed);
         }
         r.clear();
-        r.push_str(reason);
+        let _ = write!(r, "{}", Escaped(reason));
     }
 
     /// Whether the lane has no connection or its last read failed.

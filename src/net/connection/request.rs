@@ -204,7 +204,9 @@ impl Connection {
     }
 
     #[cold]
-    pub(crate) fn protocol_error(&self, cmd: &Cmd, description: String) -> Error {
+    pub(crate) fn protocol_error(&self, cmd: &Cmd, mut description: String) -> Error {
+        // The `redis` crate quotes the reply, which may include a body.
+        description.truncate(description.find(" (value was ").unwrap_or(usize::MAX));
         let e = Error::new(ErrorKind::Protocol, "call", description);
         add_context(e.with_endpoint(self.endpoint()), cmd)
     }

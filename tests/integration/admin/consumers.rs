@@ -102,7 +102,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
         (ConsumerKind::Group, false, 2)
     );
     assert_eq!((c.lag, c.committed), (None, Some(StreamId::MIN)));
-    assert!(c.members.is_empty() && c.time_lag.is_some_and(|b| b > HOUR));
+    assert!(c.members.is_empty() && c.time_lag.is_some_and(|b| b < HOUR));
     let all = admin.require_complete_scan().consumers("listed").unwrap();
     let c = find(all, "stranger");
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));

@@ -165,3 +165,48 @@ fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
             .eq(values.into_iter().zip([false, true, false, true]))
     );
 }
+
+#[test]
+fn floats_without_a_fraction_decode_as_integers() {
+    #[derive(Deserialize, PartialEq, Debug)]
+    #[serde(tag = "kind")]
+    enum Tagged {
+        A { at: Option<u64>, price: f64 },
+    }
+    fn convert<T: DeserializeOwned>(value: &impl Serialize) -> Option<T> {
+        let codec = CODEC.compress_above(Some(20));
+        decode(
+            codec.clone(),
+            Scratch::default().encode(&codec, value).unwrap(),
+        )
+        .ok()
+    }
+    macro_rules! check {
+        ($($type:ty)+) => {$(
+            assert_eq!(convert::<$type>(&100.0), Some(100));
+            assert_eq!(convert::<$type>(&100.0_f32), Some(100));
+            for invalid in [0.5, 1e300, -1e300, f64::NAN, f64::INFINITY] {
+                assert_eq!(convert::<$type>(&invalid), None, "{invalid}");
+            }
+        )+};
+    }
+    check!(u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128);
+    assert_eq!(convert(&1.7e12), Some(1_700_000_000_000_u64));
+    assert_eq!(convert(&2_f32.powi(40)), Some(1_u64 << 40));
+    assert_eq!(convert(&2_f64.powi(63)), Some(1_u64 << 63));
+    assert_eq!(convert(&-(2_f64.powi(63))), Some(i64::MIN));
+    assert_eq!(convert::<u64>(&2_f64.powi(64)), None);
+    assert_eq!(convert::<i64>(&2_f64.powi(63)), None);
+    assert_eq!(convert::<u8>(&256.0), None);
+    assert_eq!(convert::<u64>(&-1.0), None);
+
+    let nested = json!({ "list": [{ "kind": "A", "at": 1.7e12, "price": 2.0 }] });
+    let (at, price) = (Some(1_700_000_000_000), 2.0);
+    let expected =
+        std::collections::BTreeMap::from([("list".to_owned(), [Tagged::A { at, price }])]);
+    assert_eq!(convert(&nested), Some(expected));
+    // A type that accepts floats still receives them.
+    assert_eq!(convert(&nested), Some(nested));
+    let (_, zero): (u8, f64) = convert(&(1.0, -0.0)).unwrap();
+    assert!(zero.is_sign_negative());
+}

@@ -4,3 +4,4 @@ mod content;
 mod key_isolation;
 mod keyspace;
 mod redisevents;
+mod untrusted;

@@ -11,9 +11,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{
-            escape_lines, format_count, format_duration, format_id, format_time, with_commas,
-        },
+        format::{format_count, format_duration, format_id, format_time, with_commas},
         json, progress,
         stderr::print_err,
         table::Table,
@@ -111,7 +109,7 @@ impl List {
             .right("pending", |c| with_commas(c.pending))
             .right("dead letters", |c| with_commas(c.dead_letters))
             .left("last seen", |c| c.last_seen.map_or("?".into(), format_time));
-        out.line(table)?;
+        out.lines(table)?;
         Ok(Exit::Success)
     }
 }
@@ -154,7 +152,7 @@ impl Delete {
             ));
             return Ok(Exit::CheckFailed);
         }
-        out.line(escape_lines(&preview.to_string()))?;
+        out.lines(&preview)?;
         if !self.force && !preview.alive.is_empty() {
             return Err(CliError::failed(format!(
                 "consumer {consumer} is running; stop it first, or pass --force"

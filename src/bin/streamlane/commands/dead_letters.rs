@@ -289,7 +289,7 @@ impl List {
         if found.is_empty() {
             self.source.check(admin)?;
         }
-        out.line(table(&found))?;
+        out.lines(table(&found))?;
         if from.is_some() {
             out.line(format_args!(
                 "output truncated; raise --limit, or pass --count for the total"
@@ -464,7 +464,7 @@ fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {
             "reason",
             letter.reason.map_or("?", DeadLetterReason::as_str).into(),
         ),
-        ("error", escape(&letter.error)),
+        ("error", letter.error.clone()),
         ("type", text(letter.message_type())),
         ("key", text(letter.key())),
         ("headers", headers(letter)),

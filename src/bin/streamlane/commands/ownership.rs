@@ -6,7 +6,7 @@ use streamlane::consumer::Member;
 use crate::{
     args::GlobalArgs,
     exit::{CliError, Exit, Result},
-    output::{Output, format::escape, json, table::Table},
+    output::{Output, json, table::Table},
 };
 
 /// Show which instance owns each partition of a consumer
@@ -56,10 +56,10 @@ impl Ownership {
             })
             .left("instance", |(_, m)| m.map_or("", |m| &m.instance))
             .left("epoch", |(_, m)| m.map_or("", |m| &m.epoch));
-        out.line(table)?;
+        out.lines(table)?;
         let names: Vec<_> = map.members.iter().map(Member::to_string).collect();
         let colon = if names.is_empty() { "" } else { ": " };
-        let (count, names) = (names.len(), escape(names.join(", ")));
+        let (count, names) = (names.len(), names.join(", "));
         out.line(format_args!("{count} member(s){colon}{names}"))?;
         if !orphaned.is_empty() {
             out.line(format_args!(

@@ -117,7 +117,7 @@ impl Pending {
             .left("member", |m| &m.member)
             .right("idle", |m| format_duration(m.idle))
             .right("deliveries", |m| m.deliveries);
-        out.line(table)?;
+        out.lines(table)?;
         if is_truncated {
             out.line("output truncated; raise --limit to see more")?;
         }

@@ -17,7 +17,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{escape, escape_lines},
+        format::escape,
         json,
         progress::{self, Job},
     },
@@ -117,7 +117,7 @@ impl Reset {
         let job = Job::new()?;
         let reset = self.build(&job.attach(&global.admin()?), global);
         let preview = progress::with_spinner("counting", || reset.preview())?;
-        out.line(escape_lines(&preview.to_string()))?;
+        out.lines(&preview)?;
         let mut moved = Vec::new();
         if self.apply {
             self.require_no_owners(&preview)?;

@@ -11,7 +11,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{escape, format_count, format_duration, format_id, format_time, with_commas},
+        format::{format_count, format_duration, format_id, format_time, with_commas},
         json,
         table::Table,
     },
@@ -98,13 +98,12 @@ impl Status {
                 None => topics::consumer_names(&admin, &topic)?,
             };
             if consumers.is_empty() {
-                out.line(format_args!("{}: no consumers", escape(&topic)))?;
+                out.line(format_args!("{topic}: no consumers"))?;
             }
             for consumer in consumers {
                 let progress = admin.progress(&topic, &consumer)?;
                 if self.consumer.is_none() {
-                    let names = [&topic, &consumer].map(escape);
-                    out.line(names.join(" / "))?;
+                    out.line(format_args!("{topic} / {consumer}"))?;
                 }
                 show(out, &progress)?;
                 healthy &= is_healthy(&progress);
@@ -142,7 +141,7 @@ pub(super) fn show(out: &mut Output, progress: &ConsumerProgress) -> Result<()> 
         .left("tail", |p| format_id(p.tail))
         .right("length", |p| with_commas(p.length))
         .left("owner", owner);
-    out.line(table)?;
+    out.lines(table)?;
     if is_unknown_consumer(progress) {
         return out.line(CliError::no_consumer(&progress.topic, &progress.consumer));
     }
@@ -202,9 +201,7 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
 }
 
 pub(super) fn owner(p: &PartitionProgress) -> String {
-    p.owner
-        .as_ref()
-        .map_or(String::new(), |o| escape(o.to_string()))
+    p.owner.as_ref().map_or(String::new(), |o| o.to_string())
 }
 
 /// Formats the lag as an exact value, a lower bound or `?`.

@@ -10,7 +10,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{escape, with_commas},
+        format::with_commas,
         json,
         progress::{self, Job},
     },
@@ -70,7 +70,7 @@ impl Trim {
             .flag(self.force, TrimTopic::force);
         let preview = progress::with_spinner("counting", || trim.preview())?;
         for p in &preview {
-            out.line(escape(p.to_string()))?;
+            out.line(p)?;
         }
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
         if !self.force && preview.iter().any(is_untracked) {

@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
+use streamlane::__private::Escaped;
+
 use crate::exit::{CliError, Result};
 
 fn means_yes(answer: &str) -> bool {
@@ -13,6 +15,7 @@ pub(super) fn require(yes: bool, action: &str) -> Result<()> {
     if yes {
         return Ok(());
     }
+    let action = Escaped(action);
     if !io::stdin().is_terminal() {
         let message = format!("{action} Aborted: stdin is not a terminal; pass --yes to confirm");
         return Err(CliError::Unconfirmed(message));

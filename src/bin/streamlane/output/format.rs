@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use indicatif::HumanCount;
 use jiff::Timestamp;
-use streamlane::StreamId;
+use streamlane::{__private::Escaped, StreamId};
 
 /// Formats a number with thousands separators.
 pub(crate) fn with_commas(n: u64) -> String {
@@ -20,9 +20,9 @@ pub(crate) fn format_id(id: Option<StreamId>) -> String {
     id.map_or("-".into(), |id| id.to_string())
 }
 
-/// Formats a time as RFC 3339 with milliseconds.
+/// Formats a time as RFC 3339 with milliseconds. The latest time is in the year 9999.
 pub(crate) fn format_time(time: SystemTime) -> String {
-    let time = Timestamp::try_from(time).unwrap_or(Timestamp::UNIX_EPOCH);
+    let time = Timestamp::try_from(time).unwrap_or(Timestamp::MAX);
     format!("{time:.3}")
 }
 
@@ -38,23 +38,9 @@ pub(crate) fn format_duration(d: Duration) -> String {
     }
 }
 
-/// Escapes control characters so that untrusted text is safe to print to a terminal.
+/// Escapes stored bytes. Only text that is truncated, has several lines or bypasses `Output` needs this.
 pub(crate) fn escape(bytes: impl AsRef<[u8]>) -> String {
-    let mut out = String::new();
-    for c in String::from_utf8_lossy(bytes.as_ref()).chars() {
-        if c.is_control() {
-            out.extend(c.escape_default());
-        } else {
-            out.push(c);
-        }
-    }
-    out
-}
-
-/// Like [`escape`], but preserves line breaks.
-pub(crate) fn escape_lines(text: &str) -> String {
-    let lines = text.lines().map(escape);
-    lines.collect::<Vec<_>>().join("\n")
+    Escaped(String::from_utf8_lossy(bytes.as_ref())).to_string()
 }
 
 /// Truncates text to a number of characters, ending it with an ellipsis.

@@ -2,6 +2,7 @@
 //!
 //! Results go to stdout through [`Output`], with the help of `format`, `table`, `json` and `entry`.
 //! Logs (`stderr`), progress bars (`progress`) and prompts (`confirm`) go to stderr.
+//! All of them escape control characters, except for [`Output::raw`].
 
 mod confirm;
 pub(crate) mod entry;
@@ -17,6 +18,7 @@ use std::{
 };
 
 use serde::Serialize;
+use streamlane::__private::{Escaped, escape_json};
 
 use crate::exit::Result;
 
@@ -48,26 +50,33 @@ impl Output {
     /// Writes a line of text. Does nothing in JSON mode.
     pub(crate) fn line(&mut self, text: impl Display) -> Result<()> {
         if !self.json {
-            writeln!(self.stdout, "{text}")?;
+            writeln!(self.stdout, "{}", Escaped(text))?;
             self.maybe_flush()?;
         }
         Ok(())
+    }
+
+    /// Like [`line`](Self::line), for a table or report that escapes the line breaks in its values.
+    pub(crate) fn lines(&mut self, text: impl Display) -> Result<()> {
+        text.to_string()
+            .split('\n')
+            .try_for_each(|line| self.line(line))
     }
 
     /// Writes one line of JSON. Does nothing in text mode.
     pub(crate) fn object(&mut self, object: &impl Serialize) -> Result<()> {
         if self.json {
-            serde_json::to_writer(&mut self.stdout, object)?;
-            self.stdout.write_all(b"\n")?;
+            let json = serde_json::to_string(object)?;
+            writeln!(self.stdout, "{}", escape_json(&json))?;
             self.maybe_flush()?;
         }
         Ok(())
     }
 
-    /// Writes either `object` or `text`, depending on the mode.
+    /// Writes either `object` or `text`, depending on the mode. `text` can have several [lines](Self::lines).
     pub(crate) fn show(&mut self, object: &impl Serialize, text: impl Display) -> Result<()> {
         self.object(object)?;
-        self.line(text)
+        self.lines(text)
     }
 
     /// Flushes the preview, then prompts for confirmation of `action` unless `yes` is set.

@@ -8,6 +8,7 @@ use std::{
 
 use indicatif::MultiProgress;
 use log::{Level, LevelFilter, Log, Metadata, Record};
+use streamlane::__private::Escaped;
 
 /// The active progress bars. They are hidden if stderr is not a terminal.
 pub(super) static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
@@ -54,5 +55,5 @@ pub(crate) fn install_logger(verbose: bool) {
 
 pub(crate) fn print_err(line: fmt::Arguments<'_>) {
     // A failure to write to stderr cannot be reported.
-    let _ = BARS.suspend(|| writeln!(io::stderr(), "{line}"));
+    let _ = BARS.suspend(|| writeln!(io::stderr(), "{}", Escaped(line)));
 }

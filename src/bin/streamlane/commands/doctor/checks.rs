@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use streamlane::__private::{MAX_PARTITIONS, excess_partitions_error};
 use streamlane::health::KnownServerBug;
 
 use streamlane::config::AclRole;
@@ -328,6 +329,10 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
                 .finding("topic", message)
                 .with_fix("check the topic name and --prefix"),
         ];
+    }
+    if topic.partitions > MAX_PARTITIONS {
+        let error = excess_partitions_error(&topic.name);
+        return vec![CheckStatus::Error.finding("topic", error.to_string())];
     }
     if topic.expiring.is_empty() {
         let message = format!(

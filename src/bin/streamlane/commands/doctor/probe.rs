@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use streamlane::__private::MAX_PARTITIONS;
 use streamlane::{
     admin::Session,
     outbox::{Command, Reply},
@@ -191,14 +192,14 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
         let mut field =
             |name| try_call(session, &Command::new("HGET").key(&meta).arg(name), timeout);
         let partitions = field("partitions")?
-            .and_then(|n| u32::try_from(n.int()?).ok())
-            .unwrap_or(0);
+            .and_then(|n| u64::try_from(n.int()?).ok())
+            .map_or(0, |n| u32::try_from(n).unwrap_or(u32::MAX));
         let existing: Vec<String> = field("streamKeys")?
             .and_then(|json| serde_json::from_slice(json.text()?).ok())
             .unwrap_or_default();
         let mut keys = vec![meta];
         keys.extend(existing);
-        for p in 0..partitions {
+        for p in (0..partitions).take_while(|_| partitions <= MAX_PARTITIONS) {
             keys.push(format!("{prefix}s:{{{name}}}:{p}"));
             keys.push(format!("{prefix}s:{name}:{p}"));
         }

@@ -14,11 +14,7 @@ use streamlane::{
 use crate::{
     args::{BuilderExt, GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
-    output::{
-        Output,
-        format::{escape_lines, with_commas},
-        progress,
-    },
+    output::{Output, format::with_commas, progress},
 };
 
 /// Change how many messages a topic keeps, and for how long
@@ -85,7 +81,7 @@ impl Alter {
     pub(super) fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let alter = self.build(admin).timeout(global.timeout);
         let preview = progress::with_spinner("counting", || alter.preview())?;
-        out.line(escape_lines(&preview.to_string()))?;
+        out.lines(&preview)?;
         let has_changes = self.max_len.is_some()
             || self.trim.is_some()
             || self.retention.is_some()

@@ -17,7 +17,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{escape, escape_lines, format_count, format_id, format_time, with_commas},
+        format::{escape, format_count, format_id, format_time, with_commas},
         json,
         progress::{self, Job},
         table::Table,
@@ -266,7 +266,7 @@ impl Delete {
         if preview.partitions == 0 && preview.keys() == 0 {
             return Err(CliError::no_topic(&self.topic));
         }
-        out.line(escape_lines(&preview.to_string()))?;
+        out.lines(&preview)?;
         if !self.force && !preview.alive.is_empty() {
             return Err(CliError::failed(format!(
                 "topic {} is in use; stop its consumers, or pass --force",
@@ -336,7 +336,7 @@ fn print_description(t: &TopicDescription, out: &mut Output) -> Result<()> {
     let note = |applies, text| if applies { text } else { "" };
     out.line(format_args!(
         "{}: {} partitions, {} entries, {} bytes of memory, {} delayed",
-        escape(&t.topic),
+        t.topic,
         t.partitions.len(),
         with_commas(t.entries()),
         format_count(t.memory()),
@@ -346,12 +346,12 @@ fn print_description(t: &TopicDescription, out: &mut Output) -> Result<()> {
         "created {}, max length {}, partitioner {}{}{}",
         t.created.map_or("?".into(), format_time),
         format_count(t.max_len),
-        escape(t.partitioner.as_deref().unwrap_or("xxh3")),
+        t.partitioner.as_deref().unwrap_or("xxh3"),
         note(!t.has_metadata, ", metadata missing"),
         note(!t.listed, ", not registered (run `topics adopt`)")
     ))?;
     let consumers: Vec<_> = (t.consumers.iter())
-        .map(|c| escape(&c.name) + note(c.is_group, " (group)"))
+        .map(|c| c.name.clone() + note(c.is_group, " (group)"))
         .collect();
     let none = note(consumers.is_empty(), "none");
     out.line(format_args!("consumers: {}{none}", consumers.join(", ")))?;
@@ -369,5 +369,5 @@ fn print_description(t: &TopicDescription, out: &mut Output) -> Result<()> {
         .left("tail", |p| format_id(p.last))
         .right("groups", |p| p.groups)
         .right("memory", |p| format_count(p.memory));
-    out.line(table)
+    out.lines(table)
 }
