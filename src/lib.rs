@@ -65,6 +65,7 @@ mod background;
 mod commands;
 pub mod config;
 pub mod consumer;
+mod consumer_env;
 mod context;
 mod delay;
 mod error;

@@ -30,6 +30,7 @@ const LAYERS: &[&str] = &[
     "topic",
     "delay",
     "retention",
+    "consumer_env",
     "assignment",
     "health",
     "context",

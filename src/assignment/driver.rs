@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    config::AssignmentConfig,
+    context::AssignmentContext,
     mailbox::{CLOSE, Mailbox, NOTIFY, RENEW_NOW, RebalanceListener},
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
 
 /// The steps that differ between leased and static assignment.
 pub(super) trait Strategy: Send + 'static {
-    fn config(&self) -> &AssignmentConfig;
+    fn context(&self) -> &AssignmentContext;
     fn mailbox(&self) -> &Mailbox;
     fn connection(&mut self) -> &mut SharedConnection;
     /// Renews this instance's entries and starts or stops lanes. Returns the delay until the next
@@ -49,8 +49,8 @@ pub(crate) struct AssignmentCallbacks {
 
 /// Runs a strategy in the background until the consumer stops.
 pub(super) fn spawn(strategy: impl Strategy, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
-    let config = strategy.config();
-    let (tasks, log_context) = (Arc::clone(&config.tasks), config.to_string());
+    let context = strategy.context();
+    let (tasks, log_context) = (Arc::clone(&context.tasks), context.to_string());
     let driver = Driver {
         strategy,
         callbacks,
@@ -122,7 +122,7 @@ impl<S: Strategy> Driver<S> {
         if !self.strategy.mailbox().is_closing() {
             return false;
         }
-        let timeout = self.strategy.config().shutdown_timeout;
+        let timeout = self.strategy.context().env.settings.shutdown_timeout;
         let deadline = *self.shutdown_deadline.get_or_insert(clock::now() + timeout);
         self.callbacks.lanes.all_done() || clock::now() >= deadline
     }
@@ -137,7 +137,7 @@ impl<S: Strategy> Driver<S> {
         if let Some(on_started) = self.callbacks.on_started.take() {
             on_started(result.map(drop));
         }
-        let next = clock::now() + delay.min(self.strategy.config().renew);
+        let next = clock::now() + delay.min(self.strategy.context().renew());
         self.next_renewal = self
             .shutdown_deadline
             .map_or(next, |deadline| deadline.min(next));
@@ -145,7 +145,7 @@ impl<S: Strategy> Driver<S> {
 
     fn shut_down(&mut self) {
         // Set first, so that a shutdown that panics is not repeated.
-        self.release_deadline = Some(clock::now() + self.strategy.config().ttl);
+        self.release_deadline = Some(clock::now() + self.strategy.context().ttl());
         let on_released = self.callbacks.on_released.take();
         self.strategy.shut_down(|| on_released.map_or((), |f| f()));
     }

@@ -10,7 +10,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    config::AssignmentConfig,
+    context::AssignmentContext,
     ownership::{LeaseState, Ownership},
 };
 use crate::{
@@ -87,9 +87,9 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(config: &AssignmentConfig, mode: Instances, me: &LeaseHolder) -> Self {
-        let (topic, consumer) = (&config.topic, &config.consumer);
-        let ownership = Ownership::initial(topic, consumer, mode, Some(me), config.renew);
+    pub(super) fn new(context: &AssignmentContext, mode: Instances, me: &LeaseHolder) -> Self {
+        let (topic, consumer) = (&context.env.topic, &context.env.name);
+        let ownership = Ownership::initial(topic, consumer, mode, Some(me), context.renew());
         Self {
             interrupt: Arc::default(),
             releasable: Mutex::default(),

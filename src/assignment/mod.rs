@@ -5,10 +5,10 @@
 //! - `assignor`: the consumer's handle to either strategy. `driver` is their shared task.
 //! - `mailbox`: callbacks to the consumer, and events from it.
 //! - `ownership`: the ownership hash and its public view.
-//! - `config`: settings and server probes.
+//! - `context`: the consumer and server probes.
 
 mod assignor;
-mod config;
+mod context;
 mod driver;
 mod leased;
 mod mailbox;
@@ -18,9 +18,9 @@ mod static_range;
 pub use self::ownership::{LeaseState, Member, Ownership};
 pub(crate) use self::{
     assignor::Assignor,
-    config::AssignmentConfig,
+    context::AssignmentContext,
     driver::AssignmentCallbacks,
     leased::Lease,
     mailbox::{ReadFault, RebalanceListener},
-    static_range::{ConflictConfig, ConflictingWriters, InstanceSlot, StaticAssignor},
+    static_range::{ConflictingWriters, InstanceSlot, StaticAssignor},
 };

@@ -104,11 +104,6 @@ struct Backlog {
     required_empty_reads: u64,
 }
 
-fn stream_key(context: &Context, topic: &str, partition: u32) -> String {
-    let co_located = context.settings.topic(topic).co_locate_partitions;
-    context.keys.stream(topic, partition, co_located)
-}
-
 fn other_members(ownership: &Ownership) -> impl Iterator<Item = &Member> {
     ownership
         .members
@@ -124,15 +119,15 @@ impl Drain<'_> {
     /// Requests a topic refresh if partitions were added since the last one.
     fn find_new_partitions(&mut self) -> Result<()> {
         let (context, state, deadline) = (self.context, self.state, self.deadline);
-        if context.settings.topic(&state.topic).has_existing_streams() {
+        if state.env.topic_settings.has_existing_streams() {
             return Ok(());
         }
         let known = state.table.len();
         let count = self.query(|c, _| {
-            let recorded = read_metadata(&context.keys, &state.topic)
+            let recorded = read_metadata(&context.keys, &state.env.topic)
                 .run(c, deadline)?
                 .partitions;
-            let key = |p| stream_key(context, &state.topic, p);
+            let key = |p| state.env.stream_key(p);
             count_streams(c, key, known.max(recorded.unwrap_or(0)), deadline)
         })?;
         if count > known {
@@ -180,7 +175,7 @@ impl Drain<'_> {
             if stopped.is_some() {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
-            if state.group.is_some() || status.state == LaneState::Ahead {
+            if state.progress.group().is_some() || status.state == LaneState::Ahead {
                 interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);
             }
             if self.expires_within(interval) {
@@ -195,19 +190,19 @@ impl Drain<'_> {
         let spec = &backlog.lane.spec;
         let is_read = empty_reads(&backlog.lane) >= backlog.required_empty_reads;
         let end = if is_read { StreamId::MIN } else { backlog.tail };
-        let Some(group) = &self.state.group else {
+        let Some(group) = self.state.progress.group() else {
             let position = self.state.position(spec.id).id;
             return self.query(|c, timeout| has_reached(c, &spec.key, position, end, timeout));
         };
         let ownership = self.state.ownership();
         let mut is_drained = self
             .query(|c, timeout| group.is_drained(c, &spec.key, end, &ownership.members, timeout))?;
-        if is_drained && self.state.is_work_queue() {
+        if is_drained && self.state.env.is_work_queue() {
             for member in other_members(&ownership) {
                 let name = format!("{}#{}", member.pod, member.epoch);
                 let all = (StreamId::MIN, StreamId::MAX);
                 let oldest =
-                    commands::xpending(&spec.key, &group.member.group, all, 1, Some(&name));
+                    commands::xpending(&spec.key, &self.state.env.name, all, 1, Some(&name));
                 if let Some(entry) = self.query(|c, timeout| oldest.run(c, timeout))?.first() {
                     is_drained &= self.is_active(member, spec.id, [Some(entry.id), None])?;
                 }
@@ -224,7 +219,7 @@ impl Drain<'_> {
 
     /// Returns whether `member` has renewed its lease or made progress since the first call for this lane.
     fn is_active(&mut self, member: &Member, lane: LaneId, progress: Progress) -> Result<bool> {
-        let (keys, state) = (&self.context.keys, self.state);
+        let state = self.state;
         let Some(lease) = state.assignor.lease() else {
             return Ok(true);
         };
@@ -235,9 +230,9 @@ impl Drain<'_> {
             format!("{PRESENCE}{}", member.instance)
         };
         let request = if lease.has_field_ttl() {
-            commands::hpttl(keys.ownership(&state.topic, &state.name), field)
+            commands::hpttl(&state.env.keys.ownership, field)
         } else {
-            commands::zscore(keys.expiries(&state.topic, &state.name), field)
+            commands::zscore(&state.env.keys.expiries, field)
                 .map(|ms| (ms.unwrap_or(0.0) as i64).unsigned_abs())
         };
         let expiry = self.query(|c, timeout| request.run(c, timeout))?;
@@ -259,18 +254,18 @@ impl Drain<'_> {
     /// Returns the stored progress of a partition, or `None` if it has no backlog.
     fn backlog_progress(&mut self, partition: u32) -> Result<Option<Progress>> {
         let (context, state, deadline) = (self.context, self.state, self.deadline);
-        let stream = stream_key(context, &state.topic, partition);
+        let stream = state.env.stream_key(partition);
         let stream = stream.as_bytes();
         self.query(|c, _| {
             let tail = last_id(stream).run(c, deadline)?;
-            let (read, pending) = if let Some(group) = &state.group {
-                let name = group.member.group.as_bytes();
+            let (read, pending) = if state.env.group().is_some() {
+                let name = state.env.name.as_bytes();
                 let groups = commands::xinfo_groups(stream).run(c, deadline)?;
                 let own_group = groups.iter().find(|g| *g.name == *name);
                 let pending = commands::xpending_summary(stream, name).run(c, deadline)?;
                 (own_group.map(|g| g.delivered), pending.first)
             } else {
-                let key = context.keys.positions(&state.topic, &state.name);
+                let key = context.keys.positions(&state.env.topic, &state.env.name);
                 let positions = read_positions(key.as_bytes(), partition..partition + 1);
                 (positions.run(c, deadline)?.pop().flatten(), None)
             };
@@ -303,7 +298,7 @@ impl Drain<'_> {
         let assigned = ownership.owners.len().max(ownership.owned.len()) as u32;
         let mut remaining = ownership.owned.clone();
         remaining.extend(assigned..count);
-        let max_partitions = state.settings.max_partitions;
+        let max_partitions = state.env.settings.max_partitions;
         if is_leased && max_partitions.is_none_or(|max| ownership.owned.len() < max as usize) {
             let unread = ownership.orphaned().into_iter().chain(ownership.unowned());
             remaining.extend(unread.filter(|p| state.is_eligible(*p)));
@@ -328,7 +323,7 @@ impl Drain<'_> {
                 "still waiting for leases (partitions={remaining:?}): {ownership}"
             )));
         }
-        let Some(group) = state.group.as_ref().filter(|_| is_leased) else {
+        let Some(group) = state.progress.group().filter(|_| is_leased) else {
             return Ok(None);
         };
         let retries = self.query(|c, timeout| group.count_retries(c, timeout))?;
@@ -342,7 +337,7 @@ impl Drain<'_> {
 
     /// Runs a query with the remaining time as its timeout. All queries share one connection.
     fn query<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
-        let (target, remaining) = (&self.state.target, || self.deadline.remaining());
+        let (target, remaining) = (&self.state.env.target, || self.deadline.remaining());
         let dial = || self.context.dial(target, "streams-admin", remaining());
         follow_redirects(target, self.deadline, || {
             run(self.connection.get_or_connect(dial)?, remaining())

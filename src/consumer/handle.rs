@@ -64,12 +64,12 @@ impl Consumer {
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.state().topic
+        &self.state().env.topic
     }
 
     /// Returns the consumer name.
     pub fn name(&self) -> &str {
-        &self.state().name
+        &self.state().env.name
     }
 
     /// Stops the consumer and commits its positions.
@@ -192,8 +192,8 @@ impl Drop for Consumer {
 impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer")
-            .field("topic", &self.state().topic)
-            .field("name", &self.state().name)
+            .field("topic", &self.state().env.topic)
+            .field("name", &self.state().env.name)
             .field("partitions", &self.state().lanes.len())
             .finish_non_exhaustive()
     }

@@ -7,49 +7,20 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::lane::{LOST, LaneConfig, LaneId, LaneSpec, LaneSpecFactory, PAUSE};
-use super::ordered::OrderedConfig;
+use super::lane::{LOST, LaneId, LaneResources, LaneSpec, PAUSE};
 use crate::{
-    context::ConsumerSet,
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
     net::STOP,
     runtime::{clock, unwind},
 };
-
-/// Called when a consumer fails under `OnError: Fail`.
-pub(super) type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;
-
-/// Resources shared by all lanes.
-pub(super) struct LaneResources {
-    pub(super) config: Arc<LaneConfig>,
-    pub(super) ordered: OrderedConfig,
-    pub(super) on_fail: Option<FailHook>,
-    /// The consumers to stop after a failure if there is no `on_fail` hook.
-    pub(super) consumers: Arc<ConsumerSet>,
-    pub(super) specs: LaneSpecFactory,
-    /// The key of the retry stream (queue modes only).
-    pub(super) retries: Option<String>,
-    /// The lag sampling interval.
-    pub(super) sample_interval: Duration,
-}
-
-impl LaneResources {
-    /// Returns the spec for a partition's lane or the retry lane.
-    fn spec(&self, lane: LaneId) -> LaneSpec {
-        match &self.retries {
-            Some(key) if lane == LaneId::Retry => self.specs.for_stream(lane, key, "retries"),
-            _ => self.specs.for_partition(lane.number()),
-        }
-    }
-}
 
 /// A handle to a running or exited lane thread.
 pub(super) struct LaneHandle {
@@ -135,10 +106,10 @@ impl LaneSet {
             ));
         };
         let lane = Arc::new(LaneHandle {
-            spec: resources.spec(id),
+            spec: LaneSpec::new(&resources.env, &resources.histories, id),
             lag: Arc::new(LagTracker::new(
-                resources.retries.is_some(),
-                resources.sample_interval,
+                resources.env.group().is_some(),
+                resources.env.sample_interval,
             )),
             exit,
             stalled: AtomicBool::new(false),

@@ -10,7 +10,7 @@
 
 // Lifecycle: `builder` collects the options, `startup` prepares Redis and assembles the `state`, and
 // the `supervisor` runs the threads in its `lane_set`. `handle` and `drain` implement `Consumer`.
-// Reading: `lane` fetches and dispatches. Progress is stored as positions (`ordered`) or in a Redis
+// Reading: `lane` fetches and dispatches. `progress` is stored as positions (`ordered`) or in a Redis
 // consumer group (`group`).
 
 mod builder;
@@ -22,6 +22,7 @@ mod lane_set;
 mod name_guard;
 mod ordered;
 mod polling;
+mod progress;
 mod startup;
 mod state;
 mod supervisor;

@@ -7,16 +7,16 @@ use std::{
 };
 
 use super::{
-    group::GroupContext,
     lane::{LaneId, PAUSE, ReadHistories},
     lane_set::{LaneHandle, LaneSet},
+    progress::Progress,
 };
 use crate::{
     assignment::{Assignor, Ownership},
-    config::{ConsumerSettings, Delivery},
+    consumer_env::ConsumerEnv,
     context::ConsumerStatus,
     health::{PartitionStatus, SampleTarget, Thresholds},
-    metrics::{ConsumerCounters, ConsumerSnapshot, LaneCounter, LaneSnapshot, LaneState},
+    metrics::{ConsumerSnapshot, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
     position::{Position, PositionTable},
     runtime::log,
@@ -25,41 +25,31 @@ use crate::{
 
 /// The parts that a consumer's threads and its handle share. Each part synchronizes itself.
 pub(super) struct ConsumerState {
-    pub(super) topic: Arc<str>,
-    pub(super) name: Arc<str>,
-    pub(super) settings: ConsumerSettings,
-    /// The server that stores the topic.
-    pub(super) target: Arc<Target>,
+    pub(super) env: Arc<ConsumerEnv>,
     pub(super) partition_count: Arc<Topic>,
     /// Positions of the partitions known to this consumer.
     pub(super) table: Arc<PositionTable>,
     pub(super) lanes: LaneSet,
     pub(super) histories: Arc<ReadHistories>,
-    /// Consumer group state (queue modes only).
-    pub(super) group: Option<Arc<GroupContext>>,
+    pub(super) progress: Progress,
     pub(super) assignor: Assignor,
-    pub(super) counters: Arc<ConsumerCounters>,
 }
 
 impl ConsumerState {
-    /// In a work queue, every instance reads every partition, and the lease only records membership.
-    pub(super) fn is_work_queue(&self) -> bool {
-        self.settings.delivery == Delivery::WorkQueue
-    }
-
     /// Returns whether the settings allow this instance to own a partition.
     pub(super) fn is_eligible(&self, partition: u32) -> bool {
-        partition % self.settings.partition_modulo.max(1) == self.settings.partition_remainder
+        partition % self.env.settings.partition_modulo.max(1)
+            == self.env.settings.partition_remainder
     }
 
     pub(super) fn is_stalled(&self, lane: &LaneHandle) -> bool {
-        let limit = self.settings.stalled.as_millis() as u64;
+        let limit = self.env.settings.stalled.as_millis() as u64;
         limit > 0 && lane.spec.stats.in_call_ms().is_some_and(|ms| ms > limit)
     }
 
     /// Returns the in-memory position, or the default in the queue modes.
     pub(super) fn position(&self, lane: LaneId) -> Position {
-        match (&self.group, lane) {
+        match (self.progress.group(), lane) {
             (None, LaneId::Partition(partition)) => self.table.load(partition),
             _ => Position::default(),
         }
@@ -90,7 +80,7 @@ impl ConsumerState {
             dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
             retried: stats.get(LaneCounter::Retried),
             late: stats.get(LaneCounter::LateAcks),
-            pending: self.group.as_ref().and_then(|g| g.pending(spec.id)),
+            pending: self.progress.group().and_then(|g| g.pending(spec.id)),
             failures: stats.get(LaneCounter::Failures),
             filtered: stats.get(LaneCounter::Filtered),
             connects: stats.get(LaneCounter::Connects),
@@ -101,20 +91,20 @@ impl ConsumerState {
             since_payload_missing: stats.since_payload_missing_ms().map(Duration::from_millis),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
-            topic: Arc::clone(&self.topic),
-            consumer: Arc::clone(&self.name),
+            topic: Arc::clone(&self.env.topic),
+            consumer: Arc::clone(&self.env.name),
             epoch: epoch.into(),
-            thresholds: Thresholds::new(&self.settings),
+            thresholds: Thresholds::new(&self.env.settings),
             ..PartitionStatus::default()
         };
         if spec.id == LaneId::Retry {
             status.thresholds.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
         }
-        if self.group.is_none()
+        if self.progress.group().is_none()
             && let LaneId::Partition(partition) = spec.id
             && self.table.uncommitted(partition).is_some()
         {
-            status.commit_error = self.counters.commit_error();
+            status.commit_error = self.env.counters.commit_error();
         }
         lane.lag.fill_status(stats, &mut status);
         if status.state == LaneState::Running {
@@ -127,7 +117,7 @@ impl ConsumerState {
 
 impl ConsumerStatus for ConsumerState {
     fn target(&self) -> &Arc<Target> {
-        &self.target
+        &self.env.target
     }
 
     fn is_started(&self) -> bool {
@@ -137,7 +127,7 @@ impl ConsumerStatus for ConsumerState {
 
     fn ownership(&self) -> Ownership {
         let mut ownership = self.assignor.mailbox().ownership();
-        if self.is_work_queue() {
+        if self.env.is_work_queue() {
             ownership.owned = (0..self.table.len()).collect(); // Every member reads every partition.
         }
         ownership
@@ -153,7 +143,7 @@ impl ConsumerStatus for ConsumerState {
         let totals = self.lanes.totals();
         let eligible = (0..self.table.len()).filter(|p| self.is_eligible(*p));
         ConsumerSnapshot {
-            is_queue: self.group.is_some(),
+            is_queue: self.progress.group().is_some(),
             lanes: lanes
                 .iter()
                 .map(|lane| LaneSnapshot {
@@ -167,23 +157,27 @@ impl ConsumerStatus for ConsumerState {
             unowned: ownership.unowned().len(),
             contested: ownership.contested.len(),
             eligible: eligible.count() as u64,
-            max_partitions: self.settings.max_partitions,
-            max_in_flight: self.settings.max_in_flight.or(self.settings.concurrency),
+            max_partitions: self.env.settings.max_partitions,
+            max_in_flight: self
+                .env
+                .settings
+                .max_in_flight
+                .or(self.env.settings.concurrency),
             filtered: totals.filtered,
             durations: totals.durations,
             sizes: totals.sizes,
-            errors: self.counters.errors.snapshot(),
-            flush_failures: self.counters.flush_failures(),
-            permit_waits: self.counters.permit_wait.snapshot(),
+            errors: self.env.counters.errors.snapshot(),
+            flush_failures: self.env.counters.flush_failures(),
+            permit_waits: self.env.counters.permit_wait.snapshot(),
             dead_letters: lanes.iter().find_map(|lane| lane.lag.dead_letters()),
-            topic: self.topic.clone(),
-            name: self.name.clone(),
+            topic: self.env.topic.clone(),
+            name: self.env.name.clone(),
         }
     }
 
     fn sample(&self) -> Vec<SampleTarget> {
         let resources = self.lanes.resources();
-        let mut dead_letter_key = resources.map(|r| r.ordered.store.dead_letters_key().into());
+        let mut dead_letter_key = resources.map(|r| r.env.keys.dead_letters.as_bytes().into());
         let mut targets = Vec::new();
         for lane in self.lanes.all() {
             let spec = &lane.spec;
@@ -192,20 +186,20 @@ impl ConsumerStatus for ConsumerState {
                 log::error!(
                     "handler has not returned for {} s (StalledSeconds) and blocks its \
                      partition (event=handler_stalled {spec})",
-                    self.settings.stalled.as_secs()
+                    self.env.settings.stalled.as_secs()
                 );
             }
             let (id, position) = (spec.id, self.position(spec.id));
             let dead_lettered = spec.stats.get(LaneCounter::DeadLettered);
             lane.lag.record_progress(position, dead_lettered);
-            let group = self.group.clone();
+            let group = self.progress.group().cloned();
             targets.push(SampleTarget {
                 dead_letters: dead_letter_key.take(),
-                topic: Arc::clone(&self.topic),
-                consumer: Arc::clone(&self.name),
+                topic: Arc::clone(&self.env.topic),
+                consumer: Arc::clone(&self.env.name),
                 partition: id.number(),
                 key: spec.key.clone(),
-                node: self.target.for_key(&spec.key),
+                node: self.env.target.for_key(&spec.key),
                 on_pending: group.map(|g| Box::new(move |n| g.set_pending(id, n)) as _),
                 position,
                 stats: Arc::clone(&spec.stats),
@@ -218,6 +212,6 @@ impl ConsumerStatus for ConsumerState {
 
 impl fmt::Display for ConsumerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic={} consumer={}", self.topic, self.name)
+        self.env.fmt(f)
     }
 }

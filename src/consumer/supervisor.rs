@@ -14,17 +14,12 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    group::{
-        AckTracker, GroupContext, ReclaimConfig, Reclaimer, WorkerPool, create_groups_for_added,
-        run_worker,
-    },
-    lane::{LOST, Lane, LaneExit, LaneId, LaneSpec, PAUSE},
-    lane_set::{ExitGuard, ExitSignal, LaneHandle, LaneResources, exit_signal},
+    group::{GroupContext, GroupReader, Reclaimer, WorkerPool, run_worker},
+    lane::{LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE},
+    lane_set::{ExitGuard, ExitSignal, LaneHandle, exit_signal},
     name_guard::NameGuard,
-    ordered::{
-        CommittedPosition, FLUSH, FlushSchedule, FlushState, Flusher, PositionStore,
-        PositionTracker, Resets,
-    },
+    ordered::{CommittedPosition, FLUSH, Flusher, PositionTracker, Positions},
+    progress::Progress,
     state::ConsumerState,
 };
 use crate::{
@@ -38,7 +33,6 @@ use crate::{
     net::{Connection, Interrupt, STOP, SharedConnection},
     position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
-    wire,
 };
 
 /// Signals the flusher or reclaimer that the lanes are shutting down.
@@ -59,10 +53,8 @@ const GRACE: Duration = Duration::from_millis(500);
 /// Starts and stops a consumer's threads.
 pub(super) struct Supervisor {
     state: ConsumerState,
-    resets: Arc<Resets>,
     /// Set under `Concurrency`.
     workers: Option<Arc<WorkerPool>>,
-    shutdown_timeout: Duration,
     /// The time of the first stop request, from which the shutdown timeout counts.
     stop_requested_at: OnceLock<Instant>,
     /// Whether the shutdown timeout warning was logged.
@@ -71,8 +63,6 @@ pub(super) struct Supervisor {
     flush_interrupt: Arc<Interrupt>,
     /// Notified when a requested flush completes.
     flushed: Arc<Interrupt>,
-    /// Start positions for partitions without a stored position.
-    start_positions: Mutex<Vec<CommittedPosition>>,
     /// Unset if positions are not persisted.
     flusher_exit: OnceLock<ExitSignal>,
     assignor_exit: OnceLock<ExitSignal>,
@@ -91,22 +81,14 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(super) fn new(
-        state: ConsumerState,
-        resets: Arc<Resets>,
-        start_positions: Vec<CommittedPosition>,
-        name_guard: NameGuard,
-    ) -> Arc<Self> {
+    pub(super) fn new(state: ConsumerState, name_guard: NameGuard) -> Arc<Self> {
         Arc::new(Self {
-            shutdown_timeout: state.settings.shutdown_timeout,
-            workers: state.settings.concurrency.map(|_| WorkerPool::new()),
+            workers: state.env.settings.concurrency.map(|_| WorkerPool::new()),
             state,
-            resets,
             stop_requested_at: OnceLock::new(),
             timeout_logged: AtomicBool::new(false),
             flush_interrupt: Arc::default(),
             flushed: Arc::default(),
-            start_positions: Mutex::new(start_positions),
             flusher_exit: OnceLock::new(),
             assignor_exit: OnceLock::new(),
             deferred: Mutex::default(),
@@ -128,13 +110,15 @@ impl Supervisor {
     }
 
     /// Starts all threads and background tasks.
-    pub(super) fn start(self: &Arc<Self>, context: &Context, store: PositionStore) -> Result<()> {
-        let (state, timeout) = (&self.state, context.settings.connect_timeout);
-        if let Some(group) = &state.group {
-            self.spawn_reclaimer(&context.reclaimers, group)?;
-            self.spawn_workers(group)?;
-        } else if state.settings.persist != Persist::None {
-            self.spawn_flusher(&context.flushers, store, timeout.min(self.shutdown_timeout))?;
+    pub(super) fn start(self: &Arc<Self>, context: &Context) -> Result<()> {
+        let (state, timeout) = (&self.state, self.state.env.timeout);
+        match &state.progress {
+            Progress::Positions(_) if state.env.settings.persist == Persist::None => {}
+            Progress::Positions(positions) => self.spawn_flusher(&context.flushers, positions)?,
+            Progress::Group(group) => {
+                self.spawn_reclaimer(&context.reclaimers, group)?;
+                self.spawn_workers(group)?;
+            }
         }
         context.register(self);
         match self.start_lanes(2 * timeout) {
@@ -148,34 +132,24 @@ impl Supervisor {
     fn start_lanes(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let state = &self.state;
         self.spawn_assignor(timeout)?;
-        if state.is_work_queue() {
+        if state.env.is_work_queue() {
             (0..state.table.len()).try_for_each(|p| self.start_lane(p))?;
         }
-        if let Some(group) = &state.group {
+        if let Some(group) = state.progress.group() {
             self.start_group_lane(LaneId::Retry, group)?;
         }
         Ok(())
     }
 
     /// Starts the task that commits positions.
-    fn spawn_flusher(
-        self: &Arc<Self>,
-        pool: &Arc<TaskPool>,
-        store: PositionStore,
-        timeout: Duration,
-    ) -> Result<()> {
+    fn spawn_flusher(self: &Arc<Self>, pool: &Arc<TaskPool>, positions: &Positions) -> Result<()> {
         let flusher = Flusher::new(
-            self.to_string(),
-            FlushState {
-                table: Arc::clone(&self.state.table),
-                histories: Arc::clone(&self.state.histories),
-                resets: Arc::clone(&self.resets),
-                store,
-                counters: Arc::clone(&self.state.counters),
-            },
-            pool.connection(&self.state.target, &self.flush_interrupt),
+            &self.state.env,
+            positions,
+            Arc::clone(&self.state.table),
+            Arc::clone(&self.state.histories),
+            pool.connection(&self.state.env.target, &self.flush_interrupt),
             Arc::clone(&self.flushed),
-            timeout,
         );
         let (exit_guard, exit) = exit_signal();
         let _ = self.flusher_exit.set(exit);
@@ -196,30 +170,29 @@ impl Supervisor {
     /// Returns [`ErrorKind::Stopped`] if the partition already has a running lane or the consumer
     /// is stopping. Also fails if the thread cannot be spawned.
     fn start_lane(self: &Arc<Self>, partition: u32) -> Result<()> {
-        if let Some(group) = &self.state.group {
-            return self.start_group_lane(LaneId::Partition(partition), group);
-        }
+        let positions = match &self.state.progress {
+            Progress::Positions(positions) => Arc::clone(positions),
+            Progress::Group(group) => {
+                return self.start_group_lane(LaneId::Partition(partition), group);
+            }
+        };
         let Some(mut writer) = self.state.table.writer(partition) else {
             let description = format!("partition {partition} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", description));
         };
         let start = match self.state.table.load(partition) {
-            Position { version: 0, .. } => {
-                self.start_positions.lock().get(partition as usize).copied()
-            }
+            Position { version: 0, .. } => positions.start_of(partition),
             // Resume where the previous lane stopped.
-            Position { id, ordinal, .. } => Some(CommittedPosition { id, ordinal }),
+            Position { id, ordinal, .. } => CommittedPosition { id, ordinal },
         };
         let (exit_guard, exit) = exit_signal();
         let (lane, resources) = self.state.lanes.add(LaneId::Partition(partition), exit)?;
         // If positions are persisted, the lane replaces this with the stored position.
-        let start = start.unwrap_or_default();
         writer.store_committed(start.id, start.ordinal);
-        let name = format!("lane{partition}-{}", self.state.topic);
-        self.spawn_lane(name, lane, resources, exit_guard, |resources, spec| {
-            let persist = resources.config.persist;
-            let factory = PositionTracker::factory(&resources.ordered, persist, spec, writer);
-            Lane::run(&resources.config, spec, factory)
+        let name = format!("lane{partition}-{}", self.state.env.topic);
+        self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
+            let factory = PositionTracker::factory(&resources.env, &positions, spec, writer);
+            Lane::run(resources, spec, factory)
         })
     }
 
@@ -232,13 +205,13 @@ impl Supervisor {
         let (exit_guard, exit) = exit_signal();
         let (lane, resources) = self.state.lanes.add(id, exit)?;
         let name = match id {
-            LaneId::Retry => format!("retries-{}", self.state.topic),
-            LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.topic),
+            LaneId::Retry => format!("retries-{}", self.state.env.topic),
+            LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.env.topic),
         };
         let (group, pool) = (Arc::clone(group), self.workers.clone());
         self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
-            let factory = AckTracker::factory(&group, spec, pool.as_ref());
-            let exit = Lane::run(&resources.config, spec, factory);
+            let factory = GroupReader::factory(&group, spec, pool.as_ref());
+            let exit = Lane::run(resources, spec, factory);
             pool.and_then(|pool| pool.take_exit(spec.id))
                 .unwrap_or(exit)
         })
@@ -250,7 +223,7 @@ impl Supervisor {
         lane: Arc<LaneHandle>,
         resources: Arc<LaneResources>,
         exit_guard: ExitGuard,
-        run: impl FnOnce(&LaneResources, &LaneSpec) -> LaneExit + Send + 'static,
+        run: impl FnOnce(&Arc<LaneResources>, &LaneSpec) -> LaneExit + Send + 'static,
     ) -> Result<()> {
         let (this, handle) = (Arc::clone(self), Arc::clone(&lane));
         let started = self.spawn(name, move || {
@@ -271,17 +244,15 @@ impl Supervisor {
         let (Some(pool), Some(resources)) = (&self.workers, self.state.lanes.resources()) else {
             return Ok(());
         };
-        let (topic, consumer) = (&self.state.topic, &self.state.name);
-        (0..self.state.settings.concurrency.unwrap_or(0)).try_for_each(|index| {
-            let name = wire::client_name(&["streams-worker", topic, consumer, &group.member.name]);
-            let (pool, config, group) = (
-                Arc::clone(pool),
-                Arc::clone(&resources.config),
-                Arc::clone(group),
-            );
-            self.spawn(format!("worker{index}-{topic}"), move || {
-                run_worker(&pool, index, &config, &group, name);
-            })
+        (0..self.state.env.settings.concurrency.unwrap_or(0)).try_for_each(|index| {
+            let (pool, resources, group) =
+                (Arc::clone(pool), Arc::clone(&resources), Arc::clone(group));
+            self.spawn(
+                format!("worker{index}-{}", self.state.env.topic),
+                move || {
+                    run_worker(&pool, index, &resources, &group);
+                },
+            )
         })
     }
 
@@ -292,19 +263,11 @@ impl Supervisor {
         group: &Arc<GroupContext>,
     ) -> Result<()> {
         let state = &self.state;
-        let config = ReclaimConfig {
-            idle: state.settings.claim_idle,
-            interval: state.settings.claim_interval,
-            ttl: state.settings.effective_lease_ttl(),
-            is_work_queue: state.is_work_queue(),
-        };
         let this = Arc::clone(self);
         let reclaimer = Reclaimer::new(
-            self.to_string(),
             Arc::clone(group),
-            config,
             state.assignor.clone(),
-            pool.connection(&state.target, &self.flush_interrupt),
+            pool.connection(&state.env.target, &self.flush_interrupt),
             move || this.is_closing() && this.state.lanes.wait_all_exited(clock::now()),
         );
         self.tasks.lock().push(pool.spawn(self, reclaimer)?);
@@ -330,7 +293,7 @@ impl Supervisor {
             LaneExit::Failed(e) => {
                 spec.stats
                     .set_state(LaneState::Stopped, &unwind::safe_to_string(&e));
-                match &resources.on_fail {
+                match &resources.hooks.on_fail {
                     None => resources.consumers.fail(e),
                     // Several lanes can fail before they see the stop signal. Call the hook only
                     // once.
@@ -377,7 +340,7 @@ impl Supervisor {
                 mailbox.mark_start_failed(p);
             }
         } else if dismissed && lane.spec.interrupt.bits() & LOST == 0 {
-            let until = clock::now() + self.shutdown_timeout;
+            let until = clock::now() + self.state.env.settings.shutdown_timeout;
             let stored = self.flush_partition(p, until);
             // Do not release during shutdown, which releases everything after the final flush. Do
             // not release if the lease was reacquired and a new lane exists.
@@ -421,11 +384,14 @@ impl Supervisor {
 
     /// Flushes until the partition's position is committed. Returns `false` on timeout or shutdown.
     fn flush_partition(&self, partition: u32, until: Instant) -> bool {
+        let Progress::Positions(positions) = &self.state.progress else {
+            return true;
+        };
         let persists = self.flusher_exit.get().is_some() && partition < self.state.table.len();
         // A reset in progress needs no commit, because its marker is stored in Redis.
         let is_uncommitted = || {
             self.state.table.uncommitted(partition).is_some()
-                && !self.resets.is_in_progress(partition)
+                && !positions.resets.is_in_progress(partition)
         };
         while persists && is_uncommitted() {
             if clock::now() >= until || self.is_closing() {
@@ -500,7 +466,7 @@ impl Supervisor {
             self.flush_interrupt.abort(STOP);
             flusher.wait_until(clock::now() + GRACE);
         }
-        if self.state.group.is_some() {
+        if self.state.progress.group().is_some() {
             // Stops the reclaimer; no in-flight entries need refreshing any more.
             self.flush_interrupt.abort(STOP);
         }
@@ -545,7 +511,7 @@ impl Supervisor {
         log::warn!(
             "stopped after {:.1} s with handlers still running, their messages will be \
              redelivered (event=shutdown_timed_out {self} threads={stuck:?})",
-            self.shutdown_timeout.as_secs_f64()
+            self.state.env.settings.shutdown_timeout.as_secs_f64()
         );
     }
 }
@@ -562,25 +528,25 @@ struct FlushTask {
 impl Task for FlushTask {
     fn step(&mut self) -> Option<NextStep> {
         let supervisor = &*self.supervisor;
-        let schedule = FlushSchedule::from_settings(&supervisor.state.settings);
+        let settings = &supervisor.state.env.settings;
         if !supervisor.is_closing() {
-            return Some(self.flusher.step(schedule, CLOSING));
+            return Some(self.flusher.step(CLOSING));
         }
         supervisor.flush_interrupt.clear(LANE_EXITED);
         // Keep committing at the normal interval while slow handlers finish, because the
         // process may be killed first. Reserve a tenth of the timeout for the final flush.
-        let (now, timeout) = (clock::now(), supervisor.shutdown_timeout);
+        let (now, timeout) = (clock::now(), settings.shutdown_timeout);
         let until = *supervisor.stop_requested_at.get_or_init(clock::now) + timeout.mul_f64(0.9);
         if now < until && !supervisor.state.lanes.wait_all_exited(now) {
-            if !schedule.commits {
+            if settings.persist.is_sync() {
                 return Some(NextStep::at(until, LANE_EXITED));
             }
             let due = self
                 .next_flush
-                .get_or_insert(now + schedule.interval.min(PROMPT_EXIT));
+                .get_or_insert(now + settings.persist_interval.min(PROMPT_EXIT));
             if now >= *due {
                 self.flusher.flush_all();
-                *due = clock::now() + schedule.interval;
+                *due = clock::now() + settings.persist_interval;
             }
             return Some(NextStep::at(until.min(*due), LANE_EXITED));
         }
@@ -630,7 +596,7 @@ impl RunningConsumer for Supervisor {
         ] {
             let ended = ended.get().is_some_and(|e| e.wait_until(clock::now()));
             liveness.push(ThreadStatus {
-                name: format!("{}/{}: {thread}", self.state.topic, self.state.name),
+                name: format!("{}/{}: {thread}", self.state.env.topic, self.state.env.name),
                 has_exited: ended && self.state.lanes.resources().is_some(),
                 ..ThreadStatus::default()
             });
@@ -648,21 +614,12 @@ impl RunningConsumer for Supervisor {
         timeout: Duration,
     ) -> Result<()> {
         let added = self.state.table.len()..self.state.partition_count.readable();
-        let Some(resources) = self.state.lanes.resources().filter(|_| !added.is_empty()) else {
+        if added.is_empty() || self.state.lanes.resources().is_none() {
             return Ok(());
-        };
-        let starts = if let Some(group) = &self.state.group {
-            let streams = added
-                .clone()
-                .map(|p| (p, resources.specs.for_partition(p).key));
-            create_groups_for_added(group, connection, streams)?;
-            vec![CommittedPosition::default(); added.len()]
-        } else if self.flusher_exit.get().is_some() {
-            super::ordered::extend(connection, &resources.ordered.store, added.clone(), timeout)?
-        } else {
-            vec![CommittedPosition::default(); added.len()]
-        };
-        if self.state.is_work_queue() {
+        }
+        let ConsumerState { env, progress, .. } = &self.state;
+        progress.add_partitions(connection, env, added.clone(), timeout)?;
+        if self.state.env.is_work_queue() {
             // Start the lanes before growing the table, so that a failed start is retried.
             let missing = added
                 .clone()
@@ -673,14 +630,13 @@ impl RunningConsumer for Supervisor {
             "the topic has grown, reading new partitions from the beginning \
              (event=partitions_added {self} partitions={added:?})"
         );
-        self.start_positions.lock().extend(starts);
         self.state.table.grow(added.end);
         self.state.assignor.mailbox().request_renewal();
         Ok(())
     }
 
     fn signal_stop(&self) {
-        if self.state.target.process().is_forked() {
+        if self.state.env.target.process().is_forked() {
             return;
         }
         self.stop_requested_at.get_or_init(clock::now);
@@ -696,16 +652,16 @@ impl RunningConsumer for Supervisor {
         let me = thread::current().id();
         let is_own_thread =
             TaskPool::is_pool_thread() || self.threads.lock().iter().any(|t| t.thread().id() == me);
-        if !is_own_thread && !self.state.target.process().is_forked() {
+        if !is_own_thread && !self.state.env.target.process().is_forked() {
             let requested_at = *self.stop_requested_at.get_or_init(clock::now);
-            self.join(requested_at + self.shutdown_timeout);
+            self.join(requested_at + self.state.env.settings.shutdown_timeout);
         }
     }
 }
 
 impl RebalanceListener for Arc<Supervisor> {
     fn partitions(&self) -> u32 {
-        if self.state.is_work_queue() {
+        if self.state.env.is_work_queue() {
             0
         } else {
             self.state.table.len()
@@ -737,7 +693,7 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
-        let on = self.state.settings.hand_over_when_stalled;
+        let on = self.state.env.settings.hand_over_when_stalled;
         self.state
             .lanes
             .partitions_where(|lane| on && self.state.is_stalled(lane))
@@ -747,7 +703,7 @@ impl RebalanceListener for Arc<Supervisor> {
         let failing = self.state.lanes.partitions_where(|lane| {
             let spec = &lane.spec;
             // A paused or ended lane does not retry, so its state may be outdated.
-            !self.state.is_work_queue()
+            !self.state.env.is_work_queue()
                 && spec.stats.cannot_read()
                 && spec.interrupt.bits() & PAUSE == 0
                 && !lane.has_exited()
@@ -766,7 +722,7 @@ impl RebalanceListener for Arc<Supervisor> {
     fn running(&self) -> BTreeSet<u32> {
         self.state
             .lanes
-            .partitions_where(|lane| !self.state.is_work_queue() && !lane.has_exited())
+            .partitions_where(|lane| !self.state.env.is_work_queue() && !lane.has_exited())
     }
 
     fn lost_but_running(&self) -> BTreeSet<u32> {

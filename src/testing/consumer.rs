@@ -9,12 +9,12 @@ use std::{
 
 use super::message::{TestMessage, encode_reply};
 use crate::{
-    config::Settings,
+    config::{ConsumerSettings, Settings},
     consumer::{
         ConsumerBuilder, HasHandler,
         lane::{
-            Control, Delivery, FailedMessage, Fetched, Fetcher, Lane, LaneConfig, LaneEvent,
-            LaneId, LaneSpecFactory, Step, StoredDeadLetter, Tracker,
+            Control, Delivery, FailedMessage, FetchedBatch, LaneId, LaneIo, LaneResources,
+            OfflineLane, Step, StoredDeadLetter, Tracker,
         },
     },
     context::Context,
@@ -37,9 +37,8 @@ const MAX_BLOCKED_FAILURES: usize = 10;
 /// handler does not fail the test**, so check the report. See [testing](crate::guide::testing) for
 /// an example.
 pub struct TestConsumer {
-    config: Arc<LaneConfig>,
-    specs: LaneSpecFactory,
-    lanes: BTreeMap<LaneId, Lane<MemoryTracker>>,
+    resources: Arc<LaneResources>,
+    lanes: BTreeMap<LaneId, OfflineLane>,
 }
 
 /// The result of delivering one message to a [`TestConsumer`].
@@ -107,10 +106,8 @@ impl TestConsumer {
         offline.consumers.clone_from(&settings.consumers);
         let context = Arc::new(Context::new(offline)?);
         let builder = configure(ConsumerBuilder::for_topic(&context, topic.into()));
-        let (config, specs) = builder.describe_lanes()?;
         Ok(Self {
-            config: Arc::new(config),
-            specs,
+            resources: Arc::new(builder.offline_resources()?),
             lanes: BTreeMap::new(),
         })
     }
@@ -134,19 +131,14 @@ impl TestConsumer {
         let mut reports = vec![DeliveryReport::default(); queue.len()];
         let mut stopped = BTreeSet::new();
         while let Some(id) = queue.front().map(TrackedMessage::lane) {
-            let batch = take_batch(&mut queue, self.config.read.batch_size as usize);
+            let batch = take_batch(&mut queue, self.resources.env.settings.batch_size as usize);
             if stopped.contains(&id) {
                 continue;
             }
-            let lane = self.lanes.entry(id).or_insert_with(|| {
-                let spec = self.specs.for_stream(id, "test", "test");
-                Lane::new(&self.config, &spec, MemoryTracker::default())
-            });
-            let (tracker, is_running) = lane.run_once(MemoryTracker {
-                batch,
-                failed: Vec::new(),
-            });
-            if !is_running {
+            let new_lane = || OfflineLane::new(&self.resources, id);
+            let lane = self.lanes.entry(id).or_insert_with(new_lane);
+            let mut tracker = MemoryTracker::load(lane, batch);
+            if !lane.deliver(&mut tracker) {
                 stopped.insert(id);
             }
             let mut has_failed = false;
@@ -168,8 +160,8 @@ impl TestConsumer {
 impl fmt::Debug for TestConsumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TestConsumer")
-            .field("topic", &self.specs.topic)
-            .field("name", &self.specs.consumer)
+            .field("topic", &self.resources.env.topic)
+            .field("name", &self.resources.env.name)
             .finish_non_exhaustive()
     }
 }
@@ -222,16 +214,32 @@ impl TrackedMessage {
     }
 }
 
-/// Supplies one batch to a lane and records the results.
-#[derive(Default)]
+/// Records what becomes of the messages of one batch.
 struct MemoryTracker {
-    /// After the fetch, filtered messages are last, so that indexes match the fetcher's.
+    /// Filtered messages are last, so that indexes match those of the lane's batch.
     batch: Vec<TrackedMessage>,
     /// The indexes of the messages that failed in the last call.
     failed: Vec<usize>,
 }
 
 impl MemoryTracker {
+    /// Loads the messages into the lane, and settles those that its filter excludes.
+    fn load(lane: &mut OfflineLane, mut batch: Vec<TrackedMessage>) -> Self {
+        const KEY: &[u8] = b"test";
+        let messages: Vec<_> = batch.iter().map(|m| &m.message).collect();
+        let records = lane.load(KEY, &encode_reply(KEY, &messages));
+        for (index, record) in records.iter().enumerate() {
+            batch.swap(index, record.nth as usize - 1);
+        }
+        for message in &mut batch[records.len()..] {
+            message.settle(Disposition::Filtered);
+        }
+        Self {
+            batch,
+            failed: Vec::new(),
+        }
+    }
+
     fn index_of(&self, record: &IndexEntry) -> usize {
         let mut ids = self.batch.iter().map(|m| m.message.message().id());
         ids.position(|id| id == record.id)
@@ -246,31 +254,11 @@ impl MemoryTracker {
 }
 
 impl Tracker for MemoryTracker {
-    fn connect(&mut self, _: &mut Fetcher, _: &Control) -> Result<()> {
+    fn connect(&mut self, _: &mut LaneIo, _: &Control) -> Result<()> {
         panic!("a test message cannot reference an external payload");
     }
 
-    fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched> {
-        let messages: Vec<_> = self.batch.iter().map(|m| &m.message).collect();
-        fetcher.load_reply(&encode_reply(control.key(), &messages));
-        for (index, record) in fetcher.records().iter().enumerate() {
-            self.batch.swap(index, record.nth as usize - 1);
-        }
-        for message in &mut self.batch[fetcher.records().len()..] {
-            message.settle(Disposition::Filtered);
-        }
-        Ok(Fetched::Batch { prefetch: false })
-    }
-
-    fn needs_admission(&self) -> bool {
-        false
-    }
-
-    fn admit(&mut self, _: &mut Fetcher, _: &Control, _: usize) -> Step {
-        Ok(())
-    }
-
-    fn delivery(&self, _: &LaneConfig, index: usize) -> Delivery {
+    fn delivery(&self, _: &ConsumerSettings, index: usize) -> Delivery {
         let first = &self.batch[index];
         Delivery {
             partition: Some(first.message.message().partition()),
@@ -284,11 +272,11 @@ impl Tracker for MemoryTracker {
         self.mark_processed_before(self.index_of(record) + 1);
     }
 
-    fn mark_processed(&mut self, _: &Fetcher, end: usize) {
+    fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {
         self.mark_processed_before(end);
     }
 
-    fn commit(&mut self, _: &mut Fetcher, _: &Control) -> Step {
+    fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
         Ok(())
     }
 
@@ -321,7 +309,8 @@ impl Tracker for MemoryTracker {
 
     fn reject(
         &mut self,
-        _: &mut Fetcher,
+        _: &mut LaneIo,
+        _: &FetchedBatch,
         _: &Control,
         failed: &FailedMessage<'_>,
     ) -> Step<Option<StoredDeadLetter>> {
@@ -336,6 +325,4 @@ impl Tracker for MemoryTracker {
         }
         Ok(None)
     }
-
-    fn on_event(&mut self, _: &mut Fetcher, _: &Control, _: LaneEvent) {}
 }

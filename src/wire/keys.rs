@@ -27,6 +27,18 @@ impl Default for Keys {
     }
 }
 
+/// The keys of one consumer that are in its topic's slot. The methods of [`Keys`] describe them.
+#[derive(Debug)]
+pub(crate) struct ConsumerKeys {
+    pub(crate) meta: String,
+    pub(crate) ownership: String,
+    pub(crate) expiries: String,
+    pub(crate) dead_letters: String,
+    pub(crate) retries: String,
+    pub(crate) retry_queue: String,
+    pub(crate) retry_items: String,
+}
+
 impl Keys {
     /// Uses `prefix` verbatim, or [`DEFAULT_PREFIX`] if it is blank.
     ///
@@ -86,6 +98,18 @@ impl Keys {
     pub(crate) fn first_stream(&self, topic: &str, partition: u32, stream: &[u8]) -> String {
         let co_located = stream == self.stream(topic, partition, true).as_bytes();
         self.stream(topic, 0, co_located)
+    }
+
+    pub(crate) fn consumer(&self, topic: &str, consumer: &str) -> ConsumerKeys {
+        ConsumerKeys {
+            meta: self.positions_meta(topic, consumer),
+            ownership: self.ownership(topic, consumer),
+            expiries: self.expiries(topic, consumer),
+            dead_letters: self.dead_letters(topic, consumer),
+            retries: self.retries(topic, consumer),
+            retry_queue: self.retry_queue(topic, consumer),
+            retry_items: self.retry_items(topic, consumer),
+        }
     }
 
     /// The hash of a consumer's positions and reset markers.

@@ -18,6 +18,11 @@ impl LeaseHolder {
         Self(format!("{instance}|{pod}{INCARNATION_SEPARATOR}{incarnation}").into())
     }
 
+    /// Returns the holder's name in a consumer group: `<pod>#<incarnation>`.
+    pub(crate) fn member_name(&self) -> String {
+        format!("{}#{}", self.pod(), self.incarnation())
+    }
+
     /// Wraps a stored value without validating it.
     pub(crate) fn read(value: &[u8]) -> Self {
         Self(String::from_utf8_lossy(value).into())

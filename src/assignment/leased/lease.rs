@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use crate::{
-    assignment::{config::AssignmentConfig, mailbox::Mailbox},
+    assignment::{context::AssignmentContext, mailbox::Mailbox},
     config::Instances,
     runtime::fence::Fence,
     wire::LeaseHolder,
@@ -15,7 +15,7 @@ use crate::{
 /// The partition leases of one consumer instance.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    config: AssignmentConfig,
+    context: AssignmentContext,
     token: LeaseHolder,
     fence: Arc<Fence>,
     /// Whether the server supports hash field expiry.
@@ -24,11 +24,11 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(crate) fn new(config: AssignmentConfig, token: LeaseHolder) -> Self {
+    pub(crate) fn new(context: AssignmentContext, token: LeaseHolder) -> Self {
         Self {
-            mailbox: Mailbox::new(&config, Instances::Lease, &token),
+            mailbox: Mailbox::new(&context, Instances::Lease, &token),
             fence: Arc::new(Fence::expired()),
-            config,
+            context,
             token,
             has_field_ttl: AtomicBool::new(false),
         }
@@ -61,7 +61,7 @@ impl Lease {
         self.has_field_ttl.store(has_field_ttl, Relaxed);
     }
 
-    pub(super) fn config(&self) -> &AssignmentConfig {
-        &self.config
+    pub(super) fn context(&self) -> &AssignmentContext {
+        &self.context
     }
 }

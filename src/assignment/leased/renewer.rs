@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     assignment::{
-        config::AssignmentConfig,
+        context::AssignmentContext,
         driver::{self, AssignmentCallbacks, Strategy},
         mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, Ranges},
@@ -83,14 +83,16 @@ struct Renewer {
 
 /// Starts the task that renews the leases until the consumer stops.
 pub(crate) fn spawn(lease: &Arc<Lease>, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
-    let (config, mailbox) = (lease.config(), lease.mailbox());
+    let (context, mailbox) = (lease.context(), lease.mailbox());
     let renewer = Renewer {
         lease: Arc::clone(lease),
         lanes: Arc::clone(&callbacks.lanes),
         rebalancer: Rebalancer::default(),
         takeover_delay: TakeoverDelay::default(),
         local_members: LocalMembers::new(lease.token()),
-        connection: config.tasks.connection(&config.target, mailbox.interrupt()),
+        connection: context
+            .tasks
+            .connection(&context.env.target, mailbox.interrupt()),
         probed: None,
         unreleased: BTreeSet::new(),
         server: ServerClock::default(),
@@ -115,8 +117,8 @@ impl Drop for Renewer {
 }
 
 impl Strategy for Renewer {
-    fn config(&self) -> &AssignmentConfig {
-        self.lease.config()
+    fn context(&self) -> &AssignmentContext {
+        self.lease.context()
     }
 
     fn mailbox(&self) -> &Mailbox {
@@ -144,11 +146,11 @@ impl Strategy for Renewer {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence().extend(sent, self.config().ttl);
+        self.lease.fence().extend(sent, self.context().ttl());
         if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
-            return Err(self.config().with_context(e));
+            return Err(self.context().with_context(e));
         }
         (self.first, self.superseded) = (false, false);
         let outage = self.outage.end();
@@ -158,7 +160,7 @@ impl Strategy for Renewer {
                 outage.recovery_level(),
                 "lease renewal resumed after {outage} (event=lease_renewal_recovered \
                  {})",
-                self.lease.config()
+                self.lease.context()
             );
         }
         Ok(next)
@@ -173,7 +175,7 @@ impl Strategy for Renewer {
                 self.outage,
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
                  expires_in={left:.1}s){suppressed}",
-                self.lease.config()
+                self.lease.context()
             );
         }
         Rebalancer::retry_delay(self.timing())
@@ -181,7 +183,7 @@ impl Strategy for Renewer {
 
     fn shut_down(&mut self, on_released: impl FnOnce()) {
         let lease = Arc::clone(&self.lease);
-        let config = lease.config();
+        let context = lease.context();
         let running = self.lanes.running();
         let held = self.rebalancer.held();
         let (free, stuck) = (held - &running, held & &running);
@@ -194,13 +196,13 @@ impl Strategy for Renewer {
         on_released();
         match result {
             Ok(()) => log::debug!(
-                "released partitions at shutdown ({config} partitions={})",
+                "released partitions at shutdown ({context} partitions={})",
                 ranges(&free)
             ),
             Err(e) => log::warn!(
                 "cannot release leases, they expire within {:?}: {e} (event=release_failed \
-                 {config})",
-                self.config().ttl
+                 {context})",
+                self.context().ttl()
             ),
         }
         self.unreleased = stuck;
@@ -229,7 +231,7 @@ impl Strategy for Renewer {
     fn poll(&mut self) -> bool {
         self.release_stalled();
         let (faults, now) = (self.lanes.faults(), clock::now());
-        self.faults.update(&faults, now, self.config().ttl)
+        self.faults.update(&faults, now, self.context().ttl())
             || now >= self.next_poll && self.has_changed()
     }
 }
@@ -237,14 +239,14 @@ impl Strategy for Renewer {
 impl Renewer {
     fn timing(&self) -> LeaseTiming {
         LeaseTiming {
-            renew: self.config().renew,
-            ttl: self.config().ttl,
+            renew: self.context().renew(),
+            ttl: self.context().ttl(),
         }
     }
 
     /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
-        let max = self.config().timeout();
+        let max = self.context().timeout();
         if self.rebalancer.held().is_empty() {
             return max;
         }
@@ -254,7 +256,7 @@ impl Renewer {
     /// Starts and stops lanes according to a renewal's result.
     fn apply(&mut self, view: &RenewalView) -> Duration {
         let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
-        let (config, partitions, now) = (lease.config(), lanes.partitions(), clock::now());
+        let (context, partitions, now) = (lease.context(), lanes.partitions(), clock::now());
         self.length = Some(view.length);
         self.takeover_delay.update(view, partitions, now);
         self.next_poll = clock::now() + self.timing().poll_interval();
@@ -284,7 +286,7 @@ impl Renewer {
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
                 "leases were deleted on the server and restored from memory \
-                 (event=leases_deleted {config} partitions={})",
+                 (event=leases_deleted {context} partitions={})",
                 ranges(&view.restored)
             );
         }
@@ -293,19 +295,19 @@ impl Renewer {
             let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
             log::error!(
                 "partition lease lost, stopping its lane and discarding in-flight results \
-                 (event=partition_lost {config} partition={p} owner={to} epoch={:?})",
+                 (event=partition_lost {context} partition={p} owner={to} epoch={:?})",
                 lease.token().incarnation()
             );
         }
         if !actions.revoked.is_empty() {
             let to = ranges(&actions.revoked);
             log::info!(
-                "revoking partitions to rebalance (event=partitions_revoked {config} \
+                "revoking partitions to rebalance (event=partitions_revoked {context} \
              partitions={to})"
             );
         }
         if let Some(ownership) = changed {
-            log::info!("{ownership} (event=ownership_changed {config})");
+            log::info!("{ownership} (event=ownership_changed {context})");
         }
         self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
@@ -317,7 +319,7 @@ impl Renewer {
         let ownership = self.mailbox().ownership();
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
-            ownership.unowned_for > Some(2 * self.config().renew.max(Duration::from_secs(1)));
+            ownership.unowned_for > Some(2 * self.context().renew().max(Duration::from_secs(1)));
         let accepts = |p: &u32| {
             let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
@@ -330,19 +332,19 @@ impl Renewer {
 
     /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
     fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
-        let (unreadable, config) = (releasing & self.faults.unreadable(), self.lease.config());
+        let (unreadable, context) = (releasing & self.faults.unreadable(), self.lease.context());
         if unreadable.is_empty() {
             return;
         }
-        self.faults.start_cooldown(clock::now(), config.ttl);
+        self.faults.start_cooldown(clock::now(), context.ttl());
         log::warn_throttled!(
             self.fault_throttle,
             "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
                  topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
                  limit, maxclients and ACL permissions{suppressed}",
-            config.topic,
+            context.env.topic,
             ranges(&unreadable),
-            config.consumer
+            context.env.name
         );
     }
 
@@ -353,16 +355,16 @@ impl Renewer {
             return;
         };
         let remaining = self.remaining_lease(*p, view.now_ms);
-        let config = self.lease.config();
-        let remaining = remaining.unwrap_or(config.ttl);
+        let context = self.lease.context();
+        let remaining = remaining.unwrap_or(context.ttl());
         log::warn_throttled!(
             self.orphan_throttle,
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
              topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
              exiting, or lower the lease TTL{suppressed}",
-            config.topic,
+            context.env.topic,
             Ranges(&orphaned),
-            config.consumer,
+            context.env.name,
             owner.pod(),
             owner.incarnation(),
             remaining.as_millis()
@@ -373,9 +375,9 @@ impl Renewer {
     #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
         let request = if self.lease.has_field_ttl() {
-            commands::hpttl(&self.config().owners_key, partition)
+            commands::hpttl(&self.context().env.keys.ownership, partition)
         } else {
-            commands::zscore(&self.config().expiries_key, partition)
+            commands::zscore(&self.context().env.keys.expiries, partition)
                 .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
         self.query(&request).map(Duration::from_millis)
@@ -390,19 +392,19 @@ impl Renewer {
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
         self.expire_all();
-        let (lease, config, successor) =
-            (&self.lease, self.lease.config(), Member::from(successor));
+        let (lease, context, successor) =
+            (&self.lease, self.lease.context(), Member::from(successor));
         self.mailbox().set_state(LeaseState::Superseded, Vec::new());
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
-                 (event=instance_superseded {config} other={successor} other_epoch={} epoch={}); \
+                 (event=instance_superseded {context} other={successor} other_epoch={} epoch={}); \
                  give each process a unique POD_NAME",
                 successor.epoch,
                 lease.token().incarnation()
             );
         }
-        self.config().renew
+        self.context().renew()
     }
 
     /// Polls the size of the ownership hash and the local members. A change, including a newly
@@ -415,7 +417,7 @@ impl Renewer {
         if self.connection.get().is_none() {
             return true; // The renewal connects.
         }
-        let length = self.query(&commands::hlen(&self.config().owners_key));
+        let length = self.query(&commands::hlen(&self.context().env.keys.ownership));
         std::mem::replace(&mut self.length, length) != length
             || self.local_members.find_exited().is_some()
     }
@@ -440,7 +442,7 @@ impl Renewer {
             "releasing partitions to another instance until their stalled handlers return, \
              as set by HandOverWhenStalled (event=stalled_partitions_released {} \
              partitions={})",
-            self.lease.config(),
+            self.lease.context(),
             ranges(&own)
         );
     }
@@ -452,7 +454,7 @@ impl Renewer {
             log::error!(
                 "leases expired without renewal, delivery is suspended until they are \
                  reacquired (event=leases_expired {})",
-                self.lease.config()
+                self.lease.context()
             );
         }
     }
@@ -491,7 +493,7 @@ impl Renewer {
                 .retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
-                self.lease.config(),
+                self.lease.context(),
                 ranges(&released)
             );
         }
@@ -509,7 +511,7 @@ impl Renewer {
                 log::info!(
                     "released the leases of a process that has exited (event=dead_process_released {} \
                      owner={} pid={})",
-                    self.lease.config(),
+                    self.lease.context(),
                     Member::from(&token),
                     member.pid
                 );
@@ -549,11 +551,11 @@ impl Renewer {
         if self.probed.take().is_none() || !is_open {
             self.faults.reset();
         }
-        let (config, timeout) = (self.lease.config(), self.timeout());
+        let (context, timeout) = (self.lease.context(), self.timeout());
         let connection = self.connection.get_or_connect(timeout)?;
-        let has_field_ttl = config.has_field_ttl(connection, timeout)?;
+        let has_field_ttl = context.has_field_ttl(connection, timeout)?;
         let requested_ms = clock::boot_ms();
-        let ms = config
+        let ms = context
             .time(connection, timeout)
             .map_err(|e| e.with_operation("renew leases"))?;
         self.server = ServerClock { ms, requested_ms };
@@ -564,13 +566,16 @@ impl Renewer {
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
         let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
-        let (config, me) = (lease.config(), lease.token());
+        let (context, me) = (lease.context(), lease.token());
         let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures
-            .retain(|_, then| now.duration_since(*then) < config.renew);
+            .retain(|_, then| now.duration_since(*then) < context.renew());
         let mut excluded: BTreeSet<u32> = (0..n)
-            .filter(|p| p % config.modulo != config.remainder)
+            .filter(|p| {
+                p % context.env.settings.partition_modulo
+                    != context.env.settings.partition_remainder
+            })
             .collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());
@@ -586,15 +591,15 @@ impl Renewer {
         };
         let deferred = self
             .takeover_delay
-            .deferred(n, now, config.shutdown_timeout);
+            .deferred(n, now, context.env.settings.shutdown_timeout);
         let args = (
             me.as_str(),
-            clock::ceil_ms(config.ttl),
+            clock::ceil_ms(context.ttl()),
             n,
             me.presence(),
             lease.expiry_mode(),
             phase,
-            config.max_partitions.unwrap_or(n),
+            context.env.settings.max_partitions.unwrap_or(n),
             may_acquire,
             valid,
             space_separated(&adoptable),
@@ -606,7 +611,7 @@ impl Renewer {
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
         let renewal = parse_renewal(reply).ok_or_else(|| {
             let description = "unexpected script reply";
-            config.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
+            context.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
         })?;
         if let Renewal::Renewed(view) = &renewal {
             self.server = ServerClock {
@@ -626,20 +631,24 @@ impl Renewer {
         args: impl ToRedisArgs,
         operation: &'static str,
     ) -> Result<Value> {
-        let (config, timeout, server) = (self.lease.config(), self.timeout(), self.server);
+        let (context, timeout, server) = (self.lease.context(), self.timeout(), self.server);
         let Some(connection) = self.connection.current() else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
-        let keys = (&config.owners_key, &config.expiries_key);
+        let keys = (&context.env.keys.ownership, &context.env.keys.expiries);
         let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
         reply.map_err(|e| {
             if e.server_code() == Some("LATE") {
                 // Clock drift also causes this. Reconnecting reads the server time again.
                 let description = "the request reached the server after its deadline";
-                return config.with_context(Error::new(ErrorKind::Timeout, operation, description));
+                return context.with_context(Error::new(
+                    ErrorKind::Timeout,
+                    operation,
+                    description,
+                ));
             }
 
-            config.with_context(e.with_operation(operation))
+            context.with_context(e.with_operation(operation))
         })
     }
 }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     assignment::{
-        config::AssignmentConfig,
+        context::AssignmentContext,
         driver::{self, AssignmentCallbacks, Strategy},
         mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, OwnerEntries},
@@ -29,21 +29,11 @@ use crate::{
     wire::{InstanceId, LeaseHolder},
 };
 
-/// Settings for conflicts with instances that commit to the same partitions.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ConflictConfig {
-    /// How long a conflict is only logged.
-    pub(crate) grace: Duration,
-    /// How often to check whether yielded partitions can be resumed. Zero disables the check.
-    pub(crate) recheck: Duration,
-}
-
 /// The static partition assignment of one consumer instance.
 #[derive(Debug)]
 pub(crate) struct StaticAssignor {
-    config: AssignmentConfig,
+    context: AssignmentContext,
     slot: InstanceSlot,
-    conflict_config: ConflictConfig,
     token: LeaseHolder,
     conflicts: Arc<ConflictingWriters>,
     mailbox: Mailbox,
@@ -56,18 +46,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl StaticAssignor {
-    pub(crate) fn new(
-        config: AssignmentConfig,
-        slot: InstanceSlot,
-        conflict_config: ConflictConfig,
-        token: LeaseHolder,
-    ) -> Self {
+    pub(crate) fn new(context: AssignmentContext, slot: InstanceSlot, token: LeaseHolder) -> Self {
         Self {
-            mailbox: Mailbox::new(&config, Instances::Static, &token),
+            mailbox: Mailbox::new(&context, Instances::Static, &token),
             conflicts: Arc::new(ConflictingWriters::new(token.instance())),
-            config,
+            context,
             slot,
-            conflict_config,
             token,
         }
     }
@@ -88,15 +72,18 @@ impl StaticAssignor {
     ///
     /// The lanes start unless the first heartbeat fails permanently.
     pub(crate) fn spawn(self: &Arc<Self>, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
-        let (config, mailbox) = (&self.config, &self.mailbox);
+        let (context, mailbox) = (&self.context, &self.mailbox);
         let heartbeat = Heartbeat {
             assignor: Arc::clone(self),
             lanes: Arc::clone(&callbacks.lanes),
-            store: OwnerStore::new(config, &self.token, mailbox.interrupt()),
+            store: OwnerStore::new(context, &self.token, mailbox.interrupt()),
             first: true,
             state: StaticState::default(),
             entries: OwnerEntries::default(),
-            resolver: ConflictResolver::new(self.token.instance(), self.conflict_config.grace),
+            resolver: ConflictResolver::new(
+                self.token.instance(),
+                self.context.env.settings.contested_grace,
+            ),
             to_start: Vec::new(),
             rechecked: clock::now(),
 
@@ -135,8 +122,8 @@ struct Heartbeat {
 }
 
 impl Strategy for Heartbeat {
-    fn config(&self) -> &AssignmentConfig {
-        &self.assignor.config
+    fn context(&self) -> &AssignmentContext {
+        &self.assignor.context
     }
 
     fn mailbox(&self) -> &Mailbox {
@@ -149,7 +136,7 @@ impl Strategy for Heartbeat {
 
     fn renew(&mut self) -> Result<Duration> {
         let assignor = Arc::clone(&self.assignor);
-        let config = &assignor.config;
+        let context = &assignor.context;
         let n = self.lanes.partitions();
         let range = assignor.slot.range(n);
         self.resolver.retain(|p| range.contains(&p));
@@ -171,7 +158,7 @@ impl Strategy for Heartbeat {
         if !step.revoked.is_empty() {
             log::info!(
                 "the topic has grown to {n} partitions, moving some to another instance \
-                 (event=partitions_revoked {config} partitions={})",
+                 (event=partitions_revoked {context} partitions={})",
                 comma_separated(&step.revoked)
             );
         }
@@ -192,22 +179,22 @@ impl Strategy for Heartbeat {
                 self.outage,
                 "heartbeat failed, retrying while reading continues: {e} \
                  (event=heartbeat_failed {}){suppressed}",
-                self.assignor.config
+                self.assignor.context
             );
         }
         RETRY_DELAY
     }
 
     fn shut_down(&mut self, on_released: impl FnOnce()) {
-        let (assignor, config) = (&self.assignor, &self.assignor.config);
+        let (assignor, context) = (&self.assignor, &self.assignor.context);
         let free = self.state.held() - &self.lanes.running();
         let result = self.store.release(&free, true);
         assignor.mailbox.set_state(LeaseState::Joining, Vec::new());
         if let Err(e) = result {
             log::warn!(
                 "cannot release partitions, their entries expire within {:?}: {e} \
-                 (event=release_failed {config})",
-                config.ttl
+                 (event=release_failed {context})",
+                context.ttl()
             );
         }
         on_released();
@@ -226,13 +213,16 @@ impl Strategy for Heartbeat {
 impl Heartbeat {
     /// Logs the initial assignment and any configuration warnings.
     fn log_assignment(&self, partitions: u32) {
-        let (assignor, config) = (&self.assignor, &self.assignor.config);
+        let (assignor, context) = (&self.assignor, &self.assignor.context);
         log::info!(
-            "{} (event=static_assignment {config})",
+            "{} (event=static_assignment {context})",
             assignor.slot.summary(partitions)
         );
         for (level, description) in assignor.slot.warnings(partitions) {
-            log::log!(level, "{description} (event=static_instance_idle {config})");
+            log::log!(
+                level,
+                "{description} (event=static_instance_idle {context})"
+            );
         }
     }
 
@@ -247,7 +237,7 @@ impl Heartbeat {
             log::log!(
                 outage.recovery_level(),
                 "heartbeats resumed after {outage} (event=heartbeat_recovered {})",
-                self.assignor.config
+                self.assignor.context
             );
         }
         self.resolve_conflicts();
@@ -266,8 +256,8 @@ impl Heartbeat {
     /// Returns the delay until the next heartbeat.
     fn next_delay(&self) -> Duration {
         let (renew, recheck) = (
-            self.assignor.config.renew,
-            self.assignor.conflict_config.recheck,
+            self.assignor.context.renew(),
+            self.assignor.context.env.settings.contested_recheck,
         );
         let range = self.assignor.slot.range(self.lanes.partitions());
         // These partitions move here once their previous owner has released them.
@@ -286,7 +276,7 @@ impl Heartbeat {
 
     /// Resolves the conflicts detected since the last heartbeat.
     fn resolve_conflicts(&mut self) {
-        let (assignor, config, now) = (&self.assignor, &self.assignor.config, clock::now());
+        let (assignor, context, now) = (&self.assignor, &self.assignor.context, clock::now());
         if !self.resolver.has_yielded() {
             self.rechecked = now;
         }
@@ -303,17 +293,17 @@ impl Heartbeat {
                 ConflictAction::Ignore => {}
                 ConflictAction::Stale => log::info!(
                     "the previous position was committed by an instance that is gone \
-                     (event=previous_writer_gone {config} partition={p} other={member})"
+                     (event=previous_writer_gone {context} partition={p} other={member})"
                 ),
                 ConflictAction::Warn => log::warn!(
                     "another instance also commits to this partition; if that continues for \
                      {:?} (ContestedGraceSeconds), the instance with the greater ID yields \
-                     (event=position_conflict {config} partition={p} other={member})",
-                    assignor.conflict_config.grace
+                     (event=position_conflict {context} partition={p} other={member})",
+                    assignor.context.env.settings.contested_grace
                 ),
                 ConflictAction::Keep => log::error!(
                     "partition is processed twice, keeping it because this instance has the \
-                     lower ID (event=conflict_kept {config} partition={p} instance={me} \
+                     lower ID (event=conflict_kept {context} partition={p} instance={me} \
                      other={member}); give each instance a unique index, for example with a \
                      StatefulSet"
                 ),
@@ -327,7 +317,7 @@ impl Heartbeat {
                     assignor.mailbox.mark_releasable(p);
                     log::error!(
                         "partition is processed twice, yielding it because this instance has \
-                         the greater ID (event=conflict_yielded {config} partition={p} \
+                         the greater ID (event=conflict_yielded {context} partition={p} \
                          instance={me} other={member}); give each instance a unique index, for \
                          example with a StatefulSet"
                     );
@@ -338,7 +328,10 @@ impl Heartbeat {
 
     /// Checks whether yielded partitions are free again. The next heartbeat resumes them.
     fn recheck(&mut self) {
-        let (config, every) = (&self.assignor.config, self.assignor.conflict_config.recheck);
+        let (context, every) = (
+            &self.assignor.context,
+            self.assignor.context.env.settings.contested_recheck,
+        );
         if every.is_zero() || self.rechecked.elapsed() < every {
             return;
         }
@@ -350,16 +343,16 @@ impl Heartbeat {
             match result {
                 RecheckResult::Resume => log::warn!(
                     "resuming a yielded partition because the other instance is gone \
-                     (event=conflict_resolved {config} partition={p} other={member})"
+                     (event=conflict_resolved {context} partition={p} other={member})"
                 ),
                 RecheckResult::Wait => log::warn!(
                     "partition stays yielded because the other instance is still running \
-                     (event=conflict_persists {config} partition={p} other={member} \
+                     (event=conflict_persists {context} partition={p} other={member} \
                      recheck={every:?})"
                 ),
                 RecheckResult::Never => log::error!(
                     "partition was yielded too often and is not resumed, although the other \
-                     instance is gone (event=conflict_limit_reached {config} partition={p} \
+                     instance is gone (event=conflict_limit_reached {context} partition={p} \
                      other={member}); give each instance a unique index, then restart this one"
                 ),
             }
@@ -383,7 +376,7 @@ impl Heartbeat {
     }
 
     fn update_ownership(&self, findings: &HeartbeatFindings, partitions: u32) {
-        let (assignor, config) = (&self.assignor, &self.assignor.config);
+        let (assignor, context) = (&self.assignor, &self.assignor.context);
         let changed = assignor.mailbox.update_ownership(|ownership| {
             let owner = |p| self.entries.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
@@ -401,7 +394,7 @@ impl Heartbeat {
         });
         if let Some(map) = changed {
             log::info!(
-                "{map} (event=ownership_changed {config} partitions={})",
+                "{map} (event=ownership_changed {context} partitions={})",
                 comma_separated(&map.owned)
             );
         }
@@ -409,11 +402,11 @@ impl Heartbeat {
 
     /// Logs unassigned and doubly assigned partitions. Repeats are throttled.
     fn report(&mut self, findings: HeartbeatFindings, partitions: u32) {
-        let (assignor, config) = (&self.assignor, &self.assignor.config);
+        let (assignor, context) = (&self.assignor, &self.assignor.context);
         let map = assignor.mailbox.ownership();
         let HeartbeatFindings { unowned, contested } = findings;
         // Allow one interval for the other instances to start.
-        let is_overdue = map.unowned_for.is_some_and(|t| t >= config.renew);
+        let is_overdue = map.unowned_for.is_some_and(|t| t >= context.renew());
         if unowned.is_empty() {
             self.unassigned.clear();
             self.unassigned_throttle.reset();
@@ -424,7 +417,7 @@ impl Heartbeat {
             if before != *unowned || suppressed.is_some() {
                 log::error!(
                     "ownership gap: partitions {} of {partitions} are unassigned and not \
-                     consumed (event=partitions_unassigned {config} instances={}){}; check \
+                     consumed (event=partitions_unassigned {context} instances={}){}; check \
                      that {COUNT_VAR} or Instances:Count equals the number of running instances; \
                      {map}",
                     comma_separated(unowned),
@@ -444,7 +437,7 @@ impl Heartbeat {
             let (me, other) = (Member::from(&assignor.token), Member::from(other));
             log::error!(
                 "partition is processed twice because two instances own it \
-                 (event=duplicate_owner {config} partition={p} instance={me} other={other} \
+                 (event=duplicate_owner {context} partition={p} instance={me} other={other} \
                  other_epoch={:?}); give each instance a unique index, for example with a \
                  StatefulSet",
                 other.epoch
@@ -454,7 +447,7 @@ impl Heartbeat {
             self.duplicate_throttle.reset();
         } else if let Some(suppressed) = self.duplicate_throttle.permit().filter(|_| !changed) {
             log::error!(
-                "partitions are still processed twice (event=duplicate_owner_persists {config} \
+                "partitions are still processed twice (event=duplicate_owner_persists {context} \
                  partitions={}){}",
                 comma_separated(contested.iter().map(|(p, _)| p)),
                 Suppressed(suppressed)
@@ -474,7 +467,7 @@ impl Heartbeat {
             mailbox.retain_releasable(|p| self.state.is_releasing(p));
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
-                self.assignor.config,
+                self.assignor.context,
                 comma_separated(&released)
             );
         }

@@ -12,7 +12,5 @@ mod owner_store;
 mod state;
 
 pub(crate) use self::{
-    conflict::ConflictingWriters,
-    heartbeat::{ConflictConfig, StaticAssignor},
-    instance_slot::InstanceSlot,
+    conflict::ConflictingWriters, heartbeat::StaticAssignor, instance_slot::InstanceSlot,
 };

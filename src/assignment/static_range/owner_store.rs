@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    assignment::{config::AssignmentConfig, ownership::OwnerEntries},
+    assignment::{context::AssignmentContext, ownership::OwnerEntries},
     commands::{self, Pipeline, run_each},
     error::Result,
     net::{Connection, Interrupt, SharedConnection},
@@ -18,7 +18,7 @@ const NO_DEADLINE: u64 = u64::MAX;
 /// Reads and writes the ownership hash, connecting on demand.
 #[derive(Debug)]
 pub(super) struct OwnerStore {
-    config: AssignmentConfig,
+    context: AssignmentContext,
     me: LeaseHolder,
     connection: SharedConnection,
     /// The ID of the connection that `has_field_ttl` describes.
@@ -30,14 +30,14 @@ pub(super) struct OwnerStore {
 
 impl OwnerStore {
     pub(super) fn new(
-        config: &AssignmentConfig,
+        context: &AssignmentContext,
         me: &LeaseHolder,
         interrupt: &Arc<Interrupt>,
     ) -> Self {
         Self {
-            config: config.clone(),
+            context: context.clone(),
             me: me.clone(),
-            connection: config.tasks.connection(&config.target, interrupt),
+            connection: context.tasks.connection(&context.env.target, interrupt),
             probed: None,
             has_field_ttl: false,
         }
@@ -54,8 +54,8 @@ impl OwnerStore {
     pub(super) fn heartbeat(&mut self, held: &BTreeSet<u32>) -> Result<[OwnerEntries; 2]> {
         let fields = self.fields(held, true);
         self.run("register ownership", |store, c| {
-            let (config, me) = (&store.config, store.me.as_str());
-            let (key, ttl) = (&config.owners_key, clock::ceil_ms(config.ttl));
+            let (context, me) = (&store.context, store.me.as_str());
+            let (key, ttl) = (&context.env.keys.ownership, clock::ceil_ms(context.ttl()));
             let read = || commands::hgetall(key).map(|all| Some(OwnerEntries::parse(all)));
             let pairs: Vec<_> = fields.iter().map(|field| (field, me)).collect();
             let write = commands::hset(key, pairs).map(|()| None);
@@ -63,20 +63,20 @@ impl OwnerStore {
                 let expire = commands::hpexpire(key, ttl, &fields).map(|()| None);
                 ([read(), write, expire, read()], 1, 2)
             } else {
-                let now = commands::time().run(c, config.timeout())?;
-                remove_expired(c, config, now).inspect_err(|_| {
+                let now = commands::time().run(c, context.timeout())?;
+                remove_expired(c, context, now).inspect_err(|_| {
                     // Other tasks must not inherit an open transaction or a watched key.
-                    let _ = (commands::discard(), commands::unwatch()).run(c, config.timeout());
+                    let _ = (commands::discard(), commands::unwatch()).run(c, context.timeout());
                 })?;
                 let scores: Vec<_> = fields.iter().map(|field| (now + ttl, field)).collect();
-                let expire = commands::zadd(&config.expiries_key, scores).map(|_| None);
+                let expire = commands::zadd(&context.env.keys.expiries, scores).map(|_| None);
                 // Write the expiry first, so that a crash cannot leave an entry without one.
                 ([read(), expire, write, read()], 2, 1)
             };
-            let replies = run_each(c, requests, config.timeout())?;
+            let replies = run_each(c, requests, context.timeout())?;
             if replies[write_at].is_ok() && replies[expire_at].is_err() {
                 // An entry without an expiry would outlive this process. Report the original error.
-                let _ = commands::hdel(key, &fields).run(c, config.timeout());
+                let _ = commands::hdel(key, &fields).run(c, context.timeout());
             }
             let mut replies = replies.into_iter().collect::<Result<Vec<_>>>()?;
             Ok([0, 3].map(|i| replies[i].take().unwrap_or_default()))
@@ -88,8 +88,9 @@ impl OwnerStore {
     pub(super) fn release(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
         let fields = self.fields(partitions, presence);
         self.run("release partitions", |store, c| {
-            let (config, me, timeout) = (&store.config, store.me.as_str(), store.config.timeout());
-            let (owners, expiries) = (&config.owners_key, &config.expiries_key);
+            let (context, me, timeout) =
+                (&store.context, store.me.as_str(), store.context.timeout());
+            let (owners, expiries) = (&context.env.keys.ownership, &context.env.keys.expiries);
             RELEASE_LEASES.invoke(c, (owners, expiries), (me, &fields, NO_DEADLINE), timeout)
         })
     }
@@ -105,20 +106,20 @@ impl OwnerStore {
         operation: &'static str,
         f: impl FnOnce(&Self, &mut Connection) -> Result<T>,
     ) -> Result<T> {
-        let mut connection = self.connection.take_or_connect(self.config.timeout())?;
+        let mut connection = self.connection.take_or_connect(self.context.timeout())?;
         let result = self
             .probe(&mut connection)
             .and_then(|()| f(self, &mut connection));
         self.connection.restore(connection);
         result.map_err(|e| {
             self.connection.on_error(&e);
-            self.config.with_context(e.with_operation(operation))
+            self.context.with_context(e.with_operation(operation))
         })
     }
 
     fn probe(&mut self, c: &mut Connection) -> Result<()> {
         if self.probed != Some(self.connection.id()) {
-            self.has_field_ttl = self.config.has_field_ttl(c, self.config.timeout())?;
+            self.has_field_ttl = self.context.has_field_ttl(c, self.context.timeout())?;
             self.probed = Some(self.connection.id());
         }
         Ok(())
@@ -126,15 +127,15 @@ impl OwnerStore {
 }
 
 /// Removes the entries that have expired at `now`, the server time in ms.
-fn remove_expired(c: &mut Connection, config: &AssignmentConfig, now: u64) -> Result<()> {
-    let (expiries, timeout) = (&config.expiries_key, config.timeout());
+fn remove_expired(c: &mut Connection, context: &AssignmentContext, now: u64) -> Result<()> {
+    let (expiries, timeout) = (&context.env.keys.expiries, context.timeout());
     // WATCH protects an entry that is renewed before the deletion.
     let list = commands::zrangebyscore(expiries, now);
     let ((), expired) = (commands::watch(expiries), list).run(c, timeout)?;
     if expired.is_empty() {
         run_each(c, [commands::unwatch()], timeout)?;
     } else {
-        let delete = commands::hdel(&config.owners_key, &expired);
+        let delete = commands::hdel(&context.env.keys.ownership, &expired);
         let delete_expiry = commands::zrem(expiries, &expired);
         (commands::multi(), delete, delete_expiry, commands::exec()).run(c, timeout)?;
     }
@@ -147,33 +148,18 @@ mod tests {
 
     use super::*;
     use crate::{
-        net::Target,
         testing::{PrivateServer, Reply, eventually},
         wire::InstanceId,
     };
 
     const HASH: &str = "re:o:{t}:c";
 
-    fn config(server: &PrivateServer, ttl: Duration) -> AssignmentConfig {
-        AssignmentConfig {
-            topic: "t".into(),
-            consumer: "c".into(),
-            target: Arc::new(Target::parse(&server.url()).unwrap()),
-            tasks: crate::background::TaskPool::new("leases", "leases"),
-            connect_timeout: Duration::from_secs(20),
-            owners_key: HASH.into(),
-            expiries_key: "re:e:{t}:c".into(),
-            ttl,
-            renew: ttl,
-            max_partitions: None,
-            modulo: 1,
-            remainder: 0,
-            shutdown_timeout: ttl,
-        }
+    fn context(server: &PrivateServer, ttl: Duration) -> AssignmentContext {
+        AssignmentContext::for_test(&server.url(), ttl, ttl)
     }
 
-    fn store(config: &AssignmentConfig, me: &LeaseHolder) -> OwnerStore {
-        OwnerStore::new(config, me, &Arc::default())
+    fn store(context: &AssignmentContext, me: &LeaseHolder) -> OwnerStore {
+        OwnerStore::new(context, me, &Arc::default())
     }
 
     fn token(pod: &str) -> LeaseHolder {
@@ -189,7 +175,7 @@ mod tests {
     fn heartbeat_writes_entries_and_removes_expired_ones() {
         let server = PrivateServer::start().unwrap();
         let (brief, long) = (Duration::from_millis(200), Duration::from_mins(10));
-        let (of_a, of_b) = (config(&server, brief), config(&server, long));
+        let (of_a, of_b) = (context(&server, brief), context(&server, long));
         let (a, b) = (token("svc-0"), token("svc-1"));
         let mut first = store(&of_a, &a);
         let [before, after] = first.heartbeat(&[0, 1].into()).unwrap();
@@ -217,10 +203,10 @@ mod tests {
     #[test]
     fn release_keeps_other_owners() {
         let server = PrivateServer::start().unwrap();
-        let config = config(&server, Duration::from_mins(10));
+        let context = context(&server, Duration::from_mins(10));
         let (a, b) = (token("svc-0"), token("svc-1"));
 
-        let (mut own, mut theirs) = (store(&config, &a), store(&config, &b));
+        let (mut own, mut theirs) = (store(&context, &a), store(&context, &b));
         own.heartbeat(&[0, 1, 2].into()).unwrap();
         theirs.heartbeat(&[1].into()).unwrap();
         own.release(&[2].into(), false).unwrap();
@@ -241,9 +227,9 @@ mod tests {
     #[test]
     fn denied_expiry_leaves_no_entry() {
         let server = PrivateServer::start().unwrap();
-        let config = config(&server, Duration::from_mins(10));
+        let context = context(&server, Duration::from_mins(10));
         let me = token("svc-0");
-        let mut store = store(&config, &me);
+        let mut store = store(&context, &me);
         store.release(&BTreeSet::new(), true).unwrap(); // Connects.
         let needed = if store.has_field_ttl {
             "hpexpire"

@@ -355,7 +355,6 @@ fn settings_of_other_delivery_modes_are_rejected() {
     ];
     let text = "has no effect unless Delivery is Ordered; remove it or change Delivery";
     for (consumer, keys) in [
-        (with_position_keys(work()), &positions[..1]),
         (with_position_keys(leased()), positions),
         (leased().persist(Persist::SyncBatch), &positions[..1]),
         (leased().backpressure_enabled(false), &positions[1..2]),

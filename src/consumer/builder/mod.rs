@@ -26,9 +26,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use super::{
     Gap,
     handle::Consumer,
+    lane::Hooks,
     lane::{Handler, HandlerFactory, RevokeCause},
     polling::PollingConsumer,
-    startup::{self, Hooks},
+    startup,
 };
 use crate::{
     config::{ConsumerSettings, Instances, OnError, Persist, PositionAhead, ReadMode, StartFrom},
@@ -577,12 +578,10 @@ impl ConsumerBuilder<HasHandler> {
         startup::start(&self.context, &settings, self.handler.0, self.hooks)
     }
 
-    /// Validates the settings and describes the consumer's lanes, without connecting.
+    /// Validates the settings and prepares the consumer's lanes, without connecting.
     #[cfg(feature = "testing")]
-    pub(crate) fn describe_lanes(
-        mut self,
-    ) -> Result<(super::lane::LaneConfig, super::lane::LaneSpecFactory)> {
+    pub(crate) fn offline_resources(mut self) -> Result<super::lane::LaneResources> {
         let settings = self.take_settings()?;
-        startup::describe_lanes(&self.context, &settings, self.handler.0, &self.hooks)
+        startup::offline_resources(&self.context, &settings, self.handler.0, self.hooks)
     }
 }

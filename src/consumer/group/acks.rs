@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::context::GroupContext;
 use crate::{
-    consumer::lane::{Control, Fetcher, LaneId},
+    consumer::lane::{Control, LaneId, LaneIo},
     error::{Error, ErrorKind, Outcome, Result},
     metrics::{LaneCounter, PartitionTrims, TrimReason},
     net::Connection,
@@ -142,35 +142,35 @@ impl AckBuffer {
     }
 
     /// Acknowledges all buffered IDs on the lane's connection. No read may be outstanding.
-    pub(super) fn flush(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+    pub(super) fn flush(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         if self.is_empty() {
             return Ok(());
         }
-        let connection = fetcher.connection("acknowledge")?;
-        self.send(connection, control, control.config().read.slack)
+        let connection = io.connection("acknowledge")?;
+        self.send(connection, control, control.settings().read_slack)
             .map_err(|e| control.error_at(control.key(), e))?;
         self.has_acked = true;
         Ok(())
     }
 
     /// Tries to acknowledge in the middle of a batch. On failure, the IDs stay buffered.
-    pub(super) fn try_flush(&mut self, fetcher: &mut Fetcher, control: &Control) {
-        if fetcher.is_connected()
-            && !fetcher.is_outstanding()
-            && let Err(e) = self.flush(fetcher, control)
+    pub(super) fn try_flush(&mut self, io: &mut LaneIo, control: &Control) {
+        if io.is_connected()
+            && !io.is_outstanding()
+            && let Err(e) = self.flush(io, control)
         {
             log::debug!("acknowledgement deferred: {e} ({control})");
             self.group.check_lease_error(&e);
-            fetcher.disconnect_if_broken(&e);
+            io.disconnect_if_broken(&e);
         }
     }
 
     /// Acknowledges on a new connection, because the stop signal has closed the lane's own.
-    pub(super) fn flush_on_stop(&mut self, fetcher: &Fetcher, control: &Control) {
-        let (unacked, timeout) = (self.ids.len(), control.config().read.connect_timeout);
+    pub(super) fn flush_on_stop(&mut self, io: &LaneIo, control: &Control) {
+        let (unacked, timeout) = (self.ids.len(), control.env().timeout);
         let send = |mut connection| self.send(&mut connection, control, timeout);
         if unacked > 0
-            && let Err(e) = control.dial_separate(fetcher, timeout).and_then(send)
+            && let Err(e) = control.dial_separate(io, timeout).and_then(send)
         {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \

@@ -2,7 +2,11 @@
 
 use std::fmt;
 
-use crate::{consumer::lane::LaneId, wire::StreamId};
+use crate::{
+    config::{ConsumerSettings, StartFrom},
+    consumer::lane::LaneId,
+    wire::StreamId,
+};
 
 /// Where a new group starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,6 +20,19 @@ pub(crate) enum GroupStart {
 }
 
 impl GroupStart {
+    /// Returns the start that `StartFrom` selects.
+    pub(super) fn from_settings(settings: &ConsumerSettings) -> Self {
+        let from = match settings.start_from {
+            StartFrom::Stored => settings.start_from_when_missing,
+            from => from,
+        };
+        match (from, settings.start_from_date) {
+            (StartFrom::Now, _) => Self::Tail,
+            (StartFrom::Date, Some(date)) => Self::After(StreamId::starting_at(date).before()),
+            _ => Self::After(StreamId::MIN),
+        }
+    }
+
     pub(super) fn text(self) -> String {
         match self {
             Self::Tail => "$".into(),

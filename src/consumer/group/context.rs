@@ -12,54 +12,31 @@ use std::{
 use parking_lot::Mutex;
 use redis::Cmd;
 
-use super::{
-    checkpoint::{GroupCheckpoint, GroupStart},
-    in_flight::{InFlight, LaneIdentity},
-    member::is_streamlane_member,
-};
+use super::{checkpoint::GroupCheckpoint, in_flight::InFlight, member::is_streamlane_member};
 use crate::{
-    assignment::Lease,
+    assignment::{Assignor, Lease},
     commands,
-    config::{AckDelete, TopicSettings},
-    consumer::lane::{GroupIdentity, LaneId},
+    config::AckDelete,
+    consumer::lane::{LaneId, LaneSpec},
+    consumer_env::ConsumerEnv,
     error::{Error, Result},
-    metrics::{PartitionTrims, TrimCounters},
+    metrics::PartitionTrims,
     net::Connection,
     resp,
     scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
-    wire::{Keys, StreamId, slot_of},
+    wire::{StreamId, slot_of},
 };
 
 /// The script arguments that skip the lease check.
 const NO_LEASE: (&str, &str, u32) = ("", "s", 0);
 
-/// Configuration and state shared by the lanes of a queue consumer.
+/// The state that the lanes and the reclaimer of a queue consumer share.
 #[derive(Debug)]
 pub(crate) struct GroupContext {
-    /// The group name equals the consumer name.
-    pub(crate) member: GroupIdentity,
+    pub(super) env: Arc<ConsumerEnv>,
     /// The lease that fences writes; `None` if every member reads every partition.
-    pub(crate) lease: Option<Arc<Lease>>,
-    /// Where new groups start.
-    pub(crate) start: GroupStart,
-    pub(crate) ack_delete: AckDelete,
-
-    /// How often to flush acknowledgements in the middle of a batch.
-    pub(crate) ack_interval: Duration,
-    pub(crate) keys: GroupKeys,
-    pub(crate) lanes: GroupLanes,
-    pub(crate) state: GroupState,
-    pub(crate) topic: Arc<str>,
-    pub(crate) topic_settings: TopicSettings,
-    pub(crate) key_names: Keys,
-    /// The timeout of one request.
-    pub(crate) timeout: Duration,
-    pub(crate) trims: Arc<TrimCounters>,
-}
-
-/// The mutable part of a [`GroupContext`].
-#[derive(Debug, Default)]
-pub(crate) struct GroupState {
+    pub(super) lease: Option<Arc<Lease>>,
+    pub(super) lanes: GroupLanes,
     /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
     deletes_on_ack: AtomicBool,
     /// Set if a stream is outside the topic's slot in a cluster.
@@ -70,82 +47,60 @@ pub(crate) struct GroupState {
     reported_losses: Mutex<BTreeMap<LaneId, u64>>,
 }
 
-/// A queue consumer's Redis keys, other than the topic's streams.
-#[derive(Debug)]
-pub(crate) struct GroupKeys {
-    pub(super) ownership: String,
-    pub(super) expiries: String,
-    pub(super) meta: String,
-    pub(super) dead_letters: String,
-    pub(crate) retries: String,
-    pub(super) delay_queue: String,
-    pub(super) items: String,
-}
-
-impl GroupKeys {
-    pub(crate) fn new(keys: &Keys, topic: &str, consumer: &str) -> Self {
-        Self {
-            ownership: keys.ownership(topic, consumer),
-            expiries: keys.expiries(topic, consumer),
-            meta: keys.positions_meta(topic, consumer),
-            dead_letters: keys.dead_letters(topic, consumer),
-            retries: keys.retries(topic, consumer),
-            delay_queue: keys.retry_queue(topic, consumer),
-            items: keys.retry_items(topic, consumer),
-        }
-    }
-}
-
 /// The running lanes, as seen by the reclaimer.
 #[derive(Debug, Default)]
-pub(crate) struct GroupLanes(Mutex<BTreeMap<LaneId, JoinedLane>>);
-
-/// A lane's ID, stream key and in-flight entries.
-pub(super) type JoinedLane = (LaneId, Arc<[u8]>, Arc<InFlight>);
+pub(super) struct GroupLanes(Mutex<BTreeMap<LaneId, Arc<InFlight>>>);
 
 impl GroupLanes {
     /// Registers a started or restarted lane.
-    pub(super) fn join(
-        &self,
-        lane: LaneId,
-        stream: &[u8],
-        identity: &LaneIdentity,
-    ) -> Arc<InFlight> {
-        let mut all = self.0.lock();
-        let in_flight = Arc::new(InFlight::new(identity.clone()));
-        all.insert(lane, (lane, stream.into(), Arc::clone(&in_flight)));
+    pub(super) fn join(&self, spec: &LaneSpec, member: &str) -> Arc<InFlight> {
+        let in_flight = Arc::new(InFlight::new(spec, member));
+        self.0.lock().insert(spec.id, Arc::clone(&in_flight));
         in_flight
     }
 
     /// Unregisters a lane, unless it has been replaced.
     pub(super) fn leave(&self, in_flight: &Arc<InFlight>) {
-        let mut all = self.0.lock();
-        all.retain(|_, (.., joined)| !Arc::ptr_eq(joined, in_flight));
+        self.0
+            .lock()
+            .retain(|_, joined| !Arc::ptr_eq(joined, in_flight));
     }
 
-    pub(super) fn all(&self) -> Vec<JoinedLane> {
+    pub(super) fn all(&self) -> Vec<Arc<InFlight>> {
         self.0.lock().values().cloned().collect()
     }
 }
 
 impl GroupContext {
+    pub(crate) fn new(env: &Arc<ConsumerEnv>, assignor: &Assignor) -> Self {
+        Self {
+            env: Arc::clone(env),
+            lease: assignor.lease().filter(|_| !env.is_work_queue()).cloned(),
+            lanes: GroupLanes::default(),
+            deletes_on_ack: AtomicBool::default(),
+            crosses_slots: AtomicBool::default(),
+            checkpoints: Mutex::default(),
+            reported_losses: Mutex::default(),
+        }
+    }
+
     /// Returns whether acknowledging an entry of a partition also deletes it.
     pub(super) fn deletes_on_ack(&self) -> bool {
-        self.state.deletes_on_ack.load(Relaxed)
+        self.deletes_on_ack.load(Relaxed)
     }
 
     /// Returns the previous value.
     pub(super) fn set_deletes_on_ack(&self, deletes: bool) -> bool {
-        self.state.deletes_on_ack.swap(deletes, Relaxed)
+        self.deletes_on_ack.swap(deletes, Relaxed)
     }
 
     pub(super) fn checkpoint(&self, lane: LaneId) -> Option<GroupCheckpoint> {
-        self.state.checkpoints.lock().get(&lane).copied()
+        self.checkpoints.lock().get(&lane).copied()
     }
 
     /// Returns the last delivered ID of each partition at its latest checkpoint.
     pub(super) fn delivered(&self) -> BTreeMap<u32, StreamId> {
-        let checkpoints = self.state.checkpoints.lock();
+        let checkpoints = self.checkpoints.lock();
         checkpoints
             .iter()
             .filter_map(|(lane, c)| Some((lane.partition()?, c.delivered)))
@@ -159,8 +114,8 @@ impl GroupContext {
         checkpoint: GroupCheckpoint,
         total_lost: u64,
     ) -> u64 {
-        self.state.checkpoints.lock().insert(lane, checkpoint);
-        let mut reported = self.state.reported_losses.lock();
+        self.checkpoints.lock().insert(lane, checkpoint);
+        let mut reported = self.reported_losses.lock();
         let reported = reported.entry(lane).or_default();
         let lost = total_lost.saturating_sub(*reported);
         *reported += lost;
@@ -169,13 +124,13 @@ impl GroupContext {
 
     /// Moves the in-memory checkpoint back to `id`, so that a recreated group does not start later.
     pub(super) fn limit_checkpoint(&self, lane: LaneId, id: StreamId) {
-        if let Some(checkpoint) = self.state.checkpoints.lock().get_mut(&lane) {
+        if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
             checkpoint.delivered = checkpoint.delivered.min(id);
         }
     }
 
     pub(super) fn reset_reported_losses(&self, lane: LaneId) {
-        self.state.reported_losses.lock().remove(&lane);
+        self.reported_losses.lock().remove(&lane);
     }
 
     /// Returns the last known number of pending entries in a lane's stream.
@@ -186,7 +141,7 @@ impl GroupContext {
 
     /// Updates the pending count with a sampled value.
     pub(crate) fn set_pending(&self, lane: LaneId, count: u64) {
-        if let Some(checkpoint) = self.state.checkpoints.lock().get_mut(&lane) {
+        if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
             checkpoint.pending_count = count;
         }
     }
@@ -202,11 +157,11 @@ impl GroupContext {
         members: &[crate::assignment::Member],
         timeout: Duration,
     ) -> Result<bool> {
-        let summary = commands::xpending_summary(stream, &*self.member.group);
+        let summary = commands::xpending_summary(stream, &*self.env.name);
         // Query in this order, so that an entry delivered in between shows up as pending.
         let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
         let holders = summary.run(connection, timeout)?.members;
-        let is_exclusive = self.lease.is_some() && stream != self.keys.retries.as_bytes();
+        let is_exclusive = self.lease.is_some() && stream != self.env.keys.retries.as_bytes();
         let is_live = |name: &str| {
             members
                 .iter()
@@ -214,12 +169,10 @@ impl GroupContext {
         };
         let has_pending = holders.iter().any(|name| {
             is_exclusive
-                || **name == *self.member.name
+                || **name == *self.env.member
                 || is_streamlane_member(name) && !is_live(name)
         });
-        let own_group = groups
-            .iter()
-            .find(|g| *g.name == *self.member.group.as_bytes());
+        let own_group = groups.iter().find(|g| *g.name == *self.env.name.as_bytes());
         let last = own_group.map_or(StreamId::MIN, |g| g.delivered);
         Ok(!has_pending && commands::has_reached(connection, stream, last, tail, timeout)?)
     }
@@ -231,7 +184,7 @@ impl GroupContext {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<u64> {
-        let keys = (&self.keys.delay_queue, &self.keys.retries);
+        let keys = (&self.env.keys.retry_queue, &self.env.keys.retries);
         let cmd = COUNT_RETRIES.command(EvalMode::Eval, keys, NO_ARGS);
         connection.query(&cmd, timeout)
     }
@@ -251,25 +204,26 @@ impl GroupContext {
     }
 
     pub(super) fn ack_ms(&self) -> u64 {
-        self.ack_interval.as_millis() as u64
+        self.env.settings.persist_interval.as_millis() as u64
     }
 
     /// Returns whether a lane's stream is outside the slot of the consumer's other keys.
     pub(super) fn is_spread(&self, lane: LaneId) -> bool {
-        (!self.topic_settings.co_locate_partitions || self.state.crosses_slots.load(Relaxed))
+        (!self.env.topic_settings.co_locate_partitions || self.crosses_slots.load(Relaxed))
             && lane != LaneId::Retry
     }
 
     /// Checks the slots of the streams in a cluster. Existing streams can be in any slot.
     pub(super) fn detect_spread(&self, streams: &[Box<[u8]>]) {
-        let slot = self.key_names.slot(&self.topic);
+        let slot = self.env.key_names.slot(&self.env.topic);
         let crosses_slots = streams.iter().any(|key| slot_of(key) != slot);
-        self.state.crosses_slots.store(crosses_slots, Relaxed);
+        self.crosses_slots.store(crosses_slots, Relaxed);
     }
 
     pub(super) fn checkpoints_key(&self, stream: &[u8]) -> String {
-        self.key_names
-            .checkpoints(&self.topic, &self.member.group, stream)
+        self.env
+            .key_names
+            .checkpoints(&self.env.topic, &self.env.name, stream)
     }
 
     /// Returns the common keys and lease arguments of a lane script; see `prelude/group.lua`.
@@ -279,8 +233,8 @@ impl GroupContext {
         (lane, stream): (LaneId, &'a [u8]),
         stores_copy: bool,
     ) -> ([&'a [u8]; 3], (&'a str, &'static str, u32)) {
-        let ownership = self.keys.ownership.as_bytes();
-        let expiries = self.keys.expiries.as_bytes();
+        let ownership = self.env.keys.ownership.as_bytes();
+        let expiries = self.env.keys.expiries.as_bytes();
         match (self.is_spread(lane), stores_copy) {
             (false, _) => ([stream, ownership, expiries], self.lease_args(lane)),
             (true, true) => ([ownership, ownership, expiries], self.lease_args(lane)),
@@ -305,8 +259,8 @@ impl GroupContext {
         for key in more_keys {
             resp::arg(out, key.as_bytes());
         }
-        resp::arg(out, self.member.group.as_bytes());
-        resp::arg(out, self.member.name.as_bytes());
+        resp::arg(out, self.env.name.as_bytes());
+        resp::arg(out, self.env.member.as_bytes());
         resp::arg(out, token.as_bytes());
         resp::arg(out, mode.as_bytes());
         resp::arg_number(out, u64::from(p));
@@ -321,7 +275,7 @@ impl GroupContext {
         more_args: &[&str],
     ) -> Cmd {
         let (keys, lease) = self.script_scope((lane, stream), false);
-        let member = (&*self.member.group, &*self.member.name);
+        let member = (&*self.env.name, &*self.env.member);
         let args = (member, lease, self.deletes(lane));
         script.command(eval, &keys[..], (args, more_args))
     }
@@ -348,8 +302,8 @@ impl GroupContext {
     /// Returns the trim counters if acknowledging deletes entries. The retry stream is not counted.
     pub(super) fn trim_counters(&self, lane: LaneId) -> Option<Arc<PartitionTrims>> {
         match lane {
-            LaneId::Partition(p) if self.ack_delete == AckDelete::Immediate => {
-                Some(self.trims.for_partition(&self.topic, p))
+            LaneId::Partition(p) if self.env.settings.ack_delete == AckDelete::Immediate => {
+                Some(self.env.trims.for_partition(&self.env.topic, p))
             }
             _ => None,
         }

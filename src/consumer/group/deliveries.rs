@@ -10,8 +10,9 @@ use std::{collections::BTreeSet, mem, ops::Range, sync::Arc};
 use super::{context::GroupContext, retry_metadata::RetryMetadata, retry_router::holding_member};
 use crate::{
     commands,
+    config::ConsumerSettings,
     consumer::lane::{
-        Control, Delivery, FailedMessage, FailureHistory, Fetcher, LaneConfig, LaneId,
+        Control, Delivery, FailedMessage, FailureHistory, FetchedBatch, Fetcher, LaneId, LaneIo,
     },
     context::ISOLATION_THRESHOLD,
     error::Result,
@@ -28,8 +29,8 @@ const MAX_ENTRIES_PER_CALL: usize = 500;
 
 /// The delivery count from which an entry is dispatched alone. It is below `MaxDeliveries`, so an entry is never
 /// failed only because another entry of its batch crashed the process.
-fn isolation_threshold(config: &LaneConfig) -> u32 {
-    match config.max_deliveries {
+fn isolation_threshold(settings: &ConsumerSettings) -> u32 {
+    match settings.max_deliveries {
         0 => ISOLATION_THRESHOLD,
         max => ISOLATION_THRESHOLD.min(max - 1),
     }
@@ -131,25 +132,26 @@ impl Deliveries {
     /// Returns `true` if there is such an entry. The rest must then be read again.
     pub(super) fn truncate_at_unknown_count(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
         control: &Control,
     ) -> bool {
         let find = |id: &StreamId| self.pending_counts.binary_search_by_key(id, |(id, _)| *id);
-        let ids = fetcher.records().iter().map(|record| record.id);
+        let ids = batch.records().iter().map(|record| record.id);
         let unknown: Vec<_> = ids.filter(|id| find(id).is_err()).collect();
         // A skipped entry needs no count, but it may have displaced an entry that does.
-        let skipped = fetcher.index().skipped().iter().map(|(id, _)| id);
+        let skipped = batch.index().skipped().iter().map(|(id, _)| id);
         let unknown_skipped = skipped.filter(|id| find(id).is_err());
         let Some(&first) = unknown_skipped.chain(unknown.first()).min() else {
             return false;
         };
-        fetcher.records_mut().1.retain(|record| record.id < first);
-        let restored = fetcher
+        batch.records_mut().1.retain(|record| record.id < first);
+        let restored = io
             .connection("set delivery counts")
             .and_then(|c| self.restore_counts(c, control, first, &unknown));
         if let Err(e) = restored {
             log::debug!("cannot update delivery counts: {e} ({control})");
-            fetcher.disconnect_if_broken(&e);
+            io.disconnect_if_broken(&e);
         }
         true
     }
@@ -162,18 +164,18 @@ impl Deliveries {
         first: StreamId,
         unknown: &[StreamId],
     ) -> Result<()> {
-        let member = &self.group.member;
+        let env = control.env();
         let loaded = self.pending_counts.iter();
         let mut counts: Vec<_> = loaded.map(|&(id, n)| PendingUpdate::new(id, n)).collect();
         let range = (first, StreamId::MAX);
         let pending = commands::xpending(
             control.key(),
-            &member.group,
+            &env.name,
             range,
             counts.len(),
-            Some(&member.name),
+            Some(&env.member),
         );
-        for entry in pending.run(connection, self.group.timeout)? {
+        for entry in pending.run(connection, self.group.env.timeout)? {
             if unknown.binary_search(&entry.id).is_ok() {
                 let count = u32::try_from(entry.deliveries.saturating_sub(1));
                 counts.push(PendingUpdate::new(entry.id, count.unwrap_or(u32::MAX)));
@@ -183,13 +185,12 @@ impl Deliveries {
     }
 
     /// Collects the history of newly fetched entries, and gives retried messages their original IDs.
-    pub(super) fn start_batch(&mut self, fetcher: &mut Fetcher, lane: LaneId) {
-        let is_reread = fetcher.is_reading_pending();
-        self.load(fetcher.records().len(), &[], is_reread);
+    pub(super) fn start_batch(&mut self, batch: &mut FetchedBatch, lane: LaneId, is_reread: bool) {
+        self.load(batch.records().len(), &[], is_reread);
         if !is_reread && lane != LaneId::Retry {
             return;
         }
-        let (bytes, records) = fetcher.records_mut();
+        let (bytes, records) = batch.records_mut();
         let counts = mem::take(&mut self.pending_counts);
         for record in records {
             let mut info = DeliveryInfo::first(lane, record);
@@ -216,9 +217,9 @@ impl Deliveries {
     }
 
     /// Returns the earlier deliveries of the entry at `index`, if it may have crashed the process repeatedly.
-    pub(super) fn suspicion(&self, config: &LaneConfig, index: usize) -> Option<u32> {
+    pub(super) fn suspicion(&self, settings: &ConsumerSettings, index: usize) -> Option<u32> {
         let unfinished = self.info.get(index)?.prior_deliveries;
-        (unfinished >= isolation_threshold(config)).then_some(unfinished)
+        (unfinished >= isolation_threshold(settings)).then_some(unfinished)
     }
 
     /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned).
@@ -279,11 +280,11 @@ impl Deliveries {
 
     /// Describes the next handler call. It covers only entries with the same partition and number of retries.
     #[inline]
-    pub(super) fn delivery(&self, config: &LaneConfig, index: usize) -> Delivery {
+    pub(super) fn delivery(&self, settings: &ConsumerSettings, index: usize) -> Delivery {
         let Some(first) = self.info.get(index) else {
             return Delivery::FIRST;
         };
-        let (origin, threshold) = (first.origin, isolation_threshold(config));
+        let (origin, threshold) = (first.origin, isolation_threshold(settings));
         let compatible = self.info[index..].iter().take_while(|info| {
             info.origin.partition == origin.partition
                 && info.origin.attempts == origin.attempts
@@ -308,14 +309,16 @@ impl Deliveries {
         control: &Control,
         checked_out: &BTreeSet<StreamId>,
     ) -> Result<()> {
-        let (read, member) = (&control.config().read, &self.group.member);
+        let (env, settings) = (control.env(), control.settings());
         let (range, max) = (
             (fetcher.cursor().next(), StreamId::MAX),
-            read.batch_size as usize + checked_out.len(),
+            settings.batch_size as usize + checked_out.len(),
         );
-        let pending =
-            commands::xpending(control.key(), &member.group, range, max, Some(&member.name))
-                .run(fetcher.connection("list pending entries")?, read.slack)?;
+        let pending = commands::xpending(control.key(), &env.name, range, max, Some(&env.member))
+            .run(
+            fetcher.io.connection("list pending entries")?,
+            settings.read_slack,
+        )?;
         let is_taken = |entry: &commands::PendingEntry| checked_out.contains(&entry.id);
         let (taken, rest) = pending.split_at(pending.iter().take_while(|e| is_taken(e)).count());
         if let Some(last) = taken.last() {
@@ -330,7 +333,10 @@ impl Deliveries {
         let clamp = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
         let counts = pending.iter().map(|e| (e.id, clamp(e.deliveries)));
         self.pending_counts = counts.collect();
-        let (counts, threshold) = (&self.pending_counts, isolation_threshold(control.config()));
+        let (counts, threshold) = (
+            &self.pending_counts,
+            isolation_threshold(control.settings()),
+        );
         let suspect = counts.iter().position(|(_, n)| *n >= threshold);
         fetcher.set_max_count(suspect.unwrap_or(counts.len()).max(1) as u32);
 
@@ -339,7 +345,7 @@ impl Deliveries {
             .map(|&(id, n)| PendingUpdate::new(id, n.saturating_sub(1)))
             .collect();
         self.store_counts(
-            fetcher.connection("set delivery counts")?,
+            fetcher.io.connection("set delivery counts")?,
             control,
             &counts,
             true,
@@ -349,14 +355,15 @@ impl Deliveries {
     /// Counts or uncounts the current delivery of the unprocessed entries.
     pub(super) fn set_counted(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
         control: &Control,
         is_counted: bool,
     ) -> Result<()> {
-        let count = |index| self.count_of(fetcher.records(), index, is_counted);
+        let count = |index| self.count_of(batch.records(), index, is_counted);
         let counts: Vec<_> = self.unprocessed.clone().map(count).collect();
         self.is_counted = is_counted;
-        let connection = fetcher.connection("set delivery counts")?;
+        let connection = io.connection("set delivery counts")?;
         self.store_counts(connection, control, &counts, false)
     }
 
@@ -375,17 +382,21 @@ impl Deliveries {
         is_unread: bool,
     ) -> Result<()> {
         for chunk in counts.chunks(MAX_ENTRIES_PER_CALL) {
-            let member = &self.group.member;
+            let env = control.env();
             let encode = |update: &PendingUpdate| {
                 let owner = update
                     .forward_to
-                    .map_or_else(|| member.name.to_string(), holding_member);
+                    .map_or_else(|| env.member.clone(), holding_member);
                 (update.id.to_string(), update.deliveries, owner)
             };
             let updates: Vec<_> = chunk.iter().map(encode).collect();
-            let args = (&*member.group, &*member.name, updates);
-            let deleted: Vec<Vec<u8>> =
-                SET_PENDING_COUNTS.invoke(connection, control.key(), args, self.group.timeout)?;
+            let args = (&*env.name, &*env.member, updates);
+            let deleted: Vec<Vec<u8>> = SET_PENDING_COUNTS.invoke(
+                connection,
+                control.key(),
+                args,
+                self.group.env.timeout,
+            )?;
             if is_unread {
                 let ids = deleted.iter().filter_map(|id| StreamId::parse(id));
                 control.report_loss(Loss::Pending(&ids.collect::<Vec<_>>()));

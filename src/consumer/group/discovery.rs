@@ -20,7 +20,7 @@ pub(super) struct ConsumerDiscovery {
 impl ConsumerDiscovery {
     pub(super) fn new(group: &GroupContext) -> Self {
         Self {
-            search: ConsumerScan::new(&group.key_names, Some(&group.topic)),
+            search: ConsumerScan::new(&group.env.key_names, Some(&group.env.topic)),
             consumers: BTreeSet::new(),
             delivered: group.delivered(),
         }
@@ -34,15 +34,15 @@ impl ConsumerDiscovery {
     ) -> Result<bool> {
         commands::require_stable_slot(
             connection,
-            &group.key_names.topic_meta(&group.topic),
-            group.timeout,
+            &group.env.key_names.topic_meta(&group.env.topic),
+            group.env.timeout,
         )?;
         let found = self
             .search
-            .step(connection, &group.key_names, group.timeout)?;
+            .step(connection, &group.env.key_names, group.env.timeout)?;
         let names = found.into_iter().map(|(_, name)| name);
         self.consumers
-            .extend(names.filter(|name| **name != *group.member.group));
+            .extend(names.filter(|name| **name != *group.env.name));
         Ok(self.search.done)
     }
 
@@ -57,11 +57,8 @@ impl ConsumerDiscovery {
             return Ok(Some(name.clone()));
         }
         for stream in streams {
-            let groups = commands::xinfo_groups(stream).run(connection, group.timeout)?;
-            if let Some(other) = groups
-                .iter()
-                .find(|g| g.name != group.member.group.as_bytes())
-            {
+            let groups = commands::xinfo_groups(stream).run(connection, group.env.timeout)?;
+            if let Some(other) = groups.iter().find(|g| g.name != group.env.name.as_bytes()) {
                 return Ok(Some(String::from_utf8_lossy(&other.name).into_owned()));
             }
         }

@@ -6,7 +6,7 @@
 
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
-    consumer::lane::{Gap, GapCause, LaneId},
+    consumer::lane::{Gap, GapCause},
     error::{Error, ErrorKind, Result},
     net::Connection,
     resp,
@@ -91,13 +91,13 @@ impl CheckpointReply {
 pub(super) fn check_group(
     group: &GroupContext,
     connection: &mut Connection,
-    (lane, stream, in_flight): (LaneId, &[u8], &InFlight),
+    in_flight: &InFlight,
     scope: CheckScope,
 ) -> Result<()> {
-    let reply = eval(connection, group.timeout, |out, mode| {
-        encode_check(group, mode, out, (stream, in_flight), scope);
+    let reply = eval(connection, group.env.timeout, |out, mode| {
+        encode_check(group, mode, out, in_flight, scope);
     });
-    let result = reply.and_then(|reply| apply_check(group, (lane, in_flight), reply.text()?));
+    let result = reply.and_then(|reply| apply_check(group, in_flight, reply.text()?));
     result.map_err(|e| e.with_operation("check the group"))
 }
 
@@ -105,14 +105,14 @@ pub(super) fn encode_check(
     group: &GroupContext,
     eval: EvalMode,
     out: &mut Vec<u8>,
-    (stream, in_flight): (&[u8], &InFlight),
+    in_flight: &InFlight,
     scope: CheckScope,
 ) {
     CHECKPOINT.begin(out, eval, 2, 5);
     for word in [
-        stream,
+        in_flight.stream(),
         in_flight.checkpoints_key().as_bytes(),
-        group.member.group.as_bytes(),
+        group.env.name.as_bytes(),
     ] {
         resp::arg(out, word);
     }
@@ -123,11 +123,7 @@ pub(super) fn encode_check(
 }
 
 /// Records the checkpoint from a reply and reports new losses.
-pub(super) fn apply_check(
-    group: &GroupContext,
-    (lane, in_flight): (LaneId, &InFlight),
-    reply: &[u8],
-) -> Result<()> {
+pub(super) fn apply_check(group: &GroupContext, in_flight: &InFlight, reply: &[u8]) -> Result<()> {
     let ahead = reply.strip_prefix(b"ahead ").and_then(StreamId::parse);
     in_flight.set_ahead(ahead);
     if reply.is_empty() || ahead.is_some() {
@@ -142,12 +138,12 @@ pub(super) fn apply_check(
         missed,
         first,
     } = CheckpointReply::parse(reply).ok_or_else(invalid_reply)?;
-    let lost = group.record_checkpoint(lane, checkpoint, missed);
+    let lost = group.record_checkpoint(in_flight.lane(), checkpoint, missed);
     if lost > 0 {
         in_flight.record_gap(Gap {
-            topic: group.topic.clone(),
-            consumer: (&*group.member.group).into(),
-            partition: lane.number(),
+            topic: group.env.topic.clone(),
+            consumer: group.env.name.clone(),
+            partition: in_flight.lane().number(),
             position: checkpoint.delivered,
             first,
             lost: Some(lost),

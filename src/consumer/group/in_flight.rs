@@ -3,19 +3,15 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
 };
 
 use parking_lot::Mutex;
 
 use super::checkpoint::{checkpoint_fields, missed_field};
 use crate::{
-    consumer::lane::{Gap, LaneSpec, PAUSE},
-    metrics::{LaneState, LaneStats, Loss, report_loss},
-    net::Interrupt,
+    consumer::lane::{Gap, LaneId, LaneSpec, PAUSE},
+    metrics::{LaneState, Loss, report_loss},
     runtime::clock,
     wire::StreamId,
 };
@@ -23,7 +19,9 @@ use crate::{
 /// The entries a lane is processing, shared with the [`Reclaimer`](super::reclaimer::Reclaimer).
 #[derive(Debug)]
 pub(crate) struct InFlight {
-    identity: LaneIdentity,
+    spec: LaneSpec,
+    /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
+    fields: [String; 3],
     entries: Mutex<InFlightEntries>,
     /// Entries were claimed for this member and the lane has not read them yet.
     has_claimed: AtomicBool,
@@ -36,30 +34,6 @@ pub(crate) struct InFlight {
     ahead: Mutex<Option<StreamId>>,
     /// The number of checkpoints still to write for the latest activity.
     checkpoints_due: AtomicU8,
-}
-
-/// The parts of a lane that survive a restart.
-#[derive(Clone, Debug)]
-pub(super) struct LaneIdentity {
-    name: Arc<str>,
-    interrupt: Arc<Interrupt>,
-    stats: Arc<LaneStats>,
-    checkpoints_key: Arc<str>,
-    /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
-    fields: Arc<[String; 3]>,
-}
-
-impl LaneIdentity {
-    pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
-        let [checkpoint, ordinal] = checkpoint_fields(spec.id);
-        Self {
-            name: spec.to_string().into(),
-            interrupt: Arc::clone(&spec.interrupt),
-            stats: Arc::clone(&spec.stats),
-            checkpoints_key: Arc::clone(&spec.checkpoints_key),
-            fields: [checkpoint, ordinal, missed_field(spec.id, member)].into(),
-        }
-    }
 }
 
 /// No entries are claimed for a lane that has been busy with one batch for this long.
@@ -88,9 +62,11 @@ impl InFlightEntries {
 }
 
 impl InFlight {
-    pub(super) fn new(identity: LaneIdentity) -> Self {
+    pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
+        let [checkpoint, ordinal] = checkpoint_fields(spec.id);
         Self {
-            identity,
+            spec: spec.clone(),
+            fields: [checkpoint, ordinal, missed_field(spec.id, member)],
             entries: Mutex::default(),
             has_claimed: AtomicBool::default(),
             strays: AtomicBool::default(),
@@ -101,17 +77,25 @@ impl InFlight {
         }
     }
 
+    pub(super) fn lane(&self) -> LaneId {
+        self.spec.id
+    }
+
+    pub(super) fn stream(&self) -> &[u8] {
+        &self.spec.key
+    }
+
     pub(super) fn checkpoints_key(&self) -> &str {
-        &self.identity.checkpoints_key
+        &self.spec.checkpoints_key
     }
 
     pub(super) fn fields(&self) -> &[String; 3] {
-        &self.identity.fields
+        &self.fields
     }
 
     /// Returns `true` if the lane could process claimed entries now. Otherwise they are left for other members.
     pub(super) fn can_take_more(&self) -> bool {
-        if self.identity.interrupt.bits() & PAUSE != 0 || self.identity.stats.cannot_read() {
+        if self.spec.interrupt.bits() & PAUSE != 0 || self.spec.stats.cannot_read() {
             return false;
         }
         let entries = self.entries.lock();
@@ -159,7 +143,7 @@ impl InFlight {
 
     /// Returns `true` if the lane is waiting for new entries, and so cannot miss any.
     pub(super) fn is_idle(&self) -> bool {
-        self.identity.stats.state() == LaneState::Running && !self.entries.lock().is_busy()
+        self.spec.stats.state() == LaneState::Running && !self.entries.lock().is_busy()
     }
 
     /// Returns the in-flight IDs if their idle time has not been reset for `ms`.
@@ -206,7 +190,7 @@ impl InFlight {
 
     /// Counts and logs a loss in the lane's stream.
     pub(super) fn report_loss(&self, loss: Loss<'_>) {
-        report_loss(loss, Some(&self.identity.stats), &self.identity.name);
+        report_loss(loss, Some(&self.spec.stats), &self.spec);
     }
 
     /// Counts and logs messages trimmed before delivery, even while the lane is busy.

@@ -7,7 +7,7 @@
 //! A message to retry waits in a delay queue on the server. When it is due, it moves to the
 //! consumer's retry stream, which has its own lane.
 //!
-//! - `tracker`: connects the parts below to a lane. `context` holds the state that all lanes share.
+//! - `reader` and `tracker`: connect the parts below to a lane. `context` holds the state that all lanes share.
 //! - `acks`: buffers and sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
 //! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their history.
 //! - `retry_router`: under leases, passes each retry to the owner of its partition.
@@ -28,6 +28,7 @@ mod member;
 mod pool;
 mod processed_ids;
 mod read_limit;
+mod reader;
 mod reclaimer;
 mod recovery;
 mod reject;
@@ -40,12 +41,12 @@ mod xclaim;
 
 pub(crate) use self::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
-    context::{GroupContext, GroupKeys, GroupLanes, GroupState},
-    member::{check_shared_group, is_streamlane_member, member_name},
+    context::GroupContext,
+    member::{check_shared_group, is_streamlane_member},
     pool::WorkerPool,
-    reclaimer::{ReclaimConfig, Reclaimer},
+    reader::GroupReader,
+    reclaimer::Reclaimer,
     recovery::{create_group, create_groups, create_groups_for_added},
     retry_metadata::RetryMetadata,
-    tracker::AckTracker,
     worker::run_worker,
 };

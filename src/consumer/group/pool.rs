@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        Control, Fetcher, INTERRUPTS, LaneExit, LaneId, LaneSpec, PAUSE, SharedFailureLog,
+        Control, FetchedBatch, INTERRUPTS, LaneExit, LaneId, LaneSpec, PAUSE, SharedFailureLog,
     },
     message::IndexEntry,
     net::{Interrupt, STOP},
@@ -262,13 +262,11 @@ impl PoolSender {
     }
 
     /// Copies the fetched batch for [`offer`](Self::offer).
-    pub(super) fn load(&self, fetcher: &Fetcher, deliveries: &Deliveries, control: &Control) {
+    pub(super) fn load(&self, fetched: &FetchedBatch, deliveries: &Deliveries, control: &Control) {
         let batch = &mut *self.lane.batch.lock();
-        fetcher.bytes().clone_into(&mut batch.bytes);
-        batch
-            .bytes
-            .shrink_to(2 * control.config().read.arena_bytes());
-        fetcher.records().clone_into(&mut batch.records);
+        fetched.bytes().clone_into(&mut batch.bytes);
+        batch.bytes.shrink_to(2 * control.env().arena_bytes());
+        fetched.records().clone_into(&mut batch.records);
         deliveries.history().clone_into(&mut batch.history);
         batch.is_reread = deliveries.is_reread();
         batch.sequence += 1;
@@ -342,11 +340,11 @@ impl Checkout<'_> {
         &self.lane
     }
 
-    /// Loads up to `max` more messages into `fetcher` and `deliveries`. Returns `false` if there are none.
+    /// Loads up to `max` more messages into `fetched` and `deliveries`. Returns `false` if there are none.
     pub(super) fn take(
         &mut self,
         max: usize,
-        fetcher: &mut Fetcher,
+        fetched: &mut FetchedBatch,
         deliveries: &mut Deliveries,
         control: &Control,
     ) -> bool {
@@ -361,11 +359,11 @@ impl Checkout<'_> {
             batch.next = range.end;
             let records = &batch.records[range.clone()];
             if is_first {
-                fetcher.copy_reply(&batch.bytes, &lane.spec.key, &lane.spec.payload_prefix);
+                fetched.copy_reply(&batch.bytes);
                 // The lane cannot start a new generation while it offers a batch.
                 control.set_worker_generation(lane.spec.history.generation());
             }
-            fetcher.load_records(records);
+            fetched.load_records(records);
             deliveries.load(
                 records.len(),
                 batch.history.get(range).unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! Creates consumer groups, and repairs those that were lost or are ahead of their stream.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
@@ -13,7 +13,7 @@ use crate::{
     config::{AckDelete, PositionAhead},
     consumer::{
         lane::{Control, LaneId},
-        ordered::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
+        ordered::KNOWN_PARTITIONS_FIELD,
     },
     error::{Error, ErrorKind, Outcome, Result},
     metrics::gap::{Gap, GapCause},
@@ -49,11 +49,11 @@ pub(crate) fn create_groups(
     group: &GroupContext,
     connection: &mut Connection,
     streams: &[Box<[u8]>],
-) -> Result<Vec<CommittedPosition>> {
+) -> Result<()> {
     if connection.is_in_cluster() {
         group.detect_spread(streams);
     }
-    if group.ack_delete == AckDelete::Immediate {
+    if group.env.settings.ack_delete == AckDelete::Immediate {
         reject_other_groups(group, connection, streams)?;
         // If one step is not enough or SCAN is denied, the reclaimer continues and reports it.
         let mut discovery = ConsumerDiscovery::new(group);
@@ -68,18 +68,18 @@ pub(crate) fn create_groups(
     let all = (0..)
         .map(LaneId::Partition)
         .zip(streams.iter().map(|s| &**s));
-    for (lane, stream) in all.chain([(LaneId::Retry, group.keys.retries.as_bytes())]) {
+    for (lane, stream) in all.chain([(LaneId::Retry, group.env.keys.retries.as_bytes())]) {
         // An earlier run of this consumer in this process already reported its losses.
         let reset = commands::hdel(
             group.checkpoints_key(stream),
-            missed_field(lane, &group.member.name),
+            missed_field(lane, &group.env.member),
         );
-        match reset.run(connection, group.timeout) {
+        match reset.run(connection, group.env.timeout) {
             // The lane restores the group if it is missing when the node is back.
             Err(e) if e.is_node_failure() && lane.partition() < known => continue,
             reset => reset?,
         }
-        let info = match StreamInfo::without_bodies(connection, stream, group.timeout) {
+        let info = match StreamInfo::without_bodies(connection, stream, group.env.timeout) {
             Err(e) if e.is_wrong_type() => {
                 defer_group(group, connection, lane, stream)?;
                 continue;
@@ -94,18 +94,18 @@ pub(crate) fn create_groups(
         {
             let how =
                 format!("while no member was running and was recreated after {after}, {reason}");
-            let (key, name) = (stream.escape_ascii(), &group.member.group);
+            let (key, name) = (stream.escape_ascii(), &group.env.name);
             let context = format_args!("key={key} group={name:?} {checkpoint}");
             report_loss(Loss::Group(&how), None, context);
         }
     }
     let partitions = streams.len() as u32;
     if known.is_none_or(|known| known < partitions) {
-        let meta = group.keys.meta.as_bytes();
+        let meta = group.env.keys.meta.as_bytes();
         let update = commands::hset(meta, (KNOWN_PARTITIONS_FIELD, partitions));
-        write_despite_oom(connection, meta, &[update.into_cmd()], group.timeout)?;
+        write_despite_oom(connection, meta, &[update.into_cmd()], group.env.timeout)?;
     }
-    Ok(vec![CommittedPosition::default(); streams.len()])
+    Ok(())
 }
 
 /// Leaves a key that is not a stream to its lane, which reports it. Once the key is a stream, all its entries are newer
@@ -122,15 +122,15 @@ fn defer_group(
         connection,
         key.as_bytes(),
         &[start.into_cmd()],
-        group.timeout,
+        group.env.timeout,
     )
     .map(drop)
 }
 
 /// Loads the number of partitions the consumer has seen; `None` before its first start.
 fn known_partitions(group: &GroupContext, connection: &mut Connection) -> Result<Option<u32>> {
-    let known = commands::hget(&group.keys.meta, KNOWN_PARTITIONS_FIELD);
-    let known: Option<Vec<u8>> = known.run(connection, group.timeout)?;
+    let known = commands::hget(&group.env.keys.meta, KNOWN_PARTITIONS_FIELD);
+    let known: Option<Vec<u8>> = known.run(connection, group.env.timeout)?;
     Ok(known.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()))
 }
 
@@ -142,13 +142,13 @@ fn reject_other_groups(
     streams: &[Box<[u8]>],
 ) -> Result<()> {
     for stream in streams {
-        let groups = match commands::xinfo_groups(stream).run(connection, group.timeout) {
+        let groups = match commands::xinfo_groups(stream).run(connection, group.env.timeout) {
             Err(e) if e.is_wrong_type() => continue,
             groups => groups?,
         };
         let other = groups
             .iter()
-            .find(|g| *g.name != *group.member.group.as_bytes());
+            .find(|g| *g.name != *group.env.name.as_bytes());
         if let Some(other) = other {
             let description = format!(
                 "AckDelete Immediate would delete messages before consumer group {:?} \
@@ -167,9 +167,10 @@ fn reject_other_groups(
 pub(crate) fn create_groups_for_added(
     group: &GroupContext,
     connection: &mut Connection,
-    added: impl Iterator<Item = (u32, Box<[u8]>)>,
+    added: Range<u32>,
 ) -> Result<()> {
-    for (partition, stream) in added {
+    for partition in added {
+        let stream = group.env.stream_key(partition).into_bytes();
         let lane = LaneId::Partition(partition);
         match create_lane_group(group, connection, (lane, &stream), GroupStart::Beginning) {
             Err(e) if e.is_wrong_type() => defer_group(group, connection, lane, &stream)?,
@@ -189,15 +190,20 @@ fn create_lane_group(
     let created = create_group(
         connection,
         stream,
-        &group.member.group,
+        &group.env.name,
         start,
-        group.timeout,
+        group.env.timeout,
     )?;
     if created && start == GroupStart::Beginning {
         let [_, count] = checkpoint_fields(lane);
         let meta = &group.checkpoints_key(stream).into_bytes();
         let checkpoint = commands::hset(meta, (count, format!("{} 0", StreamId::MIN)));
-        write_despite_oom(connection, meta, &[checkpoint.into_cmd()], group.timeout)?;
+        write_despite_oom(
+            connection,
+            meta,
+            &[checkpoint.into_cmd()],
+            group.env.timeout,
+        )?;
     }
     Ok(created)
 }
@@ -221,7 +227,7 @@ fn recreate_group(
     known: Option<u32>,
 ) -> Result<Option<RecreatedGroup>> {
     let stored = commands::hget(group.checkpoints_key(stream), &checkpoint_fields(lane)[0]);
-    let stored: Option<Vec<u8>> = stored.run(connection, group.timeout)?;
+    let stored: Option<Vec<u8>> = stored.run(connection, group.env.timeout)?;
     if stored.is_none() {
         // The whole hash may be gone, including this member's loss counter.
         group.reset_reported_losses(lane);
@@ -236,9 +242,9 @@ fn recreate_group(
         LaneId::Retry => GroupStart::After(StreamId::MIN),
         // The partition was added while the consumer was not running.
         LaneId::Partition(p) if known.is_some_and(|known| p >= known) => GroupStart::Beginning,
-        LaneId::Partition(_) => match group.start {
+        LaneId::Partition(_) => match GroupStart::from_settings(&group.env.settings) {
             GroupStart::After(id) if id.is_time_boundary() && checkpoint.is_none() => {
-                GroupStart::After(date_position(&group.key_names, stream, info, id)?)
+                GroupStart::After(date_position(&group.env.key_names, stream, info, id)?)
             }
             start => start,
         },
@@ -265,8 +271,9 @@ fn recreate_group(
         && let LaneId::Partition(p) = lane
     {
         group
+            .env
             .trims
-            .report_trimmed_before_start((&group.topic, p, &group.member.group), info.removed);
+            .report_trimmed_before_start((&group.env.topic, p, &group.env.name), info.removed);
     }
     Ok(created.then(|| RecreatedGroup {
         after: start.text(),
@@ -284,11 +291,11 @@ pub(super) fn recover_group(
     on_attempt: impl FnOnce(&StreamInfo),
 ) -> Result<()> {
     let (lane, key) = (control.spec().id, control.key());
-    let info = StreamInfo::without_bodies(connection, key, group.timeout)?;
+    let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
     let known = known_partitions(group, connection)?;
     let recreated = recreate_group(connection, group, (lane, key, &info), known);
     on_attempt(&info);
-    let (name, code) = (&group.member.group, e.server_code().unwrap_or("none"));
+    let (name, code) = (&group.env.name, e.server_code().unwrap_or("none"));
     let context = format!(
         "{control} group={name:?} key={} code={code}",
         key.escape_ascii()
@@ -332,15 +339,16 @@ pub(super) fn resolve_ahead(
     delivered: StreamId,
 ) -> Result<()> {
     let (spec, key) = (control.spec(), control.key());
-    let info = StreamInfo::without_bodies(connection, key, group.timeout)?;
-    let (id, ordinal) = match (spec.id, control.config().position_ahead) {
+    let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
+    let (id, ordinal) = match (spec.id, control.settings().position_ahead) {
         // The retry stream holds only unprocessed entries.
         (LaneId::Retry, _) | (_, PositionAhead::Beginning) => (StreamId::MIN, info.removed),
         (_, PositionAhead::Tail) => (info.last, info.added),
         (_, PositionAhead::Stop) => return Err(control.position_ahead_error(delivered, info.last)),
     };
-    let name = &group.member.group;
-    commands::xgroup_setid(key, name, id, ordinal.cast_signed()).run(connection, group.timeout)?;
+    let name = &group.env.name;
+    commands::xgroup_setid(key, name, id, ordinal.cast_signed())
+        .run(connection, group.env.timeout)?;
     in_flight.set_ahead(None);
     in_flight.record_gap(Gap {
         topic: spec.topic.clone(),

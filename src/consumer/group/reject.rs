@@ -10,7 +10,7 @@ use super::{context::GroupContext, deliveries::DeliveryInfo, retry_metadata::Ret
 use crate::{
     commands::{is_group_missing, xpending},
     config::TopicSettings,
-    consumer::lane::{Control, FailedMessage, Fetcher, LaneId, StoredDeadLetter},
+    consumer::lane::{Control, FailedMessage, LaneId, LaneIo, StoredDeadLetter},
     error::{Error, ErrorKind, Result},
     net::Connection,
     producer::DurableWait,
@@ -34,38 +34,38 @@ pub(super) enum RejectResult {
 /// Makes one attempt to reject a message. In a spread topic, the caller must then acknowledge it.
 pub(super) fn send_reject(
     group: &GroupContext,
-    fetcher: &mut Fetcher,
+    io: &mut LaneIo,
     control: &Control,
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
 ) -> Result<RejectResult> {
     if !group.is_spread(control.spec().id) {
-        return run_script(group, fetcher, control, message, info);
+        return run_script(group, io, control, message, info);
     }
-    let (member, range) = (&group.member, (info.entry, info.entry));
-    let pending = xpending(control.key(), &member.group, range, 1, Some(&member.name));
-    match pending.run(fetcher.connection(OPERATION)?, group.timeout) {
+    let (env, range) = (&group.env, (info.entry, info.entry));
+    let pending = xpending(control.key(), &env.name, range, 1, Some(&env.member));
+    match pending.run(io.connection(OPERATION)?, group.env.timeout) {
         Ok(entries) if entries.is_empty() => return Ok(RejectResult::NotOwner),
         Err(e) if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
         entries => drop(entries?),
     }
-    let settings = required_durability(group, fetcher.connection(OPERATION)?)?;
+    let settings = required_durability(group, io.connection(OPERATION)?)?;
     // Do not store another copy on each attempt while the replicas are missing.
-    wait_until_durable(group, &settings, fetcher)?;
-    let result = run_script(group, fetcher, control, message, info)?;
+    wait_until_durable(group, &settings, io)?;
+    let result = run_script(group, io, control, message, info)?;
     // Otherwise a failover could lose the copy and keep the acknowledgement.
-    wait_until_durable(group, &settings, fetcher)?;
+    wait_until_durable(group, &settings, io)?;
     Ok(result)
 }
 
 /// Returns the topic's durability, which defaults to one replica if the lease node has any. The next
 /// wait applies only to that node.
 fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<TopicSettings> {
-    let mut settings = group.topic_settings.clone();
+    let mut settings = group.env.topic_settings.clone();
     if c.is_in_cluster() {
         c.forget_writes();
         let has_replica: bool =
-            HAS_REPLICA.invoke(c, &group.keys.ownership, NO_ARGS, group.timeout)?;
+            HAS_REPLICA.invoke(c, &group.env.keys.ownership, NO_ARGS, group.env.timeout)?;
         if has_replica && !settings.is_durable() {
             settings.wait_for_replicas = 1;
         }
@@ -77,17 +77,17 @@ fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<Topic
 fn wait_until_durable(
     group: &GroupContext,
     settings: &TopicSettings,
-    fetcher: &mut Fetcher,
+    io: &mut LaneIo,
 ) -> Result<()> {
     if !settings.is_durable() {
         return Ok(());
     }
-    let connection = fetcher.connection(OPERATION)?;
+    let connection = io.connection(OPERATION)?;
     let mut wait = DurableWait {
         settings,
         connection,
     };
-    wait.run(Deadline::after(group.timeout))
+    wait.run(Deadline::after(group.env.timeout))
         .map_err(|e| match e.kind() {
             ErrorKind::NotDurable => e.with_operation(OPERATION).into_node_failure(),
             _ => e.with_operation(OPERATION),
@@ -96,7 +96,7 @@ fn wait_until_durable(
 
 fn run_script(
     group: &GroupContext,
-    fetcher: &mut Fetcher,
+    io: &mut LaneIo,
     control: &Control,
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
@@ -105,16 +105,16 @@ fn run_script(
     let (script, keys, args) = match message.retry_after {
         Some(delay) => (
             &RETRY_AND_ACK,
-            vec![&*group.keys.delay_queue, &*group.keys.items],
+            vec![&*group.env.keys.retry_queue, &*group.env.keys.retry_items],
             retry_args(lane, message, info, delay),
         ),
         None => (
             &DEAD_LETTER_AND_ACK,
-            vec![&*group.keys.dead_letters],
+            vec![&*group.env.keys.dead_letters],
             dead_letter_args(control, message, info),
         ),
     };
-    let (connection, timeout) = (fetcher.connection(OPERATION)?, control.config().read.slack);
+    let (connection, timeout) = (io.connection(OPERATION)?, control.settings().read_slack);
     let reply = eval(connection, timeout, |out, mode| {
         group.begin_script((script, mode), out, (lane, stream), &keys, args.len());
         for arg in &args {

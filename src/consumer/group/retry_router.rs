@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     commands,
-    consumer::lane::{Control, Fetcher, LaneId, PartitionLocks},
+    consumer::lane::{Control, LaneId, LaneIo, PartitionLocks},
     error::Result,
     runtime::clock,
 };
@@ -46,7 +46,7 @@ impl RetryRouter {
     pub(super) fn claim(
         &mut self,
         group: &GroupContext,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         locks: &PartitionLocks,
         claimed: &mut ClaimedEntries,
@@ -54,9 +54,9 @@ impl RetryRouter {
         if std::mem::take(&mut self.has_claimed) {
             return Ok(Duration::ZERO);
         }
-        let connection = fetcher.connection("claim retries")?;
-        let summary = commands::xpending_summary(control.key(), &*group.member.group);
-        let members = summary.run(connection, group.timeout)?.members;
+        let connection = io.connection("claim retries")?;
+        let summary = commands::xpending_summary(control.key(), &*group.env.name);
+        let members = summary.run(connection, group.env.timeout)?.members;
         let waiting = members.iter().filter_map(|member| held_partition(member));
         let available = waiting.filter(|p| locks.is_available(*p));
         if let Some(partition) = available.min_by_key(|p| (*p <= self.last, *p)) {

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use super::context::GroupKeys;
 use crate::{
-    consumer::lane::{Control, Fetcher},
+    consumer::lane::{Control, LaneIo},
     delay::DelayQueue,
     error::Result,
     runtime::{LogThrottle, log},
@@ -17,12 +16,12 @@ const DEAD_LETTER_FIELDS: &str = "12";
 
 /// Moves due retries into the retry stream. Returns the time until the next one is due.
 pub(super) fn move_due_retries(
-    keys: &GroupKeys,
-    fetcher: &mut Fetcher,
+    io: &mut LaneIo,
     control: &Control,
     throttle: &mut LogThrottle,
 ) -> Result<Option<Duration>> {
-    let max = control.config().retry.retention.0.to_string();
+    let keys = &control.env().keys;
+    let max = control.settings().dead_letters_max_len.to_string();
     // The constant part of the dead letter for a corrupt item.
     let letter = [
         ["MAXLEN", "~"],
@@ -39,15 +38,15 @@ pub(super) fn move_due_retries(
     ];
     let letter: Vec<&[u8]> = letter.as_flattened().iter().map(|t| t.as_bytes()).collect();
     let due = DelayQueue {
-        queue: keys.delay_queue.as_bytes(),
-        items: keys.items.as_bytes(),
+        queue: keys.retry_queue.as_bytes(),
+        items: keys.retry_items.as_bytes(),
         dead_letters: Some((keys.dead_letters.as_bytes(), &letter)),
         targets: &[&keys.retries],
         allow_oom: true,
         limit: None,
     };
-    let connection = fetcher.connection("move due retries")?;
-    let moved = due.publish(connection, control.config().read.slack)?;
+    let connection = io.connection("move due retries")?;
+    let moved = due.publish(connection, control.settings().read_slack)?;
     if let Some(e) = moved.error {
         return Err(e.with_key(keys.retries.as_bytes()));
     }
@@ -56,7 +55,7 @@ pub(super) fn move_due_retries(
             throttle,
             "cannot move a due retry to the retry stream: {reason} \
                  (event=retry_move_failed {control} item={item:?} key={}){suppressed}",
-            keys.delay_queue,
+            keys.retry_queue,
         );
     }
     Ok(moved.next)

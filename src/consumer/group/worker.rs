@@ -1,6 +1,6 @@
 //! A worker thread: delivers messages from the [`WorkerPool`] and acknowledges them on its own connection.
 //!
-//! A worker uses the same dispatcher and tracker as a lane, but never reads a stream.
+//! A worker uses the same dispatcher and tracker as a lane, but has no reader.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,40 +11,36 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        Control, Dispatcher, Fetcher, Interruption, LaneConfig, LaneEvent, LaneSpec, RETRY_DELAY,
-        Step, Tracker,
+        Control, Dispatcher, FetchedBatch, Interruption, LaneIo, LaneResources, LaneSpec,
+        RETRY_DELAY, Step, Tracker,
     },
     metrics::LaneState,
     net::STOP,
     runtime::{LogThrottle, clock, log, unwind},
+    wire::client_name,
 };
 
 /// Runs worker number `index` on this thread until the pool is closed.
 pub(crate) fn run_worker(
     pool: &WorkerPool,
     index: u32,
-    config: &Arc<LaneConfig>,
+    resources: &Arc<LaneResources>,
     group: &Arc<GroupContext>,
-    client_name: String,
 ) {
     // A stop does not interrupt this connection, because it sends the final acknowledgements.
-    let mut fetcher = Fetcher::new(
-        Arc::clone(&config.read),
-        Arc::clone(&config.target),
-        client_name,
-        Arc::default(),
-        config.pool.clone(),
-        Box::default(),
-    );
+    let env = &resources.env;
+    let client_name = client_name(&["streams-worker", &env.topic, &env.name, &env.member]);
+    let mut io = LaneIo::new(env, Arc::clone(&env.target), client_name, Arc::default());
+    let mut batch = FetchedBatch::new(env, &resources.arenas);
     let mut lanes = BTreeMap::new();
     let (mut ids, mut log_throttle) = (Vec::new(), LogThrottle::default());
     while let Some(mut checkout) = pool.checkout(&mut ids) {
         let lane = Arc::clone(checkout.lane());
         let spec = lane.spec();
         let result = unwind::catch(|| {
-            let new = || LaneWorker::new(config, group, &lane, index);
+            let new = || LaneWorker::new(resources, group, &lane, index);
             let worker = lanes.entry(spec.id).or_insert_with(new);
-            worker.process(pool, &mut checkout, &mut fetcher);
+            worker.process(pool, &mut checkout, &mut io, &mut batch);
         });
         drop(checkout);
         if let Err(cause) = result {
@@ -56,7 +52,7 @@ pub(crate) fn run_worker(
                 "{description} (event=lane_panicked {spec}){suppressed}; the worker restarts"
             );
             let _ = unwind::catch(|| drop(lanes.remove(&spec.id)));
-            fetcher.disconnect();
+            io.disconnect();
             stats.end_call();
             stats.set_state(LaneState::Refused, &description);
             spec.interrupt.sleep(RETRY_DELAY, STOP);
@@ -78,7 +74,7 @@ struct LaneWorker {
 
 impl LaneWorker {
     fn new(
-        config: &Arc<LaneConfig>,
+        resources: &Arc<LaneResources>,
         group: &Arc<GroupContext>,
         lane: &PooledLane,
         index: u32,
@@ -87,32 +83,44 @@ impl LaneWorker {
             stats: lane.spec().stats.for_worker(index),
             ..lane.spec().clone()
         };
+        let control = Control::new(resources, spec);
         Self {
-            dispatcher: Dispatcher::for_worker(config, &spec, lane.failure_log()),
-            tracker: AckTracker::for_worker(group, &spec),
-            control: Control::new(Arc::clone(config), spec),
+            dispatcher: Dispatcher::for_worker(&control, lane.failure_log()),
+            tracker: AckTracker::new(group, control.spec().id),
+            control,
         }
     }
 
-    fn process(&mut self, pool: &WorkerPool, checkout: &mut Checkout<'_>, fetcher: &mut Fetcher) {
-        let result = self.deliver(checkout, fetcher);
+    fn process(
+        &mut self,
+        pool: &WorkerPool,
+        checkout: &mut Checkout<'_>,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+    ) {
+        let result = self.deliver(checkout, io, batch);
         let (tracker, control, is_delivered) = (&mut self.tracker, &self.control, result.is_ok());
         if let Err(Interruption::Exit(exit)) = result {
             pool.stop_lane(control.spec(), exit);
         }
-        if tracker.flush_until_stopped(fetcher, control) && is_delivered {
+        if tracker.flush_until_stopped(io, control) && is_delivered {
             control.mark_recovered();
             checkout.finish();
         } else {
             if !control.has_stale_ids() {
-                tracker.on_event(fetcher, control, LaneEvent::Stopped);
+                tracker.on_stop(io, batch, control);
             }
             control.stats().set_state(LaneState::Running, "");
             control.stats().reset_in_flight();
         }
     }
 
-    fn deliver(&mut self, checkout: &mut Checkout<'_>, fetcher: &mut Fetcher) -> Step {
+    fn deliver(
+        &mut self,
+        checkout: &mut Checkout<'_>,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+    ) -> Step {
         let (tracker, control) = (&mut self.tracker, &self.control);
         let takes_batches = self.dispatcher.takes_batches();
         if takes_batches {
@@ -120,15 +128,15 @@ impl LaneWorker {
         }
         let max = if takes_batches { usize::MAX } else { 1 };
         let (started, mut calls) = (clock::now(), 0);
-        while checkout.take(max, fetcher, tracker.deliveries_mut(), control) {
+        while checkout.take(max, batch, &mut tracker.deliveries, control) {
             if calls == 1 {
                 // A commit between calls needs a connection. The final flush reports any failure.
-                let _ = tracker.connect(fetcher, control);
+                let _ = tracker.connect(io, control);
             }
             if calls > 0 {
-                tracker.commit(fetcher, control)?;
+                tracker.commit(io, control)?;
             }
-            self.dispatcher.deliver(tracker, fetcher, control)?;
+            self.dispatcher.deliver(tracker, io, batch, control)?;
             calls += 1;
         }
         checkout

@@ -59,7 +59,7 @@ fn claim_chunk(
             (lane, stream),
             &[other, &MAX_CLAIMS_PER_REQUEST.to_string()],
         );
-        connection.query(&cmd, group.timeout)
+        connection.query(&cmd, group.env.timeout)
     })
     .map_err(|e| e.with_operation("claim pending messages").with_key(stream))?;
     let invalid_reply = || {

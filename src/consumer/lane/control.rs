@@ -7,9 +7,16 @@ use std::{
     time::Duration,
 };
 
-use super::{config::LaneConfig, fetcher::Fetcher, spec::LaneSpec};
+use super::{
+    io::LaneIo,
+    resources::LaneResources,
+    signals::{INTERRUPTS, PAUSE, RESET},
+    spec::LaneSpec,
+};
 use crate::{
     commands,
+    config::ConsumerSettings,
+    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
     metrics::{
         ErrorAction, LaneCounter, LaneState, LaneStats, Loss,
@@ -23,18 +30,6 @@ use crate::{
 
 /// A worker generation that is always stale, so that the worker returns its messages to the lane.
 const ABANDONED: u64 = u64::MAX;
-
-/// Set while the lane is paused.
-pub(crate) const PAUSE: u32 = 1 << 1;
-
-/// Set while a reset or a change of history is pending for the lane.
-pub(crate) const RESET: u32 = 1 << 3;
-
-/// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
-pub(crate) const LOST: u32 = 1 << 4;
-
-/// The signals that interrupt a lane's waits.
-pub(crate) const INTERRUPTS: u32 = STOP | RESET;
 
 /// Delay before retrying a failed request.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -71,7 +66,8 @@ pub(crate) type Step<T = ()> = Result<T, Interruption>;
 
 /// Decides whether a lane may proceed and how long it waits. Displays as the lane's `key=value` log context.
 pub(crate) struct Control {
-    config: Arc<LaneConfig>,
+    env: Arc<ConsumerEnv>,
+    resources: Arc<LaneResources>,
     spec: LaneSpec,
     outage: RefCell<OutageLog>,
     idle: IdleBackoff,
@@ -84,10 +80,15 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    pub(crate) fn new(config: Arc<LaneConfig>, spec: LaneSpec) -> Self {
+    pub(crate) fn new(resources: &Arc<LaneResources>, spec: LaneSpec) -> Self {
+        let env = Arc::clone(&resources.env);
         Self {
-            idle: IdleBackoff::new(config.read.block.map_or(config.idle_cap, |_| POLL_CAP)),
-            config,
+            idle: IdleBackoff::new(
+                env.block()
+                    .map_or(env.settings.max_idle_delay, |_| POLL_CAP),
+            ),
+            env,
+            resources: Arc::clone(resources),
             spec,
             outage: RefCell::default(),
             connected_ms: Cell::default(),
@@ -96,8 +97,16 @@ impl Control {
         }
     }
 
-    pub(crate) fn config(&self) -> &LaneConfig {
-        &self.config
+    pub(crate) fn env(&self) -> &ConsumerEnv {
+        &self.env
+    }
+
+    pub(crate) fn settings(&self) -> &ConsumerSettings {
+        &self.env.settings
+    }
+
+    pub(crate) fn resources(&self) -> &LaneResources {
+        &self.resources
     }
 
     pub(crate) fn spec(&self) -> &LaneSpec {
@@ -125,7 +134,7 @@ impl Control {
 
     /// Returns `true` if the lane is not signalled and its lease is valid.
     pub(crate) fn may_deliver(&self) -> bool {
-        !self.has_signal(INTERRUPTS | PAUSE) && self.config.fence.is_valid_strict()
+        !self.has_signal(INTERRUPTS | PAUSE) && self.resources.fence.is_valid_strict()
     }
 
     /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.
@@ -153,7 +162,7 @@ impl Control {
             if bits & STOP != 0 {
                 return Err(Interruption::Exit(LaneExit::Stopped));
             }
-            if !self.config.fence.is_valid_strict() {
+            if !self.resources.fence.is_valid_strict() {
                 return Err(Interruption::LeaseExpired);
             }
             if bits & RESET != 0 || self.has_stale_ids() {
@@ -181,34 +190,34 @@ impl Control {
         let reason = "the lease may have expired and has not been renewed yet";
         self.stats().set_state(LaneState::LeaseExpired, reason);
         before_wait();
-        let (fence, interrupt) = (&self.config.fence, &self.spec.interrupt);
+        let (fence, interrupt) = (&self.resources.fence, &self.spec.interrupt);
         while !fence.is_valid_strict() && !interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {}
     }
 
     /// Connects if needed. Returns `true` if the connection is new.
-    pub(crate) fn connect(&self, fetcher: &mut Fetcher) -> Result<bool> {
-        fetcher.disconnect_if_replica();
+    pub(crate) fn connect(&self, io: &mut LaneIo) -> Result<bool> {
+        io.disconnect_if_replica();
         if self.spec.history.take_reconnect_request() {
-            fetcher.disconnect();
+            io.disconnect();
         }
-        if fetcher.is_connected() {
+        if io.is_connected() {
             return Ok(false);
         }
         self.stats().set_connecting(true);
-        fetcher.connect()?;
+        io.connect()?;
         self.stats().set_connecting(false);
         self.stats().add(LaneCounter::Connects, 1);
         self.stats().mark_behind();
         self.connected_ms.set(clock::coarse_ms());
-        let timeout = self.config.read.slack.max(self.config.read.connect_timeout);
-        self.verify_history(fetcher.connection("connect")?, timeout)
-            .inspect_err(|_| fetcher.disconnect())?;
+        let timeout = self.env.settings.read_slack.max(self.env.timeout);
+        self.verify_history(io.connection("connect")?, timeout)
+            .inspect_err(|_| io.disconnect())?;
         Ok(true)
     }
 
     /// Opens a connection that signals do not interrupt. Fails if the lane's progress is invalid on its server.
-    pub(crate) fn dial_separate(&self, fetcher: &Fetcher, timeout: Duration) -> Result<Connection> {
-        let mut connection = fetcher.dial_separate(timeout)?;
+    pub(crate) fn dial_separate(&self, io: &LaneIo, timeout: Duration) -> Result<Connection> {
+        let mut connection = io.dial_separate(timeout)?;
         self.verify_history(&mut connection, timeout)?;
         Ok(connection)
     }
@@ -222,7 +231,7 @@ impl Control {
         } else {
             self.spec
                 .history
-                .verify(connection, &self.config.read, timeout)?
+                .verify(connection, self.env.group(), timeout)?
         };
         if is_valid {
             return Ok(());
@@ -286,14 +295,19 @@ impl Control {
     }
 
     /// Records an empty read, and sleeps unless the server has blocked.
-    pub(super) fn on_empty_read(&mut self, fetcher: &Fetcher, requested_ms: u64, caught_up: bool) {
+    pub(super) fn on_empty_read(
+        &mut self,
+        block: Option<Duration>,
+        requested_ms: u64,
+        caught_up: bool,
+    ) {
         self.mark_recovered();
         self.stats().add(LaneCounter::EmptyReads, 1);
         if caught_up {
             self.stats().mark_caught_up();
         }
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
-        let blocked = fetcher.block_timeout().is_some_and(|block| {
+        let blocked = block.is_some_and(|block| {
             clock::coarse_ms().saturating_sub(requested_ms) >= block.as_millis() as u64 / 2
         });
         if blocked {
@@ -324,13 +338,13 @@ impl Control {
 
     /// Reports a failed request and sleeps before the retry, if appropriate. `state` overrides the state that
     /// the error implies.
-    pub(crate) fn back_off(&self, fetcher: &mut Fetcher, e: &Error, state: Option<LaneState>) {
+    pub(crate) fn back_off(&self, io: &mut LaneIo, e: &Error, state: Option<LaneState>) {
         if self.has_signal(INTERRUPTS) {
             return;
         }
         if self.worker_generation.get().is_some()
             && e.is_node_failure()
-            && self.config.target.for_key(self.key()).outage().is_some()
+            && self.env.target.for_key(self.key()).outage().is_some()
         {
             // Other partitions need the worker. The lane reports the outage and rereads the entries.
             self.set_worker_generation(ABANDONED);
@@ -343,7 +357,7 @@ impl Control {
             // Not an outage: the slot moved or the script cache was flushed. Reconnecting fixes
             // both.
             log::debug!("reconnecting: {e} ({self})");
-            fetcher.disconnect();
+            io.disconnect();
             return;
         }
         let state = state.unwrap_or(match e.kind() {
@@ -351,15 +365,15 @@ impl Control {
             _ => LaneState::Refused,
         });
         self.stats().set_state(state, &e.to_string());
-        let errors = &self.config.counters.errors;
+        let errors = &self.env.counters.errors;
         errors.count(ErrorAction::Transport, e.kind().name());
         log::error_throttled!(
             self.outage.borrow_mut(),
             "request failed, retrying: {e} (event=read_failed {self}){suppressed}"
         );
         let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
-        if !reusable || fetcher.is_outstanding() {
-            fetcher.disconnect();
+        if !reusable || io.is_outstanding() {
+            io.disconnect();
         }
         // The circuit breaker already delays failed connects. A long-lived connection is replaced
         // immediately.
@@ -376,7 +390,7 @@ impl Control {
 
     /// Calls the `on_gap` hook, if there is one.
     pub(crate) fn call_gap_hook(&self, gap: &Gap) {
-        if let Some(hook) = &self.config.on_gap
+        if let Some(hook) = &self.resources.hooks.on_gap
             && let Err(reason) = unwind::catch(|| hook(gap))
         {
             log::error!("on_gap hook panicked: {reason} (event=on_gap_panicked {self})");
@@ -399,14 +413,14 @@ impl Control {
 
     /// Adds the type of the value to a `WRONGTYPE` error, if the lane's stream was replaced.
     #[cold]
-    pub(super) fn explain_wrong_type(&self, fetcher: &mut Fetcher, e: Error) -> Error {
-        if !e.is_wrong_type() || fetcher.is_outstanding() {
+    pub(super) fn explain_wrong_type(&self, io: &mut LaneIo, e: Error) -> Error {
+        if !e.is_wrong_type() || io.is_outstanding() {
             return e;
         }
-        let found = fetcher
+        let found = io
             .connection("read")
-            .and_then(|c| commands::key_type(self.key()).run(c, self.config.read.slack))
-            .inspect_err(|e| fetcher.disconnect_if_broken(e));
+            .and_then(|c| commands::key_type(self.key()).run(c, self.env.settings.read_slack))
+            .inspect_err(|e| io.disconnect_if_broken(e));
         match found.as_deref() {
             Ok("stream" | "none") | Err(_) => e,
             Ok(found) => self.error_at(self.key(), e).with_message(format!(
@@ -417,7 +431,7 @@ impl Control {
 
     /// Adds `key` and the server's address to an error.
     pub(crate) fn error_at(&self, key: &[u8], e: Error) -> Error {
-        self.config.target.for_key(key).add_context(e.with_key(key))
+        self.env.target.for_key(key).add_context(e.with_key(key))
     }
 }
 

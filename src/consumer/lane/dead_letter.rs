@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{control::Control, fetcher::Fetcher};
+use super::{batch::FetchedBatch, control::Control};
 use crate::{
     message::{BodyLocation, IndexEntry, Message, MessageContext},
     runtime::clock,
@@ -67,22 +67,23 @@ pub(crate) struct FailedMessage<'a> {
 
 impl<'a> FailedMessage<'a> {
     pub(super) fn new(
-        fetcher: &Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
         context: &MessageContext,
         index: usize,
         failures: &'a FailureHistory<'a>,
         retry_after: Option<Duration>,
     ) -> Self {
-        let record = fetcher.records()[index];
-        let message = Message::new(fetcher.bytes(), &record, context);
+        let record = batch.records()[index];
+        let message = Message::new(batch.bytes(), &record, context);
         // A retry must keep all fields, whereas a dead letter can record that some were omitted.
         let can_retry = !context.in_order && record.pairs as usize <= MAX_FIELDS;
         let retry_after = retry_after.filter(|_| can_retry);
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
         let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
         // The retry lane can only fetch payloads in the topic's own slot.
-        let keeps_reference =
-            retry_after.is_some() && hash_tag(fetcher.payload_prefix()) == context.topic.as_bytes();
+        let keeps_reference = retry_after.is_some()
+            && hash_tag(&control.spec().payload_prefix) == context.topic.as_bytes();
         let payload = match (keeps_reference, record.location) {
             (false, BodyLocation::InArena) if !record.is_mapped => {
                 inline_payload(&message, &mut fields)
@@ -114,7 +115,7 @@ impl<'a> FailedMessage<'a> {
 
     /// Builds the dead letter from the failures in this lane. The tracker adds any earlier history.
     pub(crate) fn dead_letter(&'a self, control: &'a Control) -> PendingDeadLetter<'a> {
-        let failures = self.failures;
+        let (failures, settings) = (self.failures, control.settings());
         PendingDeadLetter {
             metadata: DeadLetterMetadata {
                 topic: &control.spec().topic,
@@ -131,7 +132,7 @@ impl<'a> FailedMessage<'a> {
             },
             fields: &self.fields,
             ago: [failures.since, failures.until].map(|t| clock::now().duration_since(t)),
-            retention: control.config().retry.retention,
+            retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
         }
     }
 }

@@ -11,20 +11,22 @@ use std::{
 };
 
 use super::{
-    config::LaneConfig,
-    control::{Control, INTERRUPTS, Interruption, LOST, LaneExit, PAUSE, RESET, Step},
+    backoff::retry_delay,
+    batch::FetchedBatch,
+    control::{Control, Interruption, LaneExit, Step},
     dead_letter::{FailedMessage, FailureHistory, payload_reference},
     failure_log::{Ids, SharedFailureLog},
-    fetcher::Fetcher,
     handler_timer::HandlerTimer,
     handlers::{Handler, Handlers},
+    io::LaneIo,
     partition_lock::PartitionLock,
     semaphore::Permit,
-    spec::{LaneId, LaneSpec},
-    tracker::{Delivery, LaneEvent, Tracker, poll_signals, retry},
+    signals::{INTERRUPTS, LOST, PAUSE, RESET},
+    spec::LaneId,
+    tracker::{Delivery, Tracker, poll_signals, retry},
 };
 use crate::{
-    config::{OnError, Persist},
+    config::{ConsumerSettings, OnError, Persist},
     context::{Isolation, IsolationGuard},
     error::{Error, ErrorKind},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
@@ -67,13 +69,13 @@ struct CallRange {
 }
 
 impl CallRange {
-    fn records<'a>(&self, fetcher: &'a Fetcher) -> &'a [IndexEntry] {
-        &fetcher.records()[self.start..][..self.delivered]
+    fn records<'a>(&self, batch: &'a FetchedBatch) -> &'a [IndexEntry] {
+        &batch.records()[self.start..][..self.delivered]
     }
 
     /// Returns the failed messages: the first unfinished one if progress was marked, otherwise all.
-    fn failed_records<'a>(&self, fetcher: &'a Fetcher) -> &'a [IndexEntry] {
-        let records = self.records(fetcher);
+    fn failed_records<'a>(&self, batch: &'a FetchedBatch) -> &'a [IndexEntry] {
+        let records = self.records(batch);
         match self.done {
             None => records,
             Some(done) => &records[done.min(records.len() - 1)..][..1],
@@ -82,13 +84,13 @@ impl CallRange {
 
     /// Returns `true` if the failure concerns a single entry that is malformed or lacks its
     /// payload.
-    fn is_invalid_entry(&self, fetcher: &Fetcher) -> bool {
+    fn is_invalid_entry(&self, batch: &FetchedBatch) -> bool {
         let nth = match self.done {
             None if self.delivered > 1 => return false,
             None => 0,
             Some(done) => done,
         };
-        let record = self.records(fetcher).get(nth);
+        let record = self.records(batch).get(nth);
         record.is_some_and(|r| r.malformed.is_some() || r.location == BodyLocation::Missing)
     }
 }
@@ -107,32 +109,31 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(super) fn new(config: &LaneConfig, spec: &LaneSpec) -> Self {
-        let partition = spec.id.partition().filter(|_| !config.has_workers);
-        Self::with_handler_for(partition, config, spec, SharedFailureLog::default())
+    /// Creates the dispatcher of a lane. If the consumer has a worker pool, it creates no handler.
+    pub(super) fn new(control: &Control) -> Self {
+        let partition = control.spec().id.partition();
+        let partition = partition.filter(|_| control.settings().concurrency.is_none());
+        Self::with_handler_for(partition, control, SharedFailureLog::default())
     }
 
-    pub(crate) fn for_worker(config: &LaneConfig, spec: &LaneSpec, log: SharedFailureLog) -> Self {
-        Self::with_handler_for(spec.id.partition(), config, spec, log)
+    /// Creates a dispatcher that calls the handler even if the consumer has a worker pool.
+    pub(crate) fn for_worker(control: &Control, log: SharedFailureLog) -> Self {
+        Self::with_handler_for(control.spec().id.partition(), control, log)
     }
 
-    fn with_handler_for(
-        partition: Option<u32>,
-        config: &LaneConfig,
-        spec: &LaneSpec,
-        log: SharedFailureLog,
-    ) -> Self {
+    fn with_handler_for(partition: Option<u32>, control: &Control, log: SharedFailureLog) -> Self {
+        let (spec, resources) = (control.spec(), control.resources());
         Self {
-            handlers: Handlers::new(Arc::clone(&config.factory), partition),
+            handlers: Handlers::new(Arc::clone(&resources.factory), partition),
             context: MessageContext {
                 topic: Arc::clone(&spec.topic),
                 consumer: Arc::clone(&spec.consumer),
                 partition: partition.unwrap_or(0),
                 interrupt: Arc::clone(&spec.interrupt),
-                fence: Arc::clone(&config.fence),
+                fence: Arc::clone(&resources.fence),
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
-                in_order: config.read.group.is_none(),
+                in_order: control.env().group().is_none(),
             },
             timer: HandlerTimer::default(),
             attempts: RetryState::default(),
@@ -161,13 +162,14 @@ impl Dispatcher {
     pub(crate) fn deliver(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
         control: &Control,
     ) -> Step {
-        if let Some(locks) = &control.config().partition_locks {
+        if let Some(locks) = &control.resources().partition_locks {
             self.partition_lock = locks.get(control.partition());
         }
-        let result = self.deliver_each(tracker, fetcher, control);
+        let result = self.deliver_each(tracker, io, batch, control);
         self.isolation = None;
         if result.is_ok() && self.attempts.calls > 0 {
             self.reset_attempts(control);
@@ -179,22 +181,23 @@ impl Dispatcher {
     fn deliver_each(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
         control: &Control,
     ) -> Step {
-        let (config, stats) = (control.config(), control.stats());
-        let total = fetcher.records().len();
+        let (settings, stats) = (control.settings(), control.stats());
+        let total = batch.records().len();
         if total == 0 {
-            tracker.mark_processed(fetcher, 0); // All entries were filtered out.
+            tracker.mark_processed(batch, 0); // All entries were filtered out.
         }
         self.attempts = RetryState::default();
         self.timer = HandlerTimer::default();
         // The commit round trip after each message must not count as handler time.
-        let times_each_call = self.takes_batches() || config.persist == Persist::SyncMessage;
+        let times_each_call = self.takes_batches() || settings.persist == Persist::SyncMessage;
         let mut start = 0;
         while start < total {
-            let now_ms = self.prepare(tracker, fetcher, control, start)?;
-            let delivery = tracker.delivery(config, start);
+            let now_ms = self.prepare(tracker, io, batch, control, start)?;
+            let delivery = tracker.delivery(settings, start);
             if !self.select_partition(control, delivery) {
                 return Ok(());
             }
@@ -216,10 +219,10 @@ impl Dispatcher {
 
             stats.start_call(now_ms);
             self.timer.start(start);
-            let (result, call) = if exceeds_max_deliveries(config, delivery) {
+            let (result, call) = if exceeds_max_deliveries(settings, delivery) {
                 fail_poison_message(start, delivery)
             } else {
-                self.call(tracker, fetcher, control, start, delivery.max_messages)
+                self.call(tracker, batch, control, start, delivery.max_messages)
             };
             stats.end_call();
             start += call.delivered;
@@ -229,16 +232,16 @@ impl Dispatcher {
             drop((permit, guard));
 
             if control.has_signal(RESET | LOST) {
-                discard_result(fetcher, control, result, call);
-                poll_signals(tracker, fetcher, control)?;
+                discard_result(batch, control, result, call);
+                poll_signals(tracker, io, control)?;
                 // The signal was cleared just now, but the rest of the batch must still be read again.
                 return Err(Interruption::LeaseExpired);
             }
             if let Err(failure) = result {
                 if self.context.is_cancelled() {
-                    return on_cancelled(tracker, fetcher, control, failure, call);
+                    return on_cancelled(tracker, batch, control, failure, call);
                 }
-                start = self.on_failure(tracker, fetcher, control, failure, call, delivery)?;
+                start = self.on_failure(tracker, io, batch, control, failure, call)?;
                 continue;
             }
             stats.add(LaneCounter::Handled, call.delivered as u64);
@@ -250,7 +253,7 @@ impl Dispatcher {
                 self.on_retry_succeeded(control);
             }
             self.attempts.calls = 0;
-            advance(tracker, fetcher, control, start)?;
+            advance(tracker, io, batch, control, start)?;
         }
         Ok(())
     }
@@ -262,7 +265,7 @@ impl Dispatcher {
         let Some(partition) = delivery.partition else {
             return true;
         };
-        if let Some(locks) = &control.config().partition_locks
+        if let Some(locks) = &control.resources().partition_locks
             && control.spec().id == LaneId::Retry
         {
             let Some(lock) = locks.get(partition).filter(|lock| lock.is_available()) else {
@@ -287,33 +290,36 @@ impl Dispatcher {
     fn prepare(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
         control: &Control,
         start: usize,
     ) -> Step<u64> {
-        let is_missing = || fetcher.records()[start].location == BodyLocation::Missing;
-        if fetcher.needs_payload(start) || self.attempts.calls > 0 && is_missing() {
+        let is_missing = || batch.records()[start].location == BodyLocation::Missing;
+        if batch.needs_payload(start) || self.attempts.calls > 0 && is_missing() {
             self.timer.stop(control.stats(), start);
-            fetch_payloads(tracker, fetcher, control, start)?;
+            fetch_payloads(tracker, io, batch, control, start)?;
         }
         let now_ms = clock::coarse_ms();
         let is_signalled = control.has_signal(INTERRUPTS | PAUSE);
-        if !is_signalled && control.config().fence.is_valid_at(now_ms) && !tracker.needs_admission()
+        if !is_signalled
+            && control.resources().fence.is_valid_at(now_ms)
+            && !tracker.needs_admission()
         {
             return Ok(now_ms);
         }
         self.timer.stop(control.stats(), start);
-        poll_signals(tracker, fetcher, control)?;
+        poll_signals(tracker, io, control)?;
         if tracker.needs_admission() {
-            let config = control.config();
-            if let Some(unfinished) = tracker.suspicion(fetcher, config, start)
-                && unfinished < config.max_deliveries
+            let settings = control.settings();
+            if let Some(unfinished) = tracker.suspicion(batch, settings, start)
+                && unfinished < settings.max_deliveries
             {
-                self.wait_for_poll(tracker, fetcher, control, start)?;
-                self.isolate(tracker, fetcher, control, unfinished)?;
+                self.wait_for_poll(tracker, io, control, start)?;
+                self.isolate(tracker, io, control, unfinished)?;
             }
-            tracker.admit(fetcher, control, start)?;
-            poll_signals(tracker, fetcher, control)?;
+            tracker.admit(io, batch, control, start)?;
+            poll_signals(tracker, io, control)?;
         }
         Ok(clock::coarse_ms())
     }
@@ -324,18 +330,18 @@ impl Dispatcher {
     fn wait_for_poll(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         start: usize,
     ) -> Step {
-        let delivery = tracker.delivery(control.config(), start);
+        let delivery = tracker.delivery(control.settings(), start);
         while self.select_partition(control, delivery)
             && let Handler::Polled(lender) = self.handlers.active()
         {
             control.stats().start_call(clock::coarse_ms());
             let was_polled = lender.wait_for_poll(&self.context, INTERRUPTS | PAUSE);
             control.stats().end_call();
-            poll_signals(tracker, fetcher, control)?;
+            poll_signals(tracker, io, control)?;
             if was_polled {
                 break;
             }
@@ -349,18 +355,18 @@ impl Dispatcher {
     fn isolate(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         unfinished: u32,
     ) -> Step {
         let since = clock::now();
         while self.isolation.is_none() {
-            match control.config().isolation.poll(unfinished, since) {
+            match control.resources().isolation.poll(unfinished, since) {
                 Isolation::Acquired(guard) => self.isolation = Some(guard),
                 Isolation::TimedOut => break,
                 Isolation::Waiting => {
                     control.sleep(ISOLATION_POLL_INTERVAL);
-                    poll_signals(tracker, fetcher, control)?;
+                    poll_signals(tracker, io, control)?;
                 }
             }
         }
@@ -376,7 +382,7 @@ impl Dispatcher {
         start: usize,
         now_ms: u64,
     ) -> Option<(Option<Permit>, u64)> {
-        let Some(permits) = &control.config().permits else {
+        let Some(permits) = &control.resources().permits else {
             return Some((None, now_ms));
         };
         let permit = match permits.try_acquire() {
@@ -384,18 +390,18 @@ impl Dispatcher {
             None => self.wait_for_permit(control, start)?,
         };
         let now_ms = clock::coarse_ms();
-        let is_valid = control.config().fence.is_valid_at(now_ms);
+        let is_valid = control.resources().fence.is_valid_at(now_ms);
         is_valid.then_some((Some(permit), now_ms))
     }
 
     #[cold]
     fn wait_for_permit(&mut self, control: &Control, start: usize) -> Option<Permit> {
         self.timer.stop(control.stats(), start);
-        let permits = control.config().permits.as_ref()?;
+        let permits = control.resources().permits.as_ref()?;
         let since = clock::now();
         let permit = permits.acquire(&self.context.interrupt, INTERRUPTS | PAUSE);
         let waited = since.elapsed().as_nanos() as u64;
-        let histogram = &control.config().counters.permit_wait;
+        let histogram = &control.env().counters.permit_wait;
         histogram.record_shared(&DURATION_BOUNDS, waited);
         permit
     }
@@ -405,12 +411,12 @@ impl Dispatcher {
     fn call(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
         control: &Control,
         start: usize,
         max_messages: usize,
     ) -> (HandlerResult, CallRange) {
-        let (bytes, records, context) = (fetcher.bytes(), fetcher.ready_from(start), &self.context);
+        let (bytes, records, context) = (batch.bytes(), batch.ready_from(start), &self.context);
         let (result, delivered, done) = match self.handlers.active() {
             _ if records[0].location == BodyLocation::Missing => {
                 control.stats().record_payload_missing();
@@ -430,15 +436,15 @@ impl Dispatcher {
                     }
                     tracker.borrow_mut().mark_done(r);
                 };
-                let batch = Batch::new(bytes, records, context, &mark_done);
-                let result = unwind::catch(|| h.handle(&batch));
+                let view = Batch::new(bytes, records, context, &mark_done);
+                let result = unwind::catch(|| h.handle(&view));
                 let result = match result {
-                    Ok(Ok(())) if batch.has_stopped_early() => {
+                    Ok(Ok(())) if view.has_stopped_early() => {
                         Ok(Err("stopping before the end of the batch".into()))
                     }
                     result => result,
                 };
-                (result, batch.len(), batch.progress())
+                (result, view.len(), view.progress())
             }
             Handler::Messages(h) => {
                 let message = Message::new(bytes, &records[0], context);
@@ -450,8 +456,8 @@ impl Dispatcher {
             }
             Handler::Polled(lender) => {
                 let len = batch_len(records, max_messages);
-                let batch = fetcher.arena_with_records(start..start + len);
-                match lender.lend(batch, context, INTERRUPTS | PAUSE) {
+                let lent = batch.arena_with_records(start..start + len);
+                match lender.lend(lent, context, INTERRUPTS | PAUSE) {
                     (processed, None) => (Ok(Ok(())), processed, None),
                     (processed, Some(failure)) => (Ok(Err(failure)), len, Some(processed)),
                 }
@@ -474,13 +480,14 @@ impl Dispatcher {
     fn on_failure(
         &mut self,
         tracker: &mut impl Tracker,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
         control: &Control,
         failure: Failure,
         call: CallRange,
-        delivery: Delivery,
     ) -> Step<usize> {
-        let (config, stats) = (control.config(), control.stats());
+        let (settings, stats) = (control.settings(), control.stats());
+        let delivery = tracker.delivery(settings, call.start);
         let done = call.done.unwrap_or(0);
         stats.add(LaneCounter::Handled, done as u64);
         if done > 0 {
@@ -494,18 +501,18 @@ impl Dispatcher {
             default @ (None | Some(Action::NeverSkip)) => classify(control, &failure).or(default),
             action => action,
         };
-        let is_poison = exceeds_max_deliveries(config, delivery);
-        let failed = (fetcher.bytes(), call.failed_records(fetcher));
+        let is_poison = exceeds_max_deliveries(settings, delivery);
+        let failed = (batch.bytes(), call.failed_records(batch));
         let FailureDecision { finished, next } = decide(&FailedCall {
-            policy: config.on_error,
+            policy: settings.on_error,
             action,
             delivered: call.delivered,
             done: call.done,
             retried: self.attempts.retried || delivery.retries > 0,
             attempts: delivery.retries.saturating_add(policy_retries),
-            max_attempts: self.max_attempts(config, failed),
-            is_permanent: is_poison || call.is_invalid_entry(fetcher),
-            out_of_order: config.out_of_order,
+            max_attempts: self.max_attempts(control, failed),
+            is_permanent: is_poison || call.is_invalid_entry(batch),
+            out_of_order: control.env().is_work_queue(),
         });
         tracker.on_failure(failed.1, &failure, next);
         count_failure(control, next.error_action(), &failure);
@@ -518,21 +525,21 @@ impl Dispatcher {
 
         let start = call.start + finished;
         if finished > 0 {
-            advance(tracker, fetcher, control, start)?;
+            advance(tracker, io, batch, control, start)?;
         }
         let (messages, retry_after) = match next {
             NextAction::DeadLetter(messages) => (messages, None),
             NextAction::ScheduleRetry(messages, delay) => {
                 let nth = delivery.retries.saturating_add(1);
-                let delay = delay.unwrap_or_else(|| config.retry.delay(nth, control.spec()));
+                let delay = delay.unwrap_or_else(|| retry_delay(control, nth));
                 (messages, Some(delay))
             }
             _ => {
                 // The failed message, or the last one if all were marked done.
-                let id = fetcher.records()[start.min(fetcher.records().len() - 1)].id;
+                let id = batch.records()[start.min(batch.records().len() - 1)].id;
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
                     if delay >= LONG_DELAY && tracker.needs_admission() {
-                        tracker.on_event(fetcher, control, LaneEvent::LongDelay);
+                        tracker.uncount(io, batch, control);
                         self.isolation = None;
                     }
                     tracker.wait_for_retry(control, delay);
@@ -553,11 +560,12 @@ impl Dispatcher {
             },
         };
         for index in start..start + messages {
-            let message = FailedMessage::new(fetcher, &self.context, index, &failures, retry_after);
-            if let Some(stored) = tracker.reject(fetcher, control, &message)? {
+            let message =
+                FailedMessage::new(batch, control, &self.context, index, &failures, retry_after);
+            if let Some(stored) = tracker.reject(io, batch, control, &message)? {
                 self.log.lock().report_dead_letter(
                     control,
-                    fetcher.bytes(),
+                    batch.bytes(),
                     &message,
                     stored,
                     attempt,
@@ -565,7 +573,7 @@ impl Dispatcher {
             }
         }
         self.reset_attempts(control);
-        advance(tracker, fetcher, control, start + messages)?;
+        advance(tracker, io, batch, control, start + messages)?;
         Ok(start + messages)
     }
 
@@ -577,7 +585,8 @@ impl Dispatcher {
         failure: Failure,
         id: StreamId,
     ) -> Step<Option<Duration>> {
-        let (config, attempts, after) = (control.config(), &mut self.attempts, failure.type_name());
+        let (settings, attempts, after) =
+            (control.settings(), &mut self.attempts, failure.type_name());
         match next {
             NextAction::Continue | NextAction::DeadLetter(_) | NextAction::ScheduleRetry(..) => {
                 control.stats().set_state(LaneState::Running, "");
@@ -590,7 +599,7 @@ impl Dispatcher {
             }
             NextAction::RetryWithBackoff => {
                 attempts.policy_retries += 1;
-                let delay = config.retry.delay(attempts.policy_retries, control.spec());
+                let delay = retry_delay(control, attempts.policy_retries);
                 Ok(Some(delay))
             }
             NextAction::Block => {
@@ -600,7 +609,7 @@ impl Dispatcher {
                 Ok(Some(attempts.backoff.next_delay()))
             }
             NextAction::StopPartition => {
-                let origin = match (config.on_error, failure.action()) {
+                let origin = match (settings.on_error, failure.action()) {
                     (OnError::StopPartition, None | Some(Action::NeverSkip)) => {
                         "OnError StopPartition"
                     }
@@ -620,10 +629,10 @@ impl Dispatcher {
     }
 
     /// Returns the retry limit: the lowest of the consumer's and the failed messages' own limits.
-    fn max_attempts(&self, config: &LaneConfig, (bytes, records): (&[u8], &[IndexEntry])) -> u32 {
+    fn max_attempts(&self, control: &Control, (bytes, records): (&[u8], &[IndexEntry])) -> u32 {
         let limit = |record| Message::new(bytes, record, &self.context).max_attempts();
         let limits = records.iter().filter_map(limit);
-        limits.fold(config.retry.attempts, u32::min)
+        limits.fold(control.env().max_retries(), u32::min)
     }
 
     #[cold]
@@ -660,13 +669,14 @@ fn batch_len(records: &[IndexEntry], max_messages: usize) -> usize {
 #[inline(always)]
 fn advance(
     tracker: &mut impl Tracker,
-    fetcher: &mut Fetcher,
+    io: &mut LaneIo,
+    batch: &FetchedBatch,
     control: &Control,
     end: usize,
 ) -> Step {
-    tracker.mark_processed(fetcher, end);
-    if end < fetcher.records().len() {
-        tracker.commit(fetcher, control)?;
+    tracker.mark_processed(batch, end);
+    if end < batch.records().len() {
+        tracker.commit(io, control)?;
     }
     Ok(())
 }
@@ -675,11 +685,15 @@ fn advance(
 #[cold]
 pub(super) fn fetch_payloads(
     tracker: &mut impl Tracker,
-    fetcher: &mut Fetcher,
+    io: &mut LaneIo,
+    batch: &mut FetchedBatch,
     control: &Control,
     start: usize,
 ) -> Step {
-    retry(tracker, fetcher, control, |_, f| f.fetch_payloads(start))?;
+    retry(tracker, io, control, |_, io| {
+        let fetched = batch.fetch_payloads(io, &control.spec().payload_prefix, start);
+        fetched.map_err(|e| control.error_at(control.key(), e))
+    })?;
     if control.has_outage() {
         control.mark_recovered();
     }
@@ -687,13 +701,13 @@ pub(super) fn fetch_payloads(
 }
 
 #[inline]
-fn exceeds_max_deliveries(config: &LaneConfig, delivery: Delivery) -> bool {
+fn exceeds_max_deliveries(settings: &ConsumerSettings, delivery: Delivery) -> bool {
     // Test the common case first to avoid loading the configuration.
-    delivery.unfinished > 0 && (1..=delivery.unfinished).contains(&config.max_deliveries)
+    delivery.unfinished > 0 && (1..=delivery.unfinished).contains(&settings.max_deliveries)
 }
 
 fn classify(control: &Control, failure: &Failure) -> Option<Action> {
-    let classify = control.config().classify.as_ref()?;
+    let classify = control.resources().hooks.classify.as_ref()?;
     unwind::catch(|| classify(failure)).unwrap_or_else(|cause| {
         log::error!(
             "classify hook panicked, applying the error policy: {cause} \
@@ -706,7 +720,7 @@ fn classify(control: &Control, failure: &Failure) -> Option<Action> {
 #[cold]
 fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure) {
     control.stats().add(LaneCounter::Failures, 1);
-    let errors = &control.config().counters.errors;
+    let errors = &control.env().counters.errors;
     errors.count(error_action, failure.type_name());
 }
 
@@ -715,21 +729,21 @@ fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure
 #[cold]
 fn on_cancelled(
     tracker: &mut impl Tracker,
-    fetcher: &mut Fetcher,
+    batch: &FetchedBatch,
     control: &Control,
     failure: Failure,
     call: CallRange,
 ) -> Step {
     let done = call.done.unwrap_or(0);
-    tracker.mark_processed(fetcher, call.start + done);
+    tracker.mark_processed(batch, call.start + done);
     if control.has_signal(STOP) {
         control.stats().add(LaneCounter::Handled, done as u64);
         let cause = unwind::safe_to_string(&failure);
         log::debug!("handler returned an error during shutdown: {cause} ({control})");
         return Err(Interruption::Exit(LaneExit::Stopped));
     }
-    discard_result(fetcher, control, Err(failure), call);
-    if control.spec().id == LaneId::Retry && control.config().partition_locks.is_some() {
+    discard_result(batch, control, Err(failure), call);
+    if control.spec().id == LaneId::Retry && control.resources().partition_locks.is_some() {
         return Ok(()); // The message goes to its partition's next owner.
     }
     // Even if the lease has been renewed since, another instance may have processed these messages.
@@ -739,7 +753,7 @@ fn on_cancelled(
 /// Counts a call that returned after a reset, a reassignment or a cancellation. Its result does not
 /// trigger the error policy.
 #[cold]
-fn discard_result(fetcher: &Fetcher, control: &Control, result: HandlerResult, call: CallRange) {
+fn discard_result(batch: &FetchedBatch, control: &Control, result: HandlerResult, call: CallRange) {
     let Err(failure) = result else {
         control
             .stats()
@@ -750,7 +764,7 @@ fn discard_result(fetcher: &Fetcher, control: &Control, result: HandlerResult, c
     control
         .stats()
         .add(LaneCounter::Handled, call.done.unwrap_or(0) as u64);
-    let ids = Ids(call.records(fetcher));
+    let ids = Ids(call.records(batch));
     let cause = unwind::safe_to_string(&failure);
     log::warn!(
         "handler failed, result discarded because the partition was reset or reassigned, or its lease \

@@ -15,7 +15,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::fetcher::{Fetcher, ReadConfig};
+use super::batch::FetchedBatch;
 use crate::{
     commands::{
         Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
@@ -176,16 +176,15 @@ impl ReadHistory {
 
     /// Records the last entry of a read.
     #[inline]
-    pub(super) fn record_read(&self, fetcher: &Fetcher) {
-        let Some(id) = fetcher.index().last() else {
+    pub(super) fn record_read(&self, batch: &FetchedBatch) {
+        let Some(id) = batch.index().last() else {
             return;
         };
-        let record = fetcher
+        let record = batch
             .records()
             .last()
             .filter(|r| r.id == id && r.malformed.is_none());
-        let fields =
-            record.and_then(|r| fetcher.bytes().get(r.fields as usize..fetcher.index().at()));
+        let fields = record.and_then(|r| batch.bytes().get(r.fields as usize..batch.index().at()));
         self.state.lock().advance(Anchor {
             id,
             fingerprint: fields.map(fingerprint),
@@ -217,7 +216,7 @@ impl ReadHistory {
     pub(super) fn verify(
         &self,
         c: &mut Connection,
-        config: &ReadConfig,
+        group: Option<&str>,
         timeout: Duration,
     ) -> Result<bool> {
         let server = history_id(c, timeout)?;
@@ -227,7 +226,6 @@ impl ReadHistory {
         }
         let (earlier, anchors) = (*state.server.get_or_insert(server), state.anchors());
         drop(state);
-        let group = config.group.as_ref().map(|member| &*member.group);
         let divergence = self.compare(c, earlier, &anchors, group, timeout)?;
         let mut state = self.state.lock();
         if divergence.is_some() {

@@ -1,56 +1,66 @@
 //! A lane: the thread that fetches, delivers and commits the messages of one stream.
 //!
-//! Start with `run_loop`, which drives four parts:
+//! Start with `run_loop`. Messages pass through these parts in order:
 //!
-//! - `fetcher`: the connection, `XREAD` or `XREADGROUP`, and the arena. Uses `fetch_size`.
+//! - `io`: the connection.
+//! - `fetcher`: `XREAD` or `XREADGROUP`. The `reader` trait decides what it reads. Uses `fetch_size`.
+//! - `batch`: the reply in the arena, with its index. Uses `payloads`.
 //! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore`,
 //!   `partition_lock` and `failure_log`.
-//! - `tracker`: the trait for committing progress, which `ordered` and `group` implement.
-//! - `control`: signals, the fence, reconnect backoff and the reported state. Uses `history` after a failover.
+//! - `tracker`: the trait for committing progress. `ordered` and `group` implement both traits.
 //!
-//! `config` and `spec` describe a lane. `backoff` computes retry delays, `dead_letter` builds dead letters,
-//! and `span` adds tracing to handlers. `loan` replaces the handler call when the application
-//! polls, and `rebalance_hooks` reports assignments.
+//! `control` checks the `signals` and the fence, backs off and reports the state. It uses `history` after a failover.
+//! `spec` identifies a lane, and `resources` has what all lanes share. `backoff` computes retry delays, `dead_letter` builds
+//! dead letters and `span` adds tracing to handlers. `loan` replaces the handler call when the application polls, and
+//! `rebalance_hooks` reports assignments. `offline` serves the test consumer.
 
 mod backoff;
-mod config;
+mod batch;
 mod control;
 mod dead_letter;
 mod dispatcher;
 mod failure_log;
 mod fetch_size;
 mod fetcher;
-
 mod handler_timer;
 mod handlers;
 mod history;
+mod io;
 mod loan;
+#[cfg(feature = "testing")]
+mod offline;
 mod partition_lock;
+mod payloads;
+mod reader;
 mod rebalance_hooks;
+mod resources;
 mod run_loop;
 mod semaphore;
+mod signals;
 mod span;
 mod spec;
 mod tracker;
 
+#[cfg(feature = "testing")]
+pub(crate) use self::offline::OfflineLane;
 pub use self::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
-    backoff::{BackoffFn, RetryConfig},
-    config::{Classify, GapHook, LaneConfig},
-    control::{Control, INTERRUPTS, Interruption, LOST, LaneExit, PAUSE, RESET, RETRY_DELAY, Step},
+    batch::FetchedBatch,
+    control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
     dead_letter::{FailedMessage, FailureHistory, PendingDeadLetter, StoredDeadLetter},
     dispatcher::Dispatcher,
     failure_log::SharedFailureLog,
-    fetcher::{FetchResult, Fetcher, GroupIdentity, ReadConfig},
+    fetcher::{FetchResult, Fetcher},
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
+    io::LaneIo,
     loan::{Lender, Loan, LoanQueue},
     partition_lock::PartitionLocks,
-    rebalance_hooks::RebalanceHooks,
+    reader::{Fetched, LaneEvent, Reader},
+    resources::{Hooks, LaneResources},
     run_loop::Lane,
-    semaphore::Semaphore,
-    span::traced,
-    spec::{LaneId, LaneSpec, LaneSpecFactory},
-    tracker::{Delivery, Fetched, LaneEvent, Tracker, poll_signals, retry},
+    signals::{INTERRUPTS, LOST, PAUSE, RESET},
+    spec::{LaneId, LaneSpec},
+    tracker::{Delivery, Tracker, poll_signals, retry},
 };
 pub use crate::metrics::gap::{Gap, GapCause};

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::control::{INTERRUPTS, PAUSE};
+use super::signals::{INTERRUPTS, PAUSE};
 use crate::net::Interrupt;
 
 /// Limits how long a slow call in one partition delays the retries of the others.

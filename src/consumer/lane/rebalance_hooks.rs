@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{config::LaneConfig, partition_lock::PartitionLocks, spec::LaneSpec};
+use super::{partition_lock::PartitionLocks, spec::LaneSpec};
 use crate::runtime::{clock, log, unwind};
 
 /// Why an instance stopped reading a partition. See
@@ -32,10 +32,10 @@ pub(super) struct RebalanceNotifier {
 }
 
 impl RebalanceNotifier {
-    pub(super) fn new(config: &LaneConfig) -> Self {
+    pub(super) fn new(hooks: RebalanceHooks, partition_locks: Option<Arc<PartitionLocks>>) -> Self {
         Self {
-            hooks: config.rebalance.clone(),
-            partition_locks: config.partition_locks.clone(),
+            hooks,
+            partition_locks,
             is_assigned: false,
         }
     }

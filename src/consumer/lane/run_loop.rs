@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use super::{
-    config::LaneConfig,
-    control::{Control, Interruption, LOST, LaneExit, RETRY_DELAY, Step},
+    batch::FetchedBatch,
+    control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
     dispatcher::{Dispatcher, fetch_payloads},
     fetcher::Fetcher,
+    io::LaneIo,
+    reader::{Fetched, LaneEvent, Reader},
     rebalance_hooks::{RebalanceNotifier, RevokeCause},
+    resources::LaneResources,
+    signals::LOST,
     spec::{LaneId, LaneSpec},
-    tracker::{Fetched, LaneEvent, Tracker, poll_signals},
 };
 use crate::{
     metrics::{LaneCounter, LaneState},
@@ -17,33 +20,34 @@ use crate::{
     runtime::{LogThrottle, clock, log, unwind},
 };
 
-/// Reads one stream. `T` tracks and commits its progress.
-pub(crate) struct Lane<T> {
+/// Reads one stream. `R` decides what to read, and commits the progress.
+pub(crate) struct Lane<R> {
     control: Control,
     fetcher: Fetcher,
+    batch: FetchedBatch,
     dispatcher: Dispatcher,
-    tracker: T,
+    reader: R,
     rebalance: RebalanceNotifier,
 }
 
-impl<T: Tracker> Lane<T> {
+impl<R: Reader> Lane<R> {
     /// Runs a lane on this thread until it is stopped by a signal or its error policy.
     ///
-    /// After a panic outside the handler, the lane restarts with a new tracker. It exits if none is
+    /// After a panic outside the handler, the lane restarts with a new reader. It exits if none is
     /// available because another lane has taken over.
     pub(crate) fn run(
-        config: &Arc<LaneConfig>,
+        resources: &Arc<LaneResources>,
         spec: &LaneSpec,
-        mut make_tracker: impl FnMut() -> Option<T>,
+        mut make_reader: impl FnMut() -> Option<R>,
     ) -> LaneExit {
         let mut log_throttle = LogThrottle::default();
         let mut run = || {
-            let new = |tracker| Self::new(config, spec, tracker);
-            let Some(mut lane) = unwind::catch(|| make_tracker().map(new))? else {
+            let new = |reader| Self::new(resources, spec, reader);
+            let Some(mut lane) = unwind::catch(|| make_reader().map(new))? else {
                 return Ok(LaneExit::Stopped);
             };
             let end = unwind::catch(|| lane.run_loop());
-            let is_lost = lane.control.has_signal(LOST) || !config.fence.is_valid_strict();
+            let is_lost = lane.control.has_signal(LOST) || !resources.fence.is_valid_strict();
             let cause = if is_lost {
                 RevokeCause::Lost
             } else {
@@ -70,26 +74,22 @@ impl<T: Tracker> Lane<T> {
         }
     }
 
-    pub(crate) fn new(config: &Arc<LaneConfig>, spec: &LaneSpec, tracker: T) -> Self {
-        if let Some(on_start) = &config.on_start
+    fn new(resources: &Arc<LaneResources>, spec: &LaneSpec, reader: R) -> Self {
+        if let Some(on_start) = &resources.hooks.on_lane_start
             && let LaneId::Partition(partition) = spec.id
         {
             on_start(partition);
         }
-        let fetcher = Fetcher::new(
-            Arc::clone(&config.read),
-            config.target.for_key(&spec.key),
-            spec.client_name.clone(),
-            Arc::clone(&spec.interrupt),
-            config.pool.clone(),
-            spec.key.clone(),
-        );
+        let (env, control) = (&resources.env, Control::new(resources, spec.clone()));
+        let (target, name) = (env.target.for_key(&spec.key), spec.client_name.clone());
+        let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
         Self {
-            control: Control::new(Arc::clone(config), spec.clone()),
-            fetcher: fetcher.with_payload_prefix(spec.payload_prefix.clone()),
-            dispatcher: Dispatcher::new(config, spec),
-            rebalance: RebalanceNotifier::new(config),
-            tracker,
+            fetcher: Fetcher::new(env, io, spec.key.clone()),
+            batch: FetchedBatch::new(env, &resources.arenas),
+            dispatcher: Dispatcher::new(&control),
+            rebalance: resources.rebalance_notifier(),
+            control,
+            reader,
         }
     }
 
@@ -106,11 +106,12 @@ impl<T: Tracker> Lane<T> {
                     self.resolve_history();
                 }
                 Err(Interruption::LeaseExpired) => {
-                    let (tracker, fetcher, control) =
-                        (&mut self.tracker, &mut self.fetcher, &self.control);
+                    let control = &self.control;
                     control.stats().reset_in_flight();
                     control.wait_for_lease(|| {
-                        tracker.on_event(fetcher, control, LaneEvent::LeaseExpired);
+                        let event = LaneEvent::LeaseExpired;
+                        self.reader
+                            .on_event(&mut self.fetcher, &mut self.batch, control, event);
                         self.rebalance.revoke(control.spec(), RevokeCause::Lost);
                     });
                 }
@@ -127,7 +128,7 @@ impl<T: Tracker> Lane<T> {
         let spec = self.control.spec();
         if let Some(partition) = spec.id.partition() {
             spec.history
-                .on_lane_exit(partition, &self.control.config().target);
+                .on_lane_exit(partition, &self.control.env().target);
         }
         self.dispatcher.close(&self.control);
         exit
@@ -135,74 +136,87 @@ impl<T: Tracker> Lane<T> {
 
     /// Reads one batch and delivers it. The next read carries its commit.
     fn fetch_and_deliver(&mut self) -> Step {
-        let (tracker, fetcher, control) = (&mut self.tracker, &mut self.fetcher, &mut self.control);
-        poll_signals(tracker, fetcher, control)?;
+        self.poll_signals()?;
         if !self.rebalance.is_assigned() {
-            self.rebalance.assign(control.spec());
-            poll_signals(tracker, fetcher, control)?;
+            self.rebalance.assign(self.control.spec());
+            self.poll_signals()?;
         }
-        tracker.wait_for_capacity(fetcher, control, self.dispatcher.takes_batches())?;
+        let (reader, fetcher, control) = (&mut self.reader, &mut self.fetcher, &mut self.control);
+        reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
         let requested_ms = clock::coarse_ms();
-        match tracker.fetch(fetcher, control) {
+        match reader.fetch(fetcher, &mut self.batch, control) {
             Ok(Fetched::Batch { prefetch }) => {
                 control.on_entries();
-                control.spec().history.record_read(fetcher);
+                control.spec().history.record_read(&self.batch);
                 if prefetch {
-                    send_prefetch(tracker, fetcher, control)?;
+                    self.prefetch()?;
                 }
-                poll_signals(tracker, fetcher, control)?;
-                control
-                    .stats()
-                    .add(LaneCounter::Filtered, fetcher.index().filtered().into());
-                tracker.on_event(fetcher, control, LaneEvent::BatchStarted);
-                if !tracker.offer_to_workers(fetcher, control)? {
-                    self.dispatcher.deliver(tracker, fetcher, control)?;
-                }
-                tracker.on_event(fetcher, control, LaneEvent::BatchDone);
+                self.deliver()?;
             }
             Ok(Fetched::Empty { caught_up }) => {
-                control.on_empty_read(fetcher, requested_ms, caught_up);
+                control.on_empty_read(fetcher.block_timeout(), requested_ms, caught_up);
                 fetcher.randomize_block();
             }
             Err(e) => {
                 let e = fetcher.with_default_context(e);
-                let e = control.explain_wrong_type(fetcher, e);
-                control.back_off(fetcher, &e, tracker.error_state());
+                let e = control.explain_wrong_type(&mut fetcher.io, e);
+                control.back_off(&mut fetcher.io, &e, reader.fetch_error_state());
             }
         }
         Ok(())
     }
 
-    /// Delivers one batch with a new tracker. Returns the tracker, and whether the lane can continue.
-    #[cfg(feature = "testing")]
-    pub(crate) fn run_once(&mut self, tracker: T) -> (&mut T, bool) {
-        self.tracker = tracker;
-        self.control.spec().interrupt.clear(STOP);
-        let is_running = self.fetch_and_deliver().is_ok();
-        (&mut self.tracker, is_running)
+    /// Sends the next read early, unless payload requests would have to queue behind it.
+    fn prefetch(&mut self) -> Step {
+        let (io, batch) = (&mut self.fetcher.io, &mut self.batch);
+        if !batch.is_ready() {
+            fetch_payloads(self.reader.tracker(), io, batch, &self.control, 0)?;
+        }
+        if batch.is_ready() && io.is_connected() {
+            // The next receive reports any failure.
+            let _ = self.fetcher.request(false, |_| {});
+        }
+        Ok(())
+    }
+
+    /// Passes the batch to the worker pool, or else to the handler.
+    fn deliver(&mut self) -> Step {
+        self.poll_signals()?;
+        let filtered = self.batch.index().filtered();
+        self.control
+            .stats()
+            .add(LaneCounter::Filtered, filtered.into());
+        self.notify(LaneEvent::BatchStarted);
+        let (io, batch, control) = (&mut self.fetcher.io, &mut self.batch, &self.control);
+        if !self.reader.offer_to_workers(io, batch, control)? {
+            self.dispatcher
+                .deliver(self.reader.tracker(), io, batch, control)?;
+        }
+        self.notify(LaneEvent::BatchDone);
+        Ok(())
+    }
+
+    /// Checks the signals and the fence, and blocks while the lane is paused.
+    #[inline]
+    fn poll_signals(&mut self) -> Step {
+        let (fetcher, batch, control) = (&mut self.fetcher, &mut self.batch, &self.control);
+        control.poll(|| {
+            self.reader
+                .on_event(fetcher, batch, control, LaneEvent::Paused)
+        })
     }
 
     fn resolve_history(&mut self) {
-        let (tracker, fetcher, control) = (&mut self.tracker, &mut self.fetcher, &self.control);
+        let (fetcher, batch, control) = (&mut self.fetcher, &mut self.batch, &self.control);
         control.resolve_history(|id| {
-            tracker.on_event(fetcher, control, LaneEvent::HistoryChanged(id));
+            self.reader
+                .on_event(fetcher, batch, control, LaneEvent::HistoryChanged(id));
         });
     }
 
+    #[inline]
     fn notify(&mut self, event: LaneEvent) {
-        self.tracker
-            .on_event(&mut self.fetcher, &self.control, event);
+        self.reader
+            .on_event(&mut self.fetcher, &mut self.batch, &self.control, event);
     }
-}
-
-/// Sends the next read early, unless payload requests would have to queue behind it.
-fn send_prefetch(tracker: &mut impl Tracker, fetcher: &mut Fetcher, control: &Control) -> Step {
-    if !fetcher.is_ready() {
-        fetch_payloads(tracker, fetcher, control, 0)?;
-    }
-    if fetcher.is_ready() && fetcher.is_connected() {
-        // The next receive reports any failure.
-        let _ = fetcher.request(false, |_| {});
-    }
-    Ok(())
 }

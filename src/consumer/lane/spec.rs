@@ -4,10 +4,8 @@ use std::{fmt, sync::Arc};
 
 use super::history::{ReadHistories, ReadHistory};
 use crate::{
-    health::PartitionStatus,
-    metrics::LaneStats,
-    net::Interrupt,
-    wire::{Keys, client_name},
+    consumer_env::ConsumerEnv, health::PartitionStatus, metrics::LaneStats, net::Interrupt,
+    wire::client_name,
 };
 
 /// Identifies a lane by the stream that it reads. The retry lane sorts last.
@@ -50,7 +48,7 @@ impl fmt::Display for LaneId {
 }
 
 /// The identity and shared handles of one lane.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct LaneSpec {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
@@ -73,44 +71,26 @@ impl fmt::Display for LaneSpec {
     }
 }
 
-pub(crate) struct LaneSpecFactory {
-    pub(crate) topic: Arc<str>,
-    pub(crate) consumer: Arc<str>,
-    pub(crate) keys: Keys,
-    pub(crate) co_located: bool,
-    /// The pod name used in Redis client names.
-    pub(crate) pod: String,
-    pub(crate) histories: Arc<ReadHistories>,
-}
-
-impl LaneSpecFactory {
-    /// Builds the spec of a lane that reads `key`. `name` becomes part of its client name.
-    pub(crate) fn for_stream(&self, id: LaneId, key: &str, name: &str) -> LaneSpec {
-        let (topic, consumer) = (&self.topic, &self.consumer);
-        let tag = if self.co_located || id == LaneId::Retry {
-            topic
-        } else {
-            key
+impl LaneSpec {
+    pub(crate) fn new(env: &ConsumerEnv, histories: &ReadHistories, id: LaneId) -> Self {
+        let (topic, consumer, keys) = (&env.topic, &env.name, &env.key_names);
+        let (key, name) = match id {
+            LaneId::Partition(partition) => (env.stream_key(partition), format!("p{partition}")),
+            LaneId::Retry => (env.keys.retries.clone(), "retries".into()),
         };
-        LaneSpec {
+        let is_co_located = env.topic_settings.co_locate_partitions || id == LaneId::Retry;
+        let tag = if is_co_located { topic } else { &*key };
+        Self {
             topic: Arc::clone(topic),
             consumer: Arc::clone(consumer),
             id,
             key: key.as_bytes().into(),
-            payload_prefix: self.keys.payload(tag).into_bytes().into(),
-            checkpoints_key: self
-                .keys
-                .checkpoints(topic, consumer, key.as_bytes())
-                .into(),
-            client_name: client_name(&["streams-rd", topic, consumer, name, &self.pod]),
+            payload_prefix: keys.payload(tag).into_bytes().into(),
+            checkpoints_key: keys.checkpoints(topic, consumer, key.as_bytes()).into(),
+            client_name: client_name(&["streams-rd", topic, consumer, &name, &env.member]),
             interrupt: Arc::default(),
             stats: Arc::default(),
-            history: self.histories.get_or_create(id.number(), key.as_bytes()),
+            history: histories.get_or_create(id.number(), key.as_bytes()),
         }
-    }
-
-    pub(crate) fn for_partition(&self, partition: u32) -> LaneSpec {
-        let key = self.keys.stream(&self.topic, partition, self.co_located);
-        self.for_stream(LaneId::Partition(partition), &key, &format!("p{partition}"))
     }
 }

@@ -11,7 +11,9 @@ use super::{
 use crate::{
     commands::was_demoted,
     config::Persist,
-    consumer::lane::{Control, FetchResult, Fetcher, PendingDeadLetter, StoredDeadLetter},
+    consumer::lane::{
+        Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter, StoredDeadLetter,
+    },
     error::{Error, ErrorKind, Outcome, Result},
     message::IndexEntry,
     metrics::LaneState,
@@ -157,17 +159,17 @@ impl Committer {
     /// Returns whether a failover rolls back the stored position together with the stream.
     fn shares_history(&self, control: &Control) -> bool {
         self.store
-            .shares_history(&control.config().target, control.key())
+            .shares_history(&control.env().target, control.key())
     }
 
     /// Disconnects and fails if the server's data was replaced while the connection stayed open.
-    pub(super) fn check_history(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        let connection = fetcher.connection("check the stream")?;
-        if !was_demoted(connection, control.config().read.slack)? {
+    pub(super) fn check_history(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let connection = io.connection("check the stream")?;
+        if !was_demoted(connection, control.settings().read_slack)? {
             return Ok(());
         }
         self.has_unverified_commits = true;
-        fetcher.disconnect();
+        io.disconnect();
         let e = Error::new(
             ErrorKind::Connect,
             "check the stream",
@@ -177,15 +179,11 @@ impl Committer {
     }
 
     /// Copies the position to the stream's node, if another cluster node may store it.
-    pub(super) fn save_checkpoint(
-        &mut self,
-        fetcher: &mut Fetcher,
-        control: &Control,
-    ) -> Result<()> {
+    pub(super) fn save_checkpoint(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         if self.persist == Persist::None || self.shares_history(control) {
             return Ok(());
         }
-        let connection = fetcher.connection("store a checkpoint")?;
+        let connection = io.connection("store a checkpoint")?;
         let checkpoint = self
             .checkpoint
             .get_or_insert_with(|| PositionCheckpoint::new(control.partition()));
@@ -199,8 +197,8 @@ impl Committer {
     /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
     /// takes precedence; returns `true` if there is one. Blocks for a few round trips.
     pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
-        let (p, slack) = (control.partition(), control.config().read.slack);
-        let connection = fetcher.connection("load position")?;
+        let (p, slack) = (control.partition(), control.settings().read_slack);
+        let connection = fetcher.io.connection("load position")?;
         let loaded = self.store.load(connection, p..p + 1, slack)?.positions[0];
         self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
         self.resets.init(self.pending_reset.as_ref());
@@ -225,7 +223,7 @@ impl Committer {
                 }
                 match self.max_loaded.filter(|id| *id < stored.id) {
                     Some(id) => {
-                        self.rewind(fetcher, control, ReadPosition { id, ordinal: None })?;
+                        self.rewind(&mut fetcher.io, control, ReadPosition { id, ordinal: None })?;
                     }
                     None => self.writer.store_committed(stored.id, stored.ordinal),
                 }
@@ -250,13 +248,18 @@ impl Committer {
 
     /// Applies the pending reset and discards fetched messages. Returns `false` if there is no reset. The new position
     /// is committed before the next read.
-    pub(super) fn apply_reset(&mut self, fetcher: &mut Fetcher, control: &Control) -> bool {
+    pub(super) fn apply_reset(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> bool {
         let Some(marker) = self.resets.take() else {
             return false;
         };
         let (from, to) = (self.position().id, marker.start().id);
         // If the target is in flight, its ordinal is known and later gaps can be sized.
-        let target = fetcher.records().iter().find(|r| r.id == to);
+        let target = batch.records().iter().find(|r| r.id == to);
         let ordinal = target
             .filter(|_| self.in_flight)
             .and_then(|r| self.ordinal(r.nth));
@@ -270,12 +273,12 @@ impl Committer {
     }
 
     /// Commits the applied reset, if any, and deletes its marker.
-    pub(super) fn commit_reset(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+    pub(super) fn commit_reset(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let Some(marker) = &self.pending_reset else {
             return Ok(());
         };
         let position = self.position();
-        if self.force_commit(fetcher, control, Some(marker), position.id)? {
+        if self.force_commit(io, control, Some(marker), position.id)? {
             self.writer.mark_committed(position.version);
             log::info!(
                 "reset committed and marker cleared (event=reset_committed {control} \
@@ -296,21 +299,21 @@ impl Committer {
     /// Moves the position backwards and commits it.
     pub(super) fn rewind(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         to: ReadPosition,
     ) -> Result<()> {
         // Update memory first, or the flusher could overwrite the move with the old position.
         self.writer.store_committed(to.id, to.ordinal);
         control.spec().history.truncate(to.id);
-        self.force_commit(fetcher, control, None, to.id).map(drop)
+        self.force_commit(io, control, None, to.id).map(drop)
     }
 
     /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker
     /// is present.
     fn force_commit(
         &self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         marker: Option<&StoredMarker>,
         to: StreamId,
@@ -318,8 +321,8 @@ impl Committer {
         if self.persist == Persist::None {
             return Ok(true);
         }
-        let (partition, slack) = (control.partition(), control.config().read.slack);
-        let connection = fetcher.connection("move the position")?;
+        let (partition, slack) = (control.partition(), control.settings().read_slack);
+        let connection = io.connection("move the position")?;
         let result = self
             .store
             .force_commit(connection, partition, marker, to, slack)?;
@@ -337,12 +340,12 @@ impl Committer {
     }
 
     /// Commits the pending position, if any, in its own round trip.
-    pub(super) fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+    pub(super) fn commit(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let Some(position) = self.pending_commit else {
             return Ok(());
         };
-        let connection = fetcher.connection("store position")?;
-        let timeout = control.config().read.reply_timeout();
+        let connection = io.connection("store position")?;
+        let timeout = control.env().reply_timeout();
         let (positions, mut result) = ([(control.partition(), position)], PositionCommit::Stored);
         self.store
             .commit(connection, &positions, timeout, |_, r| result = r)
@@ -358,11 +361,12 @@ impl Committer {
     pub(super) fn commit_and_read(
         &mut self,
         fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
         control: &Control,
     ) -> Result<FetchResult> {
         let (store, partition) = (&mut self.store, control.partition());
         let mut before = 0;
-        if !fetcher.is_outstanding() {
+        if !fetcher.io.is_outstanding() {
             fetcher.request(control.stats().state() != LaneState::Running, |out| {
                 if let Some(position) = self.pending_commit {
                     before = store.encode_commit(out, &[(partition, position)]);
@@ -370,7 +374,7 @@ impl Committer {
             })?;
         }
         let mut result = PositionCommit::Stored;
-        let fetched = fetcher.receive(before, Some(store.key()), |nth, reply| {
+        let fetched = fetcher.receive(batch, before, Some(store.key()), |nth, reply| {
             if nth > 0 {
                 return Ok(()); // The reply to the diagnostics write.
             }
@@ -392,7 +396,7 @@ impl Committer {
     /// committed past it.
     pub(super) fn dead_letter(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         record: &IndexEntry,
         letter: &PendingDeadLetter<'_>,
@@ -404,8 +408,8 @@ impl Committer {
             ordinal,
             version: 0,
         });
-        let (store, timeout) = (&self.store, control.config().read.reply_timeout());
-        let connection = fetcher.connection(OPERATION)?;
+        let (store, timeout) = (&self.store, control.env().reply_timeout());
+        let connection = io.connection(OPERATION)?;
         self.resets.record_commit(id);
         let (result, stored) = store
             .dead_letter(connection, letter, position, timeout)

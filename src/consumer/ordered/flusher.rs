@@ -5,15 +5,15 @@ use std::{fmt, ops::Range, sync::Arc, time::Duration};
 
 use super::{
     resets::Resets,
+    start::Positions,
     store::{MAX_PARTITIONS_PER_COMMIT, PositionCommit, PositionStore},
 };
 use crate::{
     assignment::Lease,
     background::NextStep,
-    config::ConsumerSettings,
     consumer::lane::ReadHistories,
+    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
-    metrics::ConsumerCounters,
     net::{Connection, Interrupt, SharedConnection},
     position::{Position, PositionTable},
     runtime::{LogThrottle, OutageLog, clock, log},
@@ -24,7 +24,7 @@ pub(crate) const FLUSH: u32 = 1 << 1;
 
 /// Periodically commits the in-memory positions to Redis.
 pub(crate) struct Flusher {
-    name: String,
+    env: Arc<ConsumerEnv>,
     table: Arc<PositionTable>,
     histories: Arc<ReadHistories>,
     resets: Arc<Resets>,
@@ -42,48 +42,21 @@ pub(crate) struct Flusher {
     outage: OutageLog,
     poll_throttle: LogThrottle,
     stale_throttle: LogThrottle,
-    counters: Arc<ConsumerCounters>,
     timeout: Duration,
-}
-
-/// The consumer state that the flusher works on.
-pub(crate) struct FlushState {
-    pub(crate) table: Arc<PositionTable>,
-    pub(crate) histories: Arc<ReadHistories>,
-    pub(crate) resets: Arc<Resets>,
-    pub(crate) store: PositionStore,
-    pub(crate) counters: Arc<ConsumerCounters>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FlushSchedule {
-    /// How often each partition is committed and polled.
-    pub(crate) interval: Duration,
-    /// Whether to commit periodically. In the sync modes the lanes commit, and the flusher only
-    /// does the final commit.
-    pub(crate) commits: bool,
-}
-
-impl FlushSchedule {
-    pub(crate) fn from_settings(settings: &ConsumerSettings) -> Self {
-        Self {
-            interval: settings.persist_interval,
-            commits: !settings.persist.is_sync(),
-        }
-    }
 }
 
 impl Flusher {
     pub(crate) fn new(
-        name: String,
-        state: FlushState,
+        env: &Arc<ConsumerEnv>,
+        positions: &Positions,
+        table: Arc<PositionTable>,
+        histories: Arc<ReadHistories>,
         connection: SharedConnection,
         flushed: Arc<Interrupt>,
-        timeout: Duration,
     ) -> Self {
         Self {
-            name,
-            store: state.store,
+            env: Arc::clone(env),
+            store: positions.store.clone(),
             flushed,
             connection,
             next_group: None,
@@ -93,11 +66,10 @@ impl Flusher {
             outage: OutageLog::default(),
             poll_throttle: LogThrottle::default(),
             stale_throttle: LogThrottle::default(),
-            counters: state.counters,
-            timeout,
-            resets: state.resets,
-            table: state.table,
-            histories: state.histories,
+            timeout: env.timeout.min(env.settings.shutdown_timeout),
+            resets: Arc::clone(&positions.resets),
+            table,
+            histories,
         }
     }
 
@@ -107,14 +79,14 @@ impl Flusher {
 
     /// Commits and polls the next group, so that the requests are spread over the interval. [`FLUSH`]
     /// triggers an immediate commit of all groups. The bits of `wake_on` also cause the next step.
-    pub(crate) fn step(&mut self, schedule: FlushSchedule, wake_on: u32) -> NextStep {
+    pub(crate) fn step(&mut self, wake_on: u32) -> NextStep {
         let groups = self.groups().max(1);
         if self.connection.interrupt().bits() & FLUSH != 0 {
             self.flush_all();
         } else if let Some(group) = self.next_group {
             self.next_group = Some((group + 1) % groups);
-            // Skip the poll after a failed commit, so that one outage is logged once.
-            if !schedule.commits || self.flush_group(group) {
+            // In the sync modes the lanes commit. Skip the poll after a failed commit, so that one outage is logged once.
+            if self.env.settings.persist.is_sync() || self.flush_group(group) {
                 self.poll_resets(group);
             }
         } else {
@@ -122,7 +94,8 @@ impl Flusher {
             let _ = self.connection.get_or_connect(self.timeout);
         }
         self.next_group.get_or_insert(0);
-        let pause = (schedule.interval / groups as u32).max(Duration::from_millis(1));
+        let pause =
+            (self.env.settings.persist_interval / groups as u32).max(Duration::from_millis(1));
         NextStep::at(clock::now() + pause, FLUSH | wake_on)
     }
 
@@ -237,7 +210,7 @@ impl Flusher {
                         self.stale_throttle,
                         "commit skipped: another writer stored a later position \
                          (event=commit_stale {} partition={p} id={}){suppressed}",
-                        self.name,
+                        self.env,
                         written.id
                     );
                     continue;
@@ -253,7 +226,7 @@ impl Flusher {
             if *commit_result != PositionCommit::Stored {
                 log::debug!(
                     "commit rejected: {1} ({0} partition={p})",
-                    self.name,
+                    self.env,
                     commit_result.description()
                 );
             }
@@ -282,7 +255,7 @@ impl Flusher {
             return;
         }
         let polled = self.with_connection("look for reset markers", |f, connection| {
-            let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
+            let (name, owned, resets) = (&f.env, &f.owned, &f.resets);
             let found = |i: usize, value: &[u8]| {
                 let p = owned[i];
                 if let Some(reset) = resets.offer(p, value) {
@@ -327,7 +300,7 @@ impl Flusher {
 
     /// Logs a failed commit. The positions stay in the table for the next flush.
     fn log_failure(&mut self, e: &Error) {
-        self.counters.record_commit_error(e.to_string());
+        self.env.counters.record_commit_error(e.to_string());
         log::warn_throttled!(
             self.outage,
             "position commit failed, retrying: {e} (event=commit_failed {self} count={}){suppressed}",
@@ -336,7 +309,7 @@ impl Flusher {
     }
 
     fn log_recovery(&mut self) {
-        self.counters.clear_commit_error();
+        self.env.counters.clear_commit_error();
         if let Some(outage) = self.outage.end() {
             log::log!(
                 outage.recovery_level(),
@@ -348,6 +321,6 @@ impl Flusher {
 
 impl fmt::Display for Flusher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
+        self.env.fmt(f)
     }
 }

@@ -1,7 +1,7 @@
 //! Periodic checks for problems that reads do not reveal: missing entries, a recreated stream, a
 //! deleted position and a TTL on the stream.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use super::{
     committer::Committer,
@@ -10,9 +10,9 @@ use super::{
 use crate::{
     commands::StreamInfo,
     config::{Persist, PositionAhead},
-    consumer::lane::{Control, Fetcher, Gap, GapCause},
+    consumer::lane::{Control, Fetcher, Gap, GapCause, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
-    metrics::{Loss, TrimCounters},
+    metrics::Loss,
     resp::{self, Cursor, Head},
     runtime::{CheckBackoff, LogThrottle, clock, log},
     wire::StreamId,
@@ -43,7 +43,6 @@ enum PositionValidity {
 
 /// The gap detection state of one lane.
 pub(super) struct GapDetector {
-    trims: Arc<TrimCounters>,
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
     /// Checks are slow if the entries are large.
@@ -75,9 +74,8 @@ struct CheckReplies {
 }
 
 impl GapDetector {
-    pub(super) fn new(trims: Arc<TrimCounters>) -> Self {
+    pub(super) fn new() -> Self {
         Self {
-            trims,
             due_ms: 0,
             backoff: CheckBackoff::default(),
             last_info: None,
@@ -150,7 +148,7 @@ impl GapDetector {
         committer: &mut Committer,
     ) -> Result<()> {
         let began_ms = clock::coarse_ms();
-        let results = match self.query_stream(fetcher, control, committer) {
+        let results = match self.query_stream(&mut fetcher.io, control, committer) {
             Ok(results) => results,
             Err(e) => {
                 // Back off, so that a check that always breaks the connection cannot prevent
@@ -172,11 +170,11 @@ impl GapDetector {
             Ok(now) => {
                 self.unavailable = false;
                 if self.last_info.is_some_and(|earlier| earlier != now) {
-                    committer.check_history(fetcher, control)?;
+                    committer.check_history(&mut fetcher.io, control)?;
                 }
                 self.last_info = self.last_info.or(results.saved_info);
                 self.apply_gap_check(fetcher, control, committer, &now, results.is_stored)?;
-                self.save_stream_info(fetcher, control, committer, &now);
+                self.save_stream_info(&mut fetcher.io, control, committer, &now);
             }
             Err(e) if e.is_retryable() && e.kind() == ErrorKind::Server => {
                 self.due_ms = 0;
@@ -193,15 +191,15 @@ impl GapDetector {
     /// Sends all queries in one round trip.
     fn query_stream(
         &self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         committer: &mut Committer,
     ) -> Result<CheckReplies> {
-        let (store, config) = (committer.store(), control.config());
+        let (store, settings) = (committer.store(), control.settings());
         let encode = |out: &mut Vec<u8>| {
             StreamInfo::encode_request(out, control.key());
             resp::encode_command(out, &[b"PTTL", control.key()]);
-            if config.persist == Persist::None {
+            if settings.persist == Persist::None {
                 return 2;
             }
             store.encode_position_exists(out, control.partition());
@@ -217,10 +215,10 @@ impl GapDetector {
             is_stored: None,
             saved_info: None,
         };
-        let connection = fetcher.connection("check the stream")?;
+        let connection = io.connection("check the stream")?;
         // `XINFO STREAM` includes entries, which can be large.
         connection
-            .exchange_without_long_strings(config.read.slack, encode, |i, reply| {
+            .exchange_without_long_strings(settings.read_slack, encode, |i, reply| {
                 let reply = reply.bytes();
                 match i {
                     0 => {
@@ -232,7 +230,7 @@ impl GapDetector {
                 }
                 Ok(())
             })
-            .map_err(|e| fetcher.with_context(e))?;
+            .map_err(|e| control.error_at(control.key(), e))?;
         Ok(results)
     }
 
@@ -262,7 +260,10 @@ impl GapDetector {
                 if starts_late && history.previous.is_none() {
                     let spec = control.spec();
                     let lane = (&*spec.topic, control.partition(), &*spec.consumer);
-                    self.trims.report_trimmed_before_start(lane, now.removed);
+                    control
+                        .env()
+                        .trims
+                        .report_trimmed_before_start(lane, now.removed);
                 } else if starts_late {
                     log::info!(
                         "starting at the oldest remaining message; {} messages before it \
@@ -284,7 +285,7 @@ impl GapDetector {
                 at,
             } => Some((cause, lost, first, at)),
             GapCheck::Ahead => {
-                let at = match control.config().position_ahead {
+                let at = match control.settings().position_ahead {
                     PositionAhead::Stop => {
                         self.validity = PositionValidity::Ahead;
                         self.due_ms = 0;
@@ -305,7 +306,7 @@ impl GapDetector {
         if let Some((cause, lost, first, at)) = gap {
             // This is the only backward move other than a reset, and it is committed first.
             if at.id < position.id {
-                committer.rewind(fetcher, control, at)?;
+                committer.rewind(&mut fetcher.io, control, at)?;
             }
             let gap = Gap {
                 topic: control.spec().topic.clone(),
@@ -337,12 +338,12 @@ impl GapDetector {
     /// ignored.
     fn save_stream_info(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         committer: &mut Committer,
         now: &StreamInfo,
     ) {
-        if control.config().persist == Persist::None {
+        if control.settings().persist == Persist::None {
             return;
         }
         if let Some(left) = self.checks_until_save.checked_sub(1) {
@@ -350,11 +351,11 @@ impl GapDetector {
             return;
         }
         self.checks_until_save = SAVE_EVERY;
-        if let Ok(connection) = fetcher.connection("check the stream") {
+        if let Ok(connection) = io.connection("check the stream") {
             let (store, partition) = (committer.store(), control.partition());
             let encode = |out: &mut Vec<u8>| store.encode_save_stream_info(out, partition, now);
             // The next read reports a broken connection.
-            let _ = connection.request(control.config().read.slack, encode);
+            let _ = connection.request(control.settings().read_slack, encode);
         }
     }
 

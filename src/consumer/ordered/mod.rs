@@ -19,10 +19,8 @@ mod store;
 mod tracker;
 
 pub(crate) use self::{
-    flusher::{FLUSH, FlushSchedule, FlushState, Flusher},
-    poison_detector::PoisonConfig,
-    resets::Resets,
-    start::{StartContext, StartPoint, extend, resolve},
-    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD, PositionStore},
-    tracker::{OrderedConfig, PositionTracker},
+    flusher::{FLUSH, Flusher},
+    start::Positions,
+    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
+    tracker::PositionTracker,
 };

@@ -2,64 +2,97 @@
 
 use std::{
     ops::Range,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use super::store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore};
+use parking_lot::Mutex;
+
+use super::{
+    resets::Resets,
+    store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore},
+};
 use crate::{
+    assignment::Assignor,
     commands,
     commands::StreamInfo,
-    config::StartFrom,
+    config::{ConsumerSettings, Persist, StartFrom},
+    consumer_env::ConsumerEnv,
     error::{Error, Result},
     net::Connection,
     runtime::log,
     scripts::{APPLY_START_POINT, write_despite_oom},
     topic::date_position,
-    wire::{InstanceId, Keys, MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
+    wire::{MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
 };
 
 /// The metadata field that records the applied `StartFrom`, so that a restart does not apply it
 /// again.
 const APPLIED: &str = "startFrom";
 
-/// A consumer's `StartFrom` settings.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StartPoint {
-    pub(crate) from: StartFrom,
-    pub(crate) when_missing: StartFrom,
-    pub(crate) date: Option<SystemTime>,
+/// The state that the lanes and the flusher of an ordered consumer share.
+pub(crate) struct Positions {
+    pub(super) store: PositionStore,
+    pub(crate) resets: Arc<Resets>,
+    /// The start position of each partition.
+    starts: Mutex<Vec<CommittedPosition>>,
 }
 
-/// The keys, instance ID and timeout needed to resolve start positions.
-pub(crate) struct StartContext<'a> {
-    pub(crate) keys: &'a Keys,
-    pub(crate) streams: &'a [Box<[u8]>],
-    pub(crate) ownership: &'a str,
-    pub(crate) expiries: &'a str,
-    pub(crate) instance: InstanceId,
-    /// Receives a partition and the number of messages removed from it before the consumer first started.
-    pub(crate) on_trimmed: &'a dyn Fn(u32, u64),
-    pub(crate) timeout: Duration,
-}
-
-impl StartPoint {
-    /// Returns the value to store once applied, or `None` for `Stored`.
-    fn label(&self) -> Result<Option<String>> {
-        Ok(match self.from {
-            StartFrom::Stored => None,
-            StartFrom::Beginning => Some("Beginning".into()),
-            StartFrom::Now => Some("Now".into()),
-            StartFrom::Date => Some(format!(
-                "Date {}",
-                StreamId::starting_at(self.require_date()?).ms()
-            )),
+impl Positions {
+    /// Resolves the start position in each of `streams`.
+    pub(crate) fn start(
+        connection: &mut Connection,
+        env: &ConsumerEnv,
+        assignor: &Assignor,
+        streams: &[Box<[u8]>],
+    ) -> Result<Self> {
+        let mut store = PositionStore::new(&env.key_names, &env.topic, &env.name, env.instance);
+        let persisted = (env.settings.persist != Persist::None).then_some(&mut store);
+        Ok(Self {
+            starts: Mutex::new(resolve(connection, env, streams, persisted)?),
+            store: store.with_assignor(assignor),
+            resets: Arc::default(),
         })
     }
 
-    fn require_date(&self) -> Result<SystemTime> {
-        self.date
-            .ok_or_else(|| Error::config("StartFrom: Date requires StartFromDate"))
+    /// Resolves the start positions of the partitions that were `added` while the consumer runs.
+    pub(crate) fn add_partitions(
+        &self,
+        connection: &mut Connection,
+        env: &ConsumerEnv,
+        added: Range<u32>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let starts = match env.settings.persist {
+            Persist::None => vec![CommittedPosition::default(); added.len()],
+            _ => extend(connection, &self.store, added, timeout)?,
+        };
+        self.starts.lock().extend(starts);
+        Ok(())
     }
+
+    pub(crate) fn start_of(&self, partition: u32) -> CommittedPosition {
+        let start = self.starts.lock().get(partition as usize).copied();
+        start.unwrap_or_default()
+    }
+}
+
+/// Returns the value to store once `StartFrom` is applied, or `None` for `Stored`.
+fn label(settings: &ConsumerSettings) -> Result<Option<String>> {
+    Ok(match settings.start_from {
+        StartFrom::Stored => None,
+        StartFrom::Beginning => Some("Beginning".into()),
+        StartFrom::Now => Some("Now".into()),
+        StartFrom::Date => Some(format!(
+            "Date {}",
+            StreamId::starting_at(start_date(settings)?).ms()
+        )),
+    })
+}
+
+fn start_date(settings: &ConsumerSettings) -> Result<SystemTime> {
+    let date = settings.start_from_date;
+    date.ok_or_else(|| Error::config("StartFrom: Date requires StartFromDate"))
 }
 
 /// Partitions added after a consumer's first start are read from the beginning, so that no message
@@ -74,24 +107,23 @@ const ADDED: CommittedPosition = CommittedPosition {
 /// With a `store`, a start point other than `Stored` acts as a reset. It is applied once per
 /// consumer, and only if no other instance is alive. Missing positions are stored before this
 /// returns, which pins `Now`. Reset markers are left for the lanes.
-pub(crate) fn resolve(
+fn resolve(
     connection: &mut Connection,
-    context: &StartContext<'_>,
-    point: StartPoint,
+    env: &ConsumerEnv,
+    streams: &[Box<[u8]>],
     store: Option<&mut PositionStore>,
 ) -> Result<Vec<CommittedPosition>> {
-    let streams = context.streams;
     let Some(store) = store else {
-        return initial_positions(connection, context, point);
+        return initial_positions(connection, env, streams);
     };
     let partitions = streams.len() as u32;
-    let label = point.label()?;
+    let label = label(&env.settings)?;
     if let Some(label) = &label {
-        let applied = applied(connection, context, store)?;
+        let applied = applied(connection, env, store)?;
         if applied.as_deref() != Some(label.as_bytes()) {
-            let starts = initial_positions(connection, context, point)?;
-            if apply(connection, context, store, label, &starts)? {
-                store.store_partition_count(connection, partitions, context.timeout)?;
+            let starts = initial_positions(connection, env, streams)?;
+            if apply(connection, env, store, label, &starts)? {
+                store.store_partition_count(connection, partitions, env.timeout)?;
                 return Ok(starts);
             }
         }
@@ -99,13 +131,13 @@ pub(crate) fn resolve(
     let LoadedPositions {
         positions,
         known_partitions: known,
-    } = store.load(connection, 0..partitions, context.timeout)?;
+    } = store.load(connection, 0..partitions, env.timeout)?;
     let (mut missing, mut gone) = (Vec::new(), Vec::new());
     let mut starts = Vec::with_capacity(positions.len());
     let from = if label.is_some() {
-        point.from
+        env.settings.start_from
     } else {
-        point.when_missing
+        env.settings.start_from_when_missing
     };
     for ((p, stored), key) in (0..).zip(positions).zip(streams) {
         starts.push(match stored {
@@ -117,7 +149,7 @@ pub(crate) fn resolve(
                 let start = if known.is_some_and(|n| p >= n) {
                     ADDED
                 } else {
-                    initial_position(connection, context, key, from, point)?
+                    initial_position(connection, env, p, key, from)?
                 };
                 missing.push((p, start));
                 start
@@ -131,18 +163,18 @@ pub(crate) fn resolve(
             String::from_utf8_lossy(store.key()),
         );
     }
-    for (p, existing) in store_initial(connection, store, &missing, context.timeout)? {
+    for (p, existing) in store_initial(connection, store, &missing, env.timeout)? {
         starts[p as usize] = existing;
     }
     if known != Some(partitions) {
-        store.store_partition_count(connection, partitions, context.timeout)?;
+        store.store_partition_count(connection, partitions, env.timeout)?;
     }
     Ok(starts)
 }
 
 /// Initializes the positions of new partitions, unless another instance already did. Returns their
 /// start positions.
-pub(crate) fn extend(
+fn extend(
     connection: &mut Connection,
     store: &PositionStore,
     added: Range<u32>,
@@ -200,22 +232,22 @@ fn store_initial(
 /// Loads the start point that was last applied.
 fn applied(
     connection: &mut Connection,
-    context: &StartContext<'_>,
+    env: &ConsumerEnv,
     store: &PositionStore,
 ) -> Result<Option<Vec<u8>>> {
-    commands::hget(store.meta_key(), APPLIED).run(connection, context.timeout)
+    commands::hget(store.meta_key(), APPLIED).run(connection, env.timeout)
 }
 
 /// Resets all positions to `starts`, unless `label` was already applied or another instance is
 /// alive. Uses a script because instances may start concurrently. Returns `true` if applied.
 fn apply(
     connection: &mut Connection,
-    context: &StartContext<'_>,
+    env: &ConsumerEnv,
     store: &PositionStore,
     label: &str,
     starts: &[CommittedPosition],
 ) -> Result<bool> {
-    let presence = format!("{PRESENCE}{}", context.instance);
+    let presence = format!("{PRESENCE}{}", env.instance);
     let mut args: Vec<Vec<u8>> = vec![label.into(), presence.into()];
     for (p, start) in starts.iter().enumerate() {
         args.push(p.to_string().into());
@@ -230,16 +262,16 @@ fn apply(
     }
     let keys = (
         (store.key(), store.meta_key()),
-        context.ownership,
-        context.expiries,
+        &env.keys.ownership,
+        &env.keys.expiries,
     );
-    let reply = APPLY_START_POINT.invoke::<String>(connection, keys, &args, context.timeout);
+    let reply = APPLY_START_POINT.invoke::<String>(connection, keys, &args, env.timeout);
     let reply = reply.map_err(|e| e.with_operation("apply StartFrom"))?;
     match reply.strip_prefix(PRESENCE) {
         Some(other) => log::warn!(
             "StartFrom {label} is not applied while another instance is running \
              (event=start_from_ignored key={} instance={other})",
-            context.ownership
+            &env.keys.ownership
         ),
         None if reply.is_empty() => return Ok(true),
         None => {} // Another instance applied it first.
@@ -250,31 +282,29 @@ fn apply(
 /// Computes the start position of every partition, ignoring stored positions.
 fn initial_positions(
     connection: &mut Connection,
-    context: &StartContext<'_>,
-    point: StartPoint,
+    env: &ConsumerEnv,
+    streams: &[Box<[u8]>],
 ) -> Result<Vec<CommittedPosition>> {
-    context
-        .streams
-        .iter()
-        .map(|key| initial_position(connection, context, key, point.from, point))
+    let from = env.settings.start_from;
+    let each = (0..).zip(streams);
+    each.map(|(p, key)| initial_position(connection, env, p, key, from))
         .collect()
 }
 
 /// Computes one start position, ignoring the stored position.
 fn initial_position(
     connection: &mut Connection,
-    context: &StartContext<'_>,
+    env: &ConsumerEnv,
+    partition: u32,
     key: &[u8],
     from: StartFrom,
-    point: StartPoint,
 ) -> Result<CommittedPosition> {
     Ok(match from {
         StartFrom::Beginning => {
-            let ordinal = removed_baseline(connection, key, context.timeout)?;
-            if let Some(count @ 1..) = ordinal
-                && let Some(p) = context.streams.iter().position(|s| **s == *key)
-            {
-                (context.on_trimmed)(p as u32, count);
+            let ordinal = removed_baseline(connection, key, env.timeout)?;
+            if let Some(count @ 1..) = ordinal {
+                env.trims
+                    .report_trimmed_before_start((&env.topic, partition, &env.name), count);
             }
             CommittedPosition {
                 id: StreamId::MIN,
@@ -282,7 +312,7 @@ fn initial_position(
             }
         }
         StartFrom::Now => {
-            let now = match StreamInfo::without_bodies(connection, key, context.timeout) {
+            let now = match StreamInfo::without_bodies(connection, key, env.timeout) {
                 Err(e) if e.is_wrong_type() => StreamInfo::default(), // The lane reports it.
                 now => now?,
             };
@@ -292,10 +322,10 @@ fn initial_position(
             }
         }
         StartFrom::Date => {
-            let mut id = StreamId::starting_at(point.require_date()?).before();
-            if context.keys.is_existing(key) {
-                let info = StreamInfo::without_bodies(connection, key, context.timeout)?;
-                id = date_position(context.keys, key, &info, id)?;
+            let mut id = StreamId::starting_at(start_date(&env.settings)?).before();
+            if env.key_names.is_existing(key) {
+                let info = StreamInfo::without_bodies(connection, key, env.timeout)?;
+                id = date_position(&env.key_names, key, &info, id)?;
             }
             CommittedPosition { id, ordinal: None }
         }

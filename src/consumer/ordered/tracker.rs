@@ -5,19 +5,20 @@ use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 use super::{
     committer::Committer,
     gap_detector::GapDetector,
-    poison_detector::{Admission, DeliveryCount, PoisonConfig, PoisonDetector},
-    resets::Resets,
-    store::{PositionCommit, PositionStore},
+    poison_detector::{Admission, DeliveryCount, PoisonDetector},
+    start::Positions,
+    store::PositionCommit,
 };
 use crate::{
-    config::Persist,
+    config::{ConsumerSettings, Persist},
     consumer::lane::{
-        Control, Delivery, FailedMessage, FetchResult, Fetched, Fetcher, LaneConfig, LaneEvent,
-        LaneSpec, Step, StoredDeadLetter, Tracker, poll_signals, retry,
+        Control, Delivery, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent,
+        LaneIo, LaneSpec, Reader, Step, StoredDeadLetter, Tracker, poll_signals, retry,
     },
+    consumer_env::ConsumerEnv,
     error::{Outcome, Result},
     message::IndexEntry,
-    metrics::{LaneState, TrimCounters},
+    metrics::LaneState,
     net::STOP,
     position::PositionWriter,
     runtime::{clock, log},
@@ -26,14 +27,6 @@ use crate::{
 
 /// Timeout for undoing the count during shutdown.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Settings and state shared by the lanes of an ordered consumer.
-pub(crate) struct OrderedConfig {
-    pub(crate) store: PositionStore,
-    pub(crate) resets: Arc<Resets>,
-    pub(crate) poison: PoisonConfig,
-    pub(crate) trims: Arc<TrimCounters>,
-}
 
 /// Tracks and commits the position of one partition.
 pub(crate) struct PositionTracker {
@@ -47,22 +40,22 @@ pub(crate) struct PositionTracker {
 impl PositionTracker {
     /// Returns a factory that creates the tracker at lane start and after each panic.
     pub(crate) fn factory(
-        config: &OrderedConfig,
-        persist: Persist,
+        env: &Arc<ConsumerEnv>,
+        positions: &Positions,
         spec: &LaneSpec,
         writer: PositionWriter,
     ) -> impl FnMut() -> Option<Self> {
         // Survives restarts, because the in-memory position is newer than the stored one.
         let loaded = Rc::<Cell<bool>>::default();
-        let resets = Arc::new(config.resets.join(spec.id.number(), &spec.interrupt));
+        let resets = Arc::new(positions.resets.join(spec.id.number(), &spec.interrupt));
         let reacquire = writer.reacquirer();
         let mut first = Some(writer);
         move || {
-            let (writer, store) = (first.take().or_else(&reacquire)?, config.store.clone());
+            let (writer, store) = (first.take().or_else(&reacquire)?, positions.store.clone());
             Some(Self {
-                committer: Committer::new(writer, store, Arc::clone(&resets), persist),
-                gaps: GapDetector::new(Arc::clone(&config.trims)),
-                poison: PoisonDetector::new(config.poison.clone()),
+                committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.persist),
+                gaps: GapDetector::new(),
+                poison: PoisonDetector::new(Arc::clone(env)),
                 loaded: Rc::clone(&loaded),
             })
         }
@@ -81,8 +74,8 @@ impl PositionTracker {
     /// for at most one round trip.
     fn prepare_poison_check(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         if self.poison.needs_load() {
-            let (p, slack) = (control.partition(), control.config().read.slack);
-            let connection = fetcher.connection("count a delivery")?;
+            let (p, slack) = (control.partition(), control.settings().read_slack);
+            let connection = fetcher.io.connection("count a delivery")?;
             let stored = self
                 .committer
                 .store()
@@ -109,7 +102,7 @@ impl PositionTracker {
     /// write fails, the delivery counts as a crash.
     ///
     /// Blocks for one round trip, with a one-second timeout during shutdown.
-    fn undo_delivery_count(&mut self, fetcher: &mut Fetcher, control: &Control) {
+    fn undo_delivery_count(&mut self, io: &mut LaneIo, control: &Control) {
         let position = self.committer.position().id;
         let Some(before) = self.poison.undo_count(position) else {
             return;
@@ -117,11 +110,11 @@ impl PositionTracker {
         let written = if control.has_signal(STOP) {
             // The stop signal has closed the lane's own connection.
             let (store, timeout) = (self.committer.store(), SHUTDOWN_WRITE_TIMEOUT);
-            control.dial_separate(fetcher, timeout).and_then(|mut c| {
+            control.dial_separate(io, timeout).and_then(|mut c| {
                 store.store_delivery_count(&mut c, control.partition(), before, timeout)
             })
         } else {
-            self.write_delivery_count(fetcher, control, before)
+            self.write_delivery_count(io, control, before)
         };
         match written {
             Ok(PositionCommit::Stored) => {}
@@ -135,26 +128,32 @@ impl PositionTracker {
 
     /// Counts the lane's first message right after the read, so that prefetching can start. On failure,
     /// [`admit`](Self::admit) retries.
-    fn count_early(&mut self, fetcher: &mut Fetcher, control: &Control, fetched: FetchResult) {
+    fn count_early(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
+        fetched: FetchResult,
+    ) {
         if fetched == FetchResult::Empty {
             self.poison.on_caught_up();
             fetcher.set_max_count(u32::MAX);
-        } else if let Some(first) = fetcher.records().first()
+        } else if let Some(first) = batch.records().first()
             && self.poison.counts_only_first()
             && let Admission::CountAndDeliver(count) = self.poison.admit(first.id)
         {
-            let _ = self.count_delivery(fetcher, control, count);
+            let _ = self.count_delivery(&mut fetcher.io, control, count);
         }
     }
 
     /// Stores the count of a message that is about to be delivered.
     fn count_delivery(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         count: DeliveryCount,
     ) -> Result<PositionCommit> {
-        let result = self.write_delivery_count(fetcher, control, count);
+        let result = self.write_delivery_count(io, control, count);
         let outcome = match &result {
             Ok(PositionCommit::Stored) => Outcome::Applied,
             Err(e) if !e.is_connection_reusable() => Outcome::Unknown,
@@ -167,33 +166,34 @@ impl PositionTracker {
     /// Writes the count. Disconnects if an error leaves the connection unusable.
     fn write_delivery_count(
         &mut self,
-        fetcher: &mut Fetcher,
+        io: &mut LaneIo,
         control: &Control,
         count: DeliveryCount,
     ) -> Result<PositionCommit> {
-        fetcher.cancel_read();
-        self.connect(fetcher, control)?;
-        let (store, slack) = (self.committer.store(), control.config().read.slack);
-        let connection = fetcher.connection("count a delivery")?;
+        io.cancel_read();
+        self.connect(io, control)?;
+        let (store, slack) = (self.committer.store(), control.settings().read_slack);
+        let connection = io.connection("count a delivery")?;
         store
             .store_delivery_count(connection, control.partition(), count, slack)
-            .inspect_err(|e| fetcher.disconnect_if_broken(e))
+            .inspect_err(|e| io.disconnect_if_broken(e))
             .map_err(|e| control.error_at(store.meta_key(), e.with_operation("count a delivery")))
     }
 }
 
-impl Tracker for PositionTracker {
-    fn connect(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        if control.connect(fetcher)? {
-            self.committer.on_reconnect();
-            self.gaps.on_reconnect();
-        }
-        Ok(())
+impl Reader for PositionTracker {
+    fn tracker(&mut self) -> &mut impl Tracker {
+        self
     }
 
-    fn fetch(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<Fetched> {
-        self.connect(fetcher, control)?;
-        if !self.loaded.get() && control.config().persist != Persist::None {
+    fn fetch(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Result<Fetched> {
+        self.connect(&mut fetcher.io, control)?;
+        if !self.loaded.get() && control.settings().persist != Persist::None {
             if self.committer.load(fetcher, control)? {
                 self.poison.reset();
             } else {
@@ -202,139 +202,45 @@ impl Tracker for PositionTracker {
             self.gaps.invalidate();
             self.loaded.set(true);
         }
-        self.committer.commit_reset(fetcher, control)?;
-        if !self.poison.is_normal() && !fetcher.is_outstanding() {
+        self.committer.commit_reset(&mut fetcher.io, control)?;
+        if !self.poison.is_normal() && !fetcher.io.is_outstanding() {
             self.prepare_poison_check(fetcher, control)?;
         }
         if self.committer.needs_separate_commit(control) {
-            self.committer.commit(fetcher, control)?;
+            self.committer.commit(&mut fetcher.io, control)?;
         }
-        if !fetcher.is_outstanding() && self.gaps.is_due() {
+        if !fetcher.io.is_outstanding() && self.gaps.is_due() {
             let cursor = fetcher.cursor();
             self.gaps.check(fetcher, control, &mut self.committer)?;
-            self.committer.save_checkpoint(fetcher, control)?;
+            self.committer.save_checkpoint(&mut fetcher.io, control)?;
             if fetcher.cursor() != cursor && self.poison.needs_sync_commit() {
                 self.committer.require_commit();
             }
         }
 
-        let fetched = self.committer.commit_and_read(fetcher, control)?;
+        let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         if !self.poison.is_normal() {
-            self.count_early(fetcher, control, fetched);
+            self.count_early(fetcher, batch, control, fetched);
         }
         let FetchResult::Entries { full } = fetched else {
             return Ok(Fetched::Empty { caught_up: true });
         };
         // Delivery counts and gap checks need a connection with no outstanding read.
         let prefetch = full
-            && control.config().read_ahead
+            && control.settings().reads_ahead()
             && (self.poison.is_normal() || self.poison.is_first_counted())
             && !self.gaps.is_due();
         Ok(Fetched::Batch { prefetch })
     }
 
     #[inline]
-    fn needs_admission(&self) -> bool {
-        !self.poison.is_normal()
-    }
-
-    fn suspicion(&self, fetcher: &Fetcher, _: &LaneConfig, index: usize) -> Option<u32> {
-        let unfinished = || self.poison.deliveries_of(fetcher.records()[index].id);
-        self.poison.is_isolating().then(unfinished)
-    }
-
-    #[cold]
-    fn admit(&mut self, fetcher: &mut Fetcher, control: &Control, index: usize) -> Step {
-        let id = fetcher.records()[index].id;
-        while let Admission::CountAndDeliver(count) = self.poison.admit(id) {
-            match self.count_delivery(fetcher, control, count) {
-                Ok(PositionCommit::Stored) if control.has_outage() => control.mark_recovered(),
-                Ok(PositionCommit::Stored) => {}
-                Ok(result) => {
-                    let e = self.committer.commit_rejected(control, result);
-                    let e = e.with_operation("count a delivery");
-                    control.back_off(fetcher, &e, self.error_state());
-                }
-                Err(e) if e.is_connection_reusable() => {
-                    // A rejected count must not block delivery.
-                    log::debug!(
-                        "cannot store the delivery count, delivering anyway: {e} ({control})"
-                    );
-                    self.poison.skip_count();
-                    break;
-                }
-                Err(e) => control.back_off(fetcher, &e, self.error_state()),
-            }
-            poll_signals(self, fetcher, control)?;
-        }
-        Ok(())
-    }
-
-    #[inline]
-    fn delivery(&self, config: &LaneConfig, _: usize) -> Delivery {
-        let mut delivery = Delivery::FIRST;
-        if config.persist == Persist::SyncMessage {
-            delivery.max_messages = 1; // Each message is committed before the next is delivered.
-        }
-        if !self.poison.is_normal() {
-            delivery.unfinished = self.poison.prior_deliveries();
-        }
-        delivery
-    }
-
-    #[inline]
-    fn mark_done(&mut self, record: &IndexEntry) {
-        self.committer
-            .set(record.id, self.committer.ordinal(record.nth));
-    }
-
-    #[inline(always)]
-    fn mark_processed(&mut self, fetcher: &Fetcher, end: usize) {
-        let (records, index) = (fetcher.records(), fetcher.index());
-        let last = if end < records.len() {
-            records[..end].last().map(|r| (r.id, r.nth))
-        } else {
-            index.last().map(|id| (id, index.read()))
-        };
-        if let Some((id, nth)) = last {
-            self.advance_to(id, nth);
-        }
-    }
-
-    #[inline(always)]
-    fn commit(&mut self, fetcher: &mut Fetcher, control: &Control) -> Step {
-        if control.config().persist == Persist::SyncMessage && self.committer.has_pending_commit() {
-            retry(self, fetcher, control, |tracker, fetcher| {
-                tracker.committer.commit(fetcher, control)
-            })?;
-            control.mark_recovered();
-        }
-        Ok(())
-    }
-
-    fn reject(
+    fn on_event(
         &mut self,
         fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
         control: &Control,
-        message: &FailedMessage<'_>,
-    ) -> Step<Option<StoredDeadLetter>> {
-        let record = &message.record;
-        let stored = retry(self, fetcher, control, |tracker, fetcher| {
-            let mut letter = message.dead_letter(control);
-            let earlier = tracker.poison.deliveries_of(record.id);
-            letter.metadata.deliveries = letter.metadata.deliveries.saturating_add(earlier);
-            tracker
-                .committer
-                .dead_letter(fetcher, control, record, &letter)
-        })?;
-        self.advance_to(record.id, record.nth);
-        self.committer.mark_committed(); // The script committed the position.
-        control.mark_recovered();
-        Ok(stored)
-    }
-
-    #[inline]
-    fn on_event(&mut self, fetcher: &mut Fetcher, control: &Control, event: LaneEvent) {
+        event: LaneEvent,
+    ) {
         match event {
             LaneEvent::Started => {
                 let id = self.committer.position().id;
@@ -342,21 +248,21 @@ impl Tracker for PositionTracker {
                 control.spec().history.record_seek(id);
             }
             LaneEvent::BatchStarted => {
-                if let Some(first) = fetcher.records().first().filter(|r| r.nth == 1) {
+                if let Some(first) = batch.records().first().filter(|r| r.nth == 1) {
                     self.gaps.record_first_id(first.id);
                 }
-                self.committer.start_batch(control, fetcher.index().read());
+                self.committer.start_batch(control, batch.index().read());
                 self.poison.on_fetched();
             }
             LaneEvent::BatchDone => {
-                self.committer.end_batch(fetcher.index().read());
+                self.committer.end_batch(batch.index().read());
                 self.poison.on_batch_done();
             }
             // After a stop, the flusher commits the final position.
-            LaneEvent::LongDelay | LaneEvent::Stopped => self.undo_delivery_count(fetcher, control),
+            LaneEvent::Stopped => self.undo_delivery_count(&mut fetcher.io, control),
             LaneEvent::Paused => {}
             LaneEvent::Reset => {
-                if self.committer.apply_reset(fetcher, control) {
+                if self.committer.apply_reset(fetcher, batch, control) {
                     self.poison.reset();
                     self.gaps.invalidate();
                 }
@@ -373,6 +279,130 @@ impl Tracker for PositionTracker {
             }
             LaneEvent::Lost => self.committer.discard_uncommitted(),
         }
+    }
+
+    fn fetch_error_state(&self) -> Option<LaneState> {
+        self.error_state()
+    }
+}
+
+impl Tracker for PositionTracker {
+    fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        if control.connect(io)? {
+            self.committer.on_reconnect();
+            self.gaps.on_reconnect();
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn needs_admission(&self) -> bool {
+        !self.poison.is_normal()
+    }
+
+    fn suspicion(&self, batch: &FetchedBatch, _: &ConsumerSettings, index: usize) -> Option<u32> {
+        let unfinished = || self.poison.deliveries_of(batch.records()[index].id);
+        self.poison.is_isolating().then(unfinished)
+    }
+
+    #[cold]
+    fn admit(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        index: usize,
+    ) -> Step {
+        let id = batch.records()[index].id;
+        while let Admission::CountAndDeliver(count) = self.poison.admit(id) {
+            match self.count_delivery(io, control, count) {
+                Ok(PositionCommit::Stored) if control.has_outage() => control.mark_recovered(),
+                Ok(PositionCommit::Stored) => {}
+                Ok(result) => {
+                    let e = self.committer.commit_rejected(control, result);
+                    let e = e.with_operation("count a delivery");
+                    control.back_off(io, &e, self.error_state());
+                }
+                Err(e) if e.is_connection_reusable() => {
+                    // A rejected count must not block delivery.
+                    log::debug!(
+                        "cannot store the delivery count, delivering anyway: {e} ({control})"
+                    );
+                    self.poison.skip_count();
+                    break;
+                }
+                Err(e) => control.back_off(io, &e, self.error_state()),
+            }
+            poll_signals(self, io, control)?;
+        }
+        Ok(())
+    }
+
+    fn uncount(&mut self, io: &mut LaneIo, _: &FetchedBatch, control: &Control) {
+        self.undo_delivery_count(io, control);
+    }
+
+    #[inline]
+    fn delivery(&self, settings: &ConsumerSettings, _: usize) -> Delivery {
+        let mut delivery = Delivery::FIRST;
+        if settings.persist == Persist::SyncMessage {
+            delivery.max_messages = 1; // Each message is committed before the next is delivered.
+        }
+        if !self.poison.is_normal() {
+            delivery.unfinished = self.poison.prior_deliveries();
+        }
+        delivery
+    }
+
+    #[inline]
+    fn mark_done(&mut self, record: &IndexEntry) {
+        self.committer
+            .set(record.id, self.committer.ordinal(record.nth));
+    }
+
+    #[inline(always)]
+    fn mark_processed(&mut self, batch: &FetchedBatch, end: usize) {
+        let (records, index) = (batch.records(), batch.index());
+        let last = if end < records.len() {
+            records[..end].last().map(|r| (r.id, r.nth))
+        } else {
+            index.last().map(|id| (id, index.read()))
+        };
+        if let Some((id, nth)) = last {
+            self.advance_to(id, nth);
+        }
+    }
+
+    #[inline(always)]
+    fn commit(&mut self, io: &mut LaneIo, control: &Control) -> Step {
+        if control.settings().persist == Persist::SyncMessage && self.committer.has_pending_commit()
+        {
+            retry(self, io, control, |tracker, io| {
+                tracker.committer.commit(io, control)
+            })?;
+            control.mark_recovered();
+        }
+        Ok(())
+    }
+
+    fn reject(
+        &mut self,
+        io: &mut LaneIo,
+        _: &FetchedBatch,
+        control: &Control,
+        message: &FailedMessage<'_>,
+    ) -> Step<Option<StoredDeadLetter>> {
+        let record = &message.record;
+        let stored = retry(self, io, control, |tracker, io| {
+            let mut letter = message.dead_letter(control);
+            let earlier = tracker.poison.deliveries_of(record.id);
+            letter.metadata.deliveries = letter.metadata.deliveries.saturating_add(earlier);
+            tracker.committer.dead_letter(io, control, record, &letter)
+        })?;
+        self.advance_to(record.id, record.nth);
+        self.committer.mark_committed(); // The script committed the position.
+        control.mark_recovered();
+        Ok(stored)
     }
 
     fn error_state(&self) -> Option<LaneState> {

@@ -13,7 +13,7 @@ use std::{
 
 use super::*;
 use crate::{
-    assignment::{config::AssignmentConfig, mailbox::ReadFault},
+    assignment::{context::AssignmentContext, mailbox::ReadFault},
     net::Target,
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::{InstanceId, Keys},
@@ -79,24 +79,9 @@ impl RebalanceListener for FakeLanes {
 }
 
 fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Arc<Lease> {
-    let keys = Keys::default();
-    let config = AssignmentConfig {
-        topic: "t".into(),
-        consumer: "c".into(),
-        target: Arc::new(Target::parse(url).unwrap()),
-        tasks: crate::background::TaskPool::new("leases", "leases"),
-        connect_timeout: TIMEOUT,
-        owners_key: keys.ownership("t", "c"),
-        expiries_key: keys.expiries("t", "c"),
-        ttl,
-        renew,
-        max_partitions: None,
-        modulo: 1,
-        remainder: 0,
-        shutdown_timeout: TIMEOUT,
-    };
+    let context = AssignmentContext::for_test(url, ttl, renew);
     Arc::new(Lease::new(
-        config,
+        context,
         LeaseHolder::new(InstanceId::derive(pod), pod),
     ))
 }

@@ -7,10 +7,7 @@ use crate::{
     commands::{self, TrimOptions, TrimStrategy, has_holes, is_group_missing, trim},
     config::AckDelete,
     consumer::{
-        group::{
-            context::{GroupContext, JoinedLane},
-            discovery::ConsumerDiscovery,
-        },
+        group::{context::GroupContext, discovery::ConsumerDiscovery, in_flight::InFlight},
         lane::LaneId,
     },
     error::Result,
@@ -43,17 +40,17 @@ pub(super) struct AckDeleter {
 impl AckDeleter {
     /// Records that a lane may have acknowledged entries.
     pub(super) fn on_progress(&mut self, group: &GroupContext, lane: LaneId) {
-        if group.ack_delete != AckDelete::None && !group.deletes_on_ack() {
+        if group.env.settings.ack_delete != AckDelete::None && !group.deletes_on_ack() {
             self.undeleted.extend(lane.partition());
         }
     }
 
     /// Starts a scan for other consumers, if one is due and `lanes` may have entries to delete.
-    pub(super) fn start_discovery(&mut self, group: &GroupContext, lanes: &[JoinedLane]) {
-        let may_delete = group.ack_delete == AckDelete::Immediate
+    pub(super) fn start_discovery(&mut self, group: &GroupContext, lanes: &[Arc<InFlight>]) {
+        let may_delete = group.env.settings.ack_delete == AckDelete::Immediate
             || lanes
                 .iter()
-                .filter_map(|(lane, ..)| lane.partition())
+                .filter_map(|in_flight| in_flight.lane().partition())
                 .any(|p| self.undeleted.contains(&p));
         if may_delete && self.discovery.is_none() && Some(clock::now()) >= self.next_discovery {
             self.discovery = Some(ConsumerDiscovery::new(group));
@@ -73,8 +70,8 @@ impl AckDeleter {
                     self.discovery_throttle,
                     "AckDelete deletes nothing because the scan for other consumers failed: {e} \
                      (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set AckDelete to None{suppressed}",
-                    group.topic,
-                    group.member.group
+                    group.env.topic,
+                    group.env.name
                 );
                 return Ok(());
             }
@@ -85,23 +82,28 @@ impl AckDeleter {
             return Ok(());
         }
         self.next_discovery = Some(clock::now() + discovery.search.cooldown());
-        let lanes = group.lanes.all().into_iter();
-        let lanes: Vec<_> = lanes
-            .filter_map(|(lane, stream, _)| Some((lane.partition()?, stream)))
+        let joined = group.lanes.all();
+        let lanes: Vec<_> = joined
+            .iter()
+            .filter_map(|in_flight| Some((in_flight.lane().partition()?, in_flight.stream())))
             .collect();
         for (lane, stream) in &lanes {
             if self.undeleted.contains(lane) {
                 self.delete_processed(client, *lane, stream, &discovery)?;
             }
         }
-        if group.ack_delete != AckDelete::Immediate {
+        if group.env.settings.ack_delete != AckDelete::Immediate {
             return Ok(());
         }
         // Another group may exist only on partition 0, which this instance may not own.
         let first = lanes.first().filter(|(lane, ..)| *lane > 0);
-        let first =
-            first.map(|(lane, stream)| group.key_names.first_stream(&group.topic, *lane, stream));
-        let streams = lanes.iter().map(|(_, stream)| &**stream);
+        let first = first.map(|(lane, stream)| {
+            group
+                .env
+                .key_names
+                .first_stream(&group.env.topic, *lane, stream)
+        });
+        let streams = lanes.iter().map(|(_, stream)| *stream);
         let streams = streams.chain(first.as_ref().map(String::as_bytes));
         let other = discovery.other_consumer(client.connection()?, &group, streams);
         let Some(other) = ignore_missing(other)? else {
@@ -117,8 +119,8 @@ impl AckDeleter {
                 "AckDelete Immediate acts as AllGroups because the topic has another consumer \
                  (event=ack_delete_deferred topic={} consumer={} other={}); set AckDelete to AllGroups, or \
                  remove an unused consumer with `streamlane consumers delete`{suppressed}",
-                group.topic,
-                group.member.group,
+                group.env.topic,
+                group.env.name,
                 other.escape_debug()
             );
         }
@@ -134,13 +136,13 @@ impl AckDeleter {
         discovery: &ConsumerDiscovery,
     ) -> Result<()> {
         let group = Arc::clone(client.group());
-        let location = (&*group.topic, lane, stream);
+        let location = (&*group.env.topic, lane, stream);
         let all = readers(
             client.connection()?,
-            &group.key_names,
+            &group.env.key_names,
             location,
             &discovery.consumers,
-            group.timeout,
+            group.env.timeout,
         );
         let low = match all {
             Err(e) if e.is_connection_reusable() => LowWatermark::Unknown(e.to_string()),
@@ -176,7 +178,7 @@ impl AckDeleter {
             Err(e) if e.is_connection_reusable() && is_group_missing(&e) => 0,
             done => done?,
         };
-        let trims = group.trims.for_partition(&group.topic, lane);
+        let trims = group.env.trims.for_partition(&group.env.topic, lane);
         trims.add(TrimReason::Ack, n_deleted);
         Ok(())
     }
@@ -188,7 +190,7 @@ impl AckDeleter {
         stream: &[u8],
         id: StreamId,
     ) -> Result<u64> {
-        let timeout = client.group().timeout;
+        let timeout = client.group().env.timeout;
         if !self.acked_unsupported && !has_holes(client.connection()?, stream, id, timeout)? {
             // With ACKED (Redis 8.2 and later), the server also protects unacknowledged entries.
             match commands::xtrim_acked(stream, id).run(client.connection()?, timeout) {

@@ -1,59 +1,35 @@
 //! The reclaimer's connection and settings.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use redis::Value;
 
 use crate::{
     commands::{self, is_group_missing},
+    config::ConsumerSettings,
     consumer::{group::context::GroupContext, lane::LaneId},
     error::Result,
     net::{Connection, Interrupt, SharedConnection},
     scripts::Script,
 };
 
-/// Settings for claiming other members' entries.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReclaimConfig {
-    /// The idle time after which an entry is claimed.
-    pub(crate) idle: Duration,
-    /// How often to scan for idle entries.
-    pub(crate) interval: Duration,
-    /// The time without a heartbeat after which a member is dead.
-    pub(crate) ttl: Duration,
-    /// Whether all members read all partitions, so that any member may claim any entry.
-    pub(crate) is_work_queue: bool,
-}
-
 /// Sends the reclaimer's requests. Displays as the consumer's `key=value` log context.
 pub(super) struct ReclaimerClient {
-    log_context: String,
     group: Arc<GroupContext>,
-    config: ReclaimConfig,
     connection: SharedConnection,
 }
 
 impl ReclaimerClient {
-    pub(super) fn new(
-        log_context: String,
-        group: Arc<GroupContext>,
-        config: ReclaimConfig,
-        connection: SharedConnection,
-    ) -> Self {
-        Self {
-            log_context,
-            group,
-            config,
-            connection,
-        }
+    pub(super) fn new(group: Arc<GroupContext>, connection: SharedConnection) -> Self {
+        Self { group, connection }
     }
 
     pub(super) fn group(&self) -> &Arc<GroupContext> {
         &self.group
     }
 
-    pub(super) fn config(&self) -> ReclaimConfig {
-        self.config
+    pub(super) fn settings(&self) -> &ConsumerSettings {
+        &self.group.env.settings
     }
 
     pub(super) fn shared_connection(&mut self) -> &mut SharedConnection {
@@ -65,13 +41,13 @@ impl ReclaimerClient {
     }
 
     pub(super) fn connection(&mut self) -> Result<&mut Connection> {
-        self.connection.get_or_connect(self.group.timeout)
+        self.connection.get_or_connect(self.group.env.timeout)
     }
 
     /// Returns `true` if any member may claim entries of this stream. Otherwise only the partition
     /// owner's lane does.
     pub(super) fn is_shared(&self, lane: LaneId) -> bool {
-        self.config.is_work_queue || lane == LaneId::Retry
+        self.group.env.is_work_queue() || lane == LaneId::Retry
     }
 
     /// Runs a script. Returns `None` if the stream or group is missing or the key has the wrong
@@ -82,7 +58,7 @@ impl ReclaimerClient {
         keys: &[&[u8]],
         args: &[&str],
     ) -> Result<Option<Value>> {
-        let timeout = self.group.timeout;
+        let timeout = self.group.env.timeout;
         ignore_missing(script.invoke(self.connection()?, keys, args, timeout))
     }
 
@@ -91,14 +67,14 @@ impl ReclaimerClient {
         &mut self,
         request: &commands::Request<T>,
     ) -> Result<Option<T>> {
-        let timeout = self.group.timeout;
+        let timeout = self.group.env.timeout;
         ignore_missing(request.run(self.connection()?, timeout))
     }
 }
 
 impl fmt::Display for ReclaimerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.log_context)
+        self.group.env.fmt(f)
     }
 }
 

@@ -14,7 +14,7 @@ use self::{
     orphans::OrphanClaimer,
 };
 use super::{
-    context::{GroupContext, JoinedLane},
+    context::GroupContext,
     gap_check::{CheckScope, check_group},
     in_flight::InFlight,
 };
@@ -31,8 +31,6 @@ use crate::{
 mod ack_delete;
 mod client;
 mod orphans;
-
-pub(crate) use self::client::ReclaimConfig;
 
 /// The interval for membership checks and checkpoints.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,15 +56,13 @@ pub(crate) struct Reclaimer {
 
 impl Reclaimer {
     pub(crate) fn new(
-        name: String,
         group: Arc<GroupContext>,
-        config: ReclaimConfig,
         assignor: Assignor,
         connection: SharedConnection,
         is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
         Self {
-            client: ReclaimerClient::new(name, group, config, connection),
+            client: ReclaimerClient::new(group, connection),
             assignor,
             is_done: Box::new(is_done),
             orphans: OrphanClaimer::default(),
@@ -78,8 +74,8 @@ impl Reclaimer {
 
     fn run_once(&mut self) -> Result<()> {
         let lanes = self.client.group().lanes.all();
-        for (_, stream, in_flight) in &lanes {
-            skip_node_failure(keep_alive(&mut self.client, stream, in_flight))?;
+        for in_flight in &lanes {
+            skip_node_failure(keep_alive(&mut self.client, in_flight))?;
         }
         let now = clock::now();
         let is_check_due = now >= self.next_check;
@@ -107,7 +103,7 @@ impl Reclaimer {
     }
 
     /// Writes a checkpoint if the lane has made progress, and checks for gaps unless it is idle.
-    fn checkpoint(&mut self, (lane, stream, in_flight): &JoinedLane) -> Result<()> {
+    fn checkpoint(&mut self, in_flight: &InFlight) -> Result<()> {
         let scope = if in_flight.needs_checkpoint() {
             CheckScope::All
         } else if in_flight.is_idle() {
@@ -116,10 +112,9 @@ impl Reclaimer {
             CheckScope::Gaps
         };
         let (group, connection) = (Arc::clone(self.client.group()), self.client.connection()?);
-        let source = (*lane, &**stream, &**in_flight);
-        ignore_missing(check_group(&group, connection, source, scope))?;
+        ignore_missing(check_group(&group, connection, in_flight, scope))?;
         if scope == CheckScope::All {
-            self.deleter.on_progress(&group, *lane);
+            self.deleter.on_progress(&group, in_flight.lane());
             in_flight.mark_checkpointed();
         }
         Ok(())
@@ -147,10 +142,10 @@ impl Task for Reclaimer {
                 );
             }
         }
-        let config = self.client.config();
-        let pause = (config.idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
+        let settings = self.client.settings();
+        let pause = (settings.claim_idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
         Some(NextStep::at(
-            clock::now() + pause.min(config.interval),
+            clock::now() + pause.min(settings.claim_interval),
             STOP,
         ))
     }
@@ -161,20 +156,23 @@ impl Task for Reclaimer {
 }
 
 /// Resets the idle time of entries that have been in flight for a while.
-fn keep_alive(client: &mut ReclaimerClient, stream: &[u8], in_flight: &InFlight) -> Result<()> {
-    let age = (client.config().idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS);
+fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
+    let age = (client.settings().claim_idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS);
     let ids = in_flight.older_than(age);
     if ids.is_empty() {
         return Ok(());
     }
     let at_ms = clock::coarse_ms();
     let texts: Vec<String> = ids.iter().map(StreamId::to_string).collect();
-    let member = &Arc::clone(client.group()).member;
+    let env = Arc::clone(&client.group().env);
     for texts in texts.chunks(MAX_KEEP_ALIVE_IDS) {
-        let mut args: Vec<&str> = vec![&member.group, &member.name];
+        let mut args: Vec<&str> = vec![&env.name, &env.member];
         args.extend(texts.iter().map(String::as_str));
         // The stream or group is gone. The lane detects that itself.
-        if client.run_script(&KEEP_ALIVE, &[stream], &args)?.is_none() {
+        if client
+            .run_script(&KEEP_ALIVE, &[in_flight.stream()], &args)?
+            .is_none()
+        {
             return Ok(());
         }
     }

@@ -14,9 +14,8 @@ use crate::{
     commands::{self, StreamInfo},
     consumer::group::{
         checkpoint::missed_field,
-        context::JoinedLane,
         in_flight::InFlight,
-        member::{is_streamlane_member, member_name},
+        member::is_streamlane_member,
         xclaim::{ClaimedEntries, claim_pending},
     },
     consumer::lane::LaneId,
@@ -66,7 +65,7 @@ impl OrphanClaimer {
     pub(super) fn check_members(
         &mut self,
         client: &mut ReclaimerClient,
-        lanes: &[JoinedLane],
+        lanes: &[Arc<InFlight>],
         now: Instant,
         is_only_member: bool,
     ) -> Result<()> {
@@ -76,20 +75,21 @@ impl OrphanClaimer {
         let changed =
             (may_have_changed && self.refresh_members(client)?) | mem::take(&mut self.has_changed);
         if due {
-            self.next_search = Some(now + client.config().interval);
+            self.next_search = Some(now + client.settings().claim_interval);
         }
         if changed || due {
             self.scanned.clear();
         }
         let (mut connected, was_dead) = (None, !self.dead.is_empty());
         self.saw_dead = false;
-        for (lane, stream, in_flight) in lanes {
+        for in_flight in lanes {
+            let lane = in_flight.lane();
             if !in_flight.can_take_more() {
                 continue;
             }
-            if was_dead || !self.scanned.contains(lane) {
-                self.claim_from_dead_members(client, *lane, stream, in_flight, &mut connected)?;
-                self.scanned.insert(*lane);
+            if was_dead || !self.scanned.contains(&lane) {
+                self.claim_from_dead_members(client, in_flight, &mut connected)?;
+                self.scanned.insert(lane);
             }
         }
         if !self.saw_dead {
@@ -102,14 +102,14 @@ impl OrphanClaimer {
     fn refresh_members(&mut self, client: &mut ReclaimerClient) -> Result<bool> {
         let group = Arc::clone(client.group());
         let keys = [
-            group.keys.ownership.as_bytes(),
-            group.keys.expiries.as_bytes(),
+            group.env.keys.ownership.as_bytes(),
+            group.env.keys.expiries.as_bytes(),
         ];
         let Some(Value::Array(values)) = client.run_script(&LIVE_MEMBERS, &keys, &[])? else {
             return Ok(false);
         };
         let live = values.iter().filter_map(|value| match value {
-            Value::BulkString(text) => Some(member_name(&LeaseHolder::read(text))),
+            Value::BulkString(text) => Some(LeaseHolder::read(text).member_name()),
             _ => None,
         });
         let live: BTreeSet<String> = live.collect();
@@ -122,20 +122,19 @@ impl OrphanClaimer {
     fn claim_from_dead_members(
         &mut self,
         client: &mut ReclaimerClient,
-        lane: LaneId,
-        stream: &[u8],
         in_flight: &InFlight,
         connected: &mut Option<String>,
     ) -> Result<()> {
+        let (lane, stream) = (in_flight.lane(), in_flight.stream());
         let group = Arc::clone(client.group());
-        let members = client.query(&commands::xinfo_consumers(stream, &group.member.group))?;
+        let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
         for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
-            if pending > 0 && !client.is_shared(lane) && *name != *group.member.name {
+            if pending > 0 && !client.is_shared(lane) && *name != *group.env.member {
                 // The previous owner's blocking read can still receive entries after it lost the
                 // partition.
                 in_flight.signal_strays();
             }
-            if *name == *group.member.name
+            if *name == *group.env.member
                 || !is_streamlane_member(&name)
                 || self.live.contains(&name)
             {
@@ -154,11 +153,11 @@ impl OrphanClaimer {
                 self.dead.clear();
             }
             let since = *self.dead.entry(name.clone()).or_insert(now);
-            let confirmed_dead = now.duration_since(since) >= client.config().ttl;
+            let confirmed_dead = now.duration_since(since) >= client.settings().lease_ttl;
             if pending == 0 {
                 if confirmed_dead {
                     let missed = missed_field(lane, &name);
-                    let args = [&*group.member.group, &name, &missed];
+                    let args = [&*group.env.name, &name, &missed];
                     let keys = [stream, in_flight.checkpoints_key().as_bytes()];
                     client.run_script(&REMOVE_MEMBER, &keys, &args)?;
                     log::debug!(
@@ -222,15 +221,17 @@ impl OrphanClaimer {
     /// incomplete, so a long scan continues on the next turn.
     pub(super) fn scan_pending(&mut self, client: &mut ReclaimerClient) -> Result<()> {
         let now = clock::now();
-        for (lane, stream, in_flight) in client.group().lanes.all() {
+        for in_flight in client.group().lanes.all() {
+            let lane = in_flight.lane();
             if !client.is_shared(lane) || !in_flight.can_take_more() {
                 continue;
             }
             if let Some(cursor) = self.cursors.remove(&lane) {
-                self.claim_idle(client, lane, &stream, &in_flight, cursor)?;
+                self.claim_idle(client, &in_flight, cursor)?;
             } else if self.next_scans.get(&lane).is_none_or(|next| now >= *next) {
-                self.next_scans.insert(lane, now + client.config().interval);
-                self.claim_idle(client, lane, &stream, &in_flight, StreamId::MIN)?;
+                self.next_scans
+                    .insert(lane, now + client.settings().claim_interval);
+                self.claim_idle(client, &in_flight, StreamId::MIN)?;
             }
         }
         Ok(())
@@ -240,11 +241,10 @@ impl OrphanClaimer {
     fn claim_idle(
         &mut self,
         client: &mut ReclaimerClient,
-        lane: LaneId,
-        stream: &[u8],
         in_flight: &InFlight,
         mut cursor: StreamId,
     ) -> Result<()> {
+        let (lane, stream) = (in_flight.lane(), in_flight.stream());
         // A known XAUTOCLAIM bug was already logged at startup.
         let bug = client
             .connection()?
@@ -256,8 +256,7 @@ impl OrphanClaimer {
         let min_live = self.min_live_id(client, stream)?;
         let mut total = 0;
         for _ in 0..MAX_SCAN_CALLS {
-            let Some((next, claimed)) =
-                Self::claim_page(client, lane, stream, in_flight, cursor, min_live)?
+            let Some((next, claimed)) = Self::claim_page(client, in_flight, cursor, min_live)?
             else {
                 return Ok(());
             };
@@ -274,17 +273,16 @@ impl OrphanClaimer {
     /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
     fn claim_page(
         client: &mut ReclaimerClient,
-        lane: LaneId,
-        stream: &[u8],
         in_flight: &InFlight,
         cursor: StreamId,
         min_live: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
+        let (lane, stream) = (in_flight.lane(), in_flight.stream());
         let group = Arc::clone(client.group());
         let args = [
-            &*group.member.group,
-            &group.member.name,
-            &client.config().idle.as_millis().to_string(),
+            &*group.env.name,
+            &group.env.member,
+            &client.settings().claim_idle.as_millis().to_string(),
             &cursor.to_string(),
             &AUTOCLAIM_COUNT.to_string(),
             &min_live.to_string(),
@@ -305,7 +303,7 @@ impl OrphanClaimer {
                 client,
                 lane,
                 claimed.len(),
-                client.config().idle
+                client.settings().claim_idle
             );
             in_flight.signal_claimed();
         }
@@ -329,13 +327,10 @@ impl OrphanClaimer {
 
     /// Returns a lower bound for the IDs that live members own. Trimmed entries below it are lost.
     fn min_live_id(&mut self, client: &mut ReclaimerClient, stream: &[u8]) -> Result<StreamId> {
-        let timeout = client.group().timeout;
+        let timeout = client.group().env.timeout;
         let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
         let first = info.first.unwrap_or(info.last.next());
-        let (group, range) = (
-            &client.group().member.group,
-            (StreamId::MIN, first.before()),
-        );
+        let (group, range) = (&client.group().env.name, (StreamId::MIN, first.before()));
         let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
         let gone = client.query(&gone)?.unwrap_or_default();
         if !gone.is_empty() {
@@ -343,7 +338,7 @@ impl OrphanClaimer {
             self.has_changed |= self.refresh_members(client)?;
         }
         let has_live_owner = |entry: &commands::PendingEntry| {
-            *entry.member == *client.group().member.name || self.live.contains(&entry.member)
+            *entry.member == *client.group().env.member || self.live.contains(&entry.member)
         };
         let is_in_flight = gone.iter().any(has_live_owner);
         Ok(if is_in_flight { StreamId::MIN } else { first })
@@ -374,8 +369,8 @@ impl OrphanClaimer {
         // If the client names of our lanes were truncated, the other member's may be too.
         let (_, own) = client
             .group()
+            .env
             .member
-            .name
             .rsplit_once('#')
             .unwrap_or_default();
         let is_listed = |id| {

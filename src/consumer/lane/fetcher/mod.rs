@@ -1,29 +1,20 @@
-//! A lane's connection: sends `XREAD` or `XREADGROUP` and receives the reply into the arena.
+//! Sends `XREAD` or `XREADGROUP`, and receives the reply into a batch.
 
-mod config;
-mod payloads;
-mod receive;
 mod request;
 
 use std::{
-    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use smallvec::SmallVec;
 
-pub(crate) use self::config::{GroupIdentity, ReadConfig};
-use self::{
-    payloads::Payloads,
-    receive::{not_connected, receive_more},
-    request::RequestPrefix,
-};
-use super::fetch_size::FetchSize;
+use self::request::RequestPrefix;
+use super::{batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo};
 use crate::{
+    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Outcome, Result},
-    message::{Arena, ArenaPool, Index, IndexEntry, ParseProgress},
-    net::{Connection, Interrupt, Target},
+    message::ParseProgress,
     resp::{self, ByteRange},
     runtime::{clock, log},
     wire::{MAX_ID_BYTES, StreamId},
@@ -49,21 +40,13 @@ const FRAMING: usize = 64 * 1024;
 const MAX_JITTER_MS: u64 = 100;
 /// The maximum `BLOCK` timeout of a brief request.
 const BRIEF_MS: u64 = 1000;
-/// An enlarged arena shrinks after this many consecutive small replies.
-const SHRINK_AFTER_REPLIES: u32 = 64;
 
+/// Reads one stream, and keeps the cursor and the size of the next read.
 #[derive(Debug)]
 pub(crate) struct Fetcher {
-    config: Arc<ReadConfig>,
-    target: Arc<Target>,
-    client_name: String,
-    interrupt: Arc<Interrupt>,
-    connection: Option<Connection>,
-    pool: ArenaPool,
-    arena: Arena,
-    index: Index,
-    payloads: Payloads,
-    key: Vec<u8>,
+    pub(crate) io: LaneIo,
+    env: Arc<ConsumerEnv>,
+    key: Box<[u8]>,
     prefix: RequestPrefix,
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
     reading_pending: bool,
@@ -77,9 +60,8 @@ pub(crate) struct Fetcher {
     fetch_size: FetchSize,
     /// The last id read.
     cursor: StreamId,
-    /// The `COUNT` of the outstanding request, if any.
-    requested: Option<u32>,
-    small_in_a_row: u32,
+    /// The `COUNT` of the last request.
+    requested: u32,
     /// Whether the commands pipelined before the last read succeeded.
     confirmed: bool,
     /// Whether the last read lost the connection.
@@ -87,34 +69,12 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(crate) fn new(
-        config: Arc<ReadConfig>,
-        target: Arc<Target>,
-        client_name: String,
-        interrupt: Arc<Interrupt>,
-        pool: ArenaPool,
-        key: Box<[u8]>,
-    ) -> Self {
-        let fetch_size = FetchSize::new(config.batch_size, config.batch_bytes);
+    pub(super) fn new(env: &Arc<ConsumerEnv>, io: LaneIo, key: Box<[u8]>) -> Self {
         Self {
-            index: {
-                let index = Index::with_capacity(config.batch_size.min(4096) as usize);
-                if config.group.is_some() {
-                    index.tracking_skipped()
-                } else {
-                    index
-                }
-            },
-            arena: pool.take(),
-            payloads: Payloads::new(Arc::clone(&config), Box::default()),
-            fetch_size,
-            config,
-            target,
-            client_name,
-            interrupt,
-            connection: None,
-            pool,
-            key: key.into(),
+            io,
+            env: Arc::clone(env),
+            key,
+            fetch_size: FetchSize::new(env.settings.batch_size, env.settings.batch_bytes as usize),
             prefix: RequestPrefix::default(),
             reading_pending: false,
             max_count: u32::MAX,
@@ -122,26 +82,9 @@ impl Fetcher {
             block_jitter: Duration::ZERO,
             out: Vec::with_capacity(512),
             cursor: StreamId::MIN,
-            requested: None,
-            small_in_a_row: 0,
+            requested: 0,
             confirmed: false,
             lost_connection: false,
-        }
-    }
-
-    pub(crate) fn is_connected(&self) -> bool {
-        self.connection.is_some()
-    }
-
-    /// Disconnects if the server has become a replica, because it would keep serving reads without
-    /// an error.
-    pub(crate) fn disconnect_if_replica(&mut self) {
-        if self
-            .connection
-            .as_ref()
-            .is_some_and(Connection::is_outdated)
-        {
-            self.disconnect();
         }
     }
 
@@ -149,69 +92,27 @@ impl Fetcher {
         self.cursor
     }
 
-    /// Returns `true` if a read was sent and its reply has not been received.
-    pub(crate) fn is_outstanding(&self) -> bool {
-        self.requested.is_some()
-    }
-
     /// Returns `true` if the commands pipelined before the last read succeeded.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed
     }
 
-    /// Returns the connection, or an error that names `operation`.
-    pub(crate) fn connection(&mut self, operation: &'static str) -> Result<&mut Connection> {
-        self.connection
-            .as_mut()
-            .ok_or_else(|| not_connected(operation))
-    }
-
-    /// Abandons an outstanding read, whose reply would arrive before that of any other request.
-    pub(crate) fn cancel_read(&mut self) {
-        if self.is_outstanding() {
-            self.disconnect();
-        }
-    }
-
-    /// Disconnects if `e` has left the connection unusable.
-    pub(crate) fn disconnect_if_broken(&mut self, e: &Error) {
-        if !e.is_connection_reusable() {
-            self.disconnect();
-        }
-    }
-
-    pub(crate) fn connect(&mut self) -> Result<()> {
-        let timeout = self.config.connect_timeout;
-        let c = self
-            .target
-            .connect(&self.client_name, Some(&self.interrupt), timeout)?;
-        self.connection = Some(c);
-        Ok(())
-    }
-
-    /// Closes the connection, so that a late reply cannot be matched to a later request.
-    pub(crate) fn disconnect(&mut self) {
-        self.connection = None;
-        self.requested = None;
-    }
-
     /// Sets the cursor. No read may be outstanding.
     pub(crate) fn move_to(&mut self, id: StreamId) {
-        debug_assert!(self.requested.is_none());
+        debug_assert!(!self.io.is_outstanding());
         self.cursor = id;
     }
 
-    /// Sets the cursor and discards fetched and prefetched entries.
+    /// Sets the cursor and discards a prefetched reply.
     pub(crate) fn seek(&mut self, id: StreamId) {
-        self.disconnect();
-        self.clear();
+        self.io.disconnect();
         self.cursor = id;
         self.lost_connection = false;
     }
 
     /// Rereads this member's pending entries from the start, then continues with new entries.
     pub(crate) fn reread_pending(&mut self) {
-        debug_assert!(self.requested.is_none());
+        debug_assert!(!self.io.is_outstanding());
         self.reading_pending = true;
         self.cursor = StreamId::MIN;
     }
@@ -227,11 +128,6 @@ impl Fetcher {
         self.reading_pending
     }
 
-    /// Opens a separate connection that the lane's signals do not interrupt.
-    pub(crate) fn dial_separate(&self, timeout: Duration) -> Result<Connection> {
-        self.target.connect(&self.client_name, None, timeout)
-    }
-
     /// Limits `COUNT` for all following reads.
     pub(crate) fn set_max_count(&mut self, entries: u32) {
         self.max_count = entries;
@@ -244,8 +140,8 @@ impl Fetcher {
 
     /// Returns the `BLOCK` timeout for new entries, or `None` under `ReadMode::Poll`.
     pub(super) fn block_timeout(&self) -> Option<Duration> {
-        self.config
-            .block
+        self.env
+            .block()
             .map(|block| (block + self.block_jitter).min(self.max_block))
     }
 
@@ -254,7 +150,12 @@ impl Fetcher {
     /// An idle server expires all blocked reads on the same timer tick. Without jitter, idle lanes
     /// would stay synchronized, and their bursts of commands would delay other clients.
     pub(super) fn randomize_block(&mut self) {
-        let max = self.config.block.unwrap_or_default().min(self.config.slack) / 10;
+        let max = self
+            .env
+            .block()
+            .unwrap_or_default()
+            .min(self.env.settings.read_slack)
+            / 10;
         let max_ms = (max.as_millis() as u64).min(MAX_JITTER_MS);
         self.block_jitter = Duration::from_millis(fastrand::u64(..=max_ms));
     }
@@ -269,7 +170,7 @@ impl Fetcher {
     /// A `brief` read blocks for at most one second. Use it to confirm quickly that the server
     /// accepts reads.
     pub(crate) fn request(&mut self, brief: bool, before: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
-        debug_assert!(self.requested.is_none());
+        debug_assert!(!self.io.is_outstanding());
         let count = self.next_count();
         let block = self
             .block_timeout()
@@ -279,26 +180,24 @@ impl Fetcher {
             let block = clock::ceil_ms(block).max(1);
             if brief { block.min(BRIEF_MS) } else { block }
         });
-        let prefix = self.prefix.get(&self.config, &self.key, count, block);
+        let prefix = self.prefix.get(&self.env, &self.key, count, block);
         self.out.clear();
         before(&mut self.out);
         self.out.extend_from_slice(prefix);
-        if self.config.group.is_some() && !self.reading_pending {
+        if self.env.group().is_some() && !self.reading_pending {
             resp::arg(&mut self.out, b">");
         } else {
             resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
         }
-        let Some(connection) = &mut self.connection else {
-            return Err(not_connected("read"));
-        };
-        let sent = connection.send(&self.out, self.config.slack);
+        let sent = (self.io.connection("read")?).send(&self.out, self.env.settings.read_slack);
         sent.map_err(|e| self.with_context(e))?;
-        self.requested = Some(count);
+        self.requested = count;
+        self.io.set_outstanding(true);
         Ok(())
     }
 
-    /// Receives the replies to `before` pipelined commands, then blocks for the read's reply. The
-    /// messages are then available from [`records`](Self::records).
+    /// Receives the replies to `before` pipelined commands, then blocks for the read's reply, which
+    /// replaces the contents of `batch`.
     ///
     /// If `accept` rejects a pipelined reply, the read stays outstanding. The key is only used in
     /// errors and defaults to the stream's.
@@ -308,131 +207,81 @@ impl Fetcher {
     /// The caller must disconnect after any error other than a server error reply.
     pub(crate) fn receive(
         &mut self,
+        batch: &mut FetchedBatch,
         before: usize,
         error_key: Option<&[u8]>,
         mut accept: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<FetchResult> {
-        self.clear();
+        batch.clear();
         self.confirmed = false;
-        let (at, replies) = self.skip_replies(before, error_key)?;
+        let (at, replies) = self.skip_replies(batch, before, error_key)?;
         for (nth, text) in replies.iter().enumerate() {
-            accept(nth, text.of(self.arena.received()))?;
+            accept(nth, text.of(batch.arena.received()))?;
         }
         self.confirmed = true;
-        self.index.clear(at);
+        batch.index.clear(at);
         // New group entries can have lower IDs than earlier deliveries.
-        let after = if self.config.group.is_some() && !self.reading_pending {
+        let after = if self.env.group().is_some() && !self.reading_pending {
             StreamId::MIN
         } else {
             self.cursor
         };
         let mut began = None;
         loop {
-            let progress = self
+            let progress = batch
                 .index
-                .advance(self.arena.received(), &self.key, after, &self.config.filter)
+                .advance(batch.arena.received(), &self.key, after, &self.env.filter)
                 .map_err(|reason| self.protocol_error(reason))?;
             match progress {
-                ParseProgress::Complete(end) if end == self.arena.received().len() => break,
+                ParseProgress::Complete(end) if end == batch.arena.received().len() => break,
                 ParseProgress::Complete(_) => {
                     return Err(self.protocol_error("more than one reply"));
                 }
                 ParseProgress::ErrorReply(text) => {
-                    let received = self.arena.received();
+                    let received = batch.arena.received();
                     if text.at as usize + text.len as usize + 2 < received.len() {
                         return Err(self.protocol_error("more than one reply"));
                     }
-                    self.requested = None;
+                    self.io.set_outstanding(false);
                     return Err(self.with_context(Error::server("read", text.of(received))));
                 }
                 ParseProgress::Partial(need) => {
-                    if self.reserve_or_truncate(need)? {
-                        return Ok(self.truncate_reply("is too large"));
+                    if self.reserve_or_truncate(batch, need)? {
+                        return Ok(self.truncate_reply(batch, "is too large"));
                     }
-                    if self.index.read() > 0 && self.config.is_late(began) {
+                    if batch.index.read() > 0 && self.io.is_late(began) {
                         self.fetch_size.halve();
-                        return Ok(self.truncate_reply("is too slow"));
+                        return Ok(self.truncate_reply(batch, "is too slow"));
                     }
-                    self.fill(at, &mut began)?;
+                    self.fill(batch, at, &mut began)?;
                 }
             }
         }
         self.lost_connection = false;
-        let requested = self.requested.take().unwrap_or_default();
-        let (read, bytes) = (self.index.read(), self.arena.received().len());
-        self.fetch_size.update(read, bytes);
-        self.track_reply_size(bytes);
-        self.payloads.reset(&self.index, &self.arena);
-        let Some(last) = self.index.last() else {
+        self.io.set_outstanding(false);
+        let read = batch.index.read();
+        self.fetch_size.update(read, batch.bytes().len());
+        batch.finish_reply();
+        let Some(last) = batch.index.last() else {
             self.reading_pending = false;
             return Ok(FetchResult::Empty);
         };
         self.cursor = last;
         Ok(FetchResult::Entries {
-            full: read >= requested,
+            full: read >= self.requested,
         })
     }
 
-    /// The messages of the last read.
-    pub(crate) fn records(&self) -> &[IndexEntry] {
-        self.index.records()
-    }
-
-    /// Indexes a complete reply that did not come from the connection.
-    #[cfg(feature = "testing")]
-    pub(crate) fn load_reply(&mut self, reply: &[u8]) {
-        self.replace_bytes(reply);
-        self.index
-            .advance(reply, &self.key, StreamId::MIN, &self.config.filter)
-            .expect("the caller encodes a valid reply");
-        self.payloads.reset(&self.index, &self.arena);
-    }
-
-    /// Returns the reply bytes and the records, for filtering in place.
-    pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<IndexEntry>) {
-        (self.arena.received(), self.index.records_mut())
-    }
-
-    /// Returns the arena and a range of its messages. The caller must restore the arena if it moves it.
-    pub(super) fn arena_with_records(
-        &mut self,
-        range: Range<usize>,
-    ) -> (&mut Arena, &[IndexEntry]) {
-        (&mut self.arena, &self.index.records()[range])
-    }
-
-    /// Replaces the last read with a copy of a reply from the stream `key`. It has no messages until
-    /// [`load_records`](Self::load_records).
-    pub(crate) fn copy_reply(&mut self, reply: &[u8], key: &[u8], payload_prefix: &[u8]) {
-        self.replace_bytes(reply);
-        self.track_reply_size(reply.len());
-        self.key.clear();
-        self.key.extend_from_slice(key);
-        self.payloads.set_prefix(payload_prefix);
-        self.payloads.reset(&self.index, &self.arena);
-    }
-
-    /// Selects messages of the [copied](Self::copy_reply) reply for delivery.
-    pub(crate) fn load_records(&mut self, records: &[IndexEntry]) {
-        self.arena.truncate(self.payloads.reply_end());
-        self.index.set_records(records);
-        self.payloads.reset(&self.index, &self.arena);
-    }
-
-    pub(crate) fn index(&self) -> &Index {
-        &self.index
-    }
-
-    pub(crate) fn bytes(&self) -> &[u8] {
-        self.arena.received()
-    }
-
     /// Receives more bytes of the reply that starts at offset `at`.
-    fn fill(&mut self, at: usize, began: &mut Option<Instant>) -> Result<()> {
-        let partial = self.arena.received().len() > at;
-        let (connection, config) = (self.connection.as_mut(), &*self.config);
-        let timeout = config.reply_timeout();
-        match receive_more(connection, &mut self.arena, config, partial, began, timeout) {
+    fn fill(
+        &mut self,
+        batch: &mut FetchedBatch,
+        at: usize,
+        began: &mut Option<Instant>,
+    ) -> Result<()> {
+        let partial = batch.arena.received().len() > at;
+        let timeout = self.env.reply_timeout();
+        match self.io.receive(&mut batch.arena, partial, began, timeout) {
             Ok(()) => Ok(()),
             Err(e) => {
                 // Servers close connections that exceed the output buffer limit, usually before
@@ -453,23 +302,23 @@ impl Fetcher {
 
     /// Grows the arena to hold `need` bytes. Returns `true` if the reply is too large and must be
     /// truncated instead.
-    fn reserve_or_truncate(&mut self, need: usize) -> Result<bool> {
-        let capacity = self.arena.capacity();
-        if need <= capacity && !self.arena.unfilled().is_empty() {
+    fn reserve_or_truncate(&mut self, batch: &mut FetchedBatch, need: usize) -> Result<bool> {
+        let capacity = batch.arena.capacity();
+        if need <= capacity && !batch.arena.unfilled().is_empty() {
             return Ok(false);
         }
-        let want = need.max(self.arena.received().len() + 1);
-        if want > self.config.max_reply_bytes() {
-            if self.index.read() > 0 {
+        let want = need.max(batch.arena.received().len() + 1);
+        if want > self.max_reply_bytes() {
+            if batch.index.read() > 0 {
                 return Ok(true);
             }
             // A single entry exceeds the reply limit, but must still be read.
-            let size = want - self.index.at();
-            if size > self.config.max_entry_bytes + FRAMING {
+            let size = want - batch.index.at();
+            if size > self.env.max_entry_bytes + FRAMING {
                 let description = format!(
                     "the entry after {} is {size} bytes or more, over the limit of {} \
                      (raise MaxMessageBytes, or delete the entry)",
-                    self.cursor, self.config.max_entry_bytes
+                    self.cursor, self.env.max_entry_bytes
                 );
                 return Err(self.with_context(Error::new(
                     ErrorKind::TooLarge,
@@ -479,12 +328,12 @@ impl Fetcher {
             }
         }
         // Double for many entries. For one large entry, add 25% so that its remaining fields fit.
-        let grown = if want > self.config.max_reply_bytes() {
+        let grown = if want > self.max_reply_bytes() {
             want + want / 4
         } else {
-            want.max(2 * capacity).min(self.config.max_reply_bytes())
+            want.max(2 * capacity).min(self.max_reply_bytes())
         };
-        if !self.arena.grow_to(grown) {
+        if !batch.arena.grow_to(grown) {
             return Err(self.with_context(Error::new(
                 ErrorKind::TooLarge,
                 "read",
@@ -495,27 +344,32 @@ impl Fetcher {
     }
 
     /// Keeps the complete entries and closes the connection to discard the rest.
-    fn truncate_reply(&mut self, reason: &str) -> FetchResult {
-        let (read, bytes) = (self.index.read(), self.index.at());
+    fn truncate_reply(&mut self, batch: &mut FetchedBatch, reason: &str) -> FetchResult {
+        let (read, bytes) = (batch.index.read(), batch.index.at());
         log::debug!(
             "reply {reason}, keeping its first {read} entries and requesting the rest again \
              (key={} bytes={bytes})",
             String::from_utf8_lossy(&self.key),
         );
         self.fetch_size.update(read, bytes);
-        self.cursor = self.index.last().unwrap_or(self.cursor);
-        self.payloads.reset(&self.index, &self.arena);
-        self.disconnect();
+        self.cursor = batch.index.last().unwrap_or(self.cursor);
+        batch.finish_reply();
+        self.io.disconnect();
         FetchResult::Entries { full: false }
     }
 
     /// Receives `n` scalar replies. Returns their end offset and contents.
-    fn skip_replies(&mut self, n: usize, key: Option<&[u8]>) -> Result<(usize, PipelinedReplies)> {
+    fn skip_replies(
+        &mut self,
+        batch: &mut FetchedBatch,
+        n: usize,
+        key: Option<&[u8]>,
+    ) -> Result<(usize, PipelinedReplies)> {
         let (mut at, mut began) = (0, None);
         let (mut rejected, mut replies) = (None, PipelinedReplies::new());
         for _ in 0..n {
             loop {
-                let mut c = resp::Cursor::new(self.arena.received(), at);
+                let mut c = resp::Cursor::new(batch.arena.received(), at);
                 match c.head() {
                     Ok(resp::Head::Error(text)) => {
                         rejected.get_or_insert(text);
@@ -533,7 +387,7 @@ impl Fetcher {
                     Err(resp::ParseError::Invalid(reason)) => {
                         return Err(self.protocol_error(reason));
                     }
-                    Err(resp::ParseError::Incomplete(_)) => self.fill(at, &mut began)?,
+                    Err(resp::ParseError::Incomplete(_)) => self.fill(batch, at, &mut began)?,
                 }
             }
         }
@@ -541,44 +395,21 @@ impl Fetcher {
             None => Ok((at, replies)),
             // The pipelined read is still outstanding, so the caller must disconnect.
             Some(text) => {
-                let text = text.of(self.arena.received());
-                let operation = match self.config.group {
+                let text = text.of(batch.arena.received());
+                let operation = match self.env.group() {
                     Some(_) => "acknowledge",
                     None => "store position",
                 };
-                self.connection.iter().for_each(|c| c.on_error_reply(text));
+                self.io.connection(operation)?.on_error_reply(text);
                 let e = Error::server(operation, text).with_key(key.unwrap_or(&self.key));
-                Err(self.target.add_context(e))
+                Err(self.io.target().add_context(e))
             }
         }
     }
 
-    fn replace_bytes(&mut self, reply: &[u8]) {
-        self.clear();
-        assert!(self.arena.grow_to(reply.len()), "the batch is too large");
-        self.arena.unfilled()[..reply.len()].copy_from_slice(reply);
-        self.arena.advance(reply.len());
-    }
-
-    /// Discards the last read and its records.
-    fn clear(&mut self) {
-        self.index.clear(0);
-        self.arena.clear();
-        if self.small_in_a_row >= SHRINK_AFTER_REPLIES {
-            self.small_in_a_row = 0;
-            self.arena.shrink_to(self.config.arena_bytes());
-        }
-    }
-
-    fn track_reply_size(&mut self, bytes: usize) {
-        let normal = self.config.arena_bytes();
-        if self.arena.capacity() > normal {
-            self.small_in_a_row = if bytes > normal {
-                0
-            } else {
-                self.small_in_a_row + 1
-            };
-        }
+    /// Replies larger than this are truncated after their last complete entry.
+    fn max_reply_bytes(&self) -> usize {
+        (4 * self.env.settings.batch_bytes as usize).max(1024 * 1024)
     }
 
     fn protocol_error(&self, reason: &'static str) -> Error {
@@ -590,9 +421,9 @@ impl Fetcher {
     }
 
     /// Adds operation, key and endpoint. Reads are always reported as `NotApplied`.
-    pub(crate) fn with_context(&self, e: Error) -> Error {
+    fn with_context(&self, e: Error) -> Error {
         let e = e.with_operation("read").with_outcome(Outcome::NotApplied);
-        self.target.add_context(e.with_key(&self.key))
+        self.io.target().add_context(e.with_key(&self.key))
     }
 
     /// Reports a connection failure between two reads as a failed read, unless `e` names a key.
@@ -608,65 +439,6 @@ impl Fetcher {
         } else {
             e
         }
-    }
-
-    pub(super) fn payload_prefix(&self) -> &[u8] {
-        self.payloads.prefix()
-    }
-
-    /// Sets the prefix of payload keys.
-    pub(super) fn with_payload_prefix(mut self, prefix: Box<[u8]>) -> Self {
-        self.payloads = Payloads::new(Arc::clone(&self.config), prefix);
-        self
-    }
-
-    /// Returns the deliverable messages from `start`. A message with a missing payload is returned
-    /// alone.
-    #[inline]
-    pub(super) fn ready_from(&self, start: usize) -> &[IndexEntry] {
-        let records = self.index.records();
-        &records[start..self.payloads.ready().min(records.len())]
-    }
-
-    /// Returns `true` if payloads must be fetched before delivering the message at `start`.
-    #[inline]
-    pub(super) fn needs_payload(&self, start: usize) -> bool {
-        start >= self.payloads.ready()
-    }
-
-    /// Returns `true` if all messages of the last read can be delivered.
-    #[inline]
-    pub(super) fn is_ready(&self) -> bool {
-        self.payloads.ready() >= self.index.records().len()
-    }
-
-    /// Fetches the next payloads from message `start`, replacing those fetched earlier. No read may
-    /// be outstanding. On success, at least that message is [ready](Self::ready_from).
-    ///
-    /// # Errors
-    ///
-    /// The caller must disconnect after any error other than a server error reply.
-    pub(super) fn fetch_payloads(&mut self, start: usize) -> Result<()> {
-        debug_assert!(self.requested.is_none());
-        let (connection, arena) = (self.connection.as_mut(), &mut self.arena);
-        let fetched = self
-            .payloads
-            .fetch(start, connection, arena, &mut self.index, &mut self.out);
-        fetched.map_err(|e| {
-            self.with_context(e)
-                .with_operation("fetch external payload")
-        })?;
-        if self.arena.capacity() > self.config.arena_bytes() {
-            self.small_in_a_row = 0;
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Fetcher {
-    fn drop(&mut self) {
-        let arena = std::mem::replace(&mut self.arena, Arena::with_capacity(0));
-        self.pool.put(arena);
     }
 }
 

@@ -1,7 +1,6 @@
 //! Encodes `XREAD` and `XREADGROUP`.
 
-use super::config::ReadConfig;
-use crate::resp;
+use crate::{consumer_env::ConsumerEnv, resp};
 
 /// A cached read request without its last argument, the stream ID.
 #[derive(Debug, Default)]
@@ -12,36 +11,36 @@ pub(super) struct RequestPrefix {
 }
 
 impl RequestPrefix {
-    /// Returns the prefix. `config` and `key` must be the same in every call.
+    /// Returns the prefix. `env` and `key` must be the same in every call.
     #[inline]
     pub(super) fn get(
         &mut self,
-        config: &ReadConfig,
+        env: &ConsumerEnv,
         key: &[u8],
         count: u32,
         block: Option<u64>,
     ) -> &[u8] {
         if self.args != (count, block) {
-            self.encode(config, key, count, block);
+            self.encode(env, key, count, block);
         }
         &self.bytes
     }
 
-    fn encode(&mut self, config: &ReadConfig, key: &[u8], count: u32, block: Option<u64>) {
+    fn encode(&mut self, env: &ConsumerEnv, key: &[u8], count: u32, block: Option<u64>) {
         self.args = (count, block);
         self.bytes.clear();
         let mut args = 6;
         if block.is_some() {
             args += 2;
         }
-        if config.group.is_some() {
+        if env.group().is_some() {
             args += 3;
         }
         resp::command(&mut self.bytes, args);
-        match &config.group {
+        match env.group() {
             None => resp::arg(&mut self.bytes, b"XREAD"),
-            Some(member) => {
-                for word in ["XREADGROUP", "GROUP", &member.group, &member.name] {
+            Some(group) => {
+                for word in ["XREADGROUP", "GROUP", group, &env.member] {
                     resp::arg(&mut self.bytes, word.as_bytes());
                 }
             }

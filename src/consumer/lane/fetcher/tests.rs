@@ -2,7 +2,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::{
-    message::{BodyLocation, Filter},
+    config::ConsumerSettings,
+    consumer::lane::batch::SHRINK_AFTER_REPLIES,
+    message::{Arena, ArenaPool, BodyLocation},
     testing::{Reply, Stub, StubResponse},
 };
 
@@ -50,48 +52,66 @@ fn read(entries: &[(StreamId, Reply)], args: &[Vec<u8>]) -> Reply {
     ])])
 }
 
-fn config() -> ReadConfig {
-    ReadConfig {
-        batch_size: 100,
-        batch_bytes: 64 * 1024,
-        block: Some(Duration::from_millis(10)),
-        slack: LONG,
-        spin: Duration::ZERO,
-        connect_timeout: LONG,
-        max_entry_bytes: 64 * MB,
-        filter: Filter::default(),
-        group: None,
+fn settings() -> ConsumerSettings {
+    let settings = ConsumerSettings::new("t").batch_bytes(64 * 1024);
+    settings.block(Duration::from_millis(10)).read_slack(LONG)
+}
+
+/// A fetcher and the batch that it fills.
+struct Rig {
+    fetcher: Fetcher,
+    batch: FetchedBatch,
+}
+
+fn fetcher(stub: &Stub, settings: ConsumerSettings) -> Rig {
+    limited_fetcher(stub, settings, 64 * MB)
+}
+
+fn limited_fetcher(stub: &Stub, settings: ConsumerSettings, max_entry_bytes: usize) -> Rig {
+    let env = Arc::new(ConsumerEnv {
+        max_entry_bytes,
+        ..ConsumerEnv::for_test(&stub.url(), settings)
+    });
+    let io = LaneIo::new(
+        &env,
+        Arc::clone(&env.target),
+        "fetcher".into(),
+        Arc::default(),
+    );
+    Rig {
+        fetcher: Fetcher::new(&env, io, b"s"[..].into()),
+        batch: FetchedBatch::new(&env, &ArenaPool::new(env.arena_bytes())),
     }
 }
 
-fn fetcher(stub: &Stub, config: ReadConfig) -> Fetcher {
-    let pool = ArenaPool::new(config.arena_bytes());
-    Fetcher::new(
-        Arc::new(config),
-        Arc::new(Target::parse(&stub.url()).unwrap()),
-        "fetcher".into(),
-        Arc::default(),
-        pool,
-        b"s"[..].into(),
-    )
+impl Rig {
+    /// Receives the replies to `before` pipelined commands and to the read.
+    fn receive(&mut self, before: usize) -> Result<FetchResult> {
+        self.fetcher
+            .receive(&mut self.batch, before, Some(b"p"), |_, _| Ok(()))
+    }
+
+    fn fetch_payloads(&mut self, start: usize) -> Result<()> {
+        self.batch
+            .fetch_payloads(&mut self.fetcher.io, b"re:x:{t}:", start)
+    }
 }
 
 /// Reads once and, like a lane, disconnects on error.
-fn read_once(fetcher: &mut Fetcher) -> Result<FetchResult> {
-    if !fetcher.is_connected() {
-        fetcher.connect()?;
+fn read_once(r: &mut Rig) -> Result<FetchResult> {
+    if !r.fetcher.io.is_connected() {
+        r.fetcher.io.connect()?;
     }
-    let fetched = fetcher
-        .request(false, |_| {})
-        .and_then(|()| fetcher.receive(0, Some(b""), |_, _| Ok(())));
-    if fetched.is_err() {
-        fetcher.disconnect();
-    }
-    fetched
+    let fetched = r.fetcher.request(false, |_| {}).and_then(|()| r.receive(0));
+    fetched.inspect_err(|_| r.fetcher.io.disconnect())
 }
 
-fn ids(fetcher: &Fetcher) -> Vec<u64> {
-    fetcher.records().iter().map(|r| r.id.ms()).collect()
+fn ids(r: &Rig) -> Vec<u64> {
+    r.batch
+        .records()
+        .iter()
+        .map(|record| record.id.ms())
+        .collect()
 }
 
 fn counts(stub: &Stub) -> Vec<u32> {
@@ -105,23 +125,23 @@ fn counts(stub: &Stub) -> Vec<u32> {
 #[test]
 fn oversized_reply_is_truncated_after_last_complete_entry() {
     let stub = serving((1..=40).map(|n| entry(n, 100_000)).collect());
-    let mut r = fetcher(&stub, config());
+    let mut r = fetcher(&stub, settings());
     assert_eq!(
         read_once(&mut r).unwrap(),
         FetchResult::Entries { full: false }
     );
     let first = ids(&r);
     assert!((2..16).contains(&first.len()), "{first:?}");
-    assert_eq!(r.cursor().ms(), first.len() as u64);
-    assert!(r.records().iter().all(|r| r.body.len == 100_000));
+    assert_eq!(r.fetcher.cursor().ms(), first.len() as u64);
+    assert!(r.batch.records().iter().all(|r| r.body.len == 100_000));
     assert!(
-        !r.is_connected() && !r.is_outstanding(),
+        !r.fetcher.io.is_connected() && !r.fetcher.io.is_outstanding(),
         "the rest of the reply must be discarded"
     );
     let mut all = first;
     while let FetchResult::Entries { .. } = read_once(&mut r).unwrap() {
         all.extend(ids(&r));
-        assert!(r.arena.capacity() <= r.config.max_reply_bytes());
+        assert!(r.batch.arena.capacity() <= r.fetcher.max_reply_bytes());
     }
     assert_eq!(
         all,
@@ -137,25 +157,28 @@ fn oversized_reply_is_truncated_after_last_complete_entry() {
 fn arena_grows_for_large_entry_and_shrinks_later() {
     let big = 20 * MB;
     let stub = serving(vec![entry(1, 10), entry(2, big)]);
-    let mut r = fetcher(&stub, config());
+    let mut r = fetcher(&stub, settings());
     read_once(&mut r).unwrap();
     assert_eq!(
-        (ids(&r), r.is_connected()),
+        (ids(&r), r.fetcher.io.is_connected()),
         (vec![1], false),
         "complete entries must be returned first"
     );
-    let before = r.arena.capacity();
+    let before = r.batch.arena.capacity();
     read_once(&mut r).unwrap();
-    assert_eq!((ids(&r), r.records()[0].body.len as usize), (vec![2], big));
-    let grown = r.arena.capacity();
+    assert_eq!(
+        (ids(&r), r.batch.records()[0].body.len as usize),
+        (vec![2], big)
+    );
+    let grown = r.batch.arena.capacity();
     assert!(
-        before <= r.config.max_reply_bytes() && grown > big && grown < big + big / 3,
+        before <= r.fetcher.max_reply_bytes() && grown > big && grown < big + big / 3,
         "{grown}"
     );
     let mut idle = 0;
-    while r.arena.capacity() > r.config.arena_bytes() {
+    while r.batch.arena.capacity() > r.fetcher.env.arena_bytes() {
         assert_eq!(
-            r.arena.capacity(),
+            r.batch.arena.capacity(),
             grown,
             "the arena must shrink in one step"
         );
@@ -172,14 +195,14 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
 #[test]
 fn arena_grows_geometrically_for_entry_with_many_fields() {
     let stub = serving(Vec::new());
-    let mut r = fetcher(&stub, config());
+    let mut r = fetcher(&stub, settings());
     let mut grown = 0;
-    while r.arena.capacity() < 40 * MB {
-        let room = r.arena.unfilled().len();
-        r.arena.advance(room);
+    while r.batch.arena.capacity() < 40 * MB {
+        let room = r.batch.arena.unfilled().len();
+        r.batch.arena.advance(room);
         // An unterminated line only asks for one more byte.
-        let need = r.arena.received().len() + 1;
-        assert!(!r.reserve_or_truncate(need).unwrap());
+        let need = r.batch.arena.received().len() + 1;
+        assert!(!r.fetcher.reserve_or_truncate(&mut r.batch, need).unwrap());
         grown += 1;
     }
     assert!(grown < 30, "grown {grown} times");
@@ -189,13 +212,7 @@ fn arena_grows_geometrically_for_entry_with_many_fields() {
 fn oversized_entry_error_names_previous_id() {
     let stub = serving(vec![entry(5, 10), entry(6, 3 * MB)]);
     let limit = 2 * MB;
-    let mut r = fetcher(
-        &stub,
-        ReadConfig {
-            max_entry_bytes: limit,
-            ..config()
-        },
-    );
+    let mut r = limited_fetcher(&stub, settings(), limit);
     read_once(&mut r).unwrap();
     assert_eq!(ids(&r), [5]);
     for _ in 0..2 {
@@ -210,7 +227,7 @@ fn oversized_entry_error_names_previous_id() {
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }
-        assert_eq!(r.cursor(), StreamId::new(5, 0));
+        assert_eq!(r.fetcher.cursor(), StreamId::new(5, 0));
     }
 }
 
@@ -218,15 +235,9 @@ fn oversized_entry_error_names_previous_id() {
 fn reads_message_of_maximum_size() {
     let limit = 2 * MB;
     let stub = serving(vec![entry(1, limit)]);
-    let mut r = fetcher(
-        &stub,
-        ReadConfig {
-            max_entry_bytes: limit,
-            ..config()
-        },
-    );
+    let mut r = limited_fetcher(&stub, settings(), limit);
     read_once(&mut r).unwrap();
-    assert_eq!(r.records()[0].body.len as usize, limit);
+    assert_eq!(r.batch.records()[0].body.len as usize, limit);
 }
 
 #[test]
@@ -238,13 +249,7 @@ fn count_is_halved_when_server_closes_connection() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = fetcher(
-        &stub,
-        ReadConfig {
-            batch_size: 3 * 16,
-            ..config()
-        },
-    );
+    let mut r = fetcher(&stub, settings().batch_size(3 * 16));
     for _ in 0..3 {
         assert_eq!(read_once(&mut r).unwrap_err().kind(), ErrorKind::Io);
     }
@@ -259,13 +264,7 @@ fn repeated_close_on_single_entry_suggests_output_buffer_limit() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = fetcher(
-        &stub,
-        ReadConfig {
-            batch_size: 1,
-            ..config()
-        },
-    );
+    let mut r = fetcher(&stub, settings().batch_size(1));
     let first = read_once(&mut r).unwrap_err().to_string();
     assert!(
         !first.contains("output-buffer"),
@@ -289,18 +288,15 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = fetcher(&stub, config());
-    r.connect().unwrap();
-    let request = |r: &mut Fetcher| {
-        r.request(false, |_| {})
-            .and_then(|()| r.receive(0, Some(b""), |_, _| Ok(())))
-    };
+    let mut r = fetcher(&stub, settings());
+    r.fetcher.io.connect().unwrap();
+    let request = |r: &mut Rig| r.fetcher.request(false, |_| {}).and_then(|()| r.receive(0));
     let e = request(&mut r).unwrap_err();
     assert_eq!(
         (e.kind(), e.server_code(), e.key()),
         (ErrorKind::Server, Some("LOADING"), Some("s"))
     );
-    assert!(!r.is_outstanding());
+    assert!(!r.fetcher.io.is_outstanding());
     assert_eq!(request(&mut r).unwrap(), FetchResult::Empty);
     for _ in 0..2 {
         let e = read_once(&mut r).unwrap_err();
@@ -314,25 +310,30 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
 #[test]
 fn pipelined_replies_are_received_before_read_reply() {
     let stub = serving(vec![entry(1, 10)]);
-    let mut r = fetcher(&stub, config());
-    r.connect().unwrap();
+    let mut r = fetcher(&stub, settings());
+    r.fetcher.io.connect().unwrap();
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
     resp::encode_command(&mut before, &[b"CLIENT", b"ID"]);
-    r.request(false, |out| out.extend_from_slice(&before))
+    r.fetcher
+        .request(false, |out| out.extend_from_slice(&before))
         .unwrap();
-    r.receive(2, Some(b"p"), |_, _| Ok(())).unwrap();
+    r.receive(2).unwrap();
     assert_eq!(ids(&r), [1]);
     resp::encode_command(&mut before, &[b"UNHEARD-OF"]);
-    r.request(false, |out| out.extend_from_slice(&before))
+    r.fetcher
+        .request(false, |out| out.extend_from_slice(&before))
         .unwrap();
-    let e = r.receive(3, Some(b"p"), |_, _| Ok(())).unwrap_err();
+    let e = r.receive(3).unwrap_err();
     assert!(
         e.kind() == ErrorKind::Server && e.to_string().contains("UNHEARD-OF"),
         "{e}"
     );
-    assert!(r.is_outstanding(), "the read must still be outstanding");
-    assert_eq!(r.cursor(), StreamId::new(1, 0));
+    assert!(
+        r.fetcher.io.is_outstanding(),
+        "the read must still be outstanding"
+    );
+    assert_eq!(r.fetcher.cursor(), StreamId::new(1, 0));
 }
 
 /// Time spent in `BLOCK` must not count against the partial reply timeout.
@@ -344,20 +345,18 @@ fn pipelined_read_gets_full_block_timeout() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let config = ReadConfig {
-        batch_bytes: 4 * MB,
-        block: Some(LONG),
-        slack: Duration::from_millis(200),
-        ..config()
-    };
-    let mut r = fetcher(&stub, config);
-    r.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
-    r.connect().unwrap();
+    let slow = settings()
+        .block(LONG)
+        .read_slack(Duration::from_millis(200));
+    let mut r = fetcher(&stub, slow.batch_bytes(4 * MB as u32));
+    r.batch.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
+    r.fetcher.io.connect().unwrap();
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
-    r.request(false, |out| out.extend_from_slice(&before))
+    r.fetcher
+        .request(false, |out| out.extend_from_slice(&before))
         .unwrap();
-    r.receive(1, Some(b"p"), |_, _| Ok(())).unwrap();
+    r.receive(1).unwrap();
     assert_eq!(ids(&r), [1, 2]);
 }
 
@@ -374,17 +373,11 @@ fn missing_or_truncated_reply_error_names_key() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = fetcher(
-        &stub,
-        ReadConfig {
-            slack: Duration::from_millis(200),
-            ..config()
-        },
-    );
+    let mut r = fetcher(&stub, settings().read_slack(Duration::from_millis(200)));
     for kind in [ErrorKind::Timeout, ErrorKind::Io] {
         let e = read_once(&mut r).unwrap_err();
         assert_eq!((e.kind(), e.key()), (kind, Some("s")), "{e}");
-        assert_eq!(r.cursor(), StreamId::MIN);
+        assert_eq!(r.fetcher.cursor(), StreamId::MIN);
     }
 }
 
@@ -425,16 +418,16 @@ fn with_payloads(entries: Vec<(StreamId, Reply)>, without: &'static [u64]) -> St
 
 /// Walks the last read like a lane. Returns one string per delivery, with the first byte of each
 /// body.
-fn deliveries(r: &mut Fetcher) -> Vec<String> {
+fn deliveries(r: &mut Rig) -> Vec<String> {
     let (mut start, mut all) = (0, Vec::new());
-    while start < r.records().len() {
-        if r.needs_payload(start) {
+    while start < r.batch.records().len() {
+        if r.batch.needs_payload(start) {
             r.fetch_payloads(start).unwrap();
         }
-        let records = r.ready_from(start);
+        let records = r.batch.ready_from(start);
         let first_bytes = records.iter().map(|record| match record.location {
             BodyLocation::InArena => {
-                let body = record.body.of(r.bytes());
+                let body = record.body.of(r.batch.bytes());
                 assert!(body.iter().all(|b| *b == body[0]));
                 char::from(body[0])
             }
@@ -463,16 +456,16 @@ fn payload_fetches_are_limited_by_batch_bytes() {
         entry(10, 10),
     ];
     let stub = with_payloads(all, &[]);
-    let mut r = fetcher(&stub, config()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    let mut r = fetcher(&stub, settings());
     assert!(matches!(
         read_once(&mut r).unwrap(),
         FetchResult::Entries { .. }
     ));
-    assert!(!r.is_ready() && r.needs_payload(0));
+    assert!(!r.batch.is_ready() && r.batch.needs_payload(0));
     assert_eq!(deliveries(&mut r), ["12x4", "5", "6x", "8", "9x"]);
-    assert!(r.is_ready());
+    assert!(r.batch.is_ready());
     assert!(
-        r.arena.capacity() < MB + 128 * KB,
+        r.batch.arena.capacity() < MB + 128 * KB,
         "the arena must hold only one fetch"
     );
     let requests = stub
@@ -482,13 +475,13 @@ fn payload_fetches_are_limited_by_batch_bytes() {
         .count();
     assert_eq!(requests, 7, "each payload must be fetched once");
     assert_eq!(read_once(&mut r).unwrap(), FetchResult::Empty);
-    assert!(r.is_ready());
+    assert!(r.batch.is_ready());
     for _ in 0..=SHRINK_AFTER_REPLIES {
         read_once(&mut r).unwrap();
     }
     assert_eq!(
-        r.arena.capacity(),
-        r.config.arena_bytes(),
+        r.batch.arena.capacity(),
+        r.fetcher.env.arena_bytes(),
         "the arena must shrink"
     );
 }
@@ -497,7 +490,7 @@ fn payload_fetches_are_limited_by_batch_bytes() {
 fn missing_payload_does_not_affect_other_messages() {
     let all = (1..=6).map(|n| external_entry(n, 2000)).collect();
     let stub = with_payloads(all, &[1, 4, 6]);
-    let mut r = fetcher(&stub, config()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    let mut r = fetcher(&stub, settings());
     read_once(&mut r).unwrap();
     assert_eq!(deliveries(&mut r), ["-", "23", "-", "5", "-"]);
 }
@@ -518,14 +511,14 @@ fn invalid_payload_reply_fails_and_can_be_retried() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = fetcher(&stub, config()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    let mut r = fetcher(&stub, settings());
     read_once(&mut r).unwrap();
     let mut failed = Vec::new();
     while let Err(e) = r.fetch_payloads(0) {
         assert!(e.to_string().contains("external payload"), "{e}");
         if !e.is_connection_reusable() {
-            r.disconnect();
-            r.connect().unwrap();
+            r.fetcher.io.disconnect();
+            r.fetcher.io.connect().unwrap();
         }
         failed.push(e.kind());
     }

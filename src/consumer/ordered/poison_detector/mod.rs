@@ -10,16 +10,10 @@
 //! After one batch's worth of messages, the lane fetches batches again. For a while it commits
 //! after each one, so that every restart makes progress.
 
-use std::{
-    fmt,
-    time::{Duration, Instant},
-};
+use std::{fmt, sync::Arc, time::Instant};
 
 use crate::{
-    config::{ConsumerSettings, Persist},
-    context::ISOLATION_THRESHOLD,
-    error::Outcome,
-    wire::StreamId,
+    consumer_env::ConsumerEnv, context::ISOLATION_THRESHOLD, error::Outcome, wire::StreamId,
 };
 
 /// After isolation, commit every batch for this many flush intervals. A crashed lane was at most
@@ -55,31 +49,6 @@ impl fmt::Display for DeliveryCount {
     }
 }
 
-/// Poison detection settings, shared by a consumer's lanes.
-#[derive(Clone)]
-pub(crate) struct PoisonConfig {
-    /// `MaxDeliveries`; 0 disables detection.
-    max_deliveries: u32,
-    /// The number of messages to isolate.
-    batch: u32,
-    sync_commit_period: Duration,
-}
-
-impl PoisonConfig {
-    pub(crate) fn from_settings(settings: &ConsumerSettings) -> Self {
-        let persists = settings.persist != Persist::None;
-        Self {
-            max_deliveries: if persists { settings.max_deliveries } else { 0 },
-            batch: settings.batch_size,
-            sync_commit_period: settings.persist_interval * SYNC_COMMIT_INTERVALS,
-        }
-    }
-
-    fn is_suspect(&self, count: u32) -> bool {
-        count >= ISOLATION_THRESHOLD.min(self.max_deliveries)
-    }
-}
-
 /// The detector's current phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PoisonPhase {
@@ -107,7 +76,7 @@ pub(super) enum Admission {
 
 /// The poison detection state of one lane.
 pub(crate) struct PoisonDetector {
-    config: PoisonConfig,
+    env: Arc<ConsumerEnv>,
     phase: PoisonPhase,
     /// The count stored by earlier lanes.
     loaded: Option<DeliveryCount>,
@@ -120,13 +89,13 @@ pub(crate) struct PoisonDetector {
 }
 
 impl PoisonDetector {
-    pub(crate) fn new(config: PoisonConfig) -> Self {
-        let phase = match config.max_deliveries {
+    pub(crate) fn new(env: Arc<ConsumerEnv>) -> Self {
+        let phase = match env.settings.max_deliveries {
             0 => PoisonPhase::Normal,
             _ => PoisonPhase::Unknown,
         };
         Self {
-            config,
+            env,
             phase,
             loaded: None,
             written: None,
@@ -165,7 +134,7 @@ impl PoisonDetector {
 
     /// Forces a reload of the stored count. Call when the partition is acquired.
     pub(crate) fn invalidate(&mut self) {
-        if self.config.max_deliveries > 0 {
+        if self.env.settings.max_deliveries > 0 {
             self.phase = PoisonPhase::Unknown;
         }
     }
@@ -174,7 +143,7 @@ impl PoisonDetector {
     pub(crate) fn reset(&mut self) {
         self.invalidate();
         (self.loaded, self.written, self.maybe_written) = (None, None, None);
-        if self.config.max_deliveries > 0 {
+        if self.env.settings.max_deliveries > 0 {
             self.phase = self.initial_phase();
         }
     }
@@ -192,8 +161,8 @@ impl PoisonDetector {
 
     fn initial_phase(&self) -> PoisonPhase {
         let count = self.loaded.map_or(0, |t| t.count);
-        if self.config.is_suspect(count.saturating_add(1)) {
-            PoisonPhase::Isolating(self.config.batch)
+        if count.saturating_add(1) >= ISOLATION_THRESHOLD.min(self.env.settings.max_deliveries) {
+            PoisonPhase::Isolating(self.env.settings.batch_size)
         } else {
             PoisonPhase::First
         }
@@ -202,9 +171,9 @@ impl PoisonDetector {
     /// Advances the phase before a read.
     pub(super) fn before_read(&mut self, now: Instant) {
         self.phase = match self.phase {
-            PoisonPhase::Isolating(0) => {
-                PoisonPhase::SyncCommit(now + self.config.sync_commit_period)
-            }
+            PoisonPhase::Isolating(0) => PoisonPhase::SyncCommit(
+                now + self.env.settings.persist_interval * SYNC_COMMIT_INTERVALS,
+            ),
             PoisonPhase::SyncCommit(until) if now >= until => PoisonPhase::Normal,
             phase => phase,
         };
@@ -255,7 +224,7 @@ impl PoisonDetector {
             return Admission::Deliver;
         }
         self.prior_deliveries = self.deliveries_of(message);
-        if self.prior_deliveries >= self.config.max_deliveries {
+        if self.prior_deliveries >= self.env.settings.max_deliveries {
             return Admission::Reject(self.prior_deliveries);
         }
         Admission::CountAndDeliver(DeliveryCount {

@@ -1,11 +1,14 @@
 //! Tests of poison detection, including simulated crash loops.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use proptest::{collection::btree_set, prelude::*};
 
 use super::*;
-use crate::runtime::clock;
+use crate::{
+    config::{ConsumerSettings, Persist},
+    runtime::clock,
+};
 
 fn id(n: u64) -> StreamId {
     StreamId::new(n, 0)
@@ -18,9 +21,13 @@ fn delivery_count(n: u64, times: u32) -> DeliveryCount {
     }
 }
 
-fn config(max: u32, batch: u32) -> PoisonConfig {
-    PoisonConfig::from_settings(
-        &ConsumerSettings::new("t")
+fn env_with(settings: ConsumerSettings) -> Arc<ConsumerEnv> {
+    Arc::new(ConsumerEnv::for_test("unix:///dev/null", settings))
+}
+
+fn env(max: u32, batch: u32) -> Arc<ConsumerEnv> {
+    env_with(
+        ConsumerSettings::new("t")
             .max_deliveries(max)
             .batch_size(batch),
     )
@@ -28,7 +35,7 @@ fn config(max: u32, batch: u32) -> PoisonConfig {
 
 /// Creates a detector that has loaded the given count.
 fn lane(max: u32, found: Option<DeliveryCount>) -> PoisonDetector {
-    let mut lane = PoisonDetector::new(config(max, 2));
+    let mut lane = PoisonDetector::new(env(max, 2));
     assert_eq!(lane.phase, PoisonPhase::Unknown);
     lane.on_loaded(found);
     lane
@@ -101,8 +108,8 @@ fn admission_depends_on_stored_count() {
 #[test]
 fn disabled_detector_never_counts() {
     let none = ConsumerSettings::new("t").persist(Persist::None);
-    for config in [config(0, 2), PoisonConfig::from_settings(&none)] {
-        let mut lane = PoisonDetector::new(config);
+    for env in [env(0, 2), env_with(none)] {
+        let mut lane = PoisonDetector::new(env);
         lane.invalidate();
         assert!(lane.is_normal());
         lane.reset();
@@ -229,7 +236,7 @@ fn catching_up_ends_counting_unless_nothing_was_delivered() {
 struct CrashLoop {
     messages: u64,
     poison_ids: std::collections::BTreeSet<u64>,
-    config: PoisonConfig,
+    env: Arc<ConsumerEnv>,
     /// Messages between commits in normal operation.
     flush: u64,
     /// The length of the synchronous commit phase, in messages.
@@ -244,7 +251,7 @@ struct CrashLoop {
 impl CrashLoop {
     /// Simulates one process. Returns `true` if it reaches the end without crashing.
     fn run_process(&mut self) -> bool {
-        let mut lane = PoisonDetector::new(self.config.clone());
+        let mut lane = PoisonDetector::new(self.env.clone());
         if !lane.is_normal() {
             lane.on_loaded(self.record);
         }
@@ -252,7 +259,8 @@ impl CrashLoop {
         let now = clock::now();
         loop {
             if !lane.is_normal() {
-                let over = lane.config.sync_commit_period + Duration::from_secs(1);
+                let over = lane.env.settings.persist_interval * SYNC_COMMIT_INTERVALS
+                    + Duration::from_secs(1);
                 lane.before_read(if sync_phase > self.sync_phase {
                     now + over
                 } else {
@@ -269,7 +277,7 @@ impl CrashLoop {
             let count = if isolating {
                 1
             } else {
-                u64::from(self.config.batch)
+                u64::from(self.env.settings.batch_size)
             };
             lane.on_fetched();
             for n in position + 1..=(position + count).min(self.messages) {
@@ -318,7 +326,7 @@ proptest! {
         let mut sim = CrashLoop {
             messages,
             poison_ids: poison_ids.clone(),
-            config: config(max, batch),
+            env: env(max, batch),
             flush,
             sync_phase,
             stored: 0,

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::{
-    assignment::AssignmentConfig,
+    assignment::AssignmentContext,
     net::Target,
     position::Position,
     testing::{PrivateServer, Reply, Stub, StubResponse},
@@ -55,23 +55,8 @@ impl Fixture {
 
 /// Creates a lease that uses the expiry set. The test writes the lease entries itself.
 fn lease(server: &PrivateServer) -> Arc<Lease> {
-    let keys = Keys::default();
     let me = InstanceId::derive("me");
-    let config = AssignmentConfig {
-        topic: "t".into(),
-        consumer: "c".into(),
-        target: Arc::new(Target::parse(&server.url()).unwrap()),
-        tasks: crate::background::TaskPool::new("leases", "leases"),
-        connect_timeout: LONG,
-        owners_key: keys.ownership("t", "c"),
-        expiries_key: keys.expiries("t", "c"),
-        ttl: LONG,
-        renew: LONG,
-        max_partitions: None,
-        modulo: 1,
-        remainder: 0,
-        shutdown_timeout: LONG,
-    };
+    let config = AssignmentContext::for_test(&server.url(), LONG, LONG);
     Arc::new(Lease::new(config, LeaseHolder::new(me, "me")))
 }
 

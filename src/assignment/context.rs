@@ -1,40 +1,46 @@
-//! Configuration and connection setup shared by both assignment strategies.
+//! The consumer, task pool and server probes of both assignment strategies.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
     background::TaskPool,
     commands,
+    consumer_env::ConsumerEnv,
     error::{Error, Result, ServerErrorKind},
-    net::{Connection, Target},
+    net::Connection,
     wire::PRESENCE,
 };
 
 #[derive(Clone, Debug)]
-pub(crate) struct AssignmentConfig {
-    pub(crate) topic: Arc<str>,
-    pub(crate) consumer: Arc<str>,
-    pub(crate) target: Arc<Target>,
+pub(crate) struct AssignmentContext {
+    pub(crate) env: Arc<ConsumerEnv>,
     pub(crate) tasks: Arc<TaskPool>,
-    pub(crate) connect_timeout: Duration,
-    /// The key of the ownership hash.
-    pub(crate) owners_key: String,
-    /// The key of the expiry set, used on servers without hash field expiry.
-    pub(crate) expiries_key: String,
-    pub(crate) ttl: Duration,
-    pub(crate) renew: Duration,
-    /// The maximum number of partitions to acquire (leases only).
-    pub(crate) max_partitions: Option<u32>,
-    /// Only partitions where `p % modulo == remainder` are acquired (leases only).
-    pub(crate) modulo: u32,
-    pub(crate) remainder: u32,
-    pub(crate) shutdown_timeout: Duration,
 }
 
-impl AssignmentConfig {
+impl AssignmentContext {
+    #[cfg(all(test, not(loom)))]
+    pub(crate) fn for_test(url: &str, ttl: Duration, renew: Duration) -> Self {
+        let settings = crate::config::ConsumerSettings::new("t");
+        Self {
+            env: Arc::new(ConsumerEnv::for_test(
+                url,
+                settings.lease_ttl(ttl).lease_renew(renew),
+            )),
+            tasks: TaskPool::new("leases", "leases"),
+        }
+    }
+
+    pub(super) fn ttl(&self) -> Duration {
+        self.env.settings.lease_ttl
+    }
+
+    pub(super) fn renew(&self) -> Duration {
+        self.env.settings.lease_renew
+    }
+
     /// Returns the timeout of one request.
     pub(super) fn timeout(&self) -> Duration {
-        self.connect_timeout.min(self.ttl / 3)
+        self.env.timeout.min(self.ttl() / 3)
     }
 
     /// Probes whether the server supports hash field expiry.
@@ -43,7 +49,7 @@ impl AssignmentConfig {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<bool> {
-        let probe = commands::hpttl(&self.owners_key, PRESENCE);
+        let probe = commands::hpttl(&self.env.keys.ownership, PRESENCE);
         match connection.call(&probe, timeout) {
             Ok(_) => Ok(true),
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => Ok(false),
@@ -60,13 +66,15 @@ impl AssignmentConfig {
     }
 
     pub(super) fn with_context(&self, e: Error) -> Error {
-        self.target.add_context(e.with_key(&self.owners_key))
+        self.env
+            .target
+            .add_context(e.with_key(&self.env.keys.ownership))
     }
 }
 
 /// Displays the log fields that identify the consumer.
-impl fmt::Display for AssignmentConfig {
+impl fmt::Display for AssignmentContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic={} consumer={}", self.topic, self.consumer)
+        self.env.fmt(f)
     }
 }

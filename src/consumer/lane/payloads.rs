@@ -4,11 +4,9 @@
 
 use std::sync::Arc;
 
-use super::{
-    config::ReadConfig,
-    receive::{not_connected, receive_more},
-};
+use super::io::LaneIo;
 use crate::{
+    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
     message::{Arena, Index},
     net::Connection,
@@ -25,9 +23,9 @@ const REPLY_OVERHEAD: usize = 512;
 /// Payload fetch state for the last read.
 #[derive(Debug)]
 pub(super) struct Payloads {
-    config: Arc<ReadConfig>,
-    /// The prefix of payload keys, to which the payload ID is appended.
-    prefix: Vec<u8>,
+    env: Arc<ConsumerEnv>,
+    /// The encoded commands.
+    out: Vec<u8>,
     /// Messages before this index can be delivered. May exceed the number of messages.
     ready: usize,
     /// The arena offset where the read reply ends and payloads start.
@@ -44,18 +42,14 @@ struct PayloadRequest {
 }
 
 impl Payloads {
-    pub(super) fn new(config: Arc<ReadConfig>, prefix: Box<[u8]>) -> Self {
+    pub(super) fn new(env: Arc<ConsumerEnv>) -> Self {
         Self {
-            config,
-            prefix: prefix.into(),
+            env,
+            out: Vec::new(),
             ready: 0,
             reply_end: 0,
             requested: Vec::new(),
         }
-    }
-
-    pub(super) fn prefix(&self) -> &[u8] {
-        &self.prefix
     }
 
     /// Returns the index of the first message that cannot be delivered yet.
@@ -66,10 +60,6 @@ impl Payloads {
 
     pub(super) fn reply_end(&self) -> usize {
         self.reply_end
-    }
-
-    pub(super) fn set_prefix(&mut self, prefix: &[u8]) {
-        prefix.clone_into(&mut self.prefix);
     }
 
     /// Resets the payload state after a read.
@@ -87,17 +77,16 @@ impl Payloads {
     pub(super) fn fetch(
         &mut self,
         start: usize,
-        connection: Option<&mut Connection>,
+        prefix: &[u8],
+        io: &mut LaneIo,
         arena: &mut Arena,
         index: &mut Index,
-        out: &mut Vec<u8>,
     ) -> Result<()> {
         self.ready = start;
         arena.truncate(self.reply_end);
-        let end = self.encode_requests(start, arena, index, out);
+        let end = self.encode_requests(start, prefix, arena, index);
         if !self.requested.is_empty() {
-            let connection = connection.ok_or_else(|| not_connected("fetch"))?;
-            self.exchange(connection, arena, index, out)?;
+            self.exchange(io, arena, index)?;
         }
         let mut ready = end;
         for requested in &self.requested {
@@ -116,11 +105,11 @@ impl Payloads {
     fn encode_requests(
         &mut self,
         start: usize,
+        prefix: &[u8],
         arena: &Arena,
         index: &Index,
-        out: &mut Vec<u8>,
     ) -> usize {
-        out.clear();
+        self.out.clear();
         self.requested.clear();
         let (n, mut bytes) = (index.records().len(), 0);
         for nth in start..n {
@@ -131,12 +120,16 @@ impl Payloads {
             let (first, large) = (self.requested.is_empty(), self.is_too_large(reference));
             let full = self.requested.len() == MAX_PER_FETCH;
             // An oversized payload must not block the messages before it.
-            if full || !first && bytes + len > self.config.batch_bytes || large && nth > start {
+            if full
+                || !first && bytes + len > self.env.settings.batch_bytes as usize
+                || large && nth > start
+            {
                 return nth;
             }
+            let out = &mut self.out;
             resp::command(out, if large { 2 } else { 4 });
             resp::arg(out, if large { b"STRLEN" } else { b"GETRANGE" });
-            resp::arg_joined(out, &self.prefix, reference.id());
+            resp::arg_joined(out, prefix, reference.id());
             if !large {
                 // Request one extra byte to detect a value that is too long.
                 resp::arg(out, b"0");
@@ -156,16 +149,10 @@ impl Payloads {
     }
 
     fn is_too_large(&self, reference: PayloadRef) -> bool {
-        reference.len() > self.config.max_entry_bytes
+        reference.len() > self.env.max_entry_bytes
     }
 
-    fn exchange(
-        &mut self,
-        connection: &mut Connection,
-        arena: &mut Arena,
-        index: &Index,
-        requests: &[u8],
-    ) -> Result<()> {
+    fn exchange(&mut self, io: &mut LaneIo, arena: &mut Arena, index: &Index) -> Result<()> {
         let reply_end = self.reply_end;
         let room = |w: &PayloadRequest| {
             let is_sent = !self.is_too_large(w.reference);
@@ -176,7 +163,8 @@ impl Payloads {
             let reason = "the payloads exceed 4 GiB";
             return Err(Error::new(ErrorKind::TooLarge, "fetch", reason));
         }
-        connection.send(requests, self.config.slack)?;
+        let timeout = self.env.settings.read_slack;
+        io.connection("fetch")?.send(&self.out, timeout)?;
         let (mut at, mut began, mut rejected) = (reply_end, None, None);
         for i in 0..self.requested.len() {
             let head = loop {
@@ -188,15 +176,7 @@ impl Payloads {
                     }
                     Err(ParseError::Incomplete(need)) if need <= limit => {
                         let partial = arena.received().len() > reply_end;
-                        let config = &*self.config;
-                        receive_more(
-                            Some(connection),
-                            arena,
-                            config,
-                            partial,
-                            &mut began,
-                            config.slack,
-                        )?;
+                        io.receive(arena, partial, &mut began, timeout)?;
                     }
                     Err(ParseError::Incomplete(_)) => {
                         return Err(invalid_reply("excess data"));
@@ -206,7 +186,7 @@ impl Payloads {
                     }
                 }
             };
-            match self.parse_payload(i, head, connection, arena.received(), index) {
+            match self.parse_payload(i, head, io.connection("fetch")?, arena.received(), index) {
                 Ok(found) => self.requested[i].found = found,
                 Err(e) => {
                     rejected.get_or_insert(e);
@@ -237,7 +217,7 @@ impl Payloads {
                     "the body of message {id} is {} bytes, over the limit of {} (raise MaxMessageBytes, or \
                      delete the entry)",
                     reference.len(),
-                    self.config.max_entry_bytes
+                    self.env.max_entry_bytes
                 );
                 Err(Error::new(ErrorKind::TooLarge, "fetch", description))
             }

@@ -1,0 +1,507 @@
+//! Reads a stream as a member of a consumer group: first its pending entries, then new ones.
+
+use std::{
+    cell::RefCell,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::{
+    acks::AckResult,
+    context::GroupContext,
+    gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
+    in_flight::InFlight,
+    pool::{PoolSender, WorkerPool},
+    processed_ids::ProcessedIds,
+    read_limit::ReadLimit,
+    recovery::{recover_group, resolve_ahead},
+    retry_router::RetryRouter,
+    retry_stream::move_due_retries,
+    tracker::AckTracker,
+    xclaim::{ClaimedEntries, claim_pending},
+};
+use crate::{
+    commands::is_group_missing,
+    config::OnError,
+    consumer::lane::{
+        Control, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent, LaneId, LaneIo, LaneSpec,
+        PartitionLocks, RESET, Reader, Step, Tracker, poll_signals,
+    },
+    error::{Error, ErrorKind, Outcome, Result},
+    message::SkipReason,
+    metrics::{LaneState, Loss},
+    runtime::{LogThrottle, clock, log},
+    scripts::EvalMode,
+    wire::StreamId,
+};
+
+/// Limits how often an idle retry lane checks for retries that were scheduled during its read.
+const MIN_RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Decides what the lane of a queue reads, and registers the entries as in flight.
+pub(crate) struct GroupReader {
+    group: Arc<GroupContext>,
+    lane: LaneId,
+    tracker: AckTracker,
+    in_flight: Arc<InFlight>,
+    gap_checks: GapCheckSchedule,
+    processed: Rc<RefCell<ProcessedIds>>,
+    /// Whether this member's pending entries must be read before new ones.
+    must_read_pending: bool,
+    /// Under leases: whether the previous owners' pending entries have been claimed.
+    has_claimed: bool,
+    retry_move_throttle: LogThrottle,
+    retry_router: RetryRouter,
+    read_limit: Arc<ReadLimit>,
+    batch_started: Instant,
+    /// Set for a lane whose messages are processed by workers.
+    pool: Option<PoolSender>,
+}
+
+impl GroupReader {
+    /// Returns a factory that creates the reader at lane start and after each panic.
+    pub(crate) fn factory(
+        group: &Arc<GroupContext>,
+        spec: &LaneSpec,
+        pool: Option<&Arc<WorkerPool>>,
+    ) -> impl FnMut() -> Option<Self> {
+        // Survives restarts, so that processed messages are not handled twice.
+        let processed = Rc::default();
+        move || {
+            let in_flight = group.lanes.join(spec, &group.env.member);
+            let read_limit = Arc::default();
+            Some(Self {
+                group: Arc::clone(group),
+                lane: spec.id,
+                tracker: AckTracker::new(group, spec.id),
+                pool: pool.map(|pool| PoolSender::new(pool, spec, &in_flight, &read_limit)),
+                in_flight,
+                gap_checks: GapCheckSchedule::default(),
+                processed: Rc::clone(&processed),
+                must_read_pending: true,
+                has_claimed: false,
+                retry_move_throttle: LogThrottle::default(),
+                retry_router: RetryRouter::default(),
+                read_limit,
+                batch_started: clock::now(),
+            })
+        }
+    }
+
+    fn release_worker(&mut self) {
+        if let Some(pool) = &mut self.pool {
+            pool.release_reservation();
+        }
+    }
+
+    /// Reads this member's pending entries if there may be any, otherwise new ones.
+    fn read(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Result<FetchResult> {
+        self.tracker.connect(&mut fetcher.io, control)?;
+        if self.tracker.take_reconnected() {
+            // Entries in a lost reply are pending for this member but were never received.
+            self.must_read_pending = true;
+            self.gap_checks = GapCheckSchedule::default();
+        }
+        if !fetcher.io.is_outstanding() {
+            self.prepare_read(fetcher, control)?;
+            self.ack_and_request(fetcher, batch, control)?;
+        }
+        let was_reading_pending = fetcher.is_reading_pending();
+        let (sent_acks, sent_check) = (self.tracker.acks.is_in_flight(), self.gap_checks.sent);
+        let before = usize::from(sent_acks) + usize::from(sent_check);
+        let (mut acked, acks) = (AckResult::default(), &mut self.tracker.acks);
+
+        let fetched = fetcher.receive(batch, before, None, |nth, reply| {
+            if !sent_acks || nth > 0 {
+                return apply_check(&self.group, &self.in_flight, reply);
+            }
+            acked = acks.apply_reply(reply)?;
+            Ok(())
+        });
+        self.tracker.acks.record(control, acked);
+        self.report_gap(control);
+        match fetched {
+            // The server rejected a command before the read.
+            Err(e)
+                if !fetcher.is_confirmed()
+                    && e.kind() == ErrorKind::Server
+                    && !e.is_node_failure() =>
+            {
+                // If the gap check was the command that failed, the acknowledgement may have
+                // succeeded.
+                let outcome = if sent_check {
+                    Outcome::Unknown
+                } else {
+                    e.outcome()
+                };
+                self.tracker.acks.abort_request(outcome);
+                Err(e)
+            }
+            // No pending entries remain, so read new ones.
+            Ok(FetchResult::Empty) if was_reading_pending => self.read(fetcher, batch, control),
+            fetched => fetched,
+        }
+    }
+
+    /// Makes the requests that need their own round trip before a read. Usually there are none.
+    fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        self.has_claimed &= !self.in_flight.take_strays();
+        if self.tracker.deliveries.has_abandoned() {
+            let connection = fetcher.io.connection("set delivery counts")?;
+            self.tracker
+                .deliveries
+                .store_abandoned(connection, control)?;
+        }
+        if !self.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
+            self.initial_check(&mut fetcher.io, control)?;
+        }
+        let mut max_block = Duration::MAX;
+        if self.lane == LaneId::Retry {
+            let throttle = &mut self.retry_move_throttle;
+            let next_due = move_due_retries(&mut fetcher.io, control, throttle)?;
+            max_block = next_due.unwrap_or(max_block).max(Duration::from_millis(1));
+            if control.settings().on_error == OnError::Retry {
+                // A retry that is scheduled during the read is then not due before the read ends.
+                max_block = max_block.min(
+                    control
+                        .settings()
+                        .retry_backoff_base
+                        .max(MIN_RETRY_CHECK_INTERVAL),
+                );
+            }
+            if let Some(locks) = &control.resources().partition_locks {
+                max_block = max_block.min(self.claim_retries(fetcher, control, locks)?);
+                self.retry_router.set_next_due(next_due);
+            }
+        } else if !self.has_claimed && self.group.lease.is_some() {
+            self.claim_partition_pending(&mut fetcher.io, control)?;
+        }
+        if self.pool.as_ref().is_some_and(PoolSender::has_reservation) {
+            max_block = Duration::ZERO;
+        }
+        fetcher.set_max_block(max_block);
+        self.must_read_pending |= self.in_flight.take_claimed();
+        if self.must_read_pending || !self.tracker.acks.can_pipeline() {
+            // Acknowledge first, so that processed entries are not reread as pending.
+            self.tracker.acks.flush(&mut fetcher.io, control)?;
+        }
+        if self.must_read_pending && !fetcher.is_reading_pending() {
+            self.must_read_pending = false;
+            fetcher.reread_pending();
+        }
+        if fetcher.is_reading_pending() {
+            return self.tracker.deliveries.prepare_reread(
+                fetcher,
+                control,
+                &self.in_flight.checked_out(),
+            );
+        }
+        let idle_workers = self.pool.as_ref().map_or(0, PoolSender::share);
+        fetcher.set_max_count(self.read_limit.get().max(idle_workers));
+        Ok(())
+    }
+
+    /// Sends the buffered acknowledgements, a gap check if one is due, and the read, in one write.
+    fn ack_and_request(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> Result<()> {
+        let average_size = batch.bytes().len() / batch.records().len().max(1);
+        self.gap_checks.next(average_size);
+        fetcher.request(control.stats().state() != LaneState::Running, |out| {
+            if !self.tracker.acks.is_empty() {
+                self.tracker
+                    .acks
+                    .encode(EvalMode::EvalSha, out, control.key());
+            }
+            if self.gap_checks.sent {
+                encode_check(
+                    &self.group,
+                    EvalMode::EvalSha,
+                    out,
+                    &self.in_flight,
+                    CheckScope::Gaps,
+                );
+            }
+        })
+    }
+
+    /// Writes a checkpoint once per connection, which also caches the script for pipelined gap checks.
+    fn initial_check(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let connection = io.connection("check the group")?;
+        check_group(&self.group, connection, &self.in_flight, CheckScope::All)?;
+        self.gap_checks.has_checkpoint = true;
+        if let Some(delivered) = self.in_flight.ahead() {
+            let connection = io.connection("check the group")?;
+            resolve_ahead(&self.group, connection, control, &self.in_flight, delivered)?;
+        }
+        Ok(())
+    }
+
+    /// After acquiring a partition's lease, claims all other members' pending entries in it.
+    fn claim_partition_pending(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let source = (self.lane, control.key());
+        let connection = io.connection("claim pending messages")?;
+        let mut all = ClaimedEntries::default();
+        let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
+        if all.entries > 0 {
+            log::info!(
+                "claimed pending messages of previous owners (event=pending_claimed {control} \
+                 count={})",
+                all.entries
+            );
+        }
+        control.report_loss(Loss::Pending(&all.deleted));
+        self.must_read_pending = true;
+        taken?;
+        self.has_claimed = true;
+        Ok(())
+    }
+
+    /// Claims retries that wait for this instance. Returns how long the next read may block.
+    fn claim_retries(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        locks: &PartitionLocks,
+    ) -> Result<Duration> {
+        if self.must_read_pending || fetcher.is_reading_pending() {
+            return Ok(Duration::ZERO);
+        }
+        let (router, mut claimed) = (&mut self.retry_router, ClaimedEntries::default());
+        let max_block = router.claim(&self.group, &mut fetcher.io, control, locks, &mut claimed);
+        self.must_read_pending = router.has_claimed(); // Even a failed request may have claimed entries.
+        control.report_loss(Loss::Pending(&claimed.deleted));
+        max_block
+    }
+
+    /// Recreates the group after `e` showed that it is missing.
+    #[cold]
+    fn recover(&mut self, io: &mut LaneIo, control: &Control, e: &Error) -> Result<()> {
+        io.cancel_read();
+        io.disconnect_if_broken(e);
+        self.tracker.connect(io, control)?;
+        let connection = io.connection("recreate the consumer group")?;
+        recover_group(&self.group, connection, control, e, |stream| {
+            let mut processed = self.processed.borrow_mut();
+            processed.extend(self.tracker.acks.take_all());
+            processed.prune(stream);
+            control.spec().history.truncate(StreamId::MIN);
+            self.must_read_pending = true;
+        })
+    }
+
+    /// Passes any detected gap to the `on_gap` hook.
+    fn report_gap(&self, control: &Control) {
+        if let Some(gap) = self.in_flight.take_gap() {
+            control.call_gap_hook(&gap);
+        }
+    }
+
+    /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
+    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
+        let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
+        for (id, reason) in batch.index().skipped() {
+            self.tracker.acks.add(*id);
+            if *reason == SkipReason::Deleted {
+                deleted.push(*id);
+            }
+        }
+        self.processed
+            .borrow_mut()
+            .filter(batch.records_mut().1, |id| self.tracker.acks.add(id));
+        if fetcher.is_reading_pending()
+            && self
+                .tracker
+                .deliveries
+                .truncate_at_unknown_count(&mut fetcher.io, batch, control)
+        {
+            self.must_read_pending = true; // Flushes the acknowledgements before the next read.
+            fetcher.reread_pending();
+        }
+        self.tracker
+            .deliveries
+            .start_batch(batch, self.lane, fetcher.is_reading_pending());
+        if self.lane == LaneId::Retry
+            && let Some(locks) = &control.resources().partition_locks
+            && !(self.tracker.deliveries.history().iter())
+                .all(|i| locks.is_available(i.origin.partition))
+        {
+            // Forward the whole batch, so that the other instances do not wait for this one's handler.
+            self.tracker.deliveries.end_batch(batch.records(), control);
+            batch.records_mut().1.clear();
+        }
+        let records = batch.records();
+        self.in_flight
+            .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
+        control.report_loss(Loss::Pending(&deleted));
+        self.batch_started = clock::now();
+    }
+
+    fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+        self.in_flight.clear();
+        self.tracker.deliveries.end_batch(batch.records(), control);
+    }
+}
+
+impl Reader for GroupReader {
+    fn tracker(&mut self) -> &mut impl Tracker {
+        &mut self.tracker
+    }
+
+    fn wait_for_capacity(
+        &mut self,
+        io: &mut LaneIo,
+        control: &Control,
+        takes_batches: bool,
+    ) -> Step {
+        // No other member can read a leased partition.
+        if takes_batches || self.group.lease.is_some() {
+            self.read_limit.disable();
+        }
+        // A starting or failing lane reads at once, because only a read can update its state.
+        while let Some(pool) = &mut self.pool
+            && control.stats().state() == LaneState::Running
+        {
+            self.tracker.acks.try_flush(io, control); // Filtered entries must not stay pending during the wait.
+            if pool.wait_for_worker(control) {
+                break;
+            }
+            poll_signals(&mut self.tracker, io, control)?;
+        }
+        Ok(())
+    }
+
+    fn fetch(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Result<Fetched> {
+        let result = self.read(fetcher, batch, control);
+
+        let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));
+        self.read_limit.record_read(batch.index().read(), is_full);
+        if let Some(pool) = &mut self.pool {
+            pool.set_backlog(is_full);
+        }
+        if !matches!(result, Ok(FetchResult::Entries { .. })) {
+            self.release_worker();
+        }
+        match result {
+            // Prefetched entries would accumulate idle time and could be claimed.
+            Ok(FetchResult::Entries { .. }) => return Ok(Fetched::Batch { prefetch: false }),
+            Ok(FetchResult::Empty) => {}
+            Err(e) if is_group_missing(&e) => self.recover(&mut fetcher.io, control, &e)?,
+            Err(e) => {
+                self.group.check_lease_error(&e);
+                return Err(e);
+            }
+        }
+        let caught_up = !self.must_read_pending && self.in_flight.ahead().is_none();
+        Ok(Fetched::Empty { caught_up })
+    }
+
+    fn offer_to_workers(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> Step<bool> {
+        let Some(pool) = &self.pool else {
+            return Ok(false);
+        };
+        pool.load(batch, &self.tracker.deliveries, control);
+        self.tracker.deliveries.mark_acked(batch.records().len()); // The workers track these entries.
+        while self.pool.as_mut().is_some_and(|pool| !pool.offer(control)) {
+            poll_signals(&mut self.tracker, io, control)?;
+        }
+        Ok(true)
+    }
+
+    #[inline]
+    fn on_event(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        event: LaneEvent,
+    ) {
+        if !matches!(event, LaneEvent::BatchStarted) {
+            self.release_worker();
+        }
+        match event {
+            LaneEvent::Started => {}
+            LaneEvent::BatchStarted => self.start_batch(fetcher, batch, control),
+            LaneEvent::BatchDone => {
+                // Workers record their own time.
+                if self.pool.is_none() || batch.records().is_empty() {
+                    self.read_limit
+                        .record_work(batch.index().read(), self.batch_started.elapsed());
+                }
+                self.end_batch(batch, control);
+            }
+            LaneEvent::Paused => self.tracker.on_pause(&mut fetcher.io, control),
+            // Reset markers do not apply to consumer groups.
+            LaneEvent::Reset => {
+                control.spec().interrupt.clear(RESET);
+                self.end_batch(batch, control);
+                self.must_read_pending = true;
+            }
+            LaneEvent::LeaseExpired => {
+                // Shared streams are not fenced, so processed entries can still be acknowledged.
+                let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
+                if is_shared
+                    && !self.tracker.acks.is_empty()
+                    && self.tracker.connect(&mut fetcher.io, control).is_ok()
+                {
+                    self.tracker.acks.try_flush(&mut fetcher.io, control);
+                }
+                self.end_batch(batch, control);
+                fetcher.seek(StreamId::MIN);
+                self.has_claimed = false;
+            }
+            LaneEvent::HistoryChanged(common) => {
+                // The new server may have assigned these IDs to other messages.
+                self.tracker.acks.take_all();
+                self.processed.take();
+                self.group.limit_checkpoint(self.lane, common);
+                self.tracker.deliveries.discard();
+                self.end_batch(batch, control);
+                fetcher.seek(StreamId::MIN);
+                self.has_claimed = false;
+            }
+            LaneEvent::Lost => {
+                self.tracker.acks.take_all();
+                self.tracker.abandon_on_exit(&fetcher.io, batch, control);
+            }
+            LaneEvent::Stopped => {
+                self.report_gap(control);
+                self.tracker.on_stop(&fetcher.io, batch, control);
+            }
+        }
+    }
+
+    fn fetch_error_state(&self) -> Option<LaneState> {
+        self.in_flight.ahead().map(|_| LaneState::Ahead)
+    }
+}
+
+impl Drop for GroupReader {
+    fn drop(&mut self) {
+        // Waits for the workers, whose entries the reclaimer must keep refreshing.
+        drop(self.pool.take());
+        self.processed
+            .borrow_mut()
+            .extend(self.tracker.acks.take_all());
+        self.group.lanes.leave(&self.in_flight);
+    }
+}

@@ -1,0 +1,63 @@
+//! Delivers batches that do not come from Redis, for the test consumer.
+
+use std::sync::Arc;
+
+use super::{
+    batch::FetchedBatch,
+    control::Control,
+    dispatcher::Dispatcher,
+    failure_log::SharedFailureLog,
+    io::LaneIo,
+    resources::LaneResources,
+    spec::{LaneId, LaneSpec},
+    tracker::Tracker,
+};
+use crate::{message::IndexEntry, net::STOP, wire::StreamId};
+
+/// A dispatcher and a batch, which run on the caller's thread.
+pub(crate) struct OfflineLane {
+    control: Control,
+    /// Never connects.
+    io: LaneIo,
+    batch: FetchedBatch,
+    dispatcher: Dispatcher,
+}
+
+impl OfflineLane {
+    /// Calls the hooks and the handler factory, as a starting lane does.
+    pub(crate) fn new(resources: &Arc<LaneResources>, id: LaneId) -> Self {
+        if let (Some(on_start), Some(partition)) = (&resources.hooks.on_lane_start, id.partition())
+        {
+            on_start(partition);
+        }
+        let env = &resources.env;
+        let control = Control::new(resources, LaneSpec::new(env, &resources.histories, id));
+        let dispatcher = Dispatcher::for_worker(&control, SharedFailureLog::default());
+        resources.rebalance_notifier().assign(control.spec());
+        Self {
+            io: LaneIo::new(env, Arc::clone(&env.target), String::new(), Arc::default()),
+            batch: FetchedBatch::new(env, &resources.arenas),
+            dispatcher,
+            control,
+        }
+    }
+
+    /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
+    pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
+        self.batch.copy_reply(reply);
+        (self.batch.index)
+            .advance(reply, key, StreamId::MIN, &self.control.env().filter)
+            .expect("the caller encodes a valid reply");
+        self.batch.finish_reply();
+        self.batch.records()
+    }
+
+    /// Delivers the loaded messages. Returns `false` if the lane has stopped.
+    pub(crate) fn deliver(&mut self, tracker: &mut impl Tracker) -> bool {
+        self.control.spec().interrupt.clear(STOP);
+        let (io, batch) = (&mut self.io, &mut self.batch);
+        self.dispatcher
+            .deliver(tracker, io, batch, &self.control)
+            .is_ok()
+    }
+}

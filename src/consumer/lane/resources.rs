@@ -1,0 +1,82 @@
+//! The user's callbacks, and the objects that a consumer's lanes share.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    handlers::HandlerFactory,
+    history::ReadHistories,
+    partition_lock::PartitionLocks,
+    rebalance_hooks::{RebalanceHooks, RebalanceNotifier},
+    semaphore::Semaphore,
+    span::traced,
+};
+use crate::{
+    config::Delivery,
+    consumer_env::ConsumerEnv,
+    context::{ConsumerSet, Context, IsolationLock},
+    error::Error,
+    handler::{Action, Failure},
+    message::ArenaPool,
+    metrics::gap::Gap,
+    runtime::fence::Fence,
+};
+
+/// The user's callbacks, other than the handler. `ConsumerBuilder` describes them.
+#[derive(Default)]
+#[expect(clippy::type_complexity, reason = "each type is used only here")]
+pub(crate) struct Hooks {
+    pub(crate) classify: Option<Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>>,
+    pub(crate) backoff: Option<Arc<dyn Fn(u32) -> Duration + Send + Sync>>,
+    pub(crate) on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
+    pub(crate) on_gap: Option<Arc<dyn Fn(&Gap) + Send + Sync>>,
+    pub(crate) on_fail: Option<Arc<dyn Fn(&Error) + Send + Sync>>,
+    pub(crate) rebalance: RebalanceHooks,
+}
+
+/// Everything that starting a lane requires. It is dropped when the consumer has stopped, because the callbacks may
+/// hold a handle to the consumer.
+pub(crate) struct LaneResources {
+    pub(crate) env: Arc<ConsumerEnv>,
+    pub(crate) factory: HandlerFactory,
+    pub(crate) hooks: Hooks,
+    /// Messages are delivered only while the fence is valid.
+    pub(crate) fence: Arc<Fence>,
+    /// Limits concurrent handler calls. `None` allows one per lane.
+    pub(crate) permits: Option<Arc<Semaphore>>,
+    /// Set for a leased queue.
+    pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
+    pub(crate) isolation: Arc<IsolationLock>,
+    pub(crate) arenas: ArenaPool,
+    pub(crate) histories: Arc<ReadHistories>,
+    /// The consumers to stop after a failure if there is no `on_fail` hook.
+    pub(crate) consumers: Arc<ConsumerSet>,
+}
+
+impl LaneResources {
+    pub(crate) fn new(
+        context: &Context,
+        env: &Arc<ConsumerEnv>,
+        factory: HandlerFactory,
+        hooks: Hooks,
+        fence: Arc<Fence>,
+        histories: Arc<ReadHistories>,
+    ) -> Self {
+        let settings = &env.settings;
+        Self {
+            env: Arc::clone(env),
+            factory: traced(factory, context.trace.clone()),
+            hooks,
+            fence,
+            permits: settings.max_in_flight.map(Semaphore::new).map(Arc::new),
+            partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
+            isolation: Arc::clone(&context.isolation),
+            arenas: ArenaPool::new(env.arena_bytes()),
+            histories,
+            consumers: Arc::clone(&context.consumers),
+        }
+    }
+
+    pub(super) fn rebalance_notifier(&self) -> RebalanceNotifier {
+        RebalanceNotifier::new(self.hooks.rebalance.clone(), self.partition_locks.clone())
+    }
+}

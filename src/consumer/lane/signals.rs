@@ -1,0 +1,15 @@
+//! The bits of a lane's `Interrupt`, besides [`STOP`].
+
+use crate::net::STOP;
+
+/// Set while the lane is paused.
+pub(crate) const PAUSE: u32 = 1 << 1;
+
+/// Set while a reset or a change of history is pending for the lane.
+pub(crate) const RESET: u32 = 1 << 3;
+
+/// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
+pub(crate) const LOST: u32 = 1 << 4;
+
+/// The signals that interrupt a lane's waits.
+pub(crate) const INTERRUPTS: u32 = STOP | RESET;

@@ -1,0 +1,56 @@
+//! The two ways in which a consumer stores its progress.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use super::{
+    group::{GroupContext, create_groups, create_groups_for_added},
+    ordered::Positions,
+};
+use crate::{assignment::Assignor, consumer_env::ConsumerEnv, error::Result, net::Connection};
+
+/// The state that all lanes of a consumer share in order to commit.
+pub(super) enum Progress {
+    /// An ordered consumer stores one position per partition.
+    Positions(Arc<Positions>),
+    /// A queue acknowledges entries in a Redis consumer group.
+    Group(Arc<GroupContext>),
+}
+
+impl Progress {
+    /// Stores the start positions or creates the groups, where they are missing. Safe to retry.
+    pub(super) fn start(
+        connection: &mut Connection,
+        env: &Arc<ConsumerEnv>,
+        assignor: &Assignor,
+        streams: &[Box<[u8]>],
+    ) -> Result<Self> {
+        if env.group().is_some() {
+            let group = GroupContext::new(env, assignor);
+            create_groups(&group, connection, streams)?;
+            return Ok(Self::Group(Arc::new(group)));
+        }
+        let positions = Positions::start(connection, env, assignor, streams)?;
+        Ok(Self::Positions(Arc::new(positions)))
+    }
+
+    /// Like [`start`](Self::start), for partitions that were added while the consumer runs.
+    pub(super) fn add_partitions(
+        &self,
+        connection: &mut Connection,
+        env: &ConsumerEnv,
+        added: Range<u32>,
+        timeout: Duration,
+    ) -> Result<()> {
+        match self {
+            Self::Positions(positions) => positions.add_partitions(connection, env, added, timeout),
+            Self::Group(group) => create_groups_for_added(group, connection, added),
+        }
+    }
+
+    pub(super) fn group(&self) -> Option<&Arc<GroupContext>> {
+        match self {
+            Self::Positions(_) => None,
+            Self::Group(group) => Some(group),
+        }
+    }
+}

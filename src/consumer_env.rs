@@ -1,0 +1,147 @@
+//! The description of a running consumer, which its lanes and background tasks share.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use crate::{
+    config::{ConsumerSettings, Delivery, OnError, Persist, ReadMode, Settings, TopicSettings},
+    message::Filter,
+    metrics::{ConsumerCounters, TrimCounters},
+    net::Target,
+    wire::{ConsumerKeys, InstanceId, Keys, LeaseHolder},
+};
+
+/// The names, settings and keys of one consumer. Displays as its `key=value` log context.
+#[derive(Debug)]
+pub(crate) struct ConsumerEnv {
+    pub(crate) topic: Arc<str>,
+    /// The consumer's name, which is also the name of a queue's consumer group.
+    pub(crate) name: Arc<str>,
+    pub(crate) instance: InstanceId,
+    /// This process's name in client names and, for a queue, in the consumer group.
+    pub(crate) member: String,
+    /// Every field has its effective value, including the defaults that depend on other settings.
+    pub(crate) settings: ConsumerSettings,
+    pub(crate) topic_settings: TopicSettings,
+    pub(crate) filter: Filter,
+    /// The time limit for connecting, and for one request of a background task.
+    pub(crate) timeout: Duration,
+    pub(crate) max_entry_bytes: usize,
+    pub(crate) sample_interval: Duration,
+    pub(crate) keys: ConsumerKeys,
+    /// Derives the keys that depend on a partition.
+    pub(crate) key_names: Keys,
+    /// The server that stores the topic.
+    pub(crate) target: Arc<Target>,
+    pub(crate) counters: Arc<ConsumerCounters>,
+    pub(crate) trims: Arc<TrimCounters>,
+}
+
+impl ConsumerEnv {
+    pub(crate) fn new(
+        client: &Settings,
+        mut settings: ConsumerSettings,
+        holder: &LeaseHolder,
+        key_names: Keys,
+        target: Arc<Target>,
+        trims: Arc<TrimCounters>,
+    ) -> Self {
+        let is_queue = settings.delivery.is_queue();
+        settings.on_error = settings.effective_on_error();
+        settings.lease_ttl = settings.effective_lease_ttl();
+        settings.lease_renew = settings.effective_lease_renew();
+        settings.max_deliveries = match settings.max_deliveries {
+            // Redis counts the first read even if the handler never saw the entry.
+            1 if is_queue => 2,
+            _ if settings.persist == Persist::None => 0,
+            max => max,
+        };
+        let (topic, name) = (&*settings.topic, client.name_of(&settings).to_string());
+        let topic_settings = client.topic(topic);
+        let fields = topic_settings.existing_streams().map(|e| e.fields);
+        Self {
+            topic: topic.into(),
+            keys: key_names.consumer(topic, &name),
+            name: name.into(),
+            instance: holder.instance(),
+            member: if is_queue {
+                holder.member_name()
+            } else {
+                holder.pod().into()
+            },
+            filter: Filter::new(&settings.filter).with_fields(topic, fields),
+            settings,
+            topic_settings,
+            timeout: client.connect_timeout,
+            max_entry_bytes: client.max_message_bytes as usize,
+            sample_interval: client.sample_interval,
+            key_names,
+            target,
+            counters: Arc::default(),
+            trims,
+        }
+    }
+
+    /// Describes a consumer named `c`, with the default key prefix.
+    #[cfg(all(test, not(loom)))]
+    pub(crate) fn for_test(url: &str, settings: ConsumerSettings) -> Self {
+        let client = Settings::default().consumer("c");
+        let holder = LeaseHolder::new(InstanceId::derive("test"), "test");
+        let target = Arc::new(Target::parse(url).unwrap());
+        Self {
+            timeout: Duration::from_secs(20),
+            ..Self::new(
+                &client,
+                settings,
+                &holder,
+                Keys::default(),
+                target,
+                Arc::default(),
+            )
+        }
+    }
+
+    /// Returns the name of the consumer group, or `None` for an ordered consumer.
+    pub(crate) fn group(&self) -> Option<&str> {
+        self.settings.delivery.is_queue().then_some(&self.name)
+    }
+
+    /// In a work queue, every instance reads every partition, and the lease only records membership.
+    pub(crate) fn is_work_queue(&self) -> bool {
+        self.settings.delivery == Delivery::WorkQueue
+    }
+
+    pub(crate) fn stream_key(&self, partition: u32) -> String {
+        let co_located = self.topic_settings.co_locate_partitions;
+        self.key_names.stream(&self.topic, partition, co_located)
+    }
+
+    /// Returns the `BLOCK` timeout, or `None` if the lanes poll.
+    pub(crate) fn block(&self) -> Option<Duration> {
+        (self.settings.read_mode == ReadMode::Block).then_some(self.settings.block)
+    }
+
+    /// Returns how long a lane waits for the reply to a read.
+    pub(crate) fn reply_timeout(&self) -> Duration {
+        self.block().unwrap_or_default() + self.settings.read_slack
+    }
+
+    /// Returns the normal arena size: the target reply size plus headroom for the last entry.
+    pub(crate) fn arena_bytes(&self) -> usize {
+        let bytes = self.settings.batch_bytes as usize;
+        bytes + bytes / 4
+    }
+
+    /// Returns how often the error policy retries a message.
+    pub(crate) fn max_retries(&self) -> u32 {
+        match self.settings.on_error {
+            OnError::Retry => self.settings.retry_attempts,
+            _ => self.settings.dead_letter_attempts,
+        }
+    }
+}
+
+impl fmt::Display for ConsumerEnv {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "topic={} consumer={}", self.topic, self.name)
+    }
+}
