@@ -307,12 +307,12 @@ impl<'a> TopicClient<'a> {
     pub(super) fn position_metadata<T>(
         &mut self,
         consumer: &str,
-        partitions: usize,
+        partitions: Range<u32>,
         field: &str,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<Vec<Option<T>>> {
         let key = self.keys.positions_meta(self.topic, consumer);
-        let fields = (0..partitions).map(|p| format!("{p}:{field}"));
+        let fields = partitions.map(|p| format!("{p}:{field}"));
         let values = self.run(&commands::hmget(key, fields))?;
         Ok(values.into_iter().map(|value| parse(&value?)).collect())
     }

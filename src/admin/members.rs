@@ -1,14 +1,18 @@
 //! Finds the running instances of a consumer, from its leases and its group members.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{client::TopicClient, operation::Operation};
 use crate::{
+    assignment::OwnerEntries,
     commands,
     consumer::is_streamlane_member,
     error::{Error, ErrorKind, Result},
     topic::stream_users,
-    wire::{LeaseHolder, PRESENCE, PROCESS, topic::parse_partition},
+    wire::{LeaseHolder, PROCESS},
 };
 
 /// Members of larger groups are not listed, because `XINFO CONSUMERS` would block the server.
@@ -18,12 +22,11 @@ pub(super) const MAX_LISTED_MEMBERS: u64 = 10_000;
 const MAX_MEMBER_IDLE: Duration = Duration::from_mins(1);
 
 /// The unexpired leases and heartbeats of a consumer.
-#[derive(Default)]
 pub(super) struct Leases {
     /// The lease holder of each assigned partition.
     pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// The instances that have a heartbeat.
-    pub(super) members: Vec<LeaseHolder>,
+    pub(super) members: BTreeSet<LeaseHolder>,
     /// Whether any lease or heartbeat is unexpired.
     pub(super) exist: bool,
 }
@@ -31,29 +34,27 @@ pub(super) struct Leases {
 impl Leases {
     pub(super) fn load(client: &mut TopicClient<'_>, consumer: &str) -> Result<Self> {
         let (keys, topic) = (client.keys, client.topic);
-        let (fields, expiries, now): (BTreeMap<Vec<u8>, Vec<u8>>, _, _) = client.pipeline((
+        let (mut fields, expiries, now): (Vec<(Vec<u8>, Vec<u8>)>, _, _) = client.pipeline((
             commands::hgetall(keys.ownership(topic, consumer)),
             // On servers without hash field expiry, a sorted set holds the expiry times.
             commands::zrange_with_scores(keys.expiries(topic, consumer), -1),
             commands::time(),
         ))?;
-        let (expiries, mut leases) = (BTreeMap::from_iter(expiries), Self::default());
-        for (field, value) in fields {
-            if expiries
-                .get(&field)
-                .is_some_and(|end| *end as i64 <= now.cast_signed())
-            {
-                continue;
-            }
-            leases.exist |= !field.starts_with(PROCESS.as_bytes());
-            let holder = LeaseHolder::read(&value);
-            if field.starts_with(PRESENCE.as_bytes()) {
-                leases.members.push(holder);
-            } else if let Some(partition) = parse_partition(&field) {
-                leases.owners.insert(partition, holder);
-            }
-        }
-        Ok(leases)
+        let expiries = BTreeMap::from_iter(expiries);
+        fields.retain(|(field, _)| {
+            expiries
+                .get(field)
+                .is_none_or(|end| *end as i64 > now.cast_signed())
+        });
+        let exist = fields
+            .iter()
+            .any(|(field, _)| !field.starts_with(PROCESS.as_bytes()));
+        let OwnerEntries { owners, members } = OwnerEntries::parse(fields);
+        Ok(Self {
+            owners,
+            members,
+            exist,
+        })
     }
 }
 

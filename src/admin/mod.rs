@@ -14,6 +14,7 @@
 // - `paging`: reply and page sizes.
 
 mod client;
+mod consumer_state;
 pub mod consumers;
 mod context;
 pub mod dead_letters;

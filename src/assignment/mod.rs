@@ -22,5 +22,6 @@ pub(crate) use self::{
     driver::AssignmentCallbacks,
     leased::Lease,
     mailbox::{ReadFault, RebalanceListener},
+    ownership::OwnerEntries,
     static_range::{ConflictingWriters, InstanceSlot, StaticAssignor},
 };

@@ -149,14 +149,14 @@ impl Ownership {
 
 /// The contents of the ownership hash.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct OwnerEntries {
-    pub(super) owners: BTreeMap<u32, LeaseHolder>,
+pub(crate) struct OwnerEntries {
+    pub(crate) owners: BTreeMap<u32, LeaseHolder>,
     /// The instances with a heartbeat.
-    pub(super) members: BTreeSet<LeaseHolder>,
+    pub(crate) members: BTreeSet<LeaseHolder>,
 }
 
 impl OwnerEntries {
-    pub(super) fn parse(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Self {
+    pub(crate) fn parse(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Self {
         let mut entries = Self::default();
         for (field, value) in fields {
             if field.starts_with(PRESENCE.as_bytes()) {

@@ -7,7 +7,7 @@ mod ownership;
 mod progress;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fmt,
     time::{Duration, SystemTime},
 };
@@ -19,19 +19,20 @@ pub use self::{
 use super::{
     Admin,
     client::TopicClient,
+    consumer_state::{ConsumerLoader, ConsumerState},
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
 use crate::{
     assignment::Member,
-    commands::{self, GroupInfo, StreamInfo},
+    commands::{self, StreamInfo},
     error::Result,
     runtime::{
         Escaped,
         clock::{self, parse_timestamp},
     },
     topic::CommitMode,
-    wire::{Ordinal, StreamId},
+    wire::StreamId,
 };
 
 /// How a consumer stores its progress.
@@ -116,16 +117,15 @@ impl Admin {
     pub fn consumers(&self, topic: impl AsRef<str>) -> Result<Vec<ConsumerInfo>> {
         Operation::new(self, topic.as_ref()).run("list consumers", |client| {
             let streams = client.streams()?;
-            let topic = TopicStreams {
-                infos: client.stream_infos(&streams)?,
-                groups: client.run_all(&streams, commands::xinfo_groups)?,
-                registry: client.registered()?,
-                streams,
-            };
+            let infos = client.stream_infos(&streams)?;
+            let mut loader = ConsumerLoader::new(client, 0, &streams)?;
+            let known = loader.names(client)?;
             let mut names = client.discover_consumers()?;
-            names.extend(topic.registry.keys().cloned());
-            names.extend(topic.groups.iter().flatten().map(GroupInfo::display_name));
-            let describe = |name| topic.describe_consumer(client, name);
+            names.extend(known);
+            let describe = |name: String| {
+                let state = loader.load(client, &name)?;
+                summarize(client, name, &state, &streams, &infos)
+            };
             names.into_iter().map(describe).collect()
         })
     }
@@ -172,102 +172,76 @@ impl Admin {
     }
 }
 
-/// The topic state needed to describe its consumers. The vectors are indexed by partition.
-struct TopicStreams {
-    streams: Vec<String>,
-    infos: Vec<Option<StreamInfo>>,
-    groups: Vec<Vec<GroupInfo>>,
-    registry: BTreeMap<String, CommitMode>,
+/// Sums up a consumer's state over the partitions, without counting entries.
+fn summarize(
+    client: &mut TopicClient<'_>,
+    name: String,
+    state: &ConsumerState,
+    streams: &[String],
+    infos: &[Option<StreamInfo>],
+) -> Result<ConsumerInfo> {
+    let dead_letters = commands::xlen(client.keys.dead_letters(client.topic, &name));
+    let mut info = ConsumerInfo {
+        kind: match state.mode {
+            CommitMode::Untracked => ConsumerKind::Ephemeral,
+            CommitMode::Group | CommitMode::DeletingGroup => ConsumerKind::Group,
+            CommitMode::Positions => ConsumerKind::Positions,
+        },
+        registered: state.is_registered,
+        members: state.leases.members.iter().map(Member::from).collect(),
+        committed: None,
+        time_lag: None,
+        lag: None,
+        pending: state.partitions.iter().filter_map(|p| p.pending).sum(),
+        last_seen: None,
+        dead_letters: client.run(&dead_letters)?,
+        name,
+    };
+    if info.kind == ConsumerKind::Ephemeral {
+        return Ok(info);
+    }
+    info.last_seen = last_seen(client, &info.name, state, streams)?;
+    (info.time_lag, info.lag) = (Some(Duration::ZERO), Some(0));
+    let mut committed = Vec::new();
+    for ((stored, key), stream) in state.partitions.iter().zip(streams).zip(infos) {
+        let stream = stream.unwrap_or_default();
+        let Some(newest) = stream.newest else {
+            continue; // empty partition
+        };
+        let mut position = stored.position;
+        if stored.pending > Some(0) {
+            let summary = commands::xpending_summary(key, &info.name).allow_missing();
+            let first_pending = client.run(&summary)?.first;
+            position = position.min(first_pending.map(StreamId::before).or(position));
+        }
+        committed.push(position);
+        if position < Some(newest) {
+            let from = position.map(|id| id.max(stream.first.unwrap_or(id)));
+            let time_lag = from.map(|id| Duration::from_millis(newest.ms() - id.ms()));
+            info.time_lag = info.time_lag.zip(time_lag).map(|(a, b)| a.max(b));
+            // A group's ordinal also counts its pending entries. Trimmed entries do not count as lag.
+            let ordinal = stored.ordinal.filter(|_| !state.mode.is_group());
+            let lag = ordinal.map(|n| stream.added.saturating_sub(n).min(stream.length()));
+            info.lag = info.lag.zip(lag).map(|(a, b)| a + b);
+        }
+    }
+    info.committed = committed.into_iter().min().flatten();
+    Ok(info)
 }
 
-impl TopicStreams {
-    fn describe_consumer(
-        &self,
-        client: &mut TopicClient<'_>,
-        name: String,
-    ) -> Result<ConsumerInfo> {
-        let commit_mode = self.registry.get(&name);
-        let mut groups = self.groups.iter().flatten();
-        let kind = match commit_mode {
-            Some(CommitMode::Untracked) => ConsumerKind::Ephemeral,
-            Some(CommitMode::Group | CommitMode::DeletingGroup) => ConsumerKind::Group,
-            None if groups.any(|g| g.name == name.as_bytes()) => ConsumerKind::Group,
-            Some(CommitMode::Positions) | None => ConsumerKind::Positions,
-        };
-        let leases = Leases::load(client, &name)?;
-        let dead_letters = commands::xlen(client.keys.dead_letters(client.topic, &name));
-        let mut info = ConsumerInfo {
-            kind,
-            registered: commit_mode.is_some(),
-            members: leases.members.iter().map(Member::from).collect(),
-            committed: None,
-            time_lag: None,
-            lag: None,
-            pending: 0,
-            last_seen: None,
-            dead_letters: client.run(&dead_letters)?,
-            name,
-        };
-        let n = self.streams.len();
-        let (positions, ordinals) = match kind {
-            ConsumerKind::Ephemeral => return Ok(info),
-            ConsumerKind::Group => (self.group_positions(client, &mut info)?, vec![None; n]),
-            ConsumerKind::Positions => {
-                let positions = client.positions(&info.name, 0..n as u32)?;
-                let ordinals =
-                    client.position_metadata(&info.name, n, "ordinal", Ordinal::parse)?;
-                let parse = |text: &[u8]| parse_timestamp(str::from_utf8(text).ok()?).ok();
-                let updated = client.position_metadata(&info.name, n, "updatedUtc", parse)?;
-                info.last_seen = updated.into_iter().flatten().max();
-                (positions, ordinals)
-            }
-        };
-        (info.time_lag, info.lag) = (Some(Duration::ZERO), Some(0));
-        let mut committed = Vec::new();
-        for ((position, ordinal), stream) in positions.into_iter().zip(ordinals).zip(&self.infos) {
-            let stream = stream.unwrap_or_default();
-            let Some(newest) = stream.newest else {
-                continue; // empty partition
-            };
-            committed.push(position);
-            if position < Some(newest) {
-                let from = position.map(|id| id.max(stream.first.unwrap_or(id)));
-                let time_lag = from.map(|id| Duration::from_millis(newest.ms() - id.ms()));
-                info.time_lag = info.time_lag.zip(time_lag).map(|(a, b)| a.max(b));
-                let ordinal = ordinal.filter(|ordinal| position == Some(ordinal.id));
-                // Trimmed entries do not count as lag.
-                let lag =
-                    ordinal.map(|o| stream.added.saturating_sub(o.entries).min(stream.length()));
-                info.lag = info.lag.zip(lag).map(|(a, b)| a + b);
-            }
-        }
-        info.committed = committed.into_iter().min().flatten();
-        Ok(info)
+/// Returns the time of a consumer's last position commit or group read.
+fn last_seen(
+    client: &mut TopicClient<'_>,
+    name: &str,
+    state: &ConsumerState,
+    streams: &[String],
+) -> Result<Option<SystemTime>> {
+    if state.mode.is_group() {
+        let members = client.run_all(streams, |key| commands::xinfo_consumers(key, name))?;
+        let idle = members.iter().flatten().map(|member| member.idle).min();
+        return Ok(idle.and_then(|idle| clock::wall().checked_sub(idle)));
     }
-
-    /// Returns the ID up to which each partition is acknowledged. Sets `pending` and `last_seen`.
-    fn group_positions(
-        &self,
-        client: &mut TopicClient<'_>,
-        info: &mut ConsumerInfo,
-    ) -> Result<Vec<Option<StreamId>>> {
-        let (now, mut positions) = (clock::wall(), Vec::new());
-        for (stream, groups) in self.streams.iter().zip(&self.groups) {
-            let Some(group) = groups.iter().find(|g| g.name == info.name.as_bytes()) else {
-                positions.push(None);
-                continue;
-            };
-            info.pending += group.pending;
-            for member in client.run(&commands::xinfo_consumers(stream, &info.name))? {
-                info.last_seen = info.last_seen.max(now.checked_sub(member.idle));
-            }
-            let mut acked = group.delivered;
-            if group.pending > 0 {
-                let summary = commands::xpending_summary(stream, &info.name).allow_missing();
-                acked = acked.min(client.run(&summary)?.first.map_or(acked, StreamId::before));
-            }
-            positions.push(Some(acked));
-        }
-        Ok(positions)
-    }
+    let parse = |text: &[u8]| parse_timestamp(str::from_utf8(text).ok()?).ok();
+    let updated = client.position_metadata(name, 0..streams.len() as u32, "updatedUtc", parse)?;
+    Ok(updated.into_iter().flatten().max())
 }

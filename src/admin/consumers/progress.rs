@@ -1,24 +1,20 @@
 //! Computes a consumer's progress from the leases, positions, groups and streams in Redis.
 
-use std::{
-    cmp::Ordering,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use crate::{
     admin::{
         Admin,
         client::{ENTRY_PIPELINE_SIZE, TopicClient},
-        members::Leases,
+        consumer_state::{ConsumerLoader, StoredProgress},
         operation::Operation,
         unprocessed,
     },
     assignment::Member,
-    commands::{self, GroupInfo, StreamInfo},
+    commands::{self, StreamInfo},
     error::Result,
     runtime::Deadline,
-    topic::CommitMode,
-    wire::{Ordinal, StreamId},
+    wire::StreamId,
 };
 
 /// Limits for counting lag: entries per partition, and total time.
@@ -132,16 +128,6 @@ impl ProgressState {
     }
 }
 
-#[derive(Clone, Copy, Default, Debug)]
-struct StoredProgress {
-    position: Option<StreamId>,
-    /// The number of entries added up to the position.
-    ordinal: Option<u64>,
-    /// The group's `entries-read` counter.
-    read: Option<u64>,
-    pending: Option<u64>,
-}
-
 #[derive(Clone, Copy, Debug)]
 struct AssignmentFacts {
     /// Whether each partition is assigned to a single instance.
@@ -183,8 +169,6 @@ impl Admin {
 
 fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<ConsumerProgress> {
     let (keys, topic) = (client.keys, client.topic);
-    let leases = Leases::load(client, consumer)?;
-    let members: Vec<_> = leases.members.iter().map(Member::from).collect();
     let layout = client.layout()?;
     let first_due = unprocessed::first_due_ms(client, &layout)?;
     let streams = layout.streams;
@@ -195,7 +179,9 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         commands::time(),
     ))?;
     let retries = scheduled + due;
-    let (is_group, stored) = load_stored(client, consumer, &streams)?;
+    let state = ConsumerLoader::new(client, 0, &streams)?.load(client, consumer)?;
+    let (is_group, leases, stored) = (state.mode.is_group(), state.leases, state.partitions);
+    let members: Vec<_> = leases.members.iter().map(Member::from).collect();
     let infos = client.stream_infos(&streams)?;
     let until = Deadline::after(COUNT_TIMEOUT);
     let mut partitions = Vec::with_capacity(streams.len());
@@ -236,62 +222,6 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     })
 }
 
-/// Returns whether the consumer uses a group, and its stored progress in each partition.
-fn load_stored(
-    client: &mut TopicClient<'_>,
-    consumer: &str,
-    streams: &[String],
-) -> Result<(bool, Vec<StoredProgress>)> {
-    let mode = client.registered()?.remove(consumer);
-    let (mut is_group, n) = (mode.is_some_and(CommitMode::is_group), streams.len());
-    if n == 0 {
-        return Ok((is_group, Vec::new()));
-    }
-    let (mut positions, mut groups) = (Vec::new(), Vec::new());
-    if !is_group {
-        positions = client.positions(consumer, 0..n as u32)?;
-    }
-    // An unregistered consumer may use either positions or a group.
-    if is_group || mode.is_none() && positions.iter().all(Option::is_none) {
-        groups = client.run_all(streams, commands::xinfo_groups)?;
-        is_group |= groups
-            .iter()
-            .flatten()
-            .any(|g| g.name == consumer.as_bytes());
-    }
-    let ordinals = if is_group {
-        group_ordinals(client, consumer, streams)?
-    } else {
-        client.position_metadata(consumer, n, "ordinal", Ordinal::parse)?
-    };
-    let stored = ordinals.into_iter().enumerate().map(|(i, ordinal)| {
-        if is_group {
-            return group_of(&groups[i], consumer, ordinal);
-        }
-        let ordinal = ordinal.filter(|o| Some(o.id) == positions[i]);
-        StoredProgress {
-            position: positions[i],
-            ordinal: ordinal.map(|o| o.entries),
-            ..StoredProgress::default()
-        }
-    });
-    Ok((is_group, stored.collect()))
-}
-
-/// Reads the ordinals of a group, which are stored in the slot of each stream.
-fn group_ordinals(
-    client: &mut TopicClient<'_>,
-    group: &str,
-    streams: &[String],
-) -> Result<Vec<Option<Ordinal>>> {
-    let (keys, topic) = (client.keys, client.topic);
-    let partitions: Vec<_> = streams.iter().enumerate().collect();
-    client.run_all(&partitions, |(p, stream)| {
-        let key = keys.checkpoints(topic, group, stream.as_bytes());
-        commands::hget::<Vec<u8>>(key, format!("{p}:ordinal")).map(|value| Ordinal::parse(&value?))
-    })
-}
-
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
 /// are ignored.
 fn find_oldest(
@@ -319,22 +249,6 @@ fn find_oldest(
         }
     }
     Ok(())
-}
-
-/// Returns the progress of the named group, or the default if it does not exist.
-fn group_of(groups: &[GroupInfo], name: &str, ordinal: Option<Ordinal>) -> StoredProgress {
-    let group = groups.iter().find(|g| g.name == name.as_bytes());
-    group.map_or_else(StoredProgress::default, |g| StoredProgress {
-        position: Some(g.delivered),
-        // Trust `entries-read` only if it is consistent with the stored checkpoint.
-        ordinal: ordinal.and_then(|o| match o.id.cmp(&g.delivered) {
-            Ordering::Less => g.read.filter(|read| *read > o.entries),
-            Ordering::Equal => Some(o.entries),
-            Ordering::Greater => None,
-        }),
-        read: g.read,
-        pending: Some(g.pending),
-    })
 }
 
 fn progress_of(

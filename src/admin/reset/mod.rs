@@ -15,7 +15,8 @@ pub use self::{
 use super::{
     Admin,
     client::TopicClient,
-    members::{Leases, require_own_group},
+    consumer_state::{ConsumerLoader, ConsumerState},
+    members::require_own_group,
     operation::Operation,
 };
 use crate::{
@@ -289,14 +290,10 @@ impl Reset {
             None => keys.stream(client.topic, p, layout.co_located),
         };
         let streams: Vec<_> = partitions.clone().map(key).collect();
-        let positions = client.positions(consumer, partitions.clone())?;
-        let leases = Leases::load(client, consumer)?;
-        let kind = self.consumer_kind(client, &streams, leases.exist)?;
+        let state =
+            ConsumerLoader::new(client, partitions.start, &streams)?.load(client, consumer)?;
+        let is_new = self.check_consumer(client, &state)?;
         let infos = client.stream_infos(&streams)?;
-        let is_group = kind.is_some_and(CommitMode::is_group);
-        let groups = is_group
-            .then(|| client.group(&streams, consumer))
-            .transpose()?;
         let mut resets = Vec::with_capacity(streams.len());
         for (i, (partition, key)) in partitions.zip(streams).enumerate() {
             if infos[i].is_none() && self.to == ResetTo::End {
@@ -310,12 +307,11 @@ impl Reset {
             if matches!(self.to, ResetTo::Date(_)) {
                 require_time_ids(keys, key.as_bytes(), &stream)?;
             }
-            let mut owner = leases.owners.get(&partition);
-            let (mut current, mut pending) = (positions[i], None);
-            if let Some(groups) = &groups {
-                current = groups[i].as_ref().map(|g| g.delivered);
-                pending = Some(groups[i].as_ref().map_or(0, |g| g.pending));
-                owner = owner.or(leases.members.first());
+            let mut owner = state.leases.owners.get(&partition);
+            let (current, mut pending) = (state.partitions[i].position, None);
+            if state.mode.is_group() {
+                pending = Some(state.partitions[i].pending.unwrap_or(0));
+                owner = owner.or(state.leases.members.first());
             }
             let valid = current.filter(|id| stream.is_valid_position(*id));
             resets.push(PartitionReset {
@@ -332,38 +328,26 @@ impl Reset {
                 stream,
             });
         }
-        Ok((resets, kind.is_none()))
+        Ok((resets, is_new))
     }
 
-    /// Returns how the consumer stores its progress, or `None` if it is to be created. Consumers of other
+    /// Fails if the consumer cannot be reset, and returns whether it has to be created. Consumers of other
     /// implementations are not registered; they are recognized by their group, positions or leases.
-    fn consumer_kind(
-        &self,
-        client: &mut TopicClient<'_>,
-        streams: &[String],
-        has_leases: bool,
-    ) -> Result<Option<CommitMode>> {
+    fn check_consumer(&self, client: &mut TopicClient<'_>, state: &ConsumerState) -> Result<bool> {
         let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
-        match client.registered()?.remove(consumer) {
-            Some(CommitMode::Untracked) => {
-                let message = format!(
-                    "the consumer has Persist: None and would ignore a reset (topic={topic} consumer={consumer}); \
-                     restart it with another StartFrom"
-                );
-                return Err(Error::new(ErrorKind::Argument, "reset", message));
-            }
-            Some(kind) => return Ok(Some(kind)),
-            None => {}
+        if state.mode == CommitMode::Untracked {
+            let message = format!(
+                "the consumer has Persist: None and would ignore a reset (topic={topic} consumer={consumer}); \
+                 restart it with another StartFrom"
+            );
+            return Err(Error::new(ErrorKind::Argument, "reset", message));
         }
-        if client.group(streams, consumer)?.iter().any(Option::is_some) {
-            return Ok(Some(CommitMode::Group));
-        }
-        let positions = keys.positions(topic, consumer);
-        if has_leases || client.run(&commands::exists(positions))? {
-            return Ok(Some(CommitMode::Positions));
-        }
-        if self.create {
-            return Ok(None);
+        let is_known = state.is_registered
+            || state.mode.is_group()
+            || state.leases.exist
+            || client.run(&commands::exists(keys.positions(topic, consumer)))?;
+        if is_known || self.create {
+            return Ok(!is_known);
         }
         let message = format!(
             "unknown consumer (topic={topic} consumer={consumer}); check the name, or create it \

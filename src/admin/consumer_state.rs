@@ -1,0 +1,159 @@
+//! Loads the stored state of consumers. Listings, progress reports and resets are views of it.
+
+use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
+
+use super::{client::TopicClient, members::Leases};
+use crate::{
+    commands::{self, GroupInfo},
+    error::Result,
+    topic::CommitMode,
+    wire::{Ordinal, StreamId},
+};
+
+/// The state of one consumer.
+pub(super) struct ConsumerState {
+    /// How it stores its progress. An unregistered consumer uses its group if one exists, and otherwise positions.
+    pub(super) mode: CommitMode,
+    pub(super) is_registered: bool,
+    pub(super) leases: Leases,
+    /// The progress in each of the loader's streams.
+    pub(super) partitions: Vec<StoredProgress>,
+}
+
+/// A consumer's progress in one partition. The default means that none is stored.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct StoredProgress {
+    /// The committed position, or the group's last delivered ID.
+    pub(super) position: Option<StreamId>,
+    /// The number of entries added up to the position.
+    pub(super) ordinal: Option<u64>,
+    /// The group's `entries-read` counter.
+    pub(super) read: Option<u64>,
+    /// The group's number of pending entries.
+    pub(super) pending: Option<u64>,
+}
+
+/// Loads consumers for consecutive partitions. Reads the data that they share only once.
+pub(super) struct ConsumerLoader<'a> {
+    partitions: Range<u32>,
+    streams: &'a [String],
+    registry: BTreeMap<String, CommitMode>,
+    /// The groups of each stream, once they were needed.
+    groups: Option<Vec<Vec<GroupInfo>>>,
+}
+
+impl<'a> ConsumerLoader<'a> {
+    /// `streams` has the keys of the partitions from `first` on.
+    pub(super) fn new(
+        client: &mut TopicClient<'_>,
+        first: u32,
+        streams: &'a [String],
+    ) -> Result<Self> {
+        Ok(Self {
+            partitions: first..first + streams.len() as u32,
+            streams,
+            registry: client.registered()?,
+            groups: None,
+        })
+    }
+
+    /// Returns the names of the registered consumers and of all groups. A name can repeat.
+    pub(super) fn names(&mut self, client: &mut TopicClient<'_>) -> Result<Vec<String>> {
+        let mut names: Vec<_> = self.registry.keys().cloned().collect();
+        names.extend(
+            self.groups(client)?
+                .iter()
+                .flatten()
+                .map(GroupInfo::display_name),
+        );
+        Ok(names)
+    }
+
+    pub(super) fn load(
+        &mut self,
+        client: &mut TopicClient<'_>,
+        name: &str,
+    ) -> Result<ConsumerState> {
+        let registered = self.registry.get(name).copied();
+        let mode = match registered {
+            Some(mode) => mode,
+            None if self
+                .groups(client)?
+                .iter()
+                .any(|all| find(all, name).is_some()) =>
+            {
+                CommitMode::Group
+            }
+            None => CommitMode::Positions,
+        };
+        Ok(ConsumerState {
+            mode,
+            is_registered: registered.is_some(),
+            leases: Leases::load(client, name)?,
+            partitions: match self.streams {
+                [] => Vec::new(),
+                _ if mode.is_group() => self.group_progress(client, name)?,
+                _ => self.position_progress(client, name)?,
+            },
+        })
+    }
+
+    fn groups(&mut self, client: &mut TopicClient<'_>) -> Result<&[Vec<GroupInfo>]> {
+        if self.groups.is_none() {
+            self.groups = Some(client.run_all(self.streams, commands::xinfo_groups)?);
+        }
+        Ok(self.groups.as_deref().unwrap_or_default())
+    }
+
+    fn position_progress(
+        &self,
+        client: &mut TopicClient<'_>,
+        name: &str,
+    ) -> Result<Vec<StoredProgress>> {
+        let partitions = self.partitions.clone();
+        let positions = client.positions(name, partitions.clone())?;
+        let ordinals = client.position_metadata(name, partitions, "ordinal", Ordinal::parse)?;
+        let progress = |(position, ordinal): (_, Option<Ordinal>)| StoredProgress {
+            position,
+            ordinal: ordinal
+                .filter(|o| Some(o.id) == position)
+                .map(|o| o.entries),
+            ..StoredProgress::default()
+        };
+        Ok(positions.into_iter().zip(ordinals).map(progress).collect())
+    }
+
+    fn group_progress(
+        &mut self,
+        client: &mut TopicClient<'_>,
+        name: &str,
+    ) -> Result<Vec<StoredProgress>> {
+        let (keys, topic) = (client.keys, client.topic);
+        let partitions: Vec<_> = self.partitions.clone().zip(self.streams).collect();
+        let groups = self.groups(client)?;
+        // A group's ordinals are stored in the slot of each stream.
+        let ordinals = client.run_all(&partitions, |(p, stream)| {
+            let key = keys.checkpoints(topic, name, stream.as_bytes());
+            commands::hget::<Vec<u8>>(key, format!("{p}:ordinal"))
+                .map(|value| Ordinal::parse(&value?))
+        })?;
+        let progress = |(all, ordinal): (&Vec<_>, Option<Ordinal>)| {
+            find(all, name).map_or_else(StoredProgress::default, |g| StoredProgress {
+                position: Some(g.delivered),
+                // Trust `entries-read` only if it is consistent with the stored checkpoint.
+                ordinal: ordinal.and_then(|o| match o.id.cmp(&g.delivered) {
+                    Ordering::Less => g.read.filter(|read| *read > o.entries),
+                    Ordering::Equal => Some(o.entries),
+                    Ordering::Greater => None,
+                }),
+                read: g.read,
+                pending: Some(g.pending),
+            })
+        };
+        Ok(groups.iter().zip(ordinals).map(progress).collect())
+    }
+}
+
+fn find<'a>(groups: &'a [GroupInfo], name: &str) -> Option<&'a GroupInfo> {
+    groups.iter().find(|group| group.name == name.as_bytes())
+}
