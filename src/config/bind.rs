@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, mem};
 
 use super::{
-    codec::{Flag, SettingCodec},
+    codec::{FLAG, SettingCodec},
     compat,
     compat::{KeySupport, USE_CONSUMER_GROUP},
     consumer::Delivery,
-    problem::{Problems, edit_distance, not_allowed, printable},
+    problem::{Problems, not_allowed, printable},
     root::Settings,
     section::{Section, SectionKind, SettingKey, SettingOrigin},
     source::{Leaf, Pair, index},
@@ -112,8 +112,8 @@ impl Binder<'_> {
         let path = format!("Streams:Consumers[{number}]:{USE_CONSUMER_GROUP}");
         let delivery = match (&pair.leaf, below) {
             (Leaf::Null, []) => return,
-            (Leaf::Text(text), []) if Flag.read(text) == Some(true) => Delivery::WorkQueue,
-            (Leaf::Text(text), []) if Flag.read(text) == Some(false) => Delivery::Ordered,
+            (Leaf::Text(text), []) if FLAG.read(text) == Some(true) => Delivery::WorkQueue,
+            (Leaf::Text(text), []) if FLAG.read(text) == Some(false) => Delivery::Ordered,
             _ => {
                 return self.reject(path, pair, "must be true or false");
             }
@@ -308,7 +308,9 @@ fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>
         .into_iter()
         .filter(|_| S::KIND == SectionKind::Root);
     let known = own.chain(sections).chain(compat::names(S::KIND));
-    let nearest = known.map(|name| (edit_distance(&given, name), name)).min();
+    let given = given.to_ascii_lowercase();
+    let distance = |name: &str| strsim::levenshtein(&given, &name.to_ascii_lowercase());
+    let nearest = known.map(|name| (distance(name), name)).min();
     let (edits, name) = nearest.unwrap_or_default();
     let path = format!("{at}:{name}");
     if edits * 2 <= name.len() {

@@ -8,7 +8,10 @@ use std::{
 };
 
 use super::{secret::Secret, tls::PemSource, url::ConnectionString};
-use crate::runtime::{clock, clock::IsoTimestamp};
+use crate::{
+    runtime::{clock, clock::IsoTimestamp},
+    wire::DEFAULT_PREFIX,
+};
 
 /// The value type and limits of a setting.
 pub(crate) trait SettingCodec {
@@ -77,23 +80,56 @@ impl<T: Copy + PartialOrd + Display + FromStr> SettingCodec for Integer<T> {
     }
 }
 
-/// A fraction from 0 to 1.
-pub(crate) struct Fraction;
+/// A value without a unit or limits of its own.
+pub(crate) struct Scalar<T> {
+    allowed: &'static str,
+    read: fn(&str) -> Option<T>,
+    write: fn(&T) -> String,
+}
 
-impl SettingCodec for Fraction {
-    type Value = f64;
+pub(crate) const FLAG: Scalar<bool> = Scalar {
+    allowed: "true or false",
+    read: |text| text.trim().to_ascii_lowercase().parse().ok(),
+    write: bool::to_string,
+};
+pub(crate) const FRACTION: Scalar<f64> = Scalar {
+    allowed: "a number from 0 to 1",
+    read: |text| text.trim().parse().ok().filter(|n| (0.0..=1.0).contains(n)),
+    write: f64::to_string,
+};
+pub(crate) const STRING: Scalar<String> = Scalar {
+    allowed: "a string",
+    read: |text| Some(text.into()),
+    write: String::clone,
+};
+/// The Redis key prefix. A blank value selects the default. Braces would become the hash tag of every key.
+pub(crate) const PREFIX: Scalar<String> = Scalar {
+    allowed: "a string without braces",
+    read: |text| match text.trim() {
+        "" => Some(DEFAULT_PREFIX.into()),
+        _ => (!text.contains(['{', '}'])).then(|| text.into()),
+    },
+    write: String::clone,
+};
+pub(crate) const TIMESTAMP: Scalar<SystemTime> = Scalar {
+    allowed: "a date and time with offset, such as 2026-01-31T08:00:00Z",
+    read: |text| clock::parse_timestamp(text.trim()).ok(),
+    write: |time| IsoTimestamp(*time).to_string(),
+};
+
+impl<T> SettingCodec for Scalar<T> {
+    type Value = T;
 
     fn allowed(&self) -> String {
-        "a number from 0 to 1".into()
+        self.allowed.into()
     }
 
-    fn read(&self, text: &str) -> Option<f64> {
-        let fraction = text.trim().parse().ok()?;
-        (0.0..=1.0).contains(&fraction).then_some(fraction)
+    fn read(&self, text: &str) -> Option<T> {
+        (self.read)(text)
     }
 
-    fn write(&self, value: &f64) -> Vec<String> {
-        vec![value.to_string()]
+    fn write(&self, value: &T) -> Vec<String> {
+        vec![(self.write)(value)]
     }
 }
 
@@ -146,65 +182,6 @@ impl SettingCodec for DurationCodec {
     }
 }
 
-/// `true` or `false`.
-pub(crate) struct Flag;
-
-impl SettingCodec for Flag {
-    type Value = bool;
-
-    fn allowed(&self) -> String {
-        "true or false".into()
-    }
-
-    fn read(&self, text: &str) -> Option<bool> {
-        text.trim().to_ascii_lowercase().parse().ok()
-    }
-
-    fn write(&self, value: &bool) -> Vec<String> {
-        vec![value.to_string()]
-    }
-}
-
-/// Any string, unmodified.
-pub(crate) struct StringCodec;
-
-impl SettingCodec for StringCodec {
-    type Value = String;
-
-    fn allowed(&self) -> String {
-        "a string".into()
-    }
-
-    fn read(&self, text: &str) -> Option<String> {
-        Some(text.into())
-    }
-
-    fn write(&self, value: &String) -> Vec<String> {
-        vec![value.clone()]
-    }
-}
-
-/// The Redis key prefix. A blank value selects the default.
-pub(crate) struct Prefix(pub(crate) &'static str);
-
-impl SettingCodec for Prefix {
-    type Value = String;
-
-    fn allowed(&self) -> String {
-        // Braces in the prefix would become the hash tag of every key.
-        "a string without braces".into()
-    }
-
-    fn read(&self, text: &str) -> Option<String> {
-        let text = if text.trim().is_empty() { self.0 } else { text };
-        (!text.contains(['{', '}'])).then(|| text.into())
-    }
-
-    fn write(&self, value: &String) -> Vec<String> {
-        vec![value.clone()]
-    }
-}
-
 /// A string that may contain a secret, which the `Display` implementation of `T` masks.
 pub(crate) struct Masked<T> {
     allowed: &'static str,
@@ -242,25 +219,6 @@ impl<T: From<String> + Display> SettingCodec for Masked<T> {
 
     fn show(&self, value: &T) -> Vec<String> {
         vec![value.to_string()]
-    }
-}
-
-/// A timestamp with a UTC offset.
-pub(crate) struct TimestampCodec;
-
-impl SettingCodec for TimestampCodec {
-    type Value = SystemTime;
-
-    fn allowed(&self) -> String {
-        "a date and time with offset, such as 2026-01-31T08:00:00Z".into()
-    }
-
-    fn read(&self, text: &str) -> Option<SystemTime> {
-        clock::parse_timestamp(text.trim()).ok()
-    }
-
-    fn write(&self, value: &SystemTime) -> Vec<String> {
-        vec![IsoTimestamp(*value).to_string()]
     }
 }
 
@@ -395,9 +353,9 @@ mod tests {
             ("NaN", None),
             ("", None),
         ] {
-            assert_eq!(Fraction.read(text), value, "{text:?}");
+            assert_eq!(FRACTION.read(text), value, "{text:?}");
         }
-        assert_eq!(Fraction.write(&0.8), ["0.8"]);
+        assert_eq!(FRACTION.write(&0.8), ["0.8"]);
     }
 
     #[test]
@@ -421,15 +379,12 @@ mod tests {
 
     #[test]
     fn parses_booleans_timestamps_and_lists() {
-        assert_eq!(Flag.read(" True"), Some(true));
-        assert_eq!(Flag.read("FALSE"), Some(false));
-        assert_eq!(Flag.read("1"), None);
-        let t = TimestampCodec.read("2026-01-31T10:00:00+02:00").unwrap();
-        assert_eq!(
-            TimestampCodec.write(&t),
-            ["2026-01-31T08:00:00.0000000+00:00"]
-        );
-        assert_eq!(TimestampCodec.read("2026-01-31"), None);
+        assert_eq!(FLAG.read(" True"), Some(true));
+        assert_eq!(FLAG.read("FALSE"), Some(false));
+        assert_eq!(FLAG.read("1"), None);
+        let t = TIMESTAMP.read("2026-01-31T10:00:00+02:00").unwrap();
+        assert_eq!(TIMESTAMP.write(&t), ["2026-01-31T08:00:00.0000000+00:00"]);
+        assert_eq!(TIMESTAMP.read("2026-01-31"), None);
         let mut list = vec![];
         assert!(StringList.put(&mut list, Some(0), "a"));
         assert!(!StringList.put(&mut list, Some(2), "c"));
@@ -440,10 +395,10 @@ mod tests {
 
     #[test]
     fn blank_means_unset_or_default_prefix() {
-        assert_eq!(Opt(StringCodec).read("  "), Some(None));
+        assert_eq!(Opt(STRING).read("  "), Some(None));
         assert_eq!(Opt(Integer("", 0u32, 9)).read(""), Some(None));
-        assert_eq!(Prefix("re:").read(" ").as_deref(), Some("re:"));
-        assert_eq!(Prefix("re:").read(" x ").as_deref(), Some(" x "));
-        assert_eq!(Prefix("re:").read("a{b"), None);
+        assert_eq!(PREFIX.read(" ").as_deref(), Some("re:"));
+        assert_eq!(PREFIX.read(" x ").as_deref(), Some(" x "));
+        assert_eq!(PREFIX.read("a{b"), None);
     }
 }

@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use super::{
     codec::{
-        Flag, Integer, Opt, SettingCodec, StringCodec, StringList, TimestampCodec, choice, micros,
-        millis, seconds,
+        FLAG, Integer, Opt, STRING, SettingCodec, StringList, TIMESTAMP, choice, micros, millis,
+        seconds,
     },
     section::Section as _,
 };
@@ -17,10 +17,10 @@ section! {
     /// Settings for one consumer of one topic. An entry of `Consumers`.
     pub struct ConsumerSettings in Consumers {
         /// The topic to read. Required.
-        topic: String = String::new(), "Topic", StringCodec, set(topic: impl Into<String>) topic.into();
+        topic: String = String::new(), "Topic", STRING, set(topic: impl Into<String>) topic.into();
         /// The consumer name, under which positions are stored. Services with the same name share
         /// positions. Defaults to the top-level `Consumer`.
-        consumer: Option<String> = None, "Consumer", Opt(StringCodec),
+        consumer: Option<String> = None, "Consumer", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
         /// Maximum number of messages per batch.
         batch_size: u32 = 100, "BatchSize", Integer("messages", 1, 1_000_000);
@@ -37,7 +37,7 @@ section! {
         /// and delivers the backlog.
         start_from: StartFrom = StartFrom::Stored, "StartFrom", choice::<StartFrom>();
         /// The timestamp for `Date`. Reading starts at the first message at or after it.
-        start_from_date: Option<SystemTime> = None, "StartFromDate", Opt(TimestampCodec),
+        start_from_date: Option<SystemTime> = None, "StartFromDate", Opt(TIMESTAMP),
             set(time: SystemTime) Some(time);
         /// Where `Stored` starts if no position is stored: `Beginning`, `Now` or `Date`.
         start_from_when_missing: StartFrom = StartFrom::Beginning, "StartFromWhenMissing",
@@ -58,7 +58,7 @@ section! {
             millis(1, 3_600_000);
         /// Whether the next batch is prefetched while the current one is handled. False is
         /// equivalent to a capacity of 1.
-        backpressure_enabled: bool = true, "Backpressure:Enabled", Flag;
+        backpressure_enabled: bool = true, "Backpressure:Enabled", FLAG;
         /// A value of 1 disables prefetching. Any larger value prefetches one batch.
         backpressure_capacity: u32 = 4, "Backpressure:Capacity", Integer("batches", 1, 1_000_000);
         /// How to wait for new messages. `Block` uses blocking reads and has the lowest latency.
@@ -212,7 +212,7 @@ section! {
             seconds(0, 365 * DAY);
         /// `Lease` mode only. Whether to release a partition to other instances while a handler
         /// call exceeds `StalledSeconds`. A slow handler cannot be distinguished from a hung one.
-        hand_over_when_stalled: bool = false, "HandOverWhenStalled", Flag;
+        hand_over_when_stalled: bool = false, "HandOverWhenStalled", FLAG;
         /// How long shutdown waits for handlers to return and positions to be committed.
         shutdown_timeout: Duration = Duration::from_secs(10), "ShutdownTimeoutSeconds",
             seconds(1, DAY);

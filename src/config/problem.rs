@@ -1,6 +1,6 @@
 //! Collects and formats settings errors.
 
-use std::{collections::HashSet, mem};
+use std::collections::HashSet;
 
 use super::{secret::MASK, section::SettingKey};
 use crate::error::{Error, Result};
@@ -58,25 +58,6 @@ pub(super) fn not_allowed<S>(key: &SettingKey<S>, value: &str) -> String {
     )
 }
 
-/// Returns the case-insensitive Levenshtein distance.
-pub(super) fn edit_distance(a: &str, b: &str) -> usize {
-    const MAX_LEN: usize = 64;
-    let (a, b) = (a.to_ascii_lowercase(), b.to_ascii_lowercase());
-    if a.len() > MAX_LEN {
-        return a.len();
-    }
-    let mut row: Vec<usize> = (0..=b.chars().count()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.chars().enumerate() {
-            let change = diagonal + usize::from(x != y);
-            diagonal = row[j + 1];
-            row[j + 1] = change.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[row.len() - 1]
-}
-
 /// Escapes and truncates user input for a single-line message.
 pub(super) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 100;
@@ -94,20 +75,6 @@ pub(super) fn printable(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn edit_distance_ignores_case() {
-        for (a, b, d) in [
-            ("BatchSise", "BatchSize", 1),
-            ("batchsize", "BatchSize", 0),
-            ("BatcSize", "BatchSize", 1),
-            ("", "abc", 3),
-            ("kitten", "sitting", 3),
-        ] {
-            assert_eq!(edit_distance(a, b), d, "{a} {b}");
-        }
-        assert_eq!(edit_distance(&"x".repeat(1000), "abc"), 1000);
-    }
 
     #[test]
     fn user_input_is_escaped_and_truncated() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::codec::{Flag, Integer, Opt, SettingCodec, StringCodec, millis, seconds};
+use super::codec::{FLAG, Integer, Opt, STRING, SettingCodec, millis, seconds};
 
 /// A day, in seconds.
 const DAY: u64 = 86_400;
@@ -11,10 +11,10 @@ section! {
     /// Settings for publishing to one topic. An entry of `Producers`.
     pub struct ProducerSettings in Producers {
         /// The topic. Required.
-        topic: String = String::new(), "Topic", StringCodec, set(topic: impl Into<String>) topic.into();
+        topic: String = String::new(), "Topic", STRING, set(topic: impl Into<String>) topic.into();
         /// Whether messages are queued in memory and sent in batches by a background thread. If
         /// set, creating the other kind of publisher fails. If unset, both kinds are allowed.
-        buffered: Option<bool> = None, "Buffered", Opt(Flag), set(yes: bool) Some(yes);
+        buffered: Option<bool> = None, "Buffered", Opt(FLAG), set(yes: bool) Some(yes);
         /// Maximum number of messages per batch.
         max_batch: u32 = 500, "MaxBatch", Integer("messages", 1, 100_000);
         /// Maximum time a message waits for its batch to fill. With 0, messages are sent
@@ -25,7 +25,7 @@ section! {
         max_queue: u32 = 100_000, "MaxQueue", Integer("messages", 1, 10_000_000);
         /// The action when the queue is full. If true, the oldest queued message is dropped. If
         /// false, the caller blocks for up to `PublishTimeoutMs`.
-        drop_oldest: bool = false, "DropOldest", Flag;
+        drop_oldest: bool = false, "DropOldest", FLAG;
         /// How long, from enqueueing, to retry a message that was definitely not stored. Every
         /// message is attempted at least once.
         /// If the server does not reply, the publisher waits this long on the open connection.

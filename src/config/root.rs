@@ -3,9 +3,7 @@
 use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
-    codec::{
-        ADDRESS, Flag, Integer, Opt, PASSWORD, PEM, Prefix, SettingCodec, StringCodec, millis,
-    },
+    codec::{ADDRESS, FLAG, Integer, Opt, PASSWORD, PEM, PREFIX, STRING, SettingCodec, millis},
     consumer::ConsumerSettings,
     credentials::{Credentials, CredentialsProvider},
     producer::ProducerSettings,
@@ -47,7 +45,7 @@ section! {
         connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ADDRESS),
             set(text: impl Into<ConnectionString>) Some(text.into());
         /// The ACL user name. Overrides the connection string.
-        username: Option<String> = None, "Username", Opt(StringCodec),
+        username: Option<String> = None, "Username", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
         /// The password. Overrides the connection string. Never printed.
         password: Option<Secret> = None, "Password", Opt(PASSWORD),
@@ -67,25 +65,25 @@ section! {
             set(pem: impl Into<PemSource>) Some(pem.into());
         /// The name that every server's certificate must have. Overrides the connection string's
         /// `sslHost`. If neither is set, each server's own host name or IP address is used.
-        tls_server_name: Option<String> = None, "Tls:ServerName", Opt(StringCodec),
+        tls_server_name: Option<String> = None, "Tls:ServerName", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
         /// The default consumer name. If unset, the executable's name without its extension is
         /// used.
-        consumer: Option<String> = None, "Consumer", Opt(StringCodec),
+        consumer: Option<String> = None, "Consumer", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
         /// The prefix of every Redis key, used verbatim. Must be the same for all services that
         /// share topics.
-        key_prefix: String = DEFAULT_PREFIX.into(), "KeyPrefix", Prefix(DEFAULT_PREFIX),
+        key_prefix: String = DEFAULT_PREFIX.into(), "KeyPrefix", PREFIX,
             set(text: impl Into<String>) text.into();
         /// Whether topics may set `Trim` to `None` and grow without limit.
-        allow_untrimmed: bool = false, "AllowUntrimmed", Flag;
+        allow_untrimmed: bool = false, "AllowUntrimmed", FLAG;
         /// Timeout for connecting to one server, including the handshake. If unset, the connection
         /// string's `connectTimeout` is used when present.
         connect_timeout: Duration = Duration::from_secs(5), "ConnectTimeoutMs", millis(1, 600_000);
         /// The instance name, shown to operators and stored in leases. It should be unique among a
         /// consumer's instances and stable across restarts. Defaults to the `POD_NAME` environment
         /// variable, or else the host name with a random instance ID.
-        pod_name: Option<String> = None, "PodName", Opt(StringCodec), set(name: impl Into<String>) Some(name.into());
+        pod_name: Option<String> = None, "PodName", Opt(STRING), set(name: impl Into<String>) Some(name.into());
         /// Total timeout for one publish call. Reconnects are a second apart, so with less than 1.5
         /// s a call just after an outage may fail without an attempt.
         publish_timeout: Duration = Duration::from_secs(5), "PublishTimeoutMs",

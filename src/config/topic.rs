@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::codec::{
-    Flag, Fraction, Integer, Opt, SettingCodec, StringCodec, StringList, choice, seconds,
+    FLAG, FRACTION, Integer, Opt, STRING, SettingCodec, StringList, choice, seconds,
 };
 use crate::wire::{CustomPartitioner, ExistingStreams, FieldMap, Partitioner};
 
@@ -41,10 +41,10 @@ section! {
         /// and deletes messages older than `RetentionSeconds` even if they are unread. The loss is
         /// counted and logged as an error. With 0, only age is considered.
         /// Recorded with the topic, like `MaxLen`.
-        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", Fraction;
+        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", FRACTION;
         /// Whether all partitions share one hash slot. If false, transactions cannot span
         /// partitions. Set it to false to spread a topic over the nodes of a cluster.
-        co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
+        co_locate_partitions: bool = true, "CoLocatePartitions", FLAG;
         /// Number of replicas that must receive a message before a publish succeeds (`WAIT`), like
         /// Kafka's `acks`. Otherwise the publish fails as `NotDurable` after `PublishTimeoutMs`.
         /// Applies only to this process's publishers.
@@ -52,19 +52,19 @@ section! {
         /// Whether a publish also waits until the primary and `WaitForReplicas` replicas have
         /// flushed the message to disk (`WAITAOF`). Requires Redis 7.2 or Valkey, and
         /// `appendonly yes` on those servers.
-        wait_for_fsync: bool = false, "WaitForFsync", Flag;
+        wait_for_fsync: bool = false, "WaitForFsync", FLAG;
         /// Whether state streams also store each event's correlation ID, trace context and headers.
         /// Published messages always include them.
-        state_metadata: bool = false, "StateMetadata", Flag;
+        state_metadata: bool = false, "StateMetadata", FLAG;
         /// The function that maps keys to partitions. The first publisher stores it, and
         /// publishers with a different value are rejected. `xxh3` is built in. With another
         /// name, keyed messages need `TopicSettings::custom_partitioner` or an explicit partition.
-        partitioner: String = String::from("xxh3"), "Partitioner", StringCodec,
+        partitioner: String = String::from("xxh3"), "Partitioner", STRING,
             set(name: impl Into<String>) name.into();
         /// Whether large bodies are stored under separate keys and referenced from the entry. All
         /// streamlane consumers fetch them automatically, but other RedisEvents clients see an
         /// empty body. Publishers need permission to run scripts.
-        claim_check: bool = false, "ClaimCheck", Flag;
+        claim_check: bool = false, "ClaimCheck", FLAG;
         /// With `ClaimCheck`, bodies larger than this are stored externally.
         payload_inline_max: u32 = 64 << 10, "PayloadInlineMax", Integer("bytes", 1024, 512 << 20);
         /// TTL of externally stored bodies. A message whose body has expired cannot be handled, so
@@ -78,13 +78,13 @@ section! {
                 keys.into_iter().map(Into::into).collect();
         /// With `StreamKeys`, the field that holds the body. An entry without it is malformed.
         /// Unset: bodies are empty, and handlers read the raw fields.
-        body_field: Option<String> = None, "BodyField", Opt(StringCodec),
+        body_field: Option<String> = None, "BodyField", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
         /// With `StreamKeys`, the field that holds the message key. Unset: keys are empty.
-        key_field: Option<String> = None, "KeyField", Opt(StringCodec),
+        key_field: Option<String> = None, "KeyField", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
         /// With `StreamKeys`, the field that holds the message type. Unset: types are empty.
-        type_field: Option<String> = None, "TypeField", Opt(StringCodec),
+        type_field: Option<String> = None, "TypeField", Opt(STRING),
             set(name: impl Into<String>) Some(name.into());
     }
     plus {
