@@ -16,7 +16,7 @@ use super::metadata::TopicRef;
 use crate::{
     commands::{self, Request},
     config::{Section, TopicSettings, Trim},
-    error::{Error, Result, ServerErrorKind},
+    error::Result,
     net::Connection,
     runtime::{Deadline, LogThrottle, log},
     scripts::RAISE_LIMITS,
@@ -248,8 +248,6 @@ struct LimitsState {
     suspended: bool,
     /// The length limit was lowered and the streams have not been within it since. They are expected to be long.
     shrinking: bool,
-    /// The ACL denies `XLEN`.
-    lengths_denied: bool,
     /// The highest partition count that a caller has passed.
     partitions: u32,
     suspended_log: LogThrottle,
@@ -427,9 +425,7 @@ impl LimitsCache {
         by: Deadline,
     ) -> Result<Option<u64>> {
         let mut state = self.state.lock();
-        if state.lengths_denied {
-            return Ok(None);
-        }
+
         state.partitions = state.partitions.max(partitions);
         let partitions = state.partitions;
         drop(state);
@@ -446,16 +442,9 @@ impl LimitsCache {
                 state.suspended |= state.record.is_none();
                 Ok(None)
             }
-            Err(e) if is_denied(&e) => {
-                self.state.lock().lengths_denied = true;
-                log::warn!(
-                    "cannot check stream lengths, so the recorded limit applies even if other services keep more \
-                     (event=length_check_denied topic={}); grant +xlen, or set MaxLen",
-                    self.topic
-                );
-                Ok(longest)
+            Err(e) if e.is_denied() || !e.is_permanent_rejection() => {
+                Err(e.with_operation("read stream lengths"))
             }
-            Err(e) if !e.is_permanent_rejection() => Err(e.with_operation("read stream lengths")),
             // XADD reports a key of the wrong type.
             _ => Ok(longest),
         }
@@ -465,11 +454,8 @@ impl LimitsCache {
     fn raise(&self, c: &mut Connection, record: RetentionRecord, by: Deadline) -> Result<()> {
         let fields = record.fields();
         let args = (record.version.unwrap_or(0), &fields);
-        let mut written = RAISE_LIMITS.invoke(c, &self.meta, args, by.remaining());
-        if written.as_ref().is_err_and(is_denied) {
-            // Not atomic. If two processes collide, the one with the larger value restores it.
-            written = commands::hset(&self.meta, &fields).run(c, by);
-        }
+        let written = RAISE_LIMITS.invoke(c, &self.meta, args, by.remaining());
+
         let (topic, limits) = (&self.topic, record.limits());
         match written {
             Ok(()) => log::info!(
@@ -479,17 +465,12 @@ impl LimitsCache {
                 log::warn_throttled!(
                     self.state.lock().write_log,
                     "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
-                         (event=retention_not_recorded topic={topic} {limits}); allow HSET on {}, or run \
-                         `streamlane topics alter`{suppressed}",
-                    self.meta
+                         (event=retention_not_recorded topic={topic} {limits}); fix the error, or run \
+                         `streamlane topics alter`{suppressed}"
                 );
             }
             Err(e) => return Err(e),
         }
         Ok(())
     }
-}
-
-fn is_denied(e: &Error) -> bool {
-    e.server_error_kind() == Some(ServerErrorKind::NoPermission)
 }

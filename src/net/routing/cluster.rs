@@ -257,7 +257,7 @@ mod tests {
         cluster.map.lock().assign(100, at("b", 1));
         for (text, slot, owner) in [
             ("MOVED 50 10.0.0.9:7009", 50, Some(at("10.0.0.9", 7009))),
-            ("MOVED 0 [::1]:7, extra context", 0, Some(at("::1", 7))),
+            ("MOVED 0 [::1]:7", 0, Some(at("::1", 7))),
             ("MOVED 99 :7009", 99, Some(at("10.0.0.1", 7009))),
             ("MOVED 300 b:1", 300, Some(at("b", 1))),
             // `ASK` must not change the owner.

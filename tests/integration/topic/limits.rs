@@ -376,44 +376,32 @@ fn alter_deletes_unprocessed_messages_only_when_forced() {
 }
 
 #[test]
-fn missing_permissions_do_not_stop_publishing() {
+fn denied_retention_write_warns_and_denied_length_check_fails() {
     let server = server();
-    for (topic, denied, settings, record, event) in [
-        (
-            "limits-noscript",
-            "-@scripting",
-            exact(50),
-            50,
-            "retention_raised",
-        ),
-        (
-            "limits-nohset",
-            "-hset",
-            exact(50),
-            10,
-            "retention_not_recorded",
-        ),
-        ("limits-noxlen", "-xlen", unset(), 10, "length_check_denied"),
+    for (topic, denied, settings, is_published) in [
+        ("limits-noscript", "-@scripting", exact(50), true),
+        ("limits-nohset", "-hset", exact(50), true),
+        ("limits-noxlen", "-xlen", unset(), false),
     ] {
         let admin = create(&server, topic, exact(10));
-        server
-            .command(&["ACL", "SETUSER", topic, "on", ">x", "~*", "+@all", denied])
-            .unwrap();
+        run_command(
+            &server,
+            &["ACL", "SETUSER", topic, "on", ">x", "~*", "+@all", denied],
+        );
         let all = Settings::default()
             .connection_string(server.url())
             .username(topic)
             .password("x");
-        publish(
-            &Streams::open(all.with_topic(topic, settings)).unwrap(),
-            topic,
-            0..1,
+        let streams = Streams::open(all.with_topic(topic, settings)).unwrap();
+        let result = streams.publisher(topic).unwrap().publish("k", "T", "x");
+        assert_eq!(result.is_ok(), is_published, "{topic}: {result:?}");
+        let mut reports = warned(&format!("event=retention_not_recorded topic={topic}"));
+        reports.extend(result.err().map(|e| e.to_string()));
+        assert!(
+            reports.len() == 1 && reports[0].contains("ACL SETUSER"),
+            "{reports:?}"
         );
-        assert_eq!(recorded(&admin, topic).max_len, record);
-        assert_eq!(
-            logged(&[&format!("event={event} topic={topic}")]).len(),
-            1,
-            "{topic}"
-        );
+        assert_eq!(recorded(&admin, topic).max_len, 10);
     }
 }
 

@@ -14,9 +14,8 @@ use streamlane::__private::Escaped;
 pub(super) static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// Warnings about possible message loss, which are shown even without `--verbose`.
-const ALWAYS_SHOWN: [&str; 5] = [
+const ALWAYS_SHOWN: [&str; 4] = [
     "grow_with_foreign_members",
-    "length_check_denied",
     "retention_not_recorded",
     "retention_setting_ignored",
     "trimming_suspended",
