@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{Admin, context::AdminContext};
 use crate::{
     error::{Error, Outcome, Result},
-    net::{ConnectionPool, RedirectState, Routing, Target, is_redirect},
+    net::{PooledConnection, RedirectState, Routing, Target, is_redirect},
     outbox::{Command, Reply},
     runtime::Deadline,
     wire::slot_of,
@@ -63,19 +63,22 @@ pub struct Session {
     /// The node for keyless commands.
     node: Arc<Target>,
     endpoint: String,
-    pool: ConnectionPool,
-    out: Vec<u8>,
+    connection: PooledConnection,
+    connect_timeout: Duration,
 }
 
 impl Session {
     fn open(context: &AdminContext, node: &Arc<Target>) -> Result<Self> {
-        let timeout = context.settings.connect_timeout;
-        let mut pool = ConnectionPool::new(&context.client_name, &Arc::default(), timeout);
+        let connect_timeout = context.settings.connect_timeout;
+        let mut connection = PooledConnection::private(&context.client_name, node);
         Ok(Self {
-            endpoint: pool.get(node)?.endpoint().to_owned(),
+            endpoint: connection
+                .get_or_connect(connect_timeout)?
+                .endpoint()
+                .to_owned(),
             node: Arc::clone(node),
-            pool,
-            out: Vec::new(),
+            connection,
+            connect_timeout,
         })
     }
 
@@ -123,15 +126,18 @@ impl Session {
             let rest = commands[results.len()..].iter();
             let batch = rest.take_while(|c| self.route(c).same_node(&node));
             let batch: Vec<_> = batch.collect();
-            self.out.clear();
-            for command in &batch {
-                command.encode(&mut self.out);
-            }
-            let sent = self.pool.get(&node).and_then(|connection| {
+            self.connection.set_target(Arc::clone(&node));
+            let connection = self.connection.get_or_connect(self.connect_timeout);
+            let sent = connection.and_then(|connection| {
                 // Only the caller knows the keys of an arbitrary command.
                 connection.set_routing(Routing::Home);
-                connection.send(&self.out, deadline.remaining())?;
-                connection.read_replies(batch.len(), deadline.remaining())
+                let count = connection.send_commands(deadline, |out| {
+                    for command in &batch {
+                        command.encode(out);
+                    }
+                    batch.len()
+                })?;
+                connection.read_replies(count, deadline)
             });
             let all = sent.map_err(|e| match results.len() {
                 0 => e,
@@ -150,7 +156,7 @@ impl Session {
             if let Some(Err(e)) = results.get(first)
                 && redirects.on_error(e.clone(), &node, deadline).is_none()
             {
-                self.pool.clear();
+                self.connection.close_all();
                 results.truncate(first);
             }
         }

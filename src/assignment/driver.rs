@@ -12,7 +12,7 @@ use super::{
 use crate::{
     background::{NextStep, Task, TaskHandle},
     error::{Error, Result},
-    net::{STOP, SharedConnection},
+    net::{PooledConnection, STOP},
     runtime::clock,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 pub(super) trait Strategy: Send + 'static {
     fn context(&self) -> &AssignmentContext;
     fn mailbox(&self) -> &Mailbox;
-    fn connection(&mut self) -> &mut SharedConnection;
+    fn connection(&mut self) -> &mut PooledConnection;
     /// Renews this instance's entries and starts or stops lanes. Returns the delay until the next
     /// renewal.
     fn renew(&mut self) -> Result<Duration>;
@@ -97,7 +97,7 @@ impl<S: Strategy> Task for Driver<S> {
         Some(NextStep::at(due, STOP | NOTIFY | self.renewal_signals()))
     }
 
-    fn connection(&mut self) -> &mut SharedConnection {
+    fn connection(&mut self) -> &mut PooledConnection {
         self.strategy.connection()
     }
 }

@@ -4,7 +4,7 @@ use std::{iter, mem, sync::Arc, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt, STOP, SharedConnection, Target},
+    net::{Connection, Interrupt, PooledConnection, STOP, Target},
 };
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
@@ -12,7 +12,7 @@ const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the commands of a service, on one connection per server.
 pub(crate) struct Round {
-    pub(super) connection: SharedConnection,
+    pub(super) connection: PooledConnection,
     pub(super) errors: RoundErrors,
     timeout: Duration,
 }
@@ -43,7 +43,7 @@ impl RoundErrors {
 }
 
 impl Round {
-    pub(super) fn new(connection: SharedConnection, timeout: Duration) -> Self {
+    pub(super) fn new(connection: PooledConnection, timeout: Duration) -> Self {
         Self {
             connection,
             errors: RoundErrors::default(),

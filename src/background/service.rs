@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    net::{Interrupt, STOP, SharedConnection, Target},
+    net::{Interrupt, PooledConnection, STOP, Target},
     runtime::{OutageLog, clock, fork, log},
     wire::client_name,
 };
@@ -167,7 +167,7 @@ impl<S: Service> Task for ServiceTask<S> {
         Some(NextStep::at(due, STOP | WAKE))
     }
 
-    fn connection(&mut self) -> &mut SharedConnection {
+    fn connection(&mut self) -> &mut PooledConnection {
         &mut self.round.connection
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     error::{Error, Result},
-    net::{IdleConnections, Interrupt, STOP, SURPLUS_TIMEOUT, SharedConnection, Target},
+    net::{Interrupt, Pool, PooledConnection, STOP, SURPLUS_TIMEOUT, Target},
     runtime::{
         LogThrottle, clock, log,
         thread::{RESTART_DELAY, log_panic, spawn_consumer},
@@ -42,7 +42,7 @@ pub(crate) trait Task: Send + 'static {
     fn step(&mut self) -> Option<NextStep>;
 
     /// Returns the connection that is released after each step. Its interrupt wakes the task.
-    fn connection(&mut self) -> &mut SharedConnection;
+    fn connection(&mut self) -> &mut PooledConnection;
 }
 
 /// When a task runs again.
@@ -145,7 +145,7 @@ impl Schedule {
 /// Tasks of one kind. A pool without tasks has no threads or connections.
 pub(crate) struct TaskPool {
     thread_name: &'static str,
-    connections: Arc<IdleConnections>,
+    connections: Arc<Pool>,
     schedule: Mutex<Schedule>,
     /// Idle threads wait on this.
     wakeup: Arc<Interrupt>,
@@ -155,7 +155,7 @@ impl TaskPool {
     pub(crate) fn new(thread_name: &'static str, client_name: &str) -> Arc<Self> {
         Arc::new(Self {
             thread_name,
-            connections: Arc::new(IdleConnections::new(client_name)),
+            connections: Pool::new(client_name),
             schedule: Mutex::default(),
             wakeup: Arc::default(),
         })
@@ -171,8 +171,8 @@ impl TaskPool {
         &self,
         target: &Arc<Target>,
         interrupt: &Arc<Interrupt>,
-    ) -> SharedConnection {
-        SharedConnection::new(&self.connections, target, interrupt)
+    ) -> PooledConnection {
+        self.connections.connection(target, interrupt)
     }
 
     /// Adds a task that is due immediately. Fails if it needs a thread that cannot be started.

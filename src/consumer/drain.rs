@@ -16,10 +16,10 @@ use crate::{
     context::{ConsumerStatus, Context},
     error::{Error, ErrorKind, Result},
     metrics::{LaneCounter, LaneState},
-    net::{Connection, Interrupt, LazyConnection, STOP, follow_redirects},
+    net::{Connection, Interrupt, PooledConnection, STOP, follow_redirects},
     runtime::{Deadline, log},
     topic::{count_streams, read_metadata, read_positions},
-    wire::{PRESENCE, StreamId},
+    wire::{PRESENCE, StreamId, client_name},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -36,7 +36,10 @@ pub(super) fn await_drained(
         context,
         state,
         deadline,
-        connection: LazyConnection::default(),
+        connection: PooledConnection::private(
+            &client_name(&["streams-admin", &context.pod]),
+            &state.env.target,
+        ),
         drained: BTreeSet::new(),
         grown_to: None,
         activity: BTreeMap::new(),
@@ -76,7 +79,7 @@ struct Drain<'a> {
     context: &'a Context,
     state: &'a ConsumerState,
     deadline: Deadline,
-    connection: LazyConnection,
+    connection: PooledConnection,
     /// The partitions that have reached their tail.
     drained: BTreeSet<LaneId>,
     /// The partition count, if it was higher than the consumer's when the drain started.
@@ -338,9 +341,9 @@ impl Drain<'_> {
     /// Runs a query with the remaining time as its timeout. All queries share one connection.
     fn query<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
         let (target, remaining) = (&self.state.env.target, || self.deadline.remaining());
-        let dial = || self.context.dial(target, "streams-admin", remaining());
         follow_redirects(target, self.deadline, || {
-            run(self.connection.get_or_connect(dial)?, remaining())
+            let timeout = remaining().min(self.context.settings.connect_timeout);
+            run(self.connection.get_or_connect(timeout)?, remaining())
                 .inspect_err(|e| self.connection.on_error(e))
         })
     }

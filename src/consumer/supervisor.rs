@@ -30,7 +30,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     health::ThreadStatus,
     metrics::LaneState,
-    net::{Connection, Interrupt, STOP, SharedConnection},
+    net::{Connection, Interrupt, PooledConnection, STOP},
     position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
 };
@@ -563,7 +563,7 @@ impl Task for FlushTask {
         None
     }
 
-    fn connection(&mut self) -> &mut SharedConnection {
+    fn connection(&mut self) -> &mut PooledConnection {
         self.flusher.connection()
     }
 }

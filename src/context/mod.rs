@@ -32,7 +32,7 @@ use crate::{
     delay::DelayScheduler,
     error::{Error, ErrorKind, Result},
     health::Sampler,
-    net::{Connection, SharedPool, Target},
+    net::{Connection, Pool, Target},
     retention::Trimmer,
     runtime::{clock, jittered, log, random},
     topic::{ActiveTopics, Topic, TopicStates},
@@ -56,7 +56,7 @@ pub(crate) struct Context {
     pub(crate) topics: Arc<ActiveTopics>,
     /// Identifies this client in background locks and in the IDs of delayed messages (16 hex digits).
     pub(crate) token: Arc<str>,
-    publisher_pool: Arc<Mutex<Weak<SharedPool>>>,
+    publisher_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
     pub(crate) renewers: Arc<TaskPool>,
     pub(crate) flushers: Arc<TaskPool>,
     pub(crate) reclaimers: Arc<TaskPool>,
@@ -108,7 +108,7 @@ impl Context {
         let context = Self {
             topics: Arc::new(topics),
             token: hex::encode(random::bytes::<8>()).into(),
-            publisher_pool: Arc::default(),
+            publisher_pools: Arc::default(),
             counters: TopicCounters::default(),
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
@@ -209,7 +209,7 @@ impl Context {
             interval: self.settings.topic_refresh,
             consumers: Arc::clone(&self.consumers),
             counters: counters.clone(),
-            publisher_pool: Arc::clone(&self.publisher_pool),
+            publisher_pools: Arc::clone(&self.publisher_pools),
         });
         if !settings.has_existing_streams() {
             (self.delays)
@@ -237,9 +237,10 @@ impl Context {
     }
 
     /// Creates a pool whose surplus connections the topic watcher closes.
-    pub(crate) fn new_publisher_pool(&self) -> Arc<SharedPool> {
-        let pool = Arc::default();
-        *self.publisher_pool.lock() = Arc::downgrade(&pool);
+    pub(crate) fn new_publisher_pool(&self, client_name: &str) -> Arc<Pool> {
+        let (pool, mut pools) = (Pool::new(client_name), self.publisher_pools.lock());
+        pools.retain(|pool| pool.strong_count() > 0);
+        pools.push(Arc::downgrade(&pool));
         pool
     }
 

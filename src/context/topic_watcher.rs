@@ -14,7 +14,7 @@ use crate::{
     background::{Round, RoundErrors, Service},
     commands::{self, run_each},
     error::{Error, Result},
-    net::{Connection, SharedPool},
+    net::{Connection, Pool},
     runtime::{Deadline, LogThrottle, OutageLog, log},
     topic::{
         ServedTopic, Topic, TopicStates, count_streams, has_more_streams, read_partition_count,
@@ -35,8 +35,8 @@ pub(super) struct TopicWatcher {
     /// The consumers to notify of new partitions.
     pub(super) consumers: Arc<ConsumerSet>,
     pub(super) counters: TopicCounters,
-    /// Its surplus connections are closed in each round.
-    pub(super) publisher_pool: Arc<Mutex<Weak<SharedPool>>>,
+    /// Their surplus connections are closed in each round.
+    pub(super) publisher_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
 }
 
 #[derive(Default)]
@@ -61,8 +61,8 @@ impl Service for TopicWatcher {
         self.refresh_topics(round);
         self.notify_consumers(round);
         self.remove_deleted(round);
-        let publisher_pool = self.publisher_pool.lock().upgrade();
-        if let Some(pool) = publisher_pool {
+        let publisher_pools = self.publisher_pools.lock().clone();
+        for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
             pool.shrink(self.interval.max(MIN_SURPLUS_AGE));
         }
     }

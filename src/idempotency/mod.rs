@@ -21,8 +21,8 @@ use crate::{
     config::{AclRole, AclRules},
     context::Context,
     error::{Error, Result},
-    net::{LazyConnection, Target, follow_redirects},
-    producer::{check_marker, check_ttl, dial, lock_until, requires_reconnect},
+    net::{PooledConnection, Target, follow_redirects},
+    producer::{check_marker, check_ttl, dial, lock_until},
     runtime::{Deadline, clock, log},
     scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
     wire::{InstanceId, client_name, slot_of},
@@ -58,12 +58,11 @@ pub struct Idempotency {
 
 struct IdempotencyShared {
     target: Arc<Target>,
-    client_name: String,
     connect_timeout: Duration,
     timeout: Duration,
     /// Marker key prefix; the ID is appended.
     prefix: String,
-    connection: Mutex<LazyConnection>,
+    connection: Mutex<PooledConnection>,
 }
 
 /// Marker value for completed work, shared with other RedisEvents clients.
@@ -72,17 +71,19 @@ const DONE: &str = "1";
 impl Idempotency {
     pub(crate) fn new(context: &Context, scope: &str) -> Self {
         let prefix = context.keys.idempotency_prefix(scope);
+        let acl = AclRules::of(AclRole::Markers).keys(&prefix);
+        let target = context
+            .target
+            .for_slot(slot_of(prefix.as_bytes()))
+            .with_acl(acl);
+        let client_name = client_name(&["streams-dedupe", scope, &context.pod]);
         Self {
             shared: Arc::new(IdempotencyShared {
-                target: context
-                    .target
-                    .for_slot(slot_of(prefix.as_bytes()))
-                    .with_acl(AclRules::of(AclRole::Markers).keys(&prefix)),
-                client_name: client_name(&["streams-dedupe", scope, &context.pod]),
+                connection: Mutex::new(PooledConnection::private(&client_name, &target)),
+                target,
                 connect_timeout: context.settings.connect_timeout,
                 timeout: context.settings.publish_timeout,
                 prefix,
-                connection: Mutex::default(),
             }),
         }
     }
@@ -359,15 +360,13 @@ impl IdempotencyShared {
         let lock = lock_until(&self.connection, deadline, "other callers");
         let mut connection = lock.map_err(|e| self.add_context(e))?;
         follow_redirects(&self.target, deadline, || {
-            let c = connection.get_or_connect(|| {
-                let (name, timeout) = (&self.client_name, self.connect_timeout);
-                dial(&self.target, name, timeout, None, deadline).map_err(|e| self.add_context(e))
-            })?;
-            let reply = c.call(cmd, deadline.remaining());
-            if reply.as_ref().is_err_and(requires_reconnect) {
-                connection.close();
-            }
-            reply
+            let connected = dial(self.connect_timeout, deadline, |wait| {
+                connection.take_or_connect(wait)
+            });
+            let mut c = connected.map_err(|e| self.add_context(e))?;
+            let reply = c.call(cmd, deadline);
+            connection.restore(c);
+            reply.inspect_err(|e| connection.on_error(e))
         })
     }
 

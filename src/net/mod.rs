@@ -8,14 +8,12 @@
 //! 2. `handshake`: authentication, and checks of the server's role and version.
 //! 3. `connection`: requests and replies.
 //! 4. `routing`: finds the server of a [`Target`], and routes commands in a cluster.
-//! 5. `pool`, `lazy_connection` and `shared_connection`: keep connections for reuse.
+//! 5. `pool`: keeps connections for reuse.
 
 mod connection;
 mod handshake;
-mod lazy_connection;
 mod pool;
 mod routing;
-mod shared_connection;
 mod transport;
 
 pub use self::handshake::server_bugs::KnownServerBug;
@@ -23,9 +21,7 @@ pub use self::handshake::server_bugs::KnownServerBug;
 pub(crate) use self::transport::check_tls_options;
 pub(crate) use self::{
     connection::{Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing},
-    lazy_connection::LazyConnection,
-    pool::{ConnectionPool, SharedPool},
+    pool::{IdleConnection, Pool, PooledConnection, SURPLUS_TIMEOUT},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
-    shared_connection::{IdleConnections, SURPLUS_TIMEOUT, SharedConnection},
     transport::{Interrupt, STOP},
 };

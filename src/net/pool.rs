@@ -1,114 +1,206 @@
-//! Connection pools: [`SharedPool`] for concurrent callers, and [`ConnectionPool`] for one thread.
+//! Keeps idle connections for reuse. A caller never waits for a connection that is in use.
+//!
+//! Work that must not be delayed by other work, such as lease renewal, has its own [`Pool`].
 
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
 use super::{connection::Connection, routing::Target, transport::Interrupt};
-use crate::{error::Result, runtime::clock};
+use crate::{
+    error::{Error, Result},
+    runtime::clock,
+};
 
-/// Idle connections that any thread can take. Callers never wait for a connection that is in use.
-#[derive(Debug, Default)]
-pub(crate) struct SharedPool(Mutex<Vec<PoolEntry>>);
+/// How long the additional connections and threads of a busy period stay unused before they are released.
+pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Idle connections to any servers of one deployment. Most callers use it through a [`PooledConnection`].
 #[derive(Debug)]
-struct PoolEntry {
-    connection: Connection,
-    /// Chosen by the caller. Only connections of the same class are interchangeable.
-    class: u8,
-    used_ms: u64,
+pub(crate) struct Pool {
+    client_name: Box<str>,
+    /// The most recently added is last.
+    idle: Mutex<Vec<IdleConnection>>,
 }
 
-impl SharedPool {
-    /// Returns the suitable connection that was added last, and the coarse time of its last use.
-    pub(crate) fn take(
-        &self,
-        class: u8,
-        is_suitable: impl Fn(&Connection) -> bool,
-    ) -> Option<(Connection, u64)> {
-        let mut idle = self.0.lock();
-        let at = idle
-            .iter()
-            .rposition(|c| c.class == class && is_suitable(&c.connection))?;
-        let taken = idle.remove(at);
-        Some((taken.connection, taken.used_ms))
+#[derive(Debug)]
+pub(crate) struct IdleConnection {
+    pub(crate) connection: Connection,
+    /// The coarse time of the last use.
+    pub(crate) used_ms: u64,
+}
+
+impl Pool {
+    pub(crate) fn new(client_name: &str) -> Arc<Self> {
+        Arc::new(Self {
+            client_name: client_name.into(),
+            idle: Mutex::default(),
+        })
+    }
+
+    /// Returns a handle that borrows connections to `target`. Does not connect.
+    pub(crate) fn connection(
+        self: &Arc<Self>,
+        target: &Arc<Target>,
+        interrupt: &Arc<Interrupt>,
+    ) -> PooledConnection {
+        PooledConnection {
+            pool: Arc::clone(self),
+            target: Arc::clone(target),
+            interrupt: Arc::clone(interrupt),
+            borrowed: None,
+        }
+    }
+
+    /// Removes the suitable connection that was added last. The server may have closed it.
+    pub(crate) fn take(&self, is_suitable: impl Fn(&Connection) -> bool) -> Option<IdleConnection> {
+        let mut idle = self.idle.lock();
+        let at = idle.iter().rposition(|c| is_suitable(&c.connection))?;
+        Some(idle.remove(at))
     }
 
     /// Adds a connection. No reply may be outstanding.
-    pub(crate) fn put(&self, class: u8, connection: Connection, used_ms: u64) {
-        self.0.lock().push(PoolEntry {
+    pub(crate) fn put(&self, connection: Connection, used_ms: u64) {
+        self.idle.lock().push(IdleConnection {
             connection,
-            class,
             used_ms,
         });
     }
 
-    /// Closes the connections that were unused for `age`, except one per server and class.
+    /// Closes the connections that were unused for `age`, except one per server.
     pub(crate) fn shrink(&self, age: Duration) {
         while let Some(surplus) = self.take_surplus(age) {
             drop(surplus); // The lock is not held here.
         }
     }
 
-    fn take_surplus(&self, age: Duration) -> Option<PoolEntry> {
-        let (mut idle, now_ms) = (self.0.lock(), clock::coarse_ms());
+    fn take_surplus(&self, age: Duration) -> Option<IdleConnection> {
+        let (mut idle, now_ms) = (self.idle.lock(), clock::coarse_ms());
         let at = idle.iter().enumerate().position(|(i, c)| {
-            let is_substitute = |other: &PoolEntry| {
-                other.class == c.class && other.connection.address() == c.connection.address()
-            };
+            let is_substitute =
+                |other: &IdleConnection| other.connection.address() == c.connection.address();
             now_ms.saturating_sub(c.used_ms) >= clock::ceil_ms(age)
                 && idle[i + 1..].iter().any(is_substitute)
         })?;
         Some(idle.remove(at))
     }
+
+    /// Closes all idle connections.
+    pub(crate) fn clear(&self) {
+        self.idle.lock().clear();
+    }
 }
 
-/// One cached connection per server, for use by one thread.
+/// Borrows one connection at a time from a [`Pool`], and connects if the pool has none.
+///
+/// It keeps the connection until [`Self::release`]. Dropping it closes the connection.
 #[derive(Debug)]
-pub(crate) struct ConnectionPool {
-    client_name: Box<str>,
+pub(crate) struct PooledConnection {
+    pool: Arc<Pool>,
+    target: Arc<Target>,
     interrupt: Arc<Interrupt>,
-    connect_timeout: Duration,
-    open: Vec<Connection>,
+    borrowed: Option<Connection>,
 }
 
-impl ConnectionPool {
-    /// Creates a pool whose blocking calls can be aborted by `interrupt`.
-    pub(crate) fn new(client_name: &str, interrupt: &Arc<Interrupt>, timeout: Duration) -> Self {
-        Self {
-            client_name: client_name.into(),
-            interrupt: Arc::clone(interrupt),
-            connect_timeout: timeout,
-            open: Vec::new(),
-        }
+impl PooledConnection {
+    /// Creates a handle with its own pool, which cannot be interrupted.
+    pub(crate) fn private(client_name: &str, target: &Arc<Target>) -> Self {
+        Pool::new(client_name).connection(target, &Arc::default())
     }
 
-    /// Closes all connections.
-    pub(crate) fn clear(&mut self) {
-        self.open.clear();
+    /// Returns the interrupt that aborts the connection while it is borrowed.
+    pub(crate) fn interrupt(&self) -> &Arc<Interrupt> {
+        &self.interrupt
     }
 
-    /// Returns a connection to the target's server, opening one if needed.
+    pub(crate) fn target(&self) -> &Arc<Target> {
+        &self.target
+    }
+
+    /// Makes the next connection one to `target`.
+    pub(crate) fn set_target(&mut self, target: Arc<Target>) {
+        self.release();
+        self.target = target;
+    }
+
+    /// Closes this connection and all idle ones.
+    pub(crate) fn close_all(&mut self) {
+        self.borrowed = None;
+        self.pool.clear();
+    }
+
+    /// Returns an open connection, if one is available without connecting. No reply may be outstanding.
     ///
-    /// Call [`clear`](Self::clear) after an error that does not [keep the
-    /// connection](crate::Error::is_connection_reusable).
-    pub(crate) fn get(&mut self, target: &Target) -> Result<&mut Connection> {
-        let at = self.find_or_connect(target, self.connect_timeout)?;
-        Ok(&mut self.open[at])
+    /// Checking it costs one system call, and keeps a connection that was closed while idle from
+    /// causing an unknown outcome.
+    pub(crate) fn get(&mut self) -> Option<&mut Connection> {
+        self.borrowed.take_if(|c| c.check_idle().is_err());
+        // An aborted interrupt would shut down a connection that others can still use.
+        while self.borrowed.is_none() && !self.interrupt.is_aborted() {
+            let mut connection = self.pool.take(|c| self.target.can_reuse(c))?.connection;
+            if connection.check_idle().is_ok() {
+                self.target.adopt(&mut connection);
+                connection.attach(&self.interrupt);
+                self.borrowed = Some(connection);
+            }
+        }
+        self.borrowed.as_mut()
     }
 
-    fn find_or_connect(&mut self, target: &Target, timeout: Duration) -> Result<usize> {
-        self.open.retain_mut(|c| c.check_idle().is_ok());
-        if let Some(at) = self
-            .open
-            .iter()
-            .position(|c| target.is_served_by(c.address()))
-        {
-            return Ok(at);
+    /// Returns the borrowed connection without checking or replacing it.
+    pub(crate) fn current(&mut self) -> Option<&mut Connection> {
+        self.borrowed.as_mut()
+    }
+
+    pub(crate) fn get_or_connect(&mut self, timeout: Duration) -> Result<&mut Connection> {
+        let connection = self.take_or_connect(timeout)?;
+        Ok(self.borrowed.insert(connection))
+    }
+
+    /// Like [`Self::get_or_connect`], but the caller must [restore](Self::restore) the connection.
+    pub(crate) fn take_or_connect(&mut self, timeout: Duration) -> Result<Connection> {
+        self.get();
+        if let Some(connection) = self.borrowed.take() {
+            return Ok(connection);
         }
-        let interrupt = Some(&self.interrupt);
-        let c = target.connect(&self.client_name, interrupt, timeout)?;
-        self.open.push(c);
-        Ok(self.open.len() - 1)
+        self.target
+            .connect(&self.pool.client_name, Some(&self.interrupt), timeout)
+    }
+
+    pub(crate) fn restore(&mut self, connection: Connection) {
+        self.borrowed = Some(connection);
+    }
+
+    /// Closes the connection, and the idle ones to its server, which could each cost another timeout.
+    ///
+    /// This affects all users of the pool. After a failed request, use [`Self::on_error`] instead.
+    pub(crate) fn close(&mut self) {
+        // An abort does not indicate a server failure.
+        if let Some(failed) = self.borrowed.take()
+            && !self.interrupt.is_aborted()
+        {
+            self.pool
+                .idle
+                .lock()
+                .retain(|c| c.connection.address() != failed.address());
+        }
+    }
+
+    /// Closes the connection unless it is reusable after `error`.
+    pub(crate) fn on_error(&mut self, error: &Error) {
+        if !error.is_connection_reusable() {
+            self.close();
+        }
+    }
+
+    /// Returns the connection to the pool.
+    pub(crate) fn release(&mut self) {
+        if let Some(connection) = self.borrowed.take() {
+            self.interrupt.detach_all();
+            if !self.interrupt.is_aborted() {
+                self.pool.put(connection, clock::coarse_ms());
+                self.pool.shrink(SURPLUS_TIMEOUT);
+            }
+        }
     }
 }

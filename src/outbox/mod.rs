@@ -140,11 +140,12 @@ impl Outbox {
             .when(condition)
             .parts
             .check(&self.config)?;
-        let mut request = Vec::new();
-        command.encode(&mut request);
         let reply = self.with_connection(|c, deadline| {
-            c.send(&request, deadline.io_timeout())?;
-            c.read_replies(1, deadline.io_timeout())?.remove(0)
+            c.send_commands(deadline, |out| {
+                command.encode(out);
+                1
+            })?;
+            c.read_replies(1, deadline)?.remove(0)
         });
         let key = command.keys().next().unwrap_or_default();
         reply

@@ -156,7 +156,9 @@ impl PublishConfig {
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let c = dial(target, name, self.connect_timeout, interrupt, deadline);
+        let c = dial(self.connect_timeout, deadline, |wait| {
+            target.connect(name, interrupt, wait)
+        });
         for topic in self.topics.all() {
             topic.tails.on_connect();
         }
@@ -204,15 +206,12 @@ impl PublishConfig {
 /// Connects, retrying until the deadline or an interrupt. The circuit breaker limits the retry
 /// rate.
 pub(crate) fn dial(
-    target: &Target,
-    client_name: &str,
     connect_timeout: Duration,
-    interrupt: Option<&Arc<Interrupt>>,
     deadline: Deadline,
+    mut connect: impl FnMut(Duration) -> Result<Connection>,
 ) -> Result<Connection> {
     loop {
-        let wait = deadline.remaining().min(connect_timeout);
-        match target.connect(client_name, interrupt, wait) {
+        match connect(deadline.remaining().min(connect_timeout)) {
             Err(e) if e.is_retryable() && !deadline.remaining().is_zero() => {}
             done => return done,
         }

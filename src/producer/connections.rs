@@ -1,6 +1,7 @@
 //! The connections that all `Publisher`s of one client share.
 
 use std::{
+    array,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -14,9 +15,10 @@ use super::{
     multiplexer::{Multiplexer, Transport},
 };
 use crate::{
-    config::Address,
+    config::{Address, TopicSettings},
+    context::Context,
     error::{Error, Result},
-    net::{Connection, Duplex, SharedPool, Target},
+    net::{Connection, Duplex, Pool, Target},
     resp::Head,
     runtime::Deadline,
     wire::StreamId,
@@ -29,15 +31,16 @@ pub(crate) struct PublisherConnections {
     client_name: String,
     /// By cluster node. The only key outside a cluster is `None`.
     nodes: Mutex<Vec<(Option<Address>, Weak<NodeConnection>)>>,
-    pool: Arc<SharedPool>,
+    /// For sockets that were checked for no wait command, for `WAIT` and for `WAITAOF`.
+    pools: [Arc<Pool>; 3],
 }
 
 impl PublisherConnections {
-    pub(crate) fn new(client_name: String, pool: Arc<SharedPool>) -> Self {
+    pub(crate) fn new(client_name: String, context: &Context) -> Self {
         Self {
+            pools: array::from_fn(|_| context.new_publisher_pool(&client_name)),
             client_name,
             nodes: Mutex::default(),
-            pool,
         }
     }
 
@@ -45,8 +48,9 @@ impl PublisherConnections {
         &self.client_name
     }
 
-    pub(super) fn pool(&self) -> &SharedPool {
-        &self.pool
+    /// Returns the pool whose sockets support the topic's durability.
+    pub(super) fn pool(&self, settings: &TopicSettings) -> &Pool {
+        &self.pools[usize::from(settings.is_durable()) + usize::from(settings.wait_for_fsync)]
     }
 
     fn node(&self, address: Option<Address>) -> Arc<NodeConnection> {

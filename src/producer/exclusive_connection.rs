@@ -14,8 +14,8 @@ use super::{
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
-        Connection, IDLE_CHECK_MS, Interrupt, RedirectState, Routing, SharedPool, follow_redirects,
-        is_redirect,
+        Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, RedirectState, Routing,
+        follow_redirects, is_redirect,
     },
     resp::{Head, Reply},
     runtime::{Deadline, clock},
@@ -130,11 +130,14 @@ impl ExclusiveConnection {
     }
 
     /// Takes a socket from the pool for one call. If there is none, the call connects.
-    pub(super) fn check_out(&mut self, pool: &SharedPool) {
+    pub(super) fn check_out(&mut self, pool: &Pool) {
         let (target, is_spread) = (&self.config.target, self.is_spread());
         let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
         if self.connection.is_none()
-            && let Some((mut c, used_ms)) = pool.take(self.pool_class(), is_suitable)
+            && let Some(IdleConnection {
+                connection: mut c,
+                used_ms,
+            }) = pool.take(is_suitable)
         {
             let was_unpinned = !c.needs_idle_home();
             target.adopt(&mut c);
@@ -150,7 +153,7 @@ impl ExclusiveConnection {
     }
 
     /// Returns the socket to the pool after a call.
-    pub(super) fn check_in(&mut self, pool: &SharedPool) {
+    pub(super) fn check_in(&mut self, pool: &Pool) {
         // After a failed call, the next wait could include nodes that only this topic uses.
         let is_private = self.is_spread() && self.config.settings.is_durable();
         if thread::panicking()
@@ -161,14 +164,8 @@ impl ExclusiveConnection {
         {
             self.disconnect();
         } else if !is_private && let Some(c) = self.connection.take() {
-            pool.put(self.pool_class(), c, self.used_ms);
+            pool.put(c, self.used_ms);
         }
-    }
-
-    /// Separates the sockets that were checked for `WAITAOF`, for `WAIT` and for neither.
-    fn pool_class(&self) -> u8 {
-        let settings = &self.config.settings;
-        u8::from(settings.is_durable()) + u8::from(settings.wait_for_fsync)
     }
 
     fn is_spread(&self) -> bool {

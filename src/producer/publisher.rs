@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{SharedPool, is_redirect},
+    net::{Pool, is_redirect},
     runtime::Deadline,
     wire::StreamId,
 };
@@ -72,12 +72,12 @@ struct PublisherShared {
 }
 
 /// An exclusive connection that returns its socket to the pool on drop.
-struct PooledConnection<'a> {
+struct CheckedOut<'a> {
     connection: MutexGuard<'a, ExclusiveConnection>,
-    pool: &'a SharedPool,
+    pool: &'a Pool,
 }
 
-impl Deref for PooledConnection<'_> {
+impl Deref for CheckedOut<'_> {
     type Target = ExclusiveConnection;
 
     fn deref(&self) -> &ExclusiveConnection {
@@ -85,13 +85,13 @@ impl Deref for PooledConnection<'_> {
     }
 }
 
-impl DerefMut for PooledConnection<'_> {
+impl DerefMut for CheckedOut<'_> {
     fn deref_mut(&mut self) -> &mut ExclusiveConnection {
         &mut self.connection
     }
 }
 
-impl Drop for PooledConnection<'_> {
+impl Drop for CheckedOut<'_> {
     fn drop(&mut self) {
         self.connection.check_in(self.pool);
     }
@@ -384,13 +384,13 @@ impl PublisherShared {
     fn check_out<'a>(
         &'a self,
         mut connection: MutexGuard<'a, ExclusiveConnection>,
-    ) -> PooledConnection<'a> {
-        let pool = self.connections.pool();
+    ) -> CheckedOut<'a> {
+        let pool = self.connections.pool(&self.config.settings);
         connection.check_out(pool);
-        PooledConnection { connection, pool }
+        CheckedOut { connection, pool }
     }
 
-    fn exclusive(&self, deadline: Deadline) -> Result<PooledConnection<'_>> {
+    fn exclusive(&self, deadline: Deadline) -> Result<CheckedOut<'_>> {
         self.config.target.process().check()?;
         let name = self.connections.client_name();
         let create = || Mutex::new(ExclusiveConnection::pooled(Arc::clone(&self.config), name));

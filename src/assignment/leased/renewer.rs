@@ -29,7 +29,7 @@ use crate::{
     background::TaskHandle,
     commands::{self, Request},
     error::{Error, ErrorKind, Result},
-    net::SharedConnection,
+    net::PooledConnection,
     runtime::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
     scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
     wire::LeaseHolder,
@@ -60,7 +60,7 @@ struct Renewer {
     rebalancer: Rebalancer,
     takeover_delay: TakeoverDelay,
     local_members: LocalMembers,
-    connection: SharedConnection,
+    connection: PooledConnection,
     /// The ID of the connection on which the server was probed; `None` after a connection failure.
     probed: Option<u64>,
     /// The partitions whose lanes were still running at shutdown.
@@ -125,7 +125,7 @@ impl Strategy for Renewer {
         self.lease.mailbox()
     }
 
-    fn connection(&mut self) -> &mut SharedConnection {
+    fn connection(&mut self) -> &mut PooledConnection {
         &mut self.connection
     }
 
@@ -544,15 +544,16 @@ impl Renewer {
 
     /// Connects if needed. Reads the server's time and capabilities if the connection has changed.
     fn connect(&mut self) -> Result<()> {
-        let is_open = self.connection.get().is_some();
-        if is_open && self.probed == Some(self.connection.id()) {
+        let open = self.connection.get().map(|c| c.id());
+        if open.is_some() && self.probed == open {
             return Ok(());
         }
-        if self.probed.take().is_none() || !is_open {
+        if self.probed.take().is_none() || open.is_none() {
             self.faults.reset();
         }
         let (context, timeout) = (self.lease.context(), self.timeout());
         let connection = self.connection.get_or_connect(timeout)?;
+        let id = connection.id();
         let has_field_ttl = context.has_field_ttl(connection, timeout)?;
         let requested_ms = clock::boot_ms();
         let ms = context
@@ -560,7 +561,7 @@ impl Renewer {
             .map_err(|e| e.with_operation("renew leases"))?;
         self.server = ServerClock { ms, requested_ms };
         self.lease.set_has_field_ttl(has_field_ttl);
-        self.probed = Some(self.connection.id());
+        self.probed = Some(id);
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use crate::{
     background::TaskHandle,
     config::Instances,
     error::{Error, Result},
-    net::SharedConnection,
+    net::PooledConnection,
     runtime::{LogThrottle, OutageLog, Suppressed, clock, log},
     wire::{InstanceId, LeaseHolder},
 };
@@ -130,7 +130,7 @@ impl Strategy for Heartbeat {
         &self.assignor.mailbox
     }
 
-    fn connection(&mut self) -> &mut SharedConnection {
+    fn connection(&mut self) -> &mut PooledConnection {
         self.store.connection()
     }
 

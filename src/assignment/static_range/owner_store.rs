@@ -6,7 +6,7 @@ use crate::{
     assignment::{context::AssignmentContext, ownership::OwnerEntries},
     commands::{self, Pipeline, run_each},
     error::Result,
-    net::{Connection, Interrupt, SharedConnection},
+    net::{Connection, Interrupt, PooledConnection},
     runtime::clock,
     scripts::RELEASE_LEASES,
     wire::LeaseHolder,
@@ -20,7 +20,7 @@ const NO_DEADLINE: u64 = u64::MAX;
 pub(super) struct OwnerStore {
     context: AssignmentContext,
     me: LeaseHolder,
-    connection: SharedConnection,
+    connection: PooledConnection,
     /// The ID of the connection that `has_field_ttl` describes.
     probed: Option<u64>,
     /// Whether the server supports hash field expiry. If not, a sorted set holds the expiry times
@@ -43,7 +43,7 @@ impl OwnerStore {
         }
     }
 
-    pub(super) fn connection(&mut self) -> &mut SharedConnection {
+    pub(super) fn connection(&mut self) -> &mut PooledConnection {
         &mut self.connection
     }
 
@@ -118,9 +118,9 @@ impl OwnerStore {
     }
 
     fn probe(&mut self, c: &mut Connection) -> Result<()> {
-        if self.probed != Some(self.connection.id()) {
+        if self.probed != Some(c.id()) {
             self.has_field_ttl = self.context.has_field_ttl(c, self.context.timeout())?;
-            self.probed = Some(self.connection.id());
+            self.probed = Some(c.id());
         }
         Ok(())
     }

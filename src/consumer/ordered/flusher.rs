@@ -14,7 +14,7 @@ use crate::{
     consumer::lane::ReadHistories,
     consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt, SharedConnection},
+    net::{Connection, Interrupt, PooledConnection},
     position::{Position, PositionTable},
     runtime::{LogThrottle, OutageLog, clock, log},
 };
@@ -31,7 +31,7 @@ pub(crate) struct Flusher {
     store: PositionStore,
     /// Notified after each full flush, successful or not.
     flushed: Arc<Interrupt>,
-    connection: SharedConnection,
+    connection: PooledConnection,
     /// `None` before the first step.
     next_group: Option<usize>,
     dirty: Vec<(u32, Position)>,
@@ -51,7 +51,7 @@ impl Flusher {
         positions: &Positions,
         table: Arc<PositionTable>,
         histories: Arc<ReadHistories>,
-        connection: SharedConnection,
+        connection: PooledConnection,
         flushed: Arc<Interrupt>,
     ) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl Flusher {
         }
     }
 
-    pub(crate) fn connection(&mut self) -> &mut SharedConnection {
+    pub(crate) fn connection(&mut self) -> &mut PooledConnection {
         &mut self.connection
     }
 

@@ -16,7 +16,14 @@ mod request;
 mod set;
 mod stall;
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 pub(super) use self::{
     connector::Connector,
@@ -91,6 +98,7 @@ pub(super) trait CommandRouter: Send + Sync {
 /// Most code uses [`Self::call`], or [`Self::request`] and [`Self::exchange`] if it must not allocate.
 /// A lane reads into its arena with [`Self::recv`]. Do not mix them while a reply is outstanding.
 pub(crate) struct Connection {
+    id: u64,
     channel: Channel,
     /// The commands of the last request.
     out: Vec<u8>,
@@ -145,7 +153,9 @@ impl Channel {
 
 impl Connection {
     fn new(node: NodeConnection, reader: ReplyReader) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             channel: Channel { node, router: None },
             out: Vec::with_capacity(SEND_BUFFER_BYTES),
             reader,
@@ -153,6 +163,11 @@ impl Connection {
             history_id: None,
             acl: None,
         }
+    }
+
+    /// Identifies this connection within the process. Another ID may mean another server.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
     }
 
     /// Keeps only the socket to the home node.
@@ -164,7 +179,7 @@ impl Connection {
         self.channel.router = Some(router);
     }
 
-    pub(in crate::net) fn set_acl(&mut self, rules: Option<&Arc<AclRules>>) {
+    pub(super) fn set_acl(&mut self, rules: Option<&Arc<AclRules>>) {
         if self.acl.as_ref().map(Arc::as_ptr) != rules.map(Arc::as_ptr) {
             self.acl = rules.cloned();
         }

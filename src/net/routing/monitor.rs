@@ -14,7 +14,6 @@ use crate::{
     net::{
         connection::{Connection, Connector, ErrorListener},
         handshake::{CredentialsCache, RequiredRole},
-        lazy_connection::LazyConnection,
         transport::Interrupt,
     },
     runtime::{LogThrottle, clock, log},
@@ -113,7 +112,7 @@ impl Monitor {
                 state: Arc::clone(&state),
                 interrupt: Arc::clone(&interrupts[index]),
                 all_interrupts: Arc::clone(&interrupts),
-                connection: LazyConnection::default(),
+                connection: None,
                 grace_end: clock::after(STARTUP_GRACE),
             };
             Worker::start(Arc::clone(&poller.interrupt), move || poller.run())
@@ -182,7 +181,7 @@ struct HostPoller<D: Discovery> {
     state: Arc<MonitorState>,
     interrupt: Arc<Interrupt>,
     all_interrupts: Arc<[Arc<Interrupt>]>,
-    connection: LazyConnection,
+    connection: Option<Connection>,
     grace_end: Instant,
 }
 
@@ -230,11 +229,16 @@ impl<D: Discovery> HostPoller<D> {
             listener: Arc::<MonitorState>::clone(&self.state),
         };
         let address = &self.options.addresses[self.index];
-        let connect = || connector.connect(address, D::ROLE, POLL_TIMEOUT);
-        let result = self
-            .discovery
-            .poll(self.connection.get_or_connect(connect)?);
-        result.inspect_err(|e| self.connection.on_error(e))
+        self.connection.take_if(|c| c.check_idle().is_err());
+        let connection = match &mut self.connection {
+            Some(connection) => connection,
+            none => none.insert(connector.connect(address, D::ROLE, POLL_TIMEOUT)?),
+        };
+        let result = self.discovery.poll(connection);
+        if result.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
+            self.connection = None;
+        }
+        result
     }
 
     /// Stores a result and selects the primary. Returns the old and the new primary after a switch.

@@ -9,18 +9,18 @@ use crate::{
     config::ConsumerSettings,
     consumer::{group::context::GroupContext, lane::LaneId},
     error::Result,
-    net::{Connection, Interrupt, SharedConnection},
+    net::{Connection, Interrupt, PooledConnection},
     scripts::Script,
 };
 
 /// Sends the reclaimer's requests. Displays as the consumer's `key=value` log context.
 pub(super) struct ReclaimerClient {
     group: Arc<GroupContext>,
-    connection: SharedConnection,
+    connection: PooledConnection,
 }
 
 impl ReclaimerClient {
-    pub(super) fn new(group: Arc<GroupContext>, connection: SharedConnection) -> Self {
+    pub(super) fn new(group: Arc<GroupContext>, connection: PooledConnection) -> Self {
         Self { group, connection }
     }
 
@@ -32,7 +32,7 @@ impl ReclaimerClient {
         &self.group.env.settings
     }
 
-    pub(super) fn shared_connection(&mut self) -> &mut SharedConnection {
+    pub(super) fn shared_connection(&mut self) -> &mut PooledConnection {
         &mut self.connection
     }
 

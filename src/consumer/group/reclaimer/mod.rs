@@ -22,7 +22,7 @@ use crate::{
     assignment::Assignor,
     background::{NextStep, Task},
     error::Result,
-    net::{STOP, SharedConnection},
+    net::{PooledConnection, STOP},
     runtime::{LogThrottle, clock, log},
     scripts::KEEP_ALIVE,
     wire::StreamId,
@@ -58,7 +58,7 @@ impl Reclaimer {
     pub(crate) fn new(
         group: Arc<GroupContext>,
         assignor: Assignor,
-        connection: SharedConnection,
+        connection: PooledConnection,
         is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
         Self {
@@ -150,7 +150,7 @@ impl Task for Reclaimer {
         ))
     }
 
-    fn connection(&mut self) -> &mut SharedConnection {
+    fn connection(&mut self) -> &mut PooledConnection {
         self.client.shared_connection()
     }
 }
