@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use redis::{Value, cmd};
+use redis::cmd;
 
 use super::{error_context::key_of, *};
 use crate::{
@@ -18,7 +18,6 @@ use crate::{
         Target,
         transport::{CircuitBreaker, Interrupt, STOP},
     },
-    resp,
     runtime::clock,
 };
 
