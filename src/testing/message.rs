@@ -82,18 +82,29 @@ impl TestMessage {
         Self::from_entry(&entry, record.partition.unwrap_or(0))
     }
 
-    pub(super) fn from_entry(entry: &Entry<'_>, partition: u32) -> Self {
+    /// Creates a message that has only these [raw fields](Message::fields), like an entry that another application
+    /// added with `XADD`.
+    ///
+    /// [`TestConsumer::with_settings`](super::TestConsumer::with_settings) reads the body, key and type from the fields
+    /// that the topic names. Everywhere else, the standard field names apply.
+    pub fn from_fields(
+        fields: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Self {
         Self {
             id: StreamId::new(NEXT_ID.fetch_add(1, Relaxed), 0),
             topic: "test".into(),
-            partition,
+            partition: 0,
             attempt: 1,
-            fields: entry
-                .pairs()
-                .map(|(name, value)| (name.into(), value.into()))
+            fields: fields
+                .into_iter()
+                .map(|(name, value)| (name.as_ref().into(), value.as_ref().into()))
                 .collect(),
             batch: OnceLock::new(),
         }
+    }
+
+    pub(super) fn from_entry(entry: &Entry<'_>, partition: u32) -> Self {
+        Self::from_fields(entry.pairs()).with_partition(partition)
     }
 
     /// Sets the stream ID, which also determines the [timestamp](Message::timestamp).

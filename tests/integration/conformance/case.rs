@@ -4,10 +4,13 @@ use std::time::{Duration, Instant};
 
 use streamlane::{
     admin::dead_letters::DeadLetter,
-    config::TopicSettings,
-    consumer::{ConsumerBuilder, LaneState},
+    config::{OnError, TopicSettings},
+    consumer::{ConsumerBuilder, HasHandler, LaneState},
     producer::{Publish, Record},
-    testing::{Disposition, MemoryPublisher, PrivateServer, Reply, TestConsumer, TestMessage},
+    testing::{
+        DeliveryReport, Disposition, MemoryPublisher, PrivateServer, Reply, TestConsumer,
+        TestMessage,
+    },
     *,
 };
 
@@ -31,6 +34,8 @@ pub struct Case {
     /// Holds the calls for `hold` messages.
     pub gate: HandlerGate,
     published: Seen<TestMessage>,
+    /// The reports of the `TestConsumer`, in the order of `published`.
+    reports: Seen<DeliveryReport>,
 }
 
 /// One message that was passed to the handler.
@@ -39,7 +44,10 @@ pub struct Call {
     pub pod: String,
     pub partition: u32,
     pub id: StreamId,
+    pub key: String,
     pub body: String,
+    pub fields: Vec<(Vec<u8>, Vec<u8>)>,
+    pub is_malformed: bool,
     pub attempt: u32,
     pub started: Instant,
 }
@@ -50,7 +58,13 @@ impl Call {
             pod: pod.into(),
             partition: m.partition(),
             id: m.id(),
+            key: m.key().to_string(),
             body: body_text(m),
+            fields: m
+                .fields()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+            is_malformed: m.malformed().is_some(),
             attempt: m.attempt(),
             started: Instant::now(),
         }
@@ -64,7 +78,8 @@ pub const LATER: Duration = ms(50);
 /// many attempts fail.
 fn obey(gate: &HandlerGate, m: &Message<'_>) -> HandlerResult {
     let body = body_text(m);
-    let (word, failures) = body.split_once(' ').unwrap_or((&body, ""));
+    let mut words = body.split(' ');
+    let [word, failures] = [(); 2].map(|()| words.next().unwrap_or_default());
     match word {
         _ if failures.parse().is_ok_and(|n| m.attempt() > n) => Ok(()),
         "fail" => Err(LedgerDown)?,
@@ -100,6 +115,7 @@ impl Case {
             processed: Seen::default(),
             gate: HandlerGate::default(),
             published: Seen::default(),
+            reports: Seen::default(),
         }
     }
 
@@ -132,7 +148,31 @@ impl Case {
         id
     }
 
-    /// Stores a message with the next ID, even at `maxmemory`.
+    /// Stores an entry whose field names and values are separated by spaces, even at `maxmemory`.
+    pub fn append(&self, partition: u32, fields: &str) -> StreamId {
+        self.append_fields(partition, &fields.split(' ').collect::<Vec<_>>())
+    }
+
+    pub fn append_fields(&self, partition: u32, fields: &[&str]) -> StreamId {
+        const XADD: &str = "#!lua flags=allow-oom
+            return redis.call('XADD', KEYS[1], '*', unpack(ARGV))";
+        let message = TestMessage::from_fields(fields.chunks(2).map(|pair| (pair[0], pair[1])));
+        let message = message.with_partition(partition);
+        if self.mode.is_retry || self.mode.is_double {
+            return self.add(message);
+        }
+        let existing = self.settings.topics[&self.topic]
+            .stream_keys
+            .get(partition as usize);
+        let key = existing
+            .cloned()
+            .unwrap_or(stream_key(&self.topic, partition));
+        let id = command_text(&self.server, &[&["EVAL", XADD, "1", &key], fields].concat());
+        self.published.push(message.with_id(id.parse().unwrap()));
+        id.parse().unwrap()
+    }
+
+    /// Gives a message the next ID, and keeps it for the `TestConsumer` or schedules it as a retry that is due.
     fn add(&self, message: TestMessage) -> StreamId {
         const SCHEDULE: &str = "#!lua flags=allow-oom
             redis.call('HSET', KEYS[2], ARGV[2], cmsgpack.pack({'1', '', '~', '!', '4', '!partition', ARGV[1],
@@ -183,7 +223,7 @@ impl Case {
     ) -> Result<Instance> {
         assert!(
             !self.mode.is_double,
-            "use `expect`, or add an exception to the row"
+            "use `expect`, `consume` or `run`, or add an exception to the row"
         );
         let streams = Streams::open(self.settings.clone().pod_name(pod))?;
         let builder = configure(self.mode.configure(streams.consumer(&self.topic)));
@@ -203,8 +243,47 @@ impl Case {
         }
     }
 
-    /// Consumes the published messages with the default handler, and checks what becomes of each. This is the only
-    /// way to consume that the test doubles support.
+    /// Consumes the published messages with the handler that `configure` sets. Returns the number of dead letters.
+    #[track_caller]
+    pub fn run(
+        &self,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
+    ) -> usize {
+        let configure = |builder| configure(self.mode.configure(builder));
+        if !self.mode.is_double {
+            let consumer = configure(self.streams.consumer(&self.topic))
+                .start()
+                .unwrap();
+            consumer.drain(WAIT_TIMEOUT).unwrap();
+            return self.dead_letters().len();
+        }
+        let mut consumer =
+            TestConsumer::with_settings(&self.settings, &self.topic, configure).unwrap();
+        let reports = consumer.deliver_all(&self.published.all()).into_iter();
+        let reports = reports.inspect(|report| self.reports.push(report.clone()));
+        reports
+            .filter(|r| r.disposition == Disposition::DeadLettered)
+            .count()
+    }
+
+    /// Like [`run`](Self::run), but calls `handler` in the way of the mode, and records the calls.
+    #[track_caller]
+    pub fn consume(
+        &self,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+        handler: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    ) -> usize {
+        if self.mode.is_double {
+            return self.run(|b| {
+                self.mode
+                    .set_handler(configure(b), self.record("a", handler))
+            });
+        }
+        self.start_as("a", configure, handler).unwrap().finish();
+        self.dead_letters().len()
+    }
+
+    /// Consumes the published messages with the default handler, and checks what becomes of each.
     ///
     /// Returns the number of failed calls.
     #[track_caller]
@@ -217,11 +296,8 @@ impl Case {
         let published = self.published.all();
         assert_eq!(published.len(), expected.len());
         if self.mode.is_double {
-            let (mode, handler) = (self.mode, self.record("a", self.handler()));
-            let configure = |b| mode.set_handler(configure(mode.configure(b)), handler);
-            let mut consumer =
-                TestConsumer::with_settings(&self.settings, &self.topic, configure).unwrap();
-            let reports = consumer.deliver_all(&published);
+            self.consume(configure, self.handler());
+            let reports = self.reports.all();
             assert_eq!(
                 Vec::from_iter(reports.iter().map(|r| r.disposition)),
                 expected
@@ -274,7 +350,10 @@ impl Case {
             .map(|l| (l.partition, l.first_id));
         assert_eq!(sorted(letters.collect()), with(&[DeadLettered]));
         let unprocessed = with(&[Blocked, PartitionStopped, ConsumerFailed, Pending]);
-        assert_eq!(ids(self.restart()), unprocessed);
+        let mut redelivered = ids(self.restart());
+        // A position cannot be between a filtered message and an unprocessed one.
+        redelivered.retain(|id| unprocessed.is_empty() || !with(&[Filtered]).contains(id));
+        assert_eq!(redelivered, unprocessed);
         instance.total(|p| p.failures)
     }
 
@@ -283,14 +362,19 @@ impl Case {
     #[track_caller]
     pub fn restart(&self) -> Vec<Call> {
         let streams = Streams::open(self.settings.clone().pod_name("a")).unwrap();
-        let builder = self.mode.configure(streams.consumer(&self.topic));
+        // A batch handler also receives malformed entries.
+        let mode = Mode {
+            delivery: self.mode.delivery,
+            ..Mode::named("batch")
+        };
+        let builder = mode.configure(streams.consumer(&self.topic));
         let calls = Seen::default();
         let record = calls.clone();
         let handler = move |m: &Message<'_>| {
             record.push(Call::new("a", m));
             Ok(())
         };
-        Instance::start(self.mode, streams, builder, handler)
+        Instance::start(mode, streams, builder, handler)
             .unwrap()
             .finish();
         calls.all()
@@ -306,13 +390,75 @@ impl Case {
         calls.map(|call| call.attempt).collect()
     }
 
+    /// Asserts that the retries of the message with this body waited at least this long.
+    #[track_caller]
+    pub fn assert_retry_delays(&self, body: &str, minimums: &[Duration]) {
+        let calls = self
+            .calls
+            .all()
+            .into_iter()
+            .filter(|call| call.body == body);
+        let calls: Vec<_> = calls.collect();
+        // Redis measures the delay in whole milliseconds.
+        let mut delays = Vec::from_iter(
+            calls
+                .windows(2)
+                .map(|c| c[1].started - c[0].started + ms(2)),
+        );
+        if self.mode.is_double {
+            let index = self
+                .published
+                .all()
+                .iter()
+                .position(|m| m.message().id() == calls[0].id);
+            delays = self.reports.all().swap_remove(index.unwrap()).retry_delays;
+        }
+        let are_long_enough = delays.iter().zip(minimums).all(|(delay, min)| delay >= min);
+        assert!(
+            delays.len() == minimums.len() && are_long_enough,
+            "{delays:?}"
+        );
+    }
+
     pub fn dead_letters(&self) -> Vec<DeadLetter> {
         read_dead_letters(&self.streams, &self.topic)
+    }
+
+    /// Asserts that exactly one log line about this topic contains all of `texts`, and returns it.
+    #[track_caller]
+    pub fn only_line(&self, texts: &[&str]) -> String {
+        let mut lines = self.logged(texts);
+        assert_eq!(lines.len(), 1, "{texts:?}: {lines:#?}");
+        lines.remove(0)
     }
 
     /// Returns the log lines about this topic that contain all of `texts`.
     pub fn logged(&self, texts: &[&str]) -> Vec<String> {
         logged(&[&[&*format!("topic={} ", self.topic)], texts].concat())
+    }
+}
+
+/// Returns the policies of the mode that retry and then dead-letter.
+pub fn retrying_policies(mode: Mode) -> impl Iterator<Item = OnError> {
+    [OnError::DeadLetter]
+        .into_iter()
+        .chain(mode.is_queue().then_some(OnError::Retry))
+}
+
+/// Selects one of the [`retrying_policies`], with short delays.
+pub fn retrying(policy: OnError, retries: u32) -> impl Fn(ConsumerBuilder) -> ConsumerBuilder {
+    move |builder| match policy {
+        OnError::Retry => builder.retry(retries).retry_delays(ms(1), ms(1)),
+        _ => builder
+            .dead_letter_after(retries)
+            .dead_letter_delays(ms(1), ms(1)),
+    }
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is not in: {text}");
     }
 }
 

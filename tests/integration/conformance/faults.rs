@@ -169,21 +169,6 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
     assert_eq!(case.processed.len(), 120);
 }
 
-pub fn paused_partition_delays_only_its_own_messages(mode: Mode) {
-    let case = Case::new(mode, 2);
-    let instance = case.start(|b| b);
-    instance.wait_for_all(LaneState::Running);
-    assert!(instance.with(|c| c.pause_partition(0)));
-    case.publish(0, &["paused"]);
-    for n in 1..=3 {
-        case.publish(1, &["other"]);
-        assert_eq!(bodies(&case.processed.wait_for(n)), vec!["other"; n]);
-    }
-    assert!(instance.with(|c| c.resume_partition(0)));
-    case.processed.wait_for(4);
-    assert_eq!(case.attempts("paused"), [1]);
-}
-
 pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
     const AHEAD: &str = "9999999999999-0";
     let case = Case::new(mode, 1);

@@ -7,6 +7,7 @@ use streamlane::{
     admin::consumers::ProgressState,
     consumer::{ConsumerBuilder, LaneState, PollingConsumer, ShutdownReport},
     health::{PartitionStatus, Rule},
+    metrics::Value,
     *,
 };
 
@@ -66,14 +67,36 @@ impl Instance {
     #[track_caller]
     pub fn finish(&self) -> ShutdownReport {
         if let Handle::Polled(_) = self.handle {
-            let (topic, name) = self.with(|c| (c.topic().to_owned(), c.name().to_owned()));
-            wait_until("the backlog to be polled", || {
-                let progress = self.streams.admin().progress(&topic, &name).unwrap();
-                let mut states = progress.partitions.iter().map(|p| p.state);
-                states.all(|state| state == ProgressState::CaughtUp)
-            });
+            self.wait_until_committed();
         }
         self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap()
+    }
+
+    /// Waits until Redis has no unprocessed messages for the consumer.
+    #[track_caller]
+    pub fn wait_until_committed(&self) {
+        let (topic, name) = self.with(|c| (c.topic().to_owned(), c.name().to_owned()));
+        wait_until("the backlog to be committed", || {
+            let progress = self.streams.admin().progress(&topic, &name).unwrap();
+            progress
+                .partitions
+                .iter()
+                .all(|p| p.state == ProgressState::CaughtUp)
+        });
+    }
+
+    /// Sums a counter or gauge over all its labels.
+    #[allow(clippy::cast_sign_loss)]
+    pub fn metric(&self, name: &str) -> u64 {
+        let mut sum = 0;
+        self.streams
+            .metrics()
+            .visit(&mut |sample| match sample.value {
+                Value::Counter(n) if sample.instrument.name == name => sum += n,
+                Value::Gauge(n) if sample.instrument.name == name => sum += n as u64,
+                _ => {}
+            });
+        sum
     }
 
     /// Sums a counter over all lanes.

@@ -5,13 +5,17 @@
 //! documentation still states the exception.
 
 mod case;
+mod dead_letters;
+mod delivery;
 mod faults;
 mod instance;
+mod lifecycle;
+mod outages;
 mod policies;
 
-use streamlane::config::Delivery;
+use streamlane::config::Delivery::WorkQueue;
 
-use self::{case::Case, instance::Instance};
+pub use self::{case::Case, instance::Instance};
 use crate::support::{Mode, in_modes};
 
 /// Declares the cells of each row.
@@ -23,55 +27,153 @@ macro_rules! promises {
             ordered, work_queue, pool, leased_queue,
             polling, polling_queue, batch, batch_queue,
             retry_lane, pool_retry_lane, leased_retry_lane,
-            double, double_queue, double_batch
+            double, double_pool, double_leased_batch
         );
     )+};
 }
 
+/// Declares each [`Exception`].
+macro_rules! exceptions {
+    ($($name:ident: $applies:expr, $page:literal, $quote:literal;)+) => {$(
+        const $name: Exception = Exception { applies: $applies, page: $page, quote: $quote };
+    )+};
+}
+
 promises! {
+    delivery::every_message_is_delivered_once_and_committed;
+    delivery::each_partition_is_delivered_in_order except UNORDERED;
+    delivery::message_has_the_published_contents_in_every_attempt;
+    delivery::filter_delivers_exact_types_and_commits_the_rest;
+    delivery::failed_message_between_filtered_ones_is_retried;
+    delivery::external_payload_reaches_every_attempt_and_the_dead_letter;
+    delivery::missing_payload_fails_without_a_call_or_retry except NEEDS_SERVER;
+    delivery::fields_of_an_existing_stream_are_mapped;
+    delivery::entry_without_the_body_field_is_not_skipped;
+    delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
+    delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
+    delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
+    delivery::max_in_flight_limits_calls_and_starves_no_partition except POOL_LIMITS_CALLS;
+    delivery::start_from_now_skips_only_before_the_first_start except NEEDS_SERVER;
+    delivery::running_consumer_follows_a_reset except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    delivery::reset_during_a_call_is_not_undone_by_its_commit except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    delivery::trimmed_messages_are_reported_as_a_gap except NEEDS_SERVER, RETRIES_ARE_NOT_TRIMMED;
+    delivery::message_that_is_trimmed_during_its_call_is_still_retried except NEEDS_SERVER;
+    delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
+
     policies::best_effort_skips_only_the_failed_message;
+    policies::failure_logs_are_throttled;
     policies::message_is_dead_lettered_after_its_retries;
-    policies::restart_continues_after_the_processed_messages except NEEDS_SERVER;
+    policies::successful_retry_creates_no_dead_letter;
+    policies::each_mode_has_its_default_policy;
+    policies::requested_dead_letter_overrides_the_policy;
+    policies::retry_after_retries_once_then_applies_the_policy;
+    policies::retry_after_replaces_the_backoff;
+    policies::custom_backoff_receives_the_retry_number;
+    policies::publisher_can_only_lower_the_retry_limit;
+    policies::stopped_or_blocked_message_stays_unprocessed;
+    policies::stopped_or_blocked_message_holds_up_later_ones except POOL_CONTINUES;
+    policies::stopped_or_blocked_partition_does_not_hold_up_others except SHARED_RETRY_LANE;
+    policies::blocked_job_occupies_one_worker except NO_POOL;
+    policies::stopped_partition_is_reported except NEEDS_SERVER;
+    policies::blocked_partition_is_reported_and_retried_with_backoff except NEEDS_SERVER;
+    policies::messages_before_a_blocked_one_are_committed except NEEDS_SERVER;
+    policies::fail_policy_stops_all_consumers_and_wait_returns_the_error except NEEDS_SERVER;
+    policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
+    policies::panic_is_a_failure_of_one_message except POLLED_PANIC;
+    policies::handler_state_lasts_until_a_panic except NO_HANDLER;
+    policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER;
+    policies::undecodable_body_fails_without_a_call except NO_HANDLER;
+    policies::malformed_entry_fails_without_a_call_or_retry except BATCH_HAS_MALFORMED, POLL_HAS_MALFORMED;
+    policies::batches_include_malformed_entries except NO_BATCHES;
+
+    dead_letters::dead_letter_has_the_message_and_its_history except NEEDS_SERVER;
+    dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
+    dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
+    dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
+    dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
+    dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER;
+    dead_letters::lost_reply_stores_a_failed_message_once except NEEDS_SERVER;
+
+    lifecycle::stop_interrupts_blocking_reads except NEEDS_SERVER;
+    lifecycle::stop_commits_processed_messages_and_starts_no_more_calls except NEEDS_SERVER;
+    lifecycle::error_of_a_cancelled_call_is_not_a_failure except NEEDS_SERVER;
+    lifecycle::handler_can_stop_its_own_consumer except NEEDS_SERVER, STOP_WAITS_FOR_A_BATCH;
+    lifecycle::stop_interrupts_a_backoff except NEEDS_SERVER;
+    lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout except NEEDS_SERVER;
+    lifecycle::stalled_handler_is_reported except NEEDS_SERVER;
+    lifecycle::paused_consumer_starts_no_calls_and_stays_healthy except NEEDS_SERVER;
+    lifecycle::pause_during_a_backlog_repeats_and_loses_nothing except NEEDS_SERVER;
+    lifecycle::paused_partition_does_not_hold_up_others except NEEDS_SERVER, RETRIES_PAUSE_TOGETHER;
+    lifecycle::drain_processes_the_backlog_and_its_retries except NEEDS_SERVER, POLLED_DRAIN;
+    lifecycle::drain_times_out_while_a_message_is_unprocessed except NEEDS_SERVER;
+    lifecycle::rebalance_hooks_surround_the_calls_of_each_owner except NEEDS_SERVER, NO_OWNERS;
+    lifecycle::expired_lease_is_revoked_as_lost_and_assigned_again except NEEDS_SERVER, NO_OWNERS;
+    lifecycle::nothing_is_delivered_until_on_assigned_succeeds except NEEDS_SERVER, NO_OWNERS;
 
     faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
     faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;
     faults::only_the_message_that_crashes_the_process_fails except NEEDS_SERVER;
     faults::suspected_messages_wait_for_each_other_for_a_bounded_time except NEEDS_SERVER, ONE_POLLING_THREAD, ONE_RETRY_LANE;
     faults::only_the_owner_calls_the_handler_one_call_at_a_time except NEEDS_SERVER, NO_OWNERS;
-    faults::paused_partition_delays_only_its_own_messages except NEEDS_SERVER, RETRIES_PAUSE_TOGETHER;
     faults::position_ahead_of_the_stream_is_unhealthy_until_it_is_moved except NEEDS_SERVER;
     faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
+
+    outages::consumer_recovers_from_missing_replicas except NEEDS_SERVER;
+    outages::consumer_recovers_from_a_demoted_server except NEEDS_SERVER;
+    outages::consumer_recovers_from_denied_reads except NEEDS_SERVER;
+    outages::consumer_recovers_from_paused_writes except NEEDS_SERVER;
+    outages::closed_connections_repeat_no_message except NEEDS_SERVER;
+    outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER;
+    outages::cut_off_reads_are_not_deliveries except NEEDS_SERVER;
+    outages::oversized_entry_is_handled_once_the_limit_is_raised except NEEDS_SERVER;
+    outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit except NEEDS_SERVER;
+    outages::blocked_message_survives_more_restarts_than_max_deliveries except NEEDS_SERVER;
 }
 
-const NEEDS_SERVER: Exception = Exception {
-    applies: |mode| mode.is_double,
-    page: "docs/testing.md",
-    quote: "`TestConsumer` runs the same delivery code on the test's thread",
-};
-
-const ONE_POLLING_THREAD: Exception = Exception {
-    applies: |mode| mode.is_polled,
-    page: "docs/polling.md",
-    quote: "A poll returns a batch of one partition",
-};
-
-const ONE_RETRY_LANE: Exception = Exception {
-    applies: |mode| mode.is_retry && !mode.has_pool,
-    page: "docs/work-queues.md",
-    quote: "Each instance has one more lane for the retries of all partitions",
-};
-
-const NO_OWNERS: Exception = Exception {
-    applies: |mode| mode.delivery == Delivery::WorkQueue,
-    page: "docs/work-queues.md",
-    quote: "Every instance reads every partition",
-};
-
-const RETRIES_PAUSE_TOGETHER: Exception = Exception {
-    applies: |mode| mode.is_retry && mode.delivery == Delivery::WorkQueue,
-    page: "consumer/handle.rs",
-    quote: "In a `WorkQueue`, the partition's retries continue",
-};
+exceptions! {
+    NEEDS_SERVER: |m| m.is_double, "docs/testing.md",
+        "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
+    UNORDERED: |m| m.delivery == WorkQueue || m.is_retry, "docs/guarantees.md",
+        "In a `WorkQueue`, or for scheduled retries in a `LeasedQueue`.";
+    ONE_OWNER: |m| m.delivery != WorkQueue, "docs/concepts.md",
+        "Instances with the same topic and consumer name divide the partitions between them.";
+    NO_OWNERS: |m| m.delivery == WorkQueue, "docs/polling.md",
+        "not in a `WorkQueue`, which has no assignments";
+    NO_POOL: |m| !m.has_pool, "docs/work-queues.md",
+        "Without a pool, an instance runs one handler call at a time per partition";
+    POOL_CONTINUES: |m| m.has_pool, "docs/work-queues.md",
+        "A job that blocks or is retried in place occupies one worker.";
+    POOL_LIMITS_CALLS: |m| m.has_pool, "docs/work-queues.md",
+        "A pool cannot be combined with `MaxInFlight`.";
+    NO_BATCHES: |m| !m.has_batch_handler && !m.is_polled, "docs/error-handling.md",
+        "Unlike message handlers, raw batch handlers also receive malformed entries.";
+    BATCH_HAS_MALFORMED: |m| m.has_batch_handler, "docs/error-handling.md",
+        "raw batch handlers also receive malformed entries";
+    POLL_HAS_MALFORMED: |m| m.is_polled, "consumer/polling.rs",
+        "Calls `f` for each message, including [malformed](Message::malformed) ones";
+    BATCHES_ARE_FULL: |m| m.has_batch_handler || m.is_polled, "docs/work-queues.md",
+        "The consumer has a batch handler or is polled. Only `BatchSize` limits its reads";
+    ONE_POLLING_THREAD: |m| m.is_polled, "docs/polling.md",
+        "A poll returns a batch of one partition";
+    NO_HANDLER: |m| m.is_polled, "docs/polling.md",
+        "Use `start_polling` instead of a handler";
+    POLLED_PANIC: |m| m.is_polled, "docs/polling.md",
+        "A later poll returns the same messages. This does not count as a failure.";
+    POLLED_DRAIN: |m| m.is_polled, "consumer/polling.rs",
+        "times out if there is a backlog, because the application cannot poll";
+    STOP_WAITS_FOR_A_BATCH: |m| m.is_polled, "docs/polling.md",
+        "`Streams::stop` waits for a batch that you hold";
+    SHARED_RETRY_LANE: |m| m.is_retry, "docs/work-queues.md",
+        "A retry that blocks or stops that lane holds up the other retries";
+    RETRIES_PAUSE_TOGETHER: |m| m.is_retry && m.delivery == WorkQueue, "consumer/handle.rs",
+        "In a `WorkQueue`, the partition's retries continue";
+    ONE_RETRY_LANE: |m| m.is_retry && !m.has_pool, "docs/work-queues.md",
+        "Each instance has one more lane for the retries of all partitions";
+    RETRIES_ARE_NOT_RESET: |m| m.is_retry, "admin/reset/mod.rs",
+        "Scheduled retries are not affected.";
+    RETRIES_ARE_NOT_TRIMMED: |m| m.is_retry, "docs/retention.md",
+        "Trimming does not delete scheduled retries.";
+}
 
 /// A documented reason why a promise does not hold in some modes.
 struct Exception {

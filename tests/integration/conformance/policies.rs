@@ -1,45 +1,477 @@
-//! Error policies and the actions that a handler can request.
+//! Error policies, and the actions that a handler can request.
 
-use std::time::Duration;
+use std::{sync::Mutex, time::Duration};
 
-use streamlane::{config::OnError, consumer::LaneState, health::Rule, testing::Disposition::*};
+use streamlane::{
+    admin::dead_letters::DeadLetterReason,
+    config::{Delivery, OnError},
+    consumer::{ConsumerBuilder, LaneState},
+    handler::Action,
+    health::{Rule, Status},
+    producer::Record,
+    testing::Disposition::*,
+    *,
+};
 
-use super::{Case, case::bodies};
+use super::{
+    Case,
+    case::{LATER, assert_contains, bodies, retrying, retrying_policies},
+};
 use crate::support::*;
 
 pub fn best_effort_skips_only_the_failed_message(mode: Mode) {
     let case = Case::new(mode, 1);
-    case.publish(0, &["a", "fail", "b"]);
-    let failures = case.expect(
-        |b| b.on_error(OnError::BestEffort),
-        &[Processed, Skipped, Processed],
+    let ids = case.publish(0, &["a", "fail", "b"]);
+    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::BestEffort);
+    assert_eq!(
+        case.expect(best_effort, &[Processed, Skipped, Processed]),
+        1
     );
-    assert_eq!((failures, case.attempts("fail")), (1, vec![1]));
+    assert!(case.calls.all().iter().all(|call| call.attempt == 1));
+    let line = case.only_line(&["ERROR", "handler failed", "event=message_skipped"]);
+    let id = format!("consumer=c id={} type=fail attempt=1", ids[1]);
+    assert_contains(&line, &[&id, "LedgerDown", "the ledger is down"]);
+}
+
+pub fn failure_logs_are_throttled(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["fail"; 50]);
+    case.expect(|b| b.on_error(OnError::BestEffort), &[Skipped; 50]);
+    case.only_line(&["ERROR"]);
+    assert_eq!(case.logged(&["handler failed"]).len(), 50);
 }
 
 pub fn message_is_dead_lettered_after_its_retries(mode: Mode) {
-    let case = Case::new(mode, 1);
-    case.publish(0, &["a", "fail", "b"]);
-    case.expect(
-        |b| {
-            b.dead_letter_after(2)
-                .dead_letter_delays(Duration::ZERO, Duration::ZERO)
-        },
-        &[Processed, DeadLettered, Processed],
-    );
-    assert_eq!(case.attempts("fail"), [1, 2, 3]);
+    for (policy, retries) in retrying_policies(mode).flat_map(|p| [(p, 0), (p, 3)]) {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["a", "fail", "b"]);
+        let failures = case.expect(
+            retrying(policy, retries),
+            &[Processed, DeadLettered, Processed],
+        );
+        assert_eq!(failures, u64::from(retries) + 1);
+        assert_eq!(case.attempts("fail"), Vec::from_iter(1..=retries + 1));
+        for letter in case.dead_letters() {
+            assert_eq!((letter.attempts, letter.deliveries), (retries, retries + 1));
+        }
+        let lines = case.logged(&["handler failed"]);
+        assert_eq!(lines.len() as u64, failures, "{lines:#?}");
+        for (attempt, line) in (1..).zip(&lines) {
+            assert_contains(line, &[&format!("attempt={attempt})")]);
+        }
+    }
 }
 
-pub fn restart_continues_after_the_processed_messages(mode: Mode) {
-    let case = Case::new(mode, 2);
-    let instance = case.start(|b| b);
+pub fn successful_retry_creates_no_dead_letter(mode: Mode) {
+    for policy in retrying_policies(mode) {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["fail 2", "later 2", "fail 1"]);
+        assert_eq!(case.expect(retrying(policy, 2), &[Processed; 3]), 5);
+        assert_eq!(case.attempts("fail 2"), [1, 2, 3]);
+        assert_eq!(case.attempts("later 2"), [1, 2, 3]);
+    }
+}
+
+pub fn each_mode_has_its_default_policy(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["fail"]);
+    if mode.delivery == Delivery::LeasedQueue {
+        assert_eq!(
+            case.expect(|b| b.retry_backoff(|_| ms(1)), &[DeadLettered]),
+            6
+        );
+    } else {
+        assert_eq!(case.expect(|b| b, &[Skipped]), 1);
+    }
+}
+
+pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
+    let policies = [OnError::BestEffort, OnError::StopPartition, OnError::Fail];
+    for policy in policies.into_iter().chain(retrying_policies(mode)) {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["a", "dead", "b", "fail", "c"]);
+        let classify = |e: &Failure| e.is::<LedgerDown>().then_some(Action::DeadLetter);
+        let expected = [Processed, DeadLettered, Processed, DeadLettered, Processed];
+        assert_eq!(
+            case.expect(|b| b.on_error(policy).classify(classify), &expected),
+            2
+        );
+        for letter in case.dead_letters() {
+            let history = (letter.attempts, letter.deliveries, letter.reason);
+            assert_eq!(history, (0, 1, Some(DeadLetterReason::Handler)));
+        }
+    }
+}
+
+pub fn retry_after_retries_once_then_applies_the_policy(mode: Mode) {
+    let outcomes = [
+        (OnError::BestEffort, Skipped),
+        (OnError::StopPartition, PartitionStopped),
+    ];
+    for (policy, outcome) in outcomes {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["later"]);
+        assert_eq!(case.expect(|b| b.on_error(policy), &[outcome]), 2);
+        assert_eq!(case.attempts("later"), [1, 2]);
+        case.assert_retry_delays("later", &[LATER]);
+    }
+    // The requested retry is not one of the policy's.
+    let case = Case::new(mode, 1);
+    case.publish(0, &["later"]);
+    assert_eq!(
+        case.expect(retrying(OnError::DeadLetter, 2), &[DeadLettered]),
+        4
+    );
+}
+
+pub fn retry_after_replaces_the_backoff(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["later"]);
+    let configure = |b: ConsumerBuilder| match mode.delivery {
+        Delivery::Ordered => b.dead_letter_after(0).dead_letter_delays(HOUR, HOUR),
+        _ => b.retry(1).retry_delays(HOUR, HOUR),
+    };
+    // Nor does the retry wait for a blocking read to end.
+    assert_eq!(
+        case.expect(|b| configure(b.block(LONG_BLOCK)), &[DeadLettered]),
+        2
+    );
+    case.assert_retry_delays("later", &[LATER]);
+}
+
+pub fn custom_backoff_receives_the_retry_number(mode: Mode) {
+    for policy in retrying_policies(mode) {
+        let (case, numbers) = (Case::new(mode, 1), Seen::default());
+        case.publish(0, &["fail 3"]);
+        let record = numbers.clone();
+        let backoff = move |nth| {
+            record.push(nth);
+            assert!(nth != 2, "no delay");
+            LATER * nth
+        };
+        case.expect(
+            |b| retrying(policy, 5)(b).retry_backoff(backoff),
+            &[Processed],
+        );
+        assert_eq!(numbers.all(), [1, 2, 3]);
+        case.assert_retry_delays("fail 3", &[LATER, Duration::ZERO, LATER * 3]);
+        case.only_line(&["event=backoff_panicked"]);
+    }
+}
+
+pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
+    for policy in retrying_policies(mode).chain([OnError::BestEffort]) {
+        let case = Case::new(mode, 1);
+        let record = |body| Record::new("T", body).partition(0);
+        case.send(&record("fail none").max_attempts(0));
+        case.send(&record("fail one").header("a", "b").max_attempts(1));
+        case.send(&record("fail more").max_attempts(100));
+        for garbage in ["", "-1", "x", "99999999999999999999999"] {
+            case.send(&record("fail odd").header("streamlane-max-attempts", garbage));
+        }
+        if policy == OnError::BestEffort {
+            assert_eq!(case.expect(|b| b.on_error(policy), &[Skipped; 7]), 7);
+            continue;
+        }
+        case.expect(retrying(policy, 2), &[DeadLettered; 7]);
+        let calls =
+            ["none", "one", "more", "odd"].map(|s| case.attempts(&format!("fail {s}")).len());
+        assert_eq!(calls, [1, 2, 3, 4 * 3]);
+    }
+}
+
+pub fn stopped_or_blocked_message_stays_unprocessed(mode: Mode) {
+    let never_skip = |b: ConsumerBuilder| b.classify(|_| Some(Action::NeverSkip));
+    for (body, policy, outcome) in [
+        ("stop", OnError::BestEffort, PartitionStopped),
+        ("fail", OnError::StopPartition, PartitionStopped),
+        ("fail", OnError::Fail, ConsumerFailed),
+        ("block", OnError::DeadLetter, Blocked),
+        ("fail", OnError::BestEffort, Blocked),
+    ] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &[body]);
+        case.expect(|b| never_skip(b.on_error(policy)), &[outcome]);
+    }
+}
+
+pub fn stopped_or_blocked_message_holds_up_later_ones(mode: Mode) {
+    for (body, outcome) in [
+        ("stop", PartitionStopped),
+        ("block", Blocked),
+        ("fail", ConsumerFailed),
+    ] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["a", body, "b"]);
+        case.expect(
+            |b| b.on_error(OnError::Fail),
+            &[Processed, outcome, Pending],
+        );
+        assert_eq!(case.attempts("b"), [0; 0]);
+    }
+}
+
+pub fn stopped_or_blocked_partition_does_not_hold_up_others(mode: Mode) {
+    for (body, outcome) in [("stop", PartitionStopped), ("block", Blocked)] {
+        let case = Case::new(mode, 2);
+        case.publish(0, &[body]);
+        case.publish(1, &["a", "b"]);
+        case.expect(|b| b, &[outcome, Processed, Processed]);
+    }
+}
+
+pub fn blocked_job_occupies_one_worker(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["block", "a", "b"]);
+    case.expect(|b| b, &[Blocked, Processed, Processed]);
+}
+
+pub fn stopped_partition_is_reported(mode: Mode) {
+    for (body, policy, cause) in [
+        ("fail", OnError::StopPartition, "OnError StopPartition"),
+        ("stop", OnError::BestEffort, "stop requested"),
+    ] {
+        let case = Case::new(mode, 2);
+        let id = case.publish(0, &[body])[0].to_string();
+        let instance = case.start(|b| b.on_error(policy));
+        let lane = instance.wait_for_state(LaneState::Stopped);
+        assert_contains(
+            &lane.reason,
+            &[cause, &id, "LedgerDown", "the ledger is down"],
+        );
+        instance.wait_for_rule(Rule::Stopped);
+        let health = instance.streams.health();
+        assert_eq!(health.status, Status::Degraded);
+        assert_contains(&health.description, &[&lane.to_string()]);
+        let e = instance.with(|c| c.drain(WAIT_TIMEOUT)).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Stopped);
+        assert_contains(&e.to_string(), &["Stopped", &lane.to_string()]);
+        case.only_line(&["WARN", "event=partition_stopped"]);
+    }
+}
+
+pub fn blocked_partition_is_reported_and_retried_with_backoff(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let ids = case.publish(0, &["a", "fail 2"]);
+    let instance = case.start(|b| b.classify(|e| e.is::<LedgerDown>().then_some(Action::Block)));
+    let lane = instance.wait_for_state(LaneState::Blocked);
+    assert_contains(&lane.reason, &[&ids[1].to_string(), "the ledger is down"]);
+    instance.wait_for_rule(Rule::Blocked);
+    case.processed.wait_for(2);
+    assert_eq!(case.attempts("fail 2"), [1, 2, 3]);
+    case.assert_retry_delays("fail 2", &[SECOND, 2 * SECOND]);
     instance.wait_for_all(LaneState::Running);
     instance.wait_for_rule(Rule::Healthy);
-    case.publish(0, &["a"]);
+    instance.finish();
+    assert_eq!(instance.total(|p| p.failures), 2);
+    case.only_line(&["INFO", "recovered after 3 attempts"]);
+}
+
+/// A crash during the block would otherwise repeat them.
+pub fn messages_before_a_blocked_one_are_committed(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let ids = case.publish(0, &["a", "b", "c", "d", "block"]);
+    let instance = case.start(|b| b);
+    instance.wait_for_state(LaneState::Blocked);
+    wait_until("the commit", || {
+        if mode.is_queue() {
+            return instance.metric("streams.acked") == 4;
+        }
+        stored_position(&case.server, &case.topic, "c", 0) == Some(ids[3])
+    });
+}
+
+pub fn fail_policy_stops_all_consumers_and_wait_returns_the_error(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let ids = case.publish(0, &["hold"]);
+    let instance = case.start(|b| b.on_error(OnError::Fail));
+    let other = instance.streams.consumer(unique_topic()).name("c");
+    let other = other.handler(|_| Ok(())).start().unwrap();
+    case.gate.open();
     case.processed.wait_for(1);
-    case.publish(0, &["hold"]);
-    case.gate.wait_for(0);
-    instance.stop();
-    case.publish(1, &["b"]);
-    assert_eq!(bodies(&case.restart()), ["b", "hold"]);
+    let id = case.publish(0, &["fail"])[0].to_string();
+    let [e, again] = [(); 2].map(|()| instance.streams.wait().unwrap_err());
+    assert_eq!(
+        (e.kind(), e.to_string()),
+        (ErrorKind::Handler, again.to_string())
+    );
+    assert_contains(
+        &e.to_string(),
+        &[&format!("topic={} ", case.topic), &id, "the ledger is down"],
+    );
+    assert!(
+        instance
+            .streams
+            .partitions()
+            .iter()
+            .all(|p| p.state == LaneState::Stopped)
+    );
+    assert!(
+        other
+            .partitions()
+            .iter()
+            .all(|p| p.state == LaneState::Stopped)
+    );
+    assert_eq!(case.processed.all()[0].id, ids[0]);
+    assert_eq!(bodies(&case.restart()), ["fail"]);
+}
+
+pub fn on_fail_hook_runs_once_and_only_its_consumer_stops(mode: Mode) {
+    let (case, errors, seen) = (Case::new(mode, 2), Seen::default(), Seen::default());
+    case.publish(0, &["fail"]);
+    case.publish(1, &["fail"]);
+    let record = errors.clone();
+    let instance = case.start(|b| {
+        b.on_error(OnError::Fail)
+            .on_fail(move |e| record.push(e.kind()))
+    });
+    errors.wait_for(1);
+    instance.wait_for_all(LaneState::Stopped);
+    let topic = unique_topic();
+    let _other = recording(instance.streams.consumer(&topic).name("c"), &seen)
+        .start()
+        .unwrap();
+    publish(&instance.streams, &topic, 0..1);
+    seen.wait_for(1);
+    assert_eq!(errors.all(), [ErrorKind::Handler]);
+}
+
+pub fn panic_is_a_failure_of_one_message(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["a", "panic", "b"]);
+    let expected = [Processed, Skipped, Processed];
+    assert_eq!(
+        case.expect(|b| b.on_error(OnError::BestEffort), &expected),
+        1
+    );
+    case.only_line(&["ERROR", "the handler panicked: out of ink"]);
+    for policy in retrying_policies(mode) {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["panic 1", "panic"]);
+        assert_eq!(
+            case.expect(retrying(policy, 1), &[Processed, DeadLettered]),
+            3
+        );
+    }
+}
+
+pub fn handler_state_lasts_until_a_panic(mode: Mode) {
+    let (case, seen) = (Case::new(mode, 1), Seen::default());
+    case.publish(0, &["a", "b", "panic", "c", "d"]);
+    let record = seen.clone();
+    // Each call records the bodies that its handler has received.
+    let factory = move |_| {
+        let (state, record) = (Mutex::new(String::new()), record.clone());
+        move |m: &Message<'_>| -> HandlerResult {
+            state.lock().unwrap().push_str(&body_text(m));
+            record.push(state.lock().unwrap().clone());
+            assert!(m.body() != b"panic");
+            Ok(())
+        }
+    };
+    case.run(|b| match b.on_error(OnError::BestEffort) {
+        b if mode.has_batch_handler => b.batches(move |p| {
+            let handler = factory(p);
+            move |batch: &Batch<'_>| batch.each(&handler)
+        }),
+        b => b.messages(factory),
+    });
+    if mode.has_pool {
+        assert_eq!(
+            seen.all()
+                .iter()
+                .filter(|state| state.contains("panic"))
+                .count(),
+            1
+        );
+        assert_eq!(seen.len(), 5);
+    } else {
+        assert_eq!(seen.all(), ["a", "ab", "abpanic", "c", "cd"]);
+    }
+}
+
+pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
+    for policy in retrying_policies(mode) {
+        let (case, seen) = (Case::new(mode, 1), Seen::default());
+        for (body, limit) in [("a", 9), ("b", 1), ("c", 9)] {
+            case.send(&Record::new("T", body).partition(0).max_attempts(limit));
+        }
+        let record = seen.clone();
+        let dead_lettered = case.run(|b| {
+            retrying(policy, 3)(b).batch_handler(move |batch| {
+                batch.messages().for_each(|m| record.push(body_text(&m)));
+                Err(LedgerDown)?
+            })
+        });
+        assert_eq!(dead_lettered, 3);
+        // The lowest limit applies. Scheduled retries may form other batches.
+        let calls = |body| seen.all().iter().filter(|seen| *seen == body).count();
+        assert!(
+            calls("b") == 2 && (2..=4).contains(&calls("a")),
+            "{:?}",
+            seen.all()
+        );
+    }
+}
+
+pub fn undecodable_body_fails_without_a_call(mode: Mode) {
+    let (case, seen) = (Case::new(mode, 1), Seen::default());
+    case.publish(0, &["1", "two", "3"]);
+    let record = seen.clone();
+    let handler = move |n: u8, _: &Message<'_>| {
+        record.push(n);
+        Ok(())
+    };
+    assert_eq!(
+        case.run(|b| retrying(OnError::DeadLetter, 1)(b).json_handler(handler)),
+        1
+    );
+    assert_eq!(sorted(seen.all()), [1, 3]);
+}
+
+/// Adds three malformed entries between two valid ones.
+fn add_malformed(case: &Case) {
+    for fields in [
+        "b first t T",
+        "t T k key",
+        "b x k key",
+        "b x t T h 9:short",
+        "b last t T",
+    ] {
+        case.append(0, fields);
+    }
+}
+
+pub fn malformed_entry_fails_without_a_call_or_retry(mode: Mode) {
+    for policy in retrying_policies(mode).chain([OnError::BestEffort]) {
+        let case = Case::new(mode, 1);
+        add_malformed(&case);
+        let end = if policy == OnError::BestEffort {
+            Skipped
+        } else {
+            DeadLettered
+        };
+        assert_eq!(
+            case.expect(
+                |b| b.on_error(policy),
+                &[Processed, end, end, end, Processed]
+            ),
+            3
+        );
+        assert_eq!(bodies(&case.calls.all()), ["first", "last"]);
+        assert!(!case.logged(&["the entry is malformed"]).is_empty());
+        let mut reasons = case.dead_letters().into_iter().map(|letter| letter.reason);
+        assert!(reasons.all(|reason| reason == Some(DeadLetterReason::Malformed)));
+    }
+    let case = Case::new(mode, 1);
+    case.append(0, "t T");
+    case.expect(|b| b.on_error(OnError::StopPartition), &[PartitionStopped]);
+}
+
+pub fn batches_include_malformed_entries(mode: Mode) {
+    let case = Case::new(mode, 1);
+    add_malformed(&case);
+    case.expect(|b| b, &[Processed; 5]);
+    let malformed = case.calls.all().into_iter().map(|call| call.is_malformed);
+    assert_eq!(Vec::from_iter(malformed), [false, true, true, true, false]);
 }

@@ -1,0 +1,192 @@
+//! The contents of dead letters, replays, and faults while a failed message is stored.
+
+use std::sync::Arc;
+
+use streamlane::{
+    admin::dead_letters::{DeadLetterReason, ReplayTo},
+    config::OnError,
+    consumer::LaneState,
+    health::Rule,
+    producer::Record,
+    testing::{Direction, Disposition::*, Fault, Relay},
+    *,
+};
+
+use super::{
+    Case,
+    case::{assert_contains, bodies, retrying, retrying_policies},
+};
+use crate::support::*;
+
+pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
+    for policy in retrying_policies(mode) {
+        let case = Case::new(mode, 2);
+        let record = Record::new("T", "fail").key("k").header("a", "b");
+        let id = case.send(&record.correlation_id("c").partition(1));
+        case.expect(retrying(policy, 2), &[DeadLettered]);
+        let letter = case.dead_letters().remove(0);
+        assert_eq!((&letter.topic, &*letter.consumer), (&case.topic, "c"));
+        assert_eq!((letter.partition, letter.first_id), (1, id));
+        assert!(letter.last_id == id || mode.is_retry || policy == OnError::Retry);
+        assert_eq!((letter.attempts, letter.deliveries), (2, 3));
+        assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
+        assert_eq!(letter.error, "the ledger is down");
+        assert_eq!((letter.omitted, &letter.replayed), (0, &None));
+        for call in case.calls.all() {
+            assert_eq!(
+                (call.partition, call.id, &call.fields),
+                (1, id, &letter.fields)
+            );
+        }
+        let times = [
+            id.timestamp() - SECOND,
+            letter.first_failure,
+            letter.last_failure,
+            letter.id.timestamp(),
+        ];
+        assert!(times.is_sorted(), "{times:?}");
+
+        let line = case.only_line(&["ERROR", "event=message_dead_lettered"]);
+        let command = format!(
+            "streamlane dead-letters show {} c {}",
+            case.topic, letter.id
+        );
+        let fields = format!(
+            "id={id} type=T dead_letter={} reason=retries attempt=3",
+            letter.id
+        );
+        assert_contains(
+            &line,
+            &[
+                &fields,
+                "the ledger is down",
+                &command,
+                "then replay or delete",
+            ],
+        );
+        if mode.is_queue() {
+            queue::assert_drained(&case.server, &case.topic, 2);
+        }
+    }
+}
+
+pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode) {
+    let targets = [ReplayTo::AllConsumers, ReplayTo::ThisConsumer];
+    for to in targets.into_iter().take(1 + usize::from(mode.is_queue())) {
+        for policy in retrying_policies(mode) {
+            let case = Case::new(mode, 2);
+            let id = case.publish(1, &["fail"])[0];
+            let _instance = case.start(retrying(policy, 1));
+            let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
+            dead_letter_admin(&case.streams, &case.topic)
+                .replay(letter.id, to)
+                .unwrap();
+            let again = wait_for_dead_letters(&case.streams, &case.topic, 2).remove(1);
+            assert_eq!(case.attempts("fail"), [1, 2, 1, 2]);
+            assert_eq!(
+                (again.partition, again.first_id),
+                (1, id),
+                "{to:?} {policy:?}"
+            );
+        }
+    }
+}
+
+pub fn dead_letters_degrade_health_and_their_log_is_throttled(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
+    let instance = case.start(|b| b.degraded_dead_letters(20));
+    case.publish(0, &["dead"; 20]);
+    instance.wait_for_rule(Rule::DeadLetters);
+    instance.finish();
+    case.only_line(&["ERROR", "event=message_dead_lettered"]);
+    case.only_line(&["WARN", "event=dead_letters_suppressed", "count=19)"]);
+}
+
+pub fn evicted_dead_letters_are_reported(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.redis("CONFIG SET stream-node-max-entries 5");
+    case.publish(0, &["dead"; 30]);
+    let instance = case.start(|b| b.dead_letter_retention(10, HOUR));
+    instance.finish();
+    let kept = case.dead_letters().len() as u64;
+    assert!((10..=15).contains(&kept), "{kept}");
+    assert_eq!(instance.total(|p| p.dead_letters_trimmed), 30 - kept);
+    case.only_line(&["ERROR", "event=dead_letters_evicted", "MaxLen"]);
+}
+
+pub fn message_stays_unprocessed_until_its_dead_letter_is_stored(mode: Mode) {
+    for restarts in [false, true] {
+        let case = Case::new(mode, 1);
+        let key = format!("re:d:{{{}}}:c", case.topic);
+        set_wrong_type(&case.server, &key);
+        let ids = case.publish(0, &["dead"]);
+        let instance = case.start(|b| b);
+        let lane = instance.wait_for_state(LaneState::Refused);
+        assert_contains(&lane.reason, &["dead letter", "WRONGTYPE", &key]);
+        assert_eq!(instance.total(|p| p.dead_lettered), 0);
+        instance.wait_for_rule(Rule::Refused);
+        if restarts {
+            instance.stop();
+            case.redis(&format!("DEL {key}"));
+            assert_eq!(bodies(&case.restart()), ["dead"]);
+            continue;
+        }
+        case.publish(0, &["a"]);
+        case.redis(&format!("DEL {key}"));
+        instance.finish();
+        assert_eq!(
+            Vec::from_iter(case.dead_letters().iter().map(|l| l.first_id)),
+            ids
+        );
+        assert_eq!(bodies(&case.calls.all()), ["a", "dead"]);
+    }
+}
+
+pub fn failed_messages_are_stored_on_a_full_server(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["hold", "dead", "fail", "a"]);
+    let policy = retrying_policies(mode).last().unwrap();
+    let (gate, handler) = (case.gate.clone(), case.handler());
+    let held = move |m: &Message<'_>| gate.enter(m).and_then(|()| handler(m));
+    let instance = case.start_as("a", retrying(policy, 1), held).unwrap();
+    case.gate.wait_for(0);
+    case.redis("CONFIG SET maxmemory 1");
+    case.server.command(&["SET", "other", "1"]).unwrap_err();
+    case.gate.open();
+    wait_for_dead_letters(&case.streams, &case.topic, 2);
+    instance.finish();
+    assert_eq!(
+        bodies(&case.calls.all()),
+        ["a", "dead", "fail", "fail", "hold"]
+    );
+}
+
+pub fn lost_reply_stores_a_failed_message_once(mode: Mode) {
+    for policy in retrying_policies(mode) {
+        let mut case = Case::new(mode, 1);
+        let relay = Arc::new(Relay::to(&case.server).unwrap());
+        case.settings = case.settings.clone().connection_string(relay.url());
+        let (fault, handler) = (Arc::clone(&relay), case.handler());
+        let handler = move |m: &Message<'_>| {
+            if m.body() == b"fail b" && m.attempt() == 1 {
+                fault.fault_existing(Direction::Replies, Fault::Swallow);
+            }
+            handler(m)
+        };
+        let retries = u32::from(policy == OnError::Retry);
+        let configure = |b| retrying(policy, retries)(b).read_slack(SECOND);
+        let instance = case.start_as("a", configure, handler).unwrap();
+        // The first message caches the scripts.
+        let mut ids = case.publish(0, &["fail a"]);
+        wait_for_dead_letters(&case.streams, &case.topic, 1);
+        ids.extend(case.publish(0, &["fail b", "fail c"]));
+        wait_for_dead_letters(&case.streams, &case.topic, 3);
+        instance.finish();
+        assert_eq!(
+            sorted(case.dead_letters().iter().map(|l| l.first_id).collect()),
+            ids
+        );
+        assert_eq!(case.calls.len(), 3 * (1 + retries as usize));
+    }
+}
