@@ -16,9 +16,13 @@ use super::{
     SHORT, SOON, pending_count, queue::xinfo_field, run_command, stored_position, stream_key,
 };
 
-/// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`.
+/// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`, or else
+/// to the function `$name`.
 #[allow(unused_macros)]
 macro_rules! in_modes {
+    ($name:ident: $($mode:ident),+) => {
+        $crate::support::in_modes!($name, $name, $($mode),+);
+    };
     ($name:ident, $test:expr, $($mode:ident),+) => {
         mod $name {
             use super::*;

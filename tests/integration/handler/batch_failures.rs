@@ -149,27 +149,6 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
 }
 
 #[test]
-fn panic_in_batch_preserves_progress() {
-    let (_server, streams, _ids) = topic_with_messages("batch-panics", 5);
-    let seen = Seen::default();
-    let record = seen.clone();
-    let consumer = streams
-        .consumer("batch-panics")
-        .name("c")
-        .batch_handler(move |batch| {
-            record.push(texts(batch));
-            batch.each(|m| {
-                assert!(body_text(m) != "2");
-                Ok(())
-            })
-        })
-        .start()
-        .unwrap();
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), ["0 1 2 3 4", "3 4"]);
-}
-
-#[test]
 fn cancelled_batch_commits_only_processed_messages() {
     let server = server();
     for (topic, by_each) in [("each-off", true), ("done-off", false)] {
@@ -227,72 +206,3 @@ fn cancelled_batch_commits_only_processed_messages() {
     }
 }
 
-/// Adds three malformed entries (no body, no type, invalid headers) between two valid ones.
-fn malformed(server: &PrivateServer, topic: &str) {
-    let key = format!("re:s:{{{topic}}}:0");
-    for fields in [
-        &["b", "first", "t", "T", "k", ""][..],
-        &["t", "T", "k", ""],
-        &["b", "x", "k", ""],
-        &["b", "x", "t", "T", "k", "", "h", "9:short"],
-        &["b", "last", "t", "T", "k", ""],
-    ] {
-        let xadd = [&["XADD", &key, "*"], fields].concat();
-        server.command(&xadd).unwrap();
-    }
-}
-
-#[test]
-fn malformed_entries_fail_for_message_handlers_but_reach_batch_handlers() {
-    let server = server();
-    let streams = open(&server.url(), "malformed", 1);
-    malformed(&server, "malformed");
-    let seen = Seen::default();
-    let consumer = recording(streams.consumer("malformed").name("messages"), &seen);
-    let consumer = consumer.start().unwrap();
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), ["first", "last"]);
-    let status = &consumer.partitions()[0];
-    assert_eq!((status.handled, status.skipped), (2, 3));
-    assert!(
-        !logged(&[
-            "ERROR",
-            "topic=malformed partition=0 consumer=messages",
-            "the entry is malformed"
-        ])
-        .is_empty()
-    );
-
-    let seen = Seen::default();
-    let record = seen.clone();
-    let consumer = streams
-        .consumer("malformed")
-        .name("batches")
-        .batch_handler(move |batch| {
-            for m in batch.messages() {
-                record.push((body_text(&m), m.malformed().is_some()));
-            }
-            Ok(())
-        })
-        .start()
-        .unwrap();
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    let (valid, broken) = (
-        |t: &str| (t.to_owned(), false),
-        |t: &str| (t.to_owned(), true),
-    );
-    let want = [
-        valid("first"),
-        broken(""),
-        broken("x"),
-        broken("x"),
-        valid("last"),
-    ];
-    assert_eq!(seen.all(), want);
-
-    let strict = streams.consumer("malformed").name("strict");
-    let strict = recording(strict.on_error(OnError::StopPartition), &Seen::default());
-    let strict = strict.start().unwrap();
-    let status = wait_for_state(&strict, 0, LaneState::Stopped);
-    assert!(status.reason.contains("malformed"), "{}", status.reason);
-}

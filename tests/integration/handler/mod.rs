@@ -3,6 +3,5 @@
 mod batch_failures;
 mod closures;
 mod conversions;
-mod error_policies;
 mod panics;
 mod typed;

@@ -309,33 +309,6 @@ fn ordinary_consumer_warns_of_a_stream_with_the_topic_name() {
     }
 }
 
-#[test]
-fn wrong_body_field_blocks_instead_of_skipping() {
-    for_modes(
-        "typo",
-        &[Delivery::Ordered, Delivery::WorkQueue],
-        |mode, topic| {
-            let server = server();
-            xadd(&server, "cdc", "value 1");
-            let streams = open_with_topic(&server.url(), topic, raw(&["cdc"]).body_field("body"));
-            let builder = streams.consumer(topic).name("c").delivery(mode);
-            let consumer = builder.handler(|_| Ok(())).start().unwrap();
-            wait_for_state(&consumer, 0, consumer::LaneState::Blocked);
-            assert!(
-                consumer.partitions()[0]
-                    .reason
-                    .contains("correct BodyField")
-            );
-            drop(consumer);
-            let streams = open_with_topic(&server.url(), topic, mapped(&["cdc"]));
-            assert_eq!(
-                drain(streams.consumer(topic).delivery(mode)).unwrap(),
-                ["1"]
-            );
-        },
-    );
-}
-
 /// Connects with one topic on `keys`, under a key prefix.
 fn open_on(server: &PrivateServer, prefix: &str, topic: &str, keys: &[&str]) -> Streams {
     let settings = Settings::default().connection_string(server.url());

@@ -214,68 +214,6 @@ fn suspected_poison_messages_run_one_at_a_time() {
 }
 
 #[test]
-fn workers_apply_the_error_policy() {
-    let server = server();
-    for topic in ["pool-block", "pool-halt", "pool-fail", "pool-dead"] {
-        let streams = open(&server.url(), topic, 1);
-        let ids = publish_to(&streams, topic, 0, &["bad", "good", "good"]);
-        let builder = worker(&streams, topic).concurrency(2);
-        let (builder, state) = match topic {
-            "pool-block" => (
-                builder.classify(|_| Some(Action::Block)),
-                LaneState::Blocked,
-            ),
-            "pool-halt" => (builder.on_error(OnError::StopPartition), LaneState::Stopped),
-            "pool-fail" => (builder.on_error(OnError::Fail), LaneState::Stopped),
-            _ => (
-                builder.retry(1).retry_delays(TICK, TICK),
-                LaneState::Running,
-            ),
-        };
-        let handler = recording_handler(&Seen::default(), |m| m.body() == b"bad");
-        let consumer = builder.handler(handler).start().unwrap();
-        wait_for_state(&consumer, 0, state);
-        if state == LaneState::Running {
-            wait_until("a dead letter", || {
-                consumer.partitions()[1].dead_lettered == 1
-            });
-            assert_drained(&server, topic, 1);
-            continue;
-        }
-        let id = ids[0].to_string();
-        wait_until("the reason", || {
-            consumer.partitions()[0].reason.contains(&id)
-        });
-        match topic {
-            "pool-block" => wait_until("the other jobs", || consumer.partitions()[0].handled == 2),
-            "pool-fail" => assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler),
-            _ => {}
-        }
-        consumer.stop();
-        assert_eq!(pending_entries(&server, &stream_key(topic, 0))[0].0, id);
-    }
-}
-
-#[test]
-fn workers_fetch_external_payloads() {
-    let server = server();
-    let topic = claim_check_settings().payload_inline_max(1024);
-    let streams = open_with_topic(&server.url(), "pool-payload", topic);
-    let bodies: Vec<_> = (0..40).map(|n| json_document(n, 100 * (n + 1))).collect();
-    publish_to(
-        &streams,
-        "pool-payload",
-        0,
-        &bodies.iter().map(String::as_str).collect::<Vec<_>>(),
-    );
-    let seen = Seen::default();
-    let _consumer = recording(worker(&streams, "pool-payload").concurrency(3), &seen)
-        .start()
-        .unwrap();
-    assert_eq!(sorted(seen.wait_for(40)), sorted(bodies));
-}
-
-#[test]
 fn invalid_combinations_are_refused_with_the_fix() {
     let (_server, streams, _) = topic_with_messages("pool-invalid", 0);
     let pool = || worker(&streams, "pool-invalid").concurrency(2);

@@ -126,31 +126,6 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
 }
 
 #[test]
-fn retry_count_matches_setting() {
-    let server = server();
-    for attempts in [0, 1, 4] {
-        let topic = format!("retry-count-{attempts}");
-        let streams = open(&server.url(), &topic, 1);
-        let seen = Seen::default();
-        let builder = worker(&streams, &topic)
-            .retry(attempts)
-            .retry_delays(TICK, TICK);
-        let _consumer = builder
-            .handler(recording_handler(&seen, |_| true))
-            .start()
-            .unwrap();
-        publish(&streams, &topic, 0..1);
-        let letter = wait_for_dead_letters(&streams, &topic, 1).remove(0);
-        assert_eq!(
-            (letter.attempts, letter.deliveries),
-            (attempts, attempts + 1)
-        );
-        let attempt_numbers: Vec<u32> = seen.all().iter().map(|call| call.attempt).collect();
-        assert_eq!(attempt_numbers, (1..=attempts + 1).collect::<Vec<_>>());
-    }
-}
-
-#[test]
 fn retries_are_not_visible_to_other_groups() {
     let server = server();
     let streams = open(&server.url(), "private-retry", 1);
@@ -450,98 +425,6 @@ fn retry_after_follows_delivery_mode_and_policy() {
             s.spawn(move || check_retry_after(server, delivery, policy, topic));
         }
     });
-}
-
-#[test]
-fn custom_backoff_receives_attempt_number() {
-    let server = server();
-    let topic = "own-pauses";
-    let streams = open(&server.url(), topic, 1);
-    let pause = |nth: u32| ms(40) * nth;
-    let (backoff_calls, calls) = (Seen::default(), TimedCalls::default());
-    let (nth, all) = (backoff_calls.clone(), calls.clone());
-    let builder = worker(&streams, topic).retry(5).retry_backoff(move |n| {
-        nth.push(n);
-        pause(n)
-    });
-    let consumer = builder.handler(move |m: &Message<'_>| {
-        all.push((body_text(m), m.attempt(), Instant::now()));
-        if m.attempt() < 4 {
-            Err("not yet")?;
-        }
-        Ok(())
-    });
-    let consumer = consumer.start().unwrap();
-    publish(&streams, topic, 0..1);
-    let all = calls.wait_for(4);
-    assert_drained(&server, topic, 1);
-    assert_eq!(backoff_calls.all(), [1, 2, 3]);
-    for (n, pair) in (1..).zip(all.windows(2)) {
-        assert_eq!((pair[0].1, pair[1].1), (n, n + 1));
-        let delay = pair[1].2.duration_since(pair[0].2);
-        assert!(delay + CLOCK_TOLERANCE >= pause(n), "{delay:?} after {n}");
-    }
-    assert_eq!(calls.len(), 4);
-    assert!(read_dead_letters(&streams, topic).is_empty());
-    assert_eq!(sum(&consumer, |p| p.retried), 3);
-}
-
-#[test]
-fn max_attempts_header_lowers_retry_limit() {
-    let server = server();
-    let topic = "capped-retry";
-    let streams = open(&server.url(), topic, 1);
-    let calls = TimedCalls::default();
-    let all = calls.clone();
-    let builder = worker(&streams, topic)
-        .retry(5)
-        .retry_delays(ms(20), ms(20));
-    let consumer = builder.handler(move |m: &Message<'_>| {
-        all.push((body_text(m), m.attempt(), Instant::now()));
-        match m.attempt() {
-            1..4 => Err("not yet".into()),
-            _ => Ok(()),
-        }
-    });
-    let _consumer = consumer.start().unwrap();
-    let publisher = streams.publisher(topic).unwrap();
-    let capped = publisher.message("T", "capped").key("k").max_attempts(1);
-    let id = capped.publish().unwrap();
-    publish_to(&streams, topic, 0, &["other"]);
-    wait_until("a dead letter", || {
-        read_dead_letters(&streams, topic).len() == 1
-    });
-    calls.wait_for(6);
-    assert_drained(&server, topic, 1);
-    let of = |body: &str| {
-        let all = order(&calls).into_iter();
-        let entries = all.filter(|(b, _)| b == body).map(|(_, attempt)| attempt);
-        entries.collect::<Vec<_>>()
-    };
-    assert_eq!(of("capped"), [1, 2]);
-    assert_eq!(
-        of("other"),
-        [1, 2, 3, 4],
-        "other messages keep the configured limit"
-    );
-    let all = read_dead_letters(&streams, topic);
-    assert_eq!((all.len(), all[0].first_id), (1, id));
-    assert_eq!((all[0].attempts, all[0].deliveries), (1, 2));
-    assert_eq!(all[0].reason, Some(DeadLetterReason::Retries));
-}
-
-#[test]
-fn failure_logs_count_attempts_across_retries() {
-    let topic = "logged-attempts";
-    let (_server, streams, _) = topic_with_messages(topic, 1);
-    let consumer = retrying(&streams, topic).handler(|_| Err("failed".into()));
-    let _consumer = consumer.start().unwrap();
-    wait_for_dead_letters(&streams, topic, 1);
-    let lines = logged(&[topic, "handler failed"]);
-    assert_eq!(lines.len(), 3, "{lines:#?}");
-    for (attempt, line) in (1..).zip(&lines) {
-        assert!(line.contains(&format!("attempt={attempt})")), "{line}");
-    }
 }
 
 /// Dead-lettering deletes the last retry of a batch, so the lane cannot look it up after the restart.

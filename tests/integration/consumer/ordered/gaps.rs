@@ -798,35 +798,6 @@ fn future_ids_are_consumed_normally() {
 }
 
 #[test]
-fn lane_survives_panic_in_on_gap() {
-    let server = server();
-    let streams = open(&server.url(), "hook", 1);
-    handle(&streams, "hook", &refs(&ten()));
-    publish_to(&streams, "hook", 0, &["lost", "kept"]);
-    server
-        .command(&["XTRIM", &stream_key("hook", 0), "MAXLEN", "1"])
-        .unwrap();
-    let seen = Seen::default();
-    let builder = streams
-        .consumer("hook")
-        .name("c")
-        .on_gap(|_| panic!("on purpose"));
-    let consumer = recording(builder, &seen).start().unwrap();
-    assert_eq!(seen.wait_for(1), ["kept"]);
-    let status = consumer.partitions()[0].clone();
-    assert_eq!((status.gaps, status.lost, status.connects), (1, 1, 1));
-    assert_eq!(
-        logged(&[
-            "ERROR",
-            "topic=hook partition=0 consumer=c",
-            "event=on_gap_panicked"
-        ])
-        .len(),
-        1
-    );
-}
-
-#[test]
 fn denied_xinfo_warns_once_and_reading_continues() {
     let server = server();
     let streams = open(&server.url(), "blind", 1);
