@@ -157,15 +157,21 @@ impl Drain<'_> {
                 });
             }
         }
-        let mut interval = POLL_INTERVAL;
+        let (mut interval, mut is_repeated) = (POLL_INTERVAL, false);
         loop {
             for backlog in std::mem::take(&mut remaining) {
-                if self.is_processed(&backlog)? {
+                let is_processed = match self.is_processed(&backlog) {
+                    // The deadline passed during a repeated query; report the lane instead.
+                    Err(_) if is_repeated && self.deadline.remaining().is_zero() => false,
+                    is_processed => is_processed?,
+                };
+                if is_processed {
                     self.drained.insert(backlog.lane.spec.id);
                 } else {
                     remaining.push(backlog);
                 }
             }
+            is_repeated = true;
             remaining.retain(|backlog| state.lanes.is_active(&backlog.lane));
             let stopped = remaining
                 .iter()
@@ -173,12 +179,11 @@ impl Drain<'_> {
             let Some(backlog) = stopped.or(remaining.first()) else {
                 return Ok(());
             };
-            let status = state.status(&backlog.lane);
-            let summary = format!("{status} is {:?}: {}", status.state, status.reason);
+            let summary = self.describe(&backlog.lane);
             if stopped.is_some() {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
-            if state.progress.group().is_some() || status.state == LaneState::Ahead {
+            if state.progress.group().is_some() || backlog.lane.state() == LaneState::Ahead {
                 interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);
             }
             if self.expires_within(interval) {
@@ -187,6 +192,11 @@ impl Drain<'_> {
                 return Err(Error::new(ErrorKind::Timeout, "drain", message));
             }
         }
+    }
+
+    fn describe(&self, lane: &LaneHandle) -> String {
+        let status = self.state.status(lane);
+        format!("{status} is {:?}: {}", status.state, status.reason)
     }
 
     fn is_processed(&mut self, backlog: &Backlog) -> Result<bool> {
@@ -334,6 +344,14 @@ impl Drain<'_> {
             if retries == 0 || self.is_active(member, LaneId::Retry, Progress::default())? {
                 return Ok(None);
             }
+        }
+        let retry_lane = state.lanes.get(LaneId::Retry);
+        if let Some(lane) = retry_lane.filter(|l| retries > 0 && l.state() == LaneState::Stopped) {
+            return Err(Error::new(
+                ErrorKind::Stopped,
+                "drain",
+                self.describe(&lane),
+            ));
         }
         Ok((retries > 0).then(|| format!("retries are still waiting (retries={retries})")))
     }

@@ -46,7 +46,7 @@ pub struct ShutdownReport {
     pub positions: Vec<StreamId>,
     /// Partitions whose position could not be committed. Their latest messages will be redelivered.
     pub uncommitted: Vec<u32>,
-    /// Partitions whose handler did not return in time.
+    /// Partitions whose handler did not return in time, and [`PartitionStatus::RETRIES`] if a retry did not.
     pub still_running: Vec<u32>,
 }
 
@@ -84,11 +84,12 @@ impl Consumer {
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();
         let ConsumerState { table, lanes, .. } = self.state();
-        let still_running = lanes.partitions_where(|lane| lane.state() != LaneState::Stopped);
+        let lanes = lanes.all().into_iter();
+        let still_running = lanes.filter(|lane| lane.state() != LaneState::Stopped);
         ShutdownReport {
             positions: (0..table.len()).map(|p| table.load(p).id).collect(),
             uncommitted: self.supervisor.uncommitted(),
-            still_running: still_running.into_iter().collect(),
+            still_running: still_running.map(|lane| lane.spec.id.number()).collect(),
         }
     }
 

@@ -167,6 +167,8 @@ impl AckBuffer {
 
     /// Acknowledges on a new connection, because the stop signal has closed the lane's own.
     pub(super) fn flush_on_stop(&mut self, io: &LaneIo, control: &Control) {
+        // The stop may have interrupted the read that carried an acknowledgement.
+        self.abort_request(Outcome::Unknown);
         let (unacked, timeout) = (self.ids.len(), control.env().timeout);
         let send = |mut connection| self.send(&mut connection, control, timeout);
         if unacked > 0
@@ -200,8 +202,9 @@ impl AckBuffer {
         Ok(())
     }
 
-    /// Counts acknowledged entries as trimmed, under `AckDelete::Immediate`.
-    pub(super) fn count_deleted(&self, acked: u64) {
+    /// Counts acknowledged entries, also as trimmed under `AckDelete::Immediate`.
+    pub(super) fn count(&self, control: &Control, acked: u64) {
+        control.stats().add(LaneCounter::Acked, acked);
         if let Some(deleted) = &self.deleted
             && acked > 0
             && self.group.deletes_on_ack()
@@ -212,8 +215,7 @@ impl AckBuffer {
 
     /// Counts acknowledgements and warns about entries that another member had claimed.
     pub(super) fn record(&mut self, control: &Control, result: AckResult) {
-        control.stats().add(LaneCounter::Acked, result.acked);
-        self.count_deleted(result.acked);
+        self.count(control, result.acked);
         if result.late > 0 {
             self.report_late(control, result.late, result.first_late);
         }

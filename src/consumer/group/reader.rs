@@ -39,6 +39,9 @@ use crate::{
 /// Limits how often an idle retry lane checks for retries that were scheduled during its read.
 const MIN_RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Limits how late a retry starts if it is scheduled during a read of the retry lane.
+const MAX_RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Decides what the lane of a queue reads, and registers the entries as in flight.
 pub(crate) struct GroupReader {
     group: Arc<GroupContext>,
@@ -165,7 +168,8 @@ impl GroupReader {
         if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
             let next_due = move_due_retries(&mut fetcher.io, control, throttle)?;
-            max_block = next_due.unwrap_or(max_block).max(Duration::from_millis(1));
+            max_block = (next_due.unwrap_or(max_block))
+                .clamp(Duration::from_millis(1), MAX_RETRY_CHECK_INTERVAL);
             if control.settings().on_error == OnError::Retry {
                 // A retry that is scheduled during the read is then not due before the read ends.
                 max_block = max_block.min(

@@ -135,7 +135,7 @@ fn run_script(
             Some("NOLEASE" | "NOTOWNER") => stream,
             _ => keys[0].as_bytes(),
         };
-        Err(control.error_at(key, e))
+        Err(control.error_at(key, e.with_operation(OPERATION)))
     })
 }
 
@@ -146,7 +146,6 @@ fn dead_letter_args(
 ) -> Vec<Vec<u8>> {
     let (mut letter, failures) = (message.dead_letter(control), message.failures);
     letter.metadata.partition = info.origin.partition;
-    letter.metadata.first = info.origin.first;
     letter.metadata.last = info.entry;
     letter.metadata.attempts = info.origin.attempts.saturating_add(failures.attempts);
     letter.metadata.deliveries = info.deliveries(failures);

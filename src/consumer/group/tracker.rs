@@ -210,7 +210,7 @@ impl Tracker for AckTracker {
                     self.acks.add(info.entry);
                     self.acks.try_flush(io, control);
                 } else {
-                    self.acks.count_deleted(1);
+                    self.acks.count(control, 1);
                 }
                 control
                     .stats()

@@ -509,7 +509,10 @@ impl Dispatcher {
             delivered: call.delivered,
             done: call.done,
             retried: self.attempts.retried || delivery.retries > 0,
-            attempts: delivery.retries.saturating_add(policy_retries),
+            attempts: match settings.on_error {
+                OnError::Retry => delivery.retries,
+                _ => policy_retries, // A scheduled retry was requested by the handler.
+            },
             max_attempts: self.max_attempts(control, failed),
             is_permanent: is_poison || call.is_invalid_entry(batch),
             out_of_order: control.env().is_work_queue(),
@@ -538,6 +541,7 @@ impl Dispatcher {
                 // The failed message, or the last one if all were marked done.
                 let id = batch.records()[start.min(batch.records().len() - 1)].id;
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
+                    tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
                     if delay >= LONG_DELAY && tracker.needs_admission() {
                         tracker.uncount(io, batch, control);
                         self.isolation = None;

@@ -163,7 +163,13 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
         } else {
             1
         };
-        assert_eq!(instance.stop().still_running, [lane]);
+        // The owner of a partition also waits for its retry.
+        let waiting =
+            (mode.is_retry && mode.delivery == config::Delivery::LeasedQueue).then_some(1);
+        assert_eq!(
+            instance.stop().still_running,
+            Vec::from_iter(waiting.into_iter().chain([lane]))
+        );
     }
     release.turn_on();
     instance.wait_for_all(LaneState::Stopped);

@@ -68,6 +68,7 @@ promises! {
     policies::requested_dead_letter_overrides_the_policy;
     policies::retry_after_retries_once_then_applies_the_policy;
     policies::retry_after_replaces_the_backoff;
+    policies::retry_does_not_wait_for_a_blocking_read except NEEDS_SERVER;
     policies::custom_backoff_receives_the_retry_number;
     policies::publisher_can_only_lower_the_retry_limit;
     policies::stopped_or_blocked_message_stays_unprocessed;

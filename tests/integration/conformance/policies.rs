@@ -1,6 +1,6 @@
 //! Error policies, and the actions that a handler can request.
 
-use std::{sync::Mutex, time::Duration};
+use std::{sync::Mutex, thread, time::Duration};
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
@@ -66,7 +66,9 @@ pub fn successful_retry_creates_no_dead_letter(mode: Mode) {
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
         case.publish(0, &["fail 2", "later 2", "fail 1"]);
-        assert_eq!(case.expect(retrying(policy, 2), &[Processed; 3]), 5);
+        // All messages of a batch have the attempt number of the first.
+        let configure = |b| retrying(policy, 2)(b).batch_size(1);
+        assert_eq!(case.expect(configure, &[Processed; 3]), 5);
         assert_eq!(case.attempts("fail 2"), [1, 2, 3]);
         assert_eq!(case.attempts("later 2"), [1, 2, 3]);
     }
@@ -131,12 +133,17 @@ pub fn retry_after_replaces_the_backoff(mode: Mode) {
         Delivery::Ordered => b.dead_letter_after(0).dead_letter_delays(HOUR, HOUR),
         _ => b.retry(1).retry_delays(HOUR, HOUR),
     };
-    // Nor does the retry wait for a blocking read to end.
-    assert_eq!(
-        case.expect(|b| configure(b.block(LONG_BLOCK)), &[DeadLettered]),
-        2
-    );
+    assert_eq!(case.expect(configure, &[DeadLettered]), 2);
     case.assert_retry_delays("later", &[LATER]);
+}
+
+pub fn retry_does_not_wait_for_a_blocking_read(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let instance = case.start(|b| b.block(LONG_BLOCK).on_error(OnError::BestEffort));
+    instance.wait_for_all(LaneState::Running);
+    thread::sleep(SHORT); // The first read of a lane is short.
+    case.publish(0, &["later 1"]);
+    assert_prompt("the retry", || case.processed.wait_for(1));
 }
 
 pub fn custom_backoff_receives_the_retry_number(mode: Mode) {

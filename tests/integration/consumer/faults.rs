@@ -11,9 +11,13 @@ use crate::{conformance::Case, support::*};
 
 /// Appends entries with the IDs `1-1` to `count-1` to partition 0, and makes them pending for `member`.
 fn add_pending(case: &Case, member: &str, count: u32) {
-    let script = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], n .. '-1', 'b', n, 't', 'T') end";
+    let script =
+        "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], n .. '-1', 'b', n, 't', 'T') end";
     let key = stream_key(&case.topic, 0);
-    run_command(&case.server, &["EVAL", script, "1", &key, &count.to_string()]);
+    run_command(
+        &case.server,
+        &["EVAL", script, "1", &key, &count.to_string()],
+    );
     case.redis(&format!("XGROUP CREATE {key} c 0"));
     case.redis(&format!("XREADGROUP GROUP c {member} STREAMS {key} >"));
 }
@@ -56,7 +60,10 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported(mode: Mode) {
 
     let instance = case.start(|b| b);
     let health = instance.streams.health();
-    assert_eq!((health.status, health.is_ready()), (Status::Degraded, false));
+    assert_eq!(
+        (health.status, health.is_ready()),
+        (Status::Degraded, false)
+    );
     assert_eq!(progress_state(&case), ProgressState::Unassigned);
     let lines = case.logged(&["WARN", "event=waiting_for_leases", "owner=a "]);
     let (_, rest) = lines[0].split_once("remaining_ms=").unwrap();
@@ -87,7 +94,9 @@ fn drain_fails_after_the_leases_have_lapsed(mode: Mode) {
     let case = Case::new(mode, 1);
     let instance = case.start(|b| b.lease_ttl(20 * SHORT).lease_renew(2 * SHORT));
     case.redis("ACL SETUSER default -hgetall");
-    wait_until("the leases to lapse", || instance.with(Consumer::owned).is_empty());
+    wait_until("the leases to lapse", || {
+        instance.with(Consumer::owned).is_empty()
+    });
     case.append(0, "b a t T");
     let e = instance.with(|c| c.drain(10 * SHORT)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Timeout);
@@ -110,7 +119,9 @@ fn status_and_drain_report_waiting_retries(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail"; 3]);
     let instance = case.start(|b| b.retry(1).retry_delays(HOUR, HOUR));
-    wait_until("the retries", || progress_state(&case) == ProgressState::Retrying);
+    wait_until("the retries", || {
+        progress_state(&case) == ProgressState::Retrying
+    });
     let e = instance.with(|c| c.drain(20 * SHORT)).unwrap_err();
     assert!(e.to_string().contains("retries=3"), "{e}");
 }
@@ -137,7 +148,10 @@ fn check_handover(mode: Mode, fault: &str) {
         case.publish(partition, &["a"]);
     }
     case.calls.wait_for(4);
-    assert_eq!(faulty.with(Consumer::ownership).lease_state, LeaseState::Held);
+    assert_eq!(
+        faulty.with(Consumer::ownership).lease_state,
+        LeaseState::Held
+    );
     case.only_line(&["event=unreadable_partitions_released"]);
     assert!(!testing::eventually(20 * SHORT, || owned() < 4));
 }

@@ -57,4 +57,3 @@ fn partition_is_revoked_before_it_is_assigned_elsewhere() {
         );
     });
 }
-

@@ -205,4 +205,3 @@ fn cancelled_batch_commits_only_processed_messages() {
         assert_eq!(rest.all(), ["2", "3"], "{topic}");
     }
 }
-

@@ -26,7 +26,10 @@ fn obey(m: &Message<'_>) -> HandlerResult {
 }
 
 fn messages(bodies: &[&str]) -> Vec<TestMessage> {
-    bodies.iter().map(|b| TestMessage::new("k", "T", b)).collect()
+    bodies
+        .iter()
+        .map(|b| TestMessage::new("k", "T", b))
+        .collect()
 }
 
 fn dispositions(reports: &[DeliveryReport]) -> Vec<Disposition> {
@@ -38,9 +41,14 @@ fn halted_delivery_resumes_with_the_next_call() {
     for (body, expected, errors) in [
         ("block", [Blocked, Pending, Processed], &["no"; 10][..]),
         ("stop", [PartitionStopped, Pending, Processed], &["no"]),
-        ("panic", [ConsumerFailed, Pending, Pending], &["the handler panicked: no"]),
+        (
+            "panic",
+            [ConsumerFailed, Pending, Pending],
+            &["the handler panicked: no"],
+        ),
     ] {
-        let mut consumer = TestConsumer::new("t", |c| c.on_error(OnError::Fail).handler(obey)).unwrap();
+        let mut consumer =
+            TestConsumer::new("t", |c| c.on_error(OnError::Fail).handler(obey)).unwrap();
         let mut input = messages(&[body, "ok"]);
         input.push(input[1].clone().with_partition(1));
         let reports = consumer.deliver_all(&input);

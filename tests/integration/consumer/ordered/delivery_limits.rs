@@ -333,4 +333,3 @@ fn max_attempts_header_lowers_retry_limit() {
     let calls: u32 = letters.iter().map(|l| l.deliveries).sum();
     assert_eq!(seen.len(), calls as usize);
 }
-
