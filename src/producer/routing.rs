@@ -47,7 +47,7 @@ fn unknown_partitioner(name: &str) -> Error {
     Error::new(ErrorKind::Argument, "publish", reason)
 }
 
-pub(super) fn check_partition(p: u32, partitions: u32) -> Result<()> {
+pub(crate) fn check_partition(p: u32, partitions: u32) -> Result<()> {
     if p < partitions {
         return Ok(());
     }

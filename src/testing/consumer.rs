@@ -90,8 +90,8 @@ impl TestConsumer {
         Self::with_settings(&Settings::default().consumer("test"), topic, configure)
     }
 
-    /// Like [`new`](Self::new), but starts from the `Consumer` and `Consumers` settings. Other
-    /// settings are ignored.
+    /// Like [`new`](Self::new), but starts from the consumer and topic settings, including the field names of an
+    /// existing stream. Connection settings are ignored.
     ///
     /// # Errors
     ///
@@ -104,6 +104,11 @@ impl TestConsumer {
         let mut offline = Settings::default().connection_string("unix:///dev/null");
         offline.consumer.clone_from(&settings.consumer);
         offline.consumers.clone_from(&settings.consumers);
+        offline.topics.clone_from(&settings.topics);
+        offline.environment.clone_from(&settings.environment);
+        offline.key_prefix.clone_from(&settings.key_prefix);
+        offline.allow_untrimmed = settings.allow_untrimmed;
+        offline.max_message_bytes = settings.max_message_bytes;
         let context = Arc::new(Context::new(offline)?);
         let builder = configure(ConsumerBuilder::for_topic(&context, topic.into()));
         Ok(Self {
@@ -120,7 +125,8 @@ impl TestConsumer {
     /// Delivers messages in order, then their out-of-order retries. Returns a report for each message.
     ///
     /// Consecutive messages of one partition with increasing IDs form batches of up to `BatchSize`.
-    /// A blocked or stopped partition resumes with the next call.
+    /// A blocked or stopped partition resumes with the next call. With `Concurrency`, a blocked message occupies one
+    /// worker instead of its partition.
     #[must_use = "the handler may have failed or panicked"]
     pub fn deliver_all(&mut self, messages: &[TestMessage]) -> Vec<DeliveryReport> {
         let mut queue: VecDeque<_> = messages
@@ -130,15 +136,26 @@ impl TestConsumer {
             .collect();
         let mut reports = vec![DeliveryReport::default(); queue.len()];
         let mut stopped = BTreeSet::new();
+        let settings = &self.resources.env.settings;
+        let mut idle_workers = settings.concurrency;
         while let Some(id) = queue.front().map(TrackedMessage::lane) {
-            let batch = take_batch(&mut queue, self.resources.env.settings.batch_size as usize);
             if stopped.contains(&id) {
+                queue.pop_front();
                 continue;
             }
             let new_lane = || OfflineLane::new(&self.resources, id);
             let lane = self.lanes.entry(id).or_insert_with(new_lane);
-            let mut tracker = MemoryTracker::load(lane, batch);
-            if !lane.deliver(&mut tracker) {
+            // Workers take the messages of a read one at a time.
+            let is_shared = idle_workers.is_some() && !lane.takes_batches();
+            let max = if is_shared { 1 } else { settings.batch_size };
+            let mut tracker = MemoryTracker::load(lane, take_batch(&mut queue, max as usize));
+            let is_running = lane.deliver(&mut tracker);
+            let is_blocked = |m: &TrackedMessage| m.report.disposition == Disposition::Blocked;
+            if let Some(idle) = &mut idle_workers
+                && tracker.batch.iter().any(is_blocked)
+            {
+                *idle -= 1;
+            } else if !is_running {
                 stopped.insert(id);
             }
             let mut has_failed = false;
@@ -149,7 +166,7 @@ impl TestConsumer {
                     queue.push_back(tracked);
                 }
             }
-            if has_failed {
+            if has_failed || idle_workers == Some(0) {
                 break;
             }
         }

@@ -16,7 +16,7 @@ use crate::{
     producer::{
         DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Record, ScheduledMessage,
         check_marker,
-        routing::{check_routing, route},
+        routing::{check_partition, check_routing, route},
     },
     wire::{
         RoundRobin, StreamId, check_topic,
@@ -238,7 +238,10 @@ impl Publish for MemoryPublisher {
     }
 
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
-        self.0.lock().request(|topic| {
+        let mut topic = self.0.lock();
+        let count = topic.settings.partitions.unwrap_or(DEFAULT_PARTITIONS);
+        check_partition(delayed.partition(), count)?;
+        topic.request(|topic| {
             let before = topic.scheduled.len();
             topic
                 .scheduled

@@ -42,6 +42,10 @@ impl OfflineLane {
         }
     }
 
+    pub(crate) fn takes_batches(&mut self) -> bool {
+        self.dispatcher.takes_batches()
+    }
+
     /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
     pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
         self.batch.copy_reply(reply);

@@ -52,7 +52,14 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
     let mut results = publisher.publish_batch(&[Record::new("T", &large), record()]);
     assert_publish_fails(results.remove(0), ErrorKind::TooLarge, Outcome::NotApplied);
     results.remove(0).unwrap();
+    let larger = MemoryPublisher::new(5);
+    let foreign = larger
+        .message("T", "B")
+        .partition(4)
+        .deliver_after(HOUR)
+        .publish();
     for e in [
+        publisher.cancel(&foreign.unwrap()).unwrap_err(),
         message().partition(4).publish().unwrap_err(),
         message().deliver_after(DAY * 4000).publish().unwrap_err(),
         once(" ").publish().unwrap_err(),
