@@ -1,9 +1,6 @@
-//! Runs a test in each delivery mode.
+//! Runs a test in several ways to consume.
 
-use std::{
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
-    thread,
-};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::{
     HandlerResult, Message, StreamId,
@@ -106,24 +103,6 @@ pub fn unique_topic() -> String {
 }
 
 pub const ALL_MODES: &[Delivery] = &[Ordered, WorkQueue, LeasedQueue];
-pub const LEASED_MODES: &[Delivery] = &[Ordered, LeasedQueue];
-pub const QUEUE_MODES: &[Delivery] = &[WorkQueue, LeasedQueue];
-
-/// Runs `test` for all `modes` in parallel, each with its own topic name.
-///
-/// The topic is `name` plus the mode's initial, so that it fits into a thread name.
-pub fn for_modes(name: &str, modes: &[Delivery], test: impl Fn(Delivery, &str) + Sync) {
-    thread::scope(|scope| {
-        for &mode in modes {
-            let mode_name = format!("{mode:?}");
-            let (topic, test) = (format!("{name}-{}", &mode_name[..1]), &test);
-            let thread = thread::Builder::new().name(mode_name);
-            thread
-                .spawn_scoped(scope, move || test(mode, &topic))
-                .unwrap();
-        }
-    });
-}
 
 /// Returns the number of lanes of a consumer. Queues have an extra lane for retries.
 pub fn total_lanes(mode: Delivery, partitions: usize) -> usize {

@@ -53,27 +53,27 @@ fn start_child(server: &PrivateServer, topic: &str, mode: Delivery, pod: &str) -
     child
 }
 
-#[test]
 #[cfg(target_os = "linux")]
-fn restart_without_a_name_takes_over_from_a_killed_process() {
-    for_modes("restart", ALL_MODES, |mode, topic| {
-        let (server, seen) = (server(), Seen::default());
-        start_child(&server, topic, mode, "").kill();
-        let streams = open(&server.url(), topic, 2);
-        let consumer = recording(builder(&streams, topic, mode), &seen)
-            .start()
-            .unwrap();
-        let ownership = consumer.ownership();
-        assert!(
-            ownership.members.len() == 1 && ownership.is_fully_assigned(),
-            "{ownership}"
-        );
-        assert_eq!(seen.wait_for(1), ["in flight"]);
-        consumer.stop();
-        let leases = format!("re:o:{{{topic}}}:c");
-        assert_eq!(command_int(&server, &["EXISTS", &leases]), 0);
-    });
+fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let (server, seen) = (server(), Seen::default());
+    start_child(&server, topic, delivery, "").kill();
+    let streams = open(&server.url(), topic, 2);
+    let consumer = recording(builder(&streams, topic, delivery), &seen)
+        .start()
+        .unwrap();
+    let ownership = consumer.ownership();
+    assert!(
+        ownership.members.len() == 1 && ownership.is_fully_assigned(),
+        "{ownership}"
+    );
+    assert_eq!(seen.wait_for(1), ["in flight"]);
+    consumer.stop();
+    let leases = format!("re:o:{{{topic}}}:c");
+    assert_eq!(command_int(&server, &["EXISTS", &leases]), 0);
 }
+#[cfg(target_os = "linux")]
+in_modes!(restart_without_a_name_takes_over_from_a_killed_process: ordered, work_queue, leased_queue);
 
 #[test]
 #[cfg(target_os = "linux")]
@@ -94,42 +94,40 @@ fn frozen_process_keeps_its_leases_until_it_is_a_zombie() {
     );
 }
 
-#[test]
-fn restart_with_the_same_name_takes_over_from_a_frozen_process() {
-    for_modes("namesake", LEASED_MODES, |mode, topic| {
-        let (server, seen) = (server(), Seen::default());
-        let child = start_child(&server, topic, mode, "a");
-        child.freeze();
-        let streams = open_as_pod(&server, topic, 2, "a");
-        let consumer = recording(builder(&streams, topic, mode), &seen)
-            .start()
-            .unwrap();
-        assert_eq!(consumer.owned(), [0, 1]);
-        assert_eq!(seen.wait_for(1), ["in flight"]);
-    });
+fn restart_with_the_same_name_takes_over_from_a_frozen_process(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let (server, seen) = (server(), Seen::default());
+    let child = start_child(&server, topic, delivery, "a");
+    child.freeze();
+    let streams = open_as_pod(&server, topic, 2, "a");
+    let consumer = recording(builder(&streams, topic, delivery), &seen)
+        .start()
+        .unwrap();
+    assert_eq!(consumer.owned(), [0, 1]);
+    assert_eq!(seen.wait_for(1), ["in flight"]);
 }
+in_modes!(restart_with_the_same_name_takes_over_from_a_frozen_process: ordered, leased_queue);
 
-#[test]
-fn live_process_with_the_same_name_stops_before_its_next_renewal() {
-    for_modes("fenced", ALL_MODES, |mode, topic| {
-        let server = server();
-        // A second address bypasses the in-process duplicate check.
-        let [(_, older, stale), (streams, _newer, seen)] =
-            [server.url(), server.tcp_url()].map(|url| {
-                let streams = Streams::open(settings(&url, topic, 2).pod_name("a")).unwrap();
-                let seen = Seen::default();
-                let consumer = recording(builder(&streams, topic, mode), &seen)
-                    .start()
-                    .unwrap();
-                (streams, consumer, seen)
-            });
-        wait_until("the older process to stop", || {
-            older.ownership().lease_state == LeaseState::Superseded
+fn live_process_with_the_same_name_stops_before_its_next_renewal(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    // A second address bypasses the in-process duplicate check.
+    let [(_, older, stale), (streams, _newer, seen)] =
+        [server.url(), server.tcp_url()].map(|url| {
+            let streams = Streams::open(settings(&url, topic, 2).pod_name("a")).unwrap();
+            let seen = Seen::default();
+            let consumer = recording(builder(&streams, topic, delivery), &seen)
+                .start()
+                .unwrap();
+            (streams, consumer, seen)
         });
-        publish_to(&streams, topic, 0, &["next"]);
-        // In a work queue, the older process may have fetched the message.
-        older.stop();
-        assert_eq!(seen.wait_for(1), ["next"]);
-        assert_eq!(stale.len(), 0);
+    wait_until("the older process to stop", || {
+        older.ownership().lease_state == LeaseState::Superseded
     });
+    publish_to(&streams, topic, 0, &["next"]);
+    // In a work queue, the older process may have fetched the message.
+    older.stop();
+    assert_eq!(seen.wait_for(1), ["next"]);
+    assert_eq!(stale.len(), 0);
 }
+in_modes!(live_process_with_the_same_name_stops_before_its_next_renewal: ordered, work_queue, leased_queue);

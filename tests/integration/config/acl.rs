@@ -94,95 +94,94 @@ fn every_command_in_the_sources_belongs_to_a_role() {
     assert!(found > 100, "{found}");
 }
 
-#[test]
-fn documented_rules_suffice_for_each_kind_of_client() {
-    for_modes("acl", ALL_MODES, |mode, topic| {
-        let server = server();
-        let open = |roles: &[_]| Streams::open(user_with(&server, topic, roles)).unwrap();
-        let is_ordered = mode == Delivery::Ordered;
-        let role = if is_ordered {
-            AclRole::OrderedConsumer
+fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let open = |roles: &[_]| Streams::open(user_with(&server, topic, roles)).unwrap();
+    let is_ordered = delivery == Delivery::Ordered;
+    let role = if is_ordered {
+        AclRole::OrderedConsumer
+    } else {
+        AclRole::QueueConsumer
+    };
+    let streams = open(&[role, AclRole::FieldExpiry]);
+    let start = || {
+        let builder = streams
+            .consumer(topic)
+            .name("c")
+            .delivery(delivery)
+            .block(SHORT);
+        let builder = if is_ordered {
+            builder
         } else {
-            AclRole::QueueConsumer
+            builder.retry(2).retry_delays(SHORT, SHORT)
         };
-        let streams = open(&[role, AclRole::FieldExpiry]);
-        let start = || {
-            let builder = streams
-                .consumer(topic)
-                .name("c")
-                .delivery(mode)
-                .block(SHORT);
-            let builder = if is_ordered {
-                builder
-            } else {
-                builder.retry(2).retry_delays(SHORT, SHORT)
-            };
-            let handler = move |m: &Message<'_>| -> HandlerResult {
-                if m.body() == b"1" {
-                    if is_ordered {
-                        Err("no").or_dead_letter()?;
-                    }
-                    Err("no")?;
+        let handler = move |m: &Message<'_>| -> HandlerResult {
+            if m.body() == b"1" {
+                if is_ordered {
+                    Err("no").or_dead_letter()?;
                 }
-                Ok(())
-            };
-            builder.handler(handler).start().unwrap()
+                Err("no")?;
+            }
+            Ok(())
         };
-        let consumer = start();
-        let publishing = open(&[AclRole::Publisher]);
-        publish(&publishing, topic, 0..3);
+        builder.handler(handler).start().unwrap()
+    };
+    let consumer = start();
+    let publishing = open(&[AclRole::Publisher]);
+    publish(&publishing, topic, 0..3);
 
-        let admin = open(&[AclRole::Admin]).admin();
-        set_user(&server, "[Admin]", "~re:*");
-        let letters = admin.dead_letters(topic, "c");
-        wait_until("a dead letter", || letters.count().unwrap() == 1);
-        run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
-        letters.replay_all(ReplayTo::AllConsumers, 100).unwrap();
-        wait_until("the replay", || letters.count().unwrap() == 2);
-        fresh_sample(&streams, topic, 0);
-        admin.consumers(topic).unwrap();
-        admin.progress(topic, "c").unwrap();
-        admin.ownership(topic, "c").unwrap();
-        consumer.drain(WAIT_TIMEOUT).unwrap();
+    let admin = open(&[AclRole::Admin]).admin();
+    set_user(&server, "[Admin]", "~re:*");
+    let letters = admin.dead_letters(topic, "c");
+    wait_until("a dead letter", || letters.count().unwrap() == 1);
+    run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+    letters.replay_all(ReplayTo::AllConsumers, 100).unwrap();
+    wait_until("the replay", || letters.count().unwrap() == 2);
+    fresh_sample(&streams, topic, 0);
+    admin.consumers(topic).unwrap();
+    admin.progress(topic, "c").unwrap();
+    admin.ownership(topic, "c").unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 
-        let reset = admin.reset(topic, "c", ResetTo::Start).force();
-        let reset = if is_ordered {
-            reset
-        } else {
-            reset.pending(PendingPolicy::Drop)
-        };
-        reset.apply().unwrap();
-        admin
-            .trim(topic, TrimTo::Length(2))
-            .force()
-            .apply()
-            .unwrap();
-        start().drain(WAIT_TIMEOUT).unwrap();
+    let reset = admin.reset(topic, "c", ResetTo::Start).force();
+    let reset = if is_ordered {
+        reset
+    } else {
+        reset.pending(PendingPolicy::Drop)
+    };
+    reset.apply().unwrap();
+    admin
+        .trim(topic, TrimTo::Length(2))
+        .force()
+        .apply()
+        .unwrap();
+    start().drain(WAIT_TIMEOUT).unwrap();
 
-        admin.topics(None, 10).unwrap();
-        admin.describe(topic).unwrap();
-        admin.recent(topic, 10).unwrap();
-        admin
-            .tail(topic, ResetTo::Start)
-            .unwrap()
-            .next(SHORT)
-            .unwrap();
-        admin
-            .alter(topic)
-            .retention(Some(HOUR))
-            .force()
-            .apply()
-            .unwrap();
-        admin.trim_now(topic).unwrap();
-        admin.create("other", TopicSettings::default()).unwrap();
-        admin.grow("other", 64).unwrap();
-        admin.adopt().unwrap();
-        letters.delete_all().unwrap();
-        admin.delete_consumer(topic, "c").force().apply().unwrap();
-        admin.delete(topic).force().apply().unwrap();
-        assert_nothing_denied(&server);
-    });
+    admin.topics(None, 10).unwrap();
+    admin.describe(topic).unwrap();
+    admin.recent(topic, 10).unwrap();
+    admin
+        .tail(topic, ResetTo::Start)
+        .unwrap()
+        .next(SHORT)
+        .unwrap();
+    admin
+        .alter(topic)
+        .retention(Some(HOUR))
+        .force()
+        .apply()
+        .unwrap();
+    admin.trim_now(topic).unwrap();
+    admin.create("other", TopicSettings::default()).unwrap();
+    admin.grow("other", 64).unwrap();
+    admin.adopt().unwrap();
+    letters.delete_all().unwrap();
+    admin.delete_consumer(topic, "c").force().apply().unwrap();
+    admin.delete(topic).force().apply().unwrap();
+    assert_nothing_denied(&server);
 }
+in_modes!(documented_rules_suffice_for_each_kind_of_client: ordered, work_queue, leased_queue);
 
 #[test]
 fn documented_rules_suffice_for_each_publishing_feature() {
@@ -247,63 +246,61 @@ fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<(
     assert_nothing_denied(server);
 }
 
-#[test]
-fn one_failed_start_lists_everything_to_grant() {
-    for_modes("a [b]", ALL_MODES, |mode, topic| {
-        let (standalone, cluster) = (server(), single_node_cluster());
-        let plain = TopicSettings::default().partitions(1);
-        let spread = plain.clone().co_locate_partitions(false).claim_check(true);
-        for (server, database, rules, of_topic) in [
-            (&standalone, 0, "", &plain),
-            (&standalone, 1, "", &plain),
-            (&standalone, 2, "+select", &spread),
-            (&cluster, 0, "", &spread),
-        ] {
-            let settings = Settings::default().connection_string(server.tcp_url());
-            let settings = settings.database(database).username("app").password("pw");
-            let open = || Streams::open(settings.clone().with_topic(topic, of_topic.clone()));
-            start_twice(server, rules, || {
-                open()?
-                    .publisher(topic)?
-                    .publish("k", "T", vec![b'x'; 2 * INLINE])
-                    .map(drop)
-            });
-            start_twice(server, rules, || {
-                let (builder, seen) = (open()?.consumer(topic).delivery(mode), Seen::default());
-                let builder = match (database, mode) {
-                    (2, Delivery::Ordered) => builder.instance_of(0, 1),
-                    (2, _) => builder.ack_delete(AckDelete::AllGroups),
-                    _ => builder,
-                };
-                recording(builder.block(SHORT), &seen)
-                    .start()?
-                    .drain(WAIT_TIMEOUT)?;
-                assert_eq!(seen.len(), 1);
-                Ok(())
-            });
-        }
-    });
-}
-
-#[test]
-fn failed_start_lists_the_keys_of_existing_streams() {
-    for_modes("acl-old", ALL_MODES, |mode, topic| {
-        let server = server();
-        run_command(&server, &["XADD", "events", "*", "a", "1"]);
-        let existing = TopicSettings::default().stream_keys(["events"]);
-        let settings = Settings::default().connection_string(server.url());
-        let settings = settings
-            .username("app")
-            .password("pw")
-            .with_topic(topic, existing);
-        start_twice(&server, "", || {
-            let builder = Streams::open(settings.clone())?
-                .consumer(topic)
-                .delivery(mode);
-            recording(builder.block(SHORT), &Seen::default())
-                .start()?
-                .drain(WAIT_TIMEOUT)
+fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
+    let topic = "a [b]";
+    let (standalone, cluster) = (server(), single_node_cluster());
+    let plain = TopicSettings::default().partitions(1);
+    let spread = plain.clone().co_locate_partitions(false).claim_check(true);
+    for (server, database, rules, of_topic) in [
+        (&standalone, 0, "", &plain),
+        (&standalone, 1, "", &plain),
+        (&standalone, 2, "+select", &spread),
+        (&cluster, 0, "", &spread),
+    ] {
+        let settings = Settings::default().connection_string(server.tcp_url());
+        let settings = settings.database(database).username("app").password("pw");
+        let open = || Streams::open(settings.clone().with_topic(topic, of_topic.clone()));
+        start_twice(server, rules, || {
+            open()?
+                .publisher(topic)?
+                .publish("k", "T", vec![b'x'; 2 * INLINE])
                 .map(drop)
         });
+        start_twice(server, rules, || {
+            let (builder, seen) = (open()?.consumer(topic).delivery(delivery), Seen::default());
+            let builder = match (database, delivery) {
+                (2, Delivery::Ordered) => builder.instance_of(0, 1),
+                (2, _) => builder.ack_delete(AckDelete::AllGroups),
+                _ => builder,
+            };
+            recording(builder.block(SHORT), &seen)
+                .start()?
+                .drain(WAIT_TIMEOUT)?;
+            assert_eq!(seen.len(), 1);
+            Ok(())
+        });
+    }
+}
+in_modes!(one_failed_start_lists_everything_to_grant: ordered, work_queue, leased_queue);
+
+fn failed_start_lists_the_keys_of_existing_streams(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    run_command(&server, &["XADD", "events", "*", "a", "1"]);
+    let existing = TopicSettings::default().stream_keys(["events"]);
+    let settings = Settings::default().connection_string(server.url());
+    let settings = settings
+        .username("app")
+        .password("pw")
+        .with_topic(topic, existing);
+    start_twice(&server, "", || {
+        let builder = Streams::open(settings.clone())?
+            .consumer(topic)
+            .delivery(delivery);
+        recording(builder.block(SHORT), &Seen::default())
+            .start()?
+            .drain(WAIT_TIMEOUT)
+            .map(drop)
     });
 }
+in_modes!(failed_start_lists_the_keys_of_existing_streams: ordered, work_queue, leased_queue);

@@ -80,87 +80,81 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
     drop(consumer);
 }
 
-#[test]
-fn drain_times_out_when_server_is_unresponsive() {
-    for_modes("mute", ALL_MODES, |mode, topic| {
-        let server = server();
-        let relay = Relay::to(&server).unwrap();
-        let settings = settings(&relay.url(), topic, 4).connect_timeout(WAIT_TIMEOUT);
-        let streams = Streams::open(settings).unwrap();
-        let consumer = recording(
-            streams.consumer(topic).delivery(mode).name("c"),
-            &Seen::default(),
-        );
-        let consumer = consumer.start().unwrap();
-        wait_until_running(&consumer);
-        relay.fault(Direction::Replies, Fault::BlackHole);
-        let start = Instant::now();
-        consumer.drain(Duration::from_millis(300)).unwrap_err();
-        assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
-    });
+fn drain_times_out_when_server_is_unresponsive(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), topic, 4).connect_timeout(WAIT_TIMEOUT);
+    let streams = Streams::open(settings).unwrap();
+    let consumer = recording(
+        streams.consumer(topic).delivery(delivery).name("c"),
+        &Seen::default(),
+    );
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    let start = Instant::now();
+    consumer.drain(Duration::from_millis(300)).unwrap_err();
+    assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
 }
+in_modes!(drain_times_out_when_server_is_unresponsive: ordered, work_queue, leased_queue);
 
-#[test]
-fn drain_includes_partitions_added_since_the_last_refresh() {
-    let check = |mode, is_static, topic: &str| {
-        let (server, seen) = (server(), Seen::default());
+fn drain_includes_partitions_added_since_the_last_refresh(mode: Mode) {
+    let assignments = [Instances::Lease].into_iter();
+    for instances in assignments.chain((!mode.is_queue()).then_some(Instances::Static)) {
+        let (server, seen, topic) = (server(), Seen::default(), &*unique_topic());
         let streams = Streams::open(settings(&server.url(), topic, 1).topic_refresh(HOUR)).unwrap();
-        let mut builder = streams.consumer(topic).delivery(mode).name("c");
-        if is_static {
-            builder = builder.instances(Instances::Static);
-        }
-        let consumer = recording(builder, &seen).start().unwrap();
+        let builder = streams.consumer(topic).delivery(mode.delivery).name("c");
+        let consumer = recording(builder.instances(instances), &seen)
+            .start()
+            .unwrap();
         wait_until_running(&consumer);
         publish_to(&open(&server.url(), topic, 2), topic, 1, &["new"]);
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 1);
+    }
+}
+in_modes!(drain_includes_partitions_added_since_the_last_refresh: ordered, work_queue, leased_queue);
+
+fn drain_leaves_a_backlog_only_to_a_member_that_renews(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let (server, seen) = (server(), Seen::default());
+    let streams = open(&server.url(), topic, 1);
+    let start = || {
+        let builder = streams.consumer(topic).delivery(delivery).name("c");
+        recording(builder, &seen).start().unwrap()
     };
-    for_modes("drain-grown", ALL_MODES, |mode, topic| {
-        check(mode, false, topic);
-    });
-    check(Delivery::Ordered, true, "drain-grown-static");
-}
+    let run = |line: String| server.command(&line.split(' ').collect::<Vec<_>>());
+    let (id, name) = ("11c7db43-78ec-ec85-be43-a32aea5fd96e", "peer#0a1b2c3d");
+    let (stream, owners) = (stream_key(topic, 0), format!("re:o:{{{topic}}}:c"));
+    publish_to(&streams, topic, 0, &["waiting"]);
+    run(format!("HSET {owners} i:{id} {id}|{name}")).unwrap();
+    if delivery != Delivery::WorkQueue {
+        run(format!("HSET {owners} 0 {id}|{name}")).unwrap();
+    }
+    if delivery != Delivery::Ordered {
+        run(format!("XGROUP CREATE {stream} c 0")).unwrap();
+        run(format!("XREADGROUP GROUP c {name} STREAMS {stream} >")).unwrap();
+    }
+    assert_eq!(
+        start().drain(SECOND).unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
 
-#[test]
-fn drain_leaves_a_backlog_only_to_a_member_that_renews() {
-    for_modes("drain-peer", ALL_MODES, |mode, topic| {
-        let (server, seen) = (server(), Seen::default());
-        let streams = open(&server.url(), topic, 1);
-        let start = || {
-            let builder = streams.consumer(topic).delivery(mode).name("c");
-            recording(builder, &seen).start().unwrap()
-        };
-        let run = |line: String| server.command(&line.split(' ').collect::<Vec<_>>());
-        let (id, name) = ("11c7db43-78ec-ec85-be43-a32aea5fd96e", "peer#0a1b2c3d");
-        let (stream, owners) = (stream_key(topic, 0), format!("re:o:{{{topic}}}:c"));
-        publish_to(&streams, topic, 0, &["waiting"]);
-        run(format!("HSET {owners} i:{id} {id}|{name}")).unwrap();
-        if mode != Delivery::WorkQueue {
-            run(format!("HSET {owners} 0 {id}|{name}")).unwrap();
-        }
-        if mode != Delivery::Ordered {
-            run(format!("XGROUP CREATE {stream} c 0")).unwrap();
-            run(format!("XREADGROUP GROUP c {name} STREAMS {stream} >")).unwrap();
-        }
-        assert_eq!(
-            start().drain(SECOND).unwrap_err().kind(),
-            ErrorKind::Timeout
-        );
-
-        let consumer = start();
-        let drain = thread::spawn(move || consumer.drain(WAIT_TIMEOUT));
-        let mut ttl = 60;
-        wait_until("the drain", || {
-            // Renew in both expiry modes. Older servers reject HEXPIRE.
-            ttl += 60;
-            let _ = run(format!("HEXPIRE {owners} {ttl} FIELDS 1 i:{id}"));
-            run(format!("ZADD re:e:{{{topic}}}:c XX INCR 1 i:{id}")).unwrap();
-            drain.is_finished()
-        });
-        drain.join().unwrap().unwrap();
-        assert_eq!(seen.len(), 0);
+    let consumer = start();
+    let drain = thread::spawn(move || consumer.drain(WAIT_TIMEOUT));
+    let mut ttl = 60;
+    wait_until("the drain", || {
+        // Renew in both expiry modes. Older servers reject HEXPIRE.
+        ttl += 60;
+        let _ = run(format!("HEXPIRE {owners} {ttl} FIELDS 1 i:{id}"));
+        run(format!("ZADD re:e:{{{topic}}}:c XX INCR 1 i:{id}")).unwrap();
+        drain.is_finished()
     });
+    drain.join().unwrap().unwrap();
+    assert_eq!(seen.len(), 0);
 }
+in_modes!(drain_leaves_a_backlog_only_to_a_member_that_renews: ordered, work_queue, leased_queue);
 
 /// Complete entries in a partially received reply count as progress. Ordered only: a queue first needs a complete
 /// `XPENDING` reply within the read slack.
@@ -194,36 +188,38 @@ fn slow_link_delivers_messages_from_partial_replies() {
     assert_eq!(seen.len(), 40);
 }
 
-#[test]
-fn consumers_stop_in_parallel() {
-    for_modes("many", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.url(), topic, 1);
-        publish_to(&streams, topic, 0, &["x"]);
-        let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
-        let held = Arc::new(Mutex::new(held));
-        let consumers: Vec<_> = (0..6)
-            .map(|n| {
-                let (entered, held) = (entered.clone(), held.clone());
-                let consumer = streams.consumer(topic).delivery(mode).name(format!("c{n}"));
-                let consumer = consumer.shutdown_timeout(Duration::from_secs(1));
-                let consumer = consumer.handler(move |_| {
-                    entered.push(n);
-                    let _ = held.lock().unwrap().recv();
-                    Ok(())
-                });
-                consumer.start().unwrap()
-            })
-            .collect();
-        entered.wait_for(6);
-        let start = Instant::now();
-        streams.stop();
-        let took = start.elapsed();
-        drop(hold);
-        assert!(took < Duration::from_secs(4), "{took:?}");
-        consumers.iter().for_each(wait_until_stopped);
-    });
+fn consumers_stop_in_parallel(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.url(), topic, 1);
+    publish_to(&streams, topic, 0, &["x"]);
+    let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
+    let held = Arc::new(Mutex::new(held));
+    let consumers: Vec<_> = (0..6)
+        .map(|n| {
+            let (entered, held) = (entered.clone(), held.clone());
+            let consumer = streams
+                .consumer(topic)
+                .delivery(delivery)
+                .name(format!("c{n}"));
+            let consumer = consumer.shutdown_timeout(Duration::from_secs(1));
+            let consumer = consumer.handler(move |_| {
+                entered.push(n);
+                let _ = held.lock().unwrap().recv();
+                Ok(())
+            });
+            consumer.start().unwrap()
+        })
+        .collect();
+    entered.wait_for(6);
+    let start = Instant::now();
+    streams.stop();
+    let took = start.elapsed();
+    drop(hold);
+    assert!(took < Duration::from_secs(4), "{took:?}");
+    consumers.iter().for_each(wait_until_stopped);
 }
+in_modes!(consumers_stop_in_parallel: ordered, work_queue, leased_queue);
 
 /// Panics on drop, unless the thread is already unwinding.
 struct PanicOnDrop;
@@ -234,49 +230,47 @@ impl Drop for PanicOnDrop {
     }
 }
 
-#[test]
-fn panic_in_handler_drop_does_not_restart_failed_lane() {
-    for_modes("bomb", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.url(), topic, 1);
-        publish_to(&streams, topic, 0, &["x"]);
-        let seen = Seen::default();
-        let (enter, consumer) = (
-            seen.clone(),
-            streams.consumer(topic).delivery(mode).name("c"),
-        );
-        let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
-            let (enter, bomb) = (enter.clone(), PanicOnDrop);
-            move |m: &Message<'_>| -> HandlerResult {
-                let _ = &bomb;
-                enter.push(m.id());
-                Err("no".into())
-            }
-        });
-        let consumer = consumer.start().unwrap();
-        seen.wait_for(1);
-        wait_until_stopped(&consumer);
-        assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
-        assert_eq!(seen.len(), 1);
+fn panic_in_handler_drop_does_not_restart_failed_lane(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.url(), topic, 1);
+    publish_to(&streams, topic, 0, &["x"]);
+    let seen = Seen::default();
+    let (enter, consumer) = (
+        seen.clone(),
+        streams.consumer(topic).delivery(delivery).name("c"),
+    );
+    let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
+        let (enter, bomb) = (enter.clone(), PanicOnDrop);
+        move |m: &Message<'_>| -> HandlerResult {
+            let _ = &bomb;
+            enter.push(m.id());
+            Err("no".into())
+        }
     });
+    let consumer = consumer.start().unwrap();
+    seen.wait_for(1);
+    wait_until_stopped(&consumer);
+    assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
+    assert_eq!(seen.len(), 1);
 }
+in_modes!(panic_in_handler_drop_does_not_restart_failed_lane: ordered, work_queue, leased_queue);
 
-#[test]
-fn handler_failure_during_start_is_returned_by_wait() {
-    for_modes("early", ALL_MODES, |mode, topic| {
-        let server = server();
-        // The first lane can fail while the others are still being started.
-        let streams = open(&server.url(), topic, 64);
-        publish_to(&streams, topic, 0, &["x"]);
-        let builder = streams
-            .consumer(topic)
-            .delivery(mode)
-            .name("c")
-            .on_error(OnError::Fail);
-        let _consumer = builder.handler(|_| Err("no".into())).start().unwrap();
-        assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
-    });
+fn handler_failure_during_start_is_returned_by_wait(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    // The first lane can fail while the others are still being started.
+    let streams = open(&server.url(), topic, 64);
+    publish_to(&streams, topic, 0, &["x"]);
+    let builder = streams
+        .consumer(topic)
+        .delivery(delivery)
+        .name("c")
+        .on_error(OnError::Fail);
+    let _consumer = builder.handler(|_| Err("no".into())).start().unwrap();
+    assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
 }
+in_modes!(handler_failure_during_start_is_returned_by_wait: ordered, work_queue, leased_queue);
 
 #[test]
 fn malformed_position_reply_fails_start() {
@@ -403,32 +397,30 @@ fn timed_out_position_connection_is_not_reused() {
     assert_ne!(stores()[0], stores()[1]);
 }
 
-#[test]
-fn stop_interrupts_start_waiting_for_server() {
-    for_modes("loads", ALL_MODES, |mode, topic| {
-        let stub = Stub::start(|args, _| match &args[0][..] {
-            b"HMGET" => {
-                StubResponse::Reply(Reply::Error("LOADING Redis is loading the dataset".into()))
-            }
-            _ => StubResponse::Default,
-        })
-        .unwrap();
-        let streams = open(&stub.url(), topic, 1);
-        thread::scope(|s| {
-            let start = || {
-                recording(
-                    streams.consumer(topic).delivery(mode).name("c"),
-                    &Seen::default(),
-                )
-                .start()
-            };
-            let starting = s.spawn(start);
-            wait_until("a retry", || stub.count("HMGET") > 1);
-            streams.stop();
-            let e =
-                assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
-            assert_eq!(e.kind(), ErrorKind::Stopped);
-            assert!(e.to_string().contains("LOADING"), "{e}");
-        });
+fn stop_interrupts_start_waiting_for_server(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let stub = Stub::start(|args, _| match &args[0][..] {
+        b"HMGET" => {
+            StubResponse::Reply(Reply::Error("LOADING Redis is loading the dataset".into()))
+        }
+        _ => StubResponse::Default,
+    })
+    .unwrap();
+    let streams = open(&stub.url(), topic, 1);
+    thread::scope(|s| {
+        let start = || {
+            recording(
+                streams.consumer(topic).delivery(delivery).name("c"),
+                &Seen::default(),
+            )
+            .start()
+        };
+        let starting = s.spawn(start);
+        wait_until("a retry", || stub.count("HMGET") > 1);
+        streams.stop();
+        let e = assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Stopped);
+        assert!(e.to_string().contains("LOADING"), "{e}");
     });
 }
+in_modes!(stop_interrupts_start_waiting_for_server: ordered, work_queue, leased_queue);

@@ -28,64 +28,62 @@ fn process(consumer: &mut PollingConsumer, n: usize) -> Vec<String> {
     bodies
 }
 
-#[test]
-fn only_committed_messages_are_stored_as_processed() {
-    for_modes("poll", ALL_MODES, |mode, topic| {
-        let (server, streams, ids) = topic_with_messages(topic, 300);
-        let start = || {
-            streams
-                .consumer(topic)
-                .name("c")
-                .delivery(mode)
-                .start_polling()
-                .unwrap()
-        };
-        let mut consumer = start();
-        assert_eq!(process(&mut consumer, 100), numbers(0..100));
-        assert_eq!(next(&mut consumer).get(0).unwrap().attempt(), 1);
-        assert_prompt("stop", || consumer.stop());
-        assert_eq!(consumer.try_poll().unwrap_err().kind(), ErrorKind::Stopped);
-        assert!(mode != Delivery::Ordered || is_committed(&server, mode, topic, 0, ids[99]));
+fn only_committed_messages_are_stored_as_processed(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let (server, streams, ids) = topic_with_messages(topic, 300);
+    let start = || {
+        streams
+            .consumer(topic)
+            .name("c")
+            .delivery(delivery)
+            .start_polling()
+            .unwrap()
+    };
+    let mut consumer = start();
+    assert_eq!(process(&mut consumer, 100), numbers(0..100));
+    assert_eq!(next(&mut consumer).get(0).unwrap().attempt(), 1);
+    assert_prompt("stop", || consumer.stop());
+    assert_eq!(consumer.try_poll().unwrap_err().kind(), ErrorKind::Stopped);
+    assert!(delivery != Delivery::Ordered || is_committed(&server, delivery, topic, 0, ids[99]));
 
-        let mut consumer = start();
-        assert_eq!(sort_numeric(process(&mut consumer, 200)), numbers(100..300));
-        assert!(consumer.try_poll().unwrap().is_none());
-        assert!(consumer.poll(SOON).unwrap().is_none());
-        drop(consumer);
-        assert!(is_committed(&server, mode, topic, 0, ids[299]));
-    });
+    let mut consumer = start();
+    assert_eq!(sort_numeric(process(&mut consumer, 200)), numbers(100..300));
+    assert!(consumer.try_poll().unwrap().is_none());
+    assert!(consumer.poll(SOON).unwrap().is_none());
+    drop(consumer);
+    assert!(is_committed(&server, delivery, topic, 0, ids[299]));
 }
+in_modes!(only_committed_messages_are_stored_as_processed: ordered, work_queue, leased_queue);
 
-#[test]
-fn failed_message_is_retried_then_dead_lettered() {
-    for_modes("poll-fail", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.url(), topic, 2);
-        publish_to(&streams, topic, 1, &["a", "bad", "b"]);
-        let builder = streams.consumer(topic).name("c").delivery(mode);
-        let builder = match mode {
-            Delivery::Ordered => builder.dead_letter_after(2).dead_letter_backoff(|_| SOON),
-            _ => builder.retry(2).retry_delays(SOON, SOON),
-        };
-        let (mut consumer, mut calls) = (builder.start_polling().unwrap(), Vec::new());
-        for _ in 0..5 {
-            drop(next(&mut consumer));
-            let batch = next(&mut consumer);
-            let m = batch.get(0).unwrap();
-            calls.push(format!("{}{}", body_text(&m), m.attempt()));
-            assert_eq!(batch.partition(), 1);
-            if m.body() == b"bad" {
-                batch.fail(0, "no such account");
-            } else {
-                batch.commit_first(1);
-            }
+fn failed_message_is_retried_then_dead_lettered(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.url(), topic, 2);
+    publish_to(&streams, topic, 1, &["a", "bad", "b"]);
+    let builder = streams.consumer(topic).name("c").delivery(delivery);
+    let builder = match delivery {
+        Delivery::Ordered => builder.dead_letter_after(2).dead_letter_backoff(|_| SOON),
+        _ => builder.retry(2).retry_delays(SOON, SOON),
+    };
+    let (mut consumer, mut calls) = (builder.start_polling().unwrap(), Vec::new());
+    for _ in 0..5 {
+        drop(next(&mut consumer));
+        let batch = next(&mut consumer);
+        let m = batch.get(0).unwrap();
+        calls.push(format!("{}{}", body_text(&m), m.attempt()));
+        assert_eq!(batch.partition(), 1);
+        if m.body() == b"bad" {
+            batch.fail(0, "no such account");
+        } else {
+            batch.commit_first(1);
         }
-        assert_eq!(sorted(calls), ["a1", "b1", "bad1", "bad2", "bad3"]);
-        wait_until("a dead letter", || {
-            streams.partitions().iter().any(|p| p.dead_lettered == 1)
-        });
+    }
+    assert_eq!(sorted(calls), ["a1", "b1", "bad1", "bad2", "bad3"]);
+    wait_until("a dead letter", || {
+        streams.partitions().iter().any(|p| p.dead_lettered == 1)
     });
 }
+in_modes!(failed_message_is_retried_then_dead_lettered: ordered, work_queue, leased_queue);
 
 #[test]
 fn each_commits_only_up_to_a_failure_or_cancellation() {
@@ -181,58 +179,52 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
     wait_until("recovery", || !is_stalled());
 }
 
-#[test]
-fn suspected_poison_message_is_counted_only_when_polled() {
-    for_modes(
-        "poll-count",
-        &[Delivery::Ordered, Delivery::LeasedQueue],
-        |mode, topic| {
-            let (server, streams, ids) = topic_with_messages(topic, 1);
-            let (stream, meta) = (
-                format!("re:s:{{{topic}}}:0"),
-                format!("re:p:{{{topic}}}:c:meta"),
-            );
-            let id = ids[0].to_string();
-            let mut consumer = streams
-                .consumer(topic)
-                .name("c")
-                .delivery(mode)
-                .start_polling()
-                .unwrap();
-            if mode == Delivery::Ordered {
-                run_command(
-                    &server,
-                    &["HSET", &meta, "0:deliveries", &format!("{id} 5")],
-                );
-            } else {
-                run_command(
-                    &server,
-                    &["XREADGROUP", "GROUP", "c", "old", "STREAMS", &stream, ">"],
-                );
-                run_command(
-                    &server,
-                    &["XCLAIM", &stream, "c", "old", "0", &id, "RETRYCOUNT", "5"],
-                );
-            }
-            let count = || {
-                if mode == Delivery::Ordered {
-                    let stored = command_text(&server, &["HGET", &meta, "0:deliveries"]);
-                    Reply::Int(stored[id.len() + 1..].parse().unwrap())
-                } else {
-                    run_command(&server, &["XPENDING", &stream, "c", "-", "+", "1"]).items()[0]
-                        .items()[3]
-                        .clone()
-                }
-            };
-            consumer.consumer().pause();
-            assert!(consumer.try_poll().unwrap().is_none());
-            consumer.consumer().resume();
-            wait_for_state(consumer.consumer(), 0, LaneState::Running);
-            thread::sleep(SHORT);
-            wait_until("the old count", || count() == Reply::Int(5));
-            drop(next(&mut consumer));
-            let batch = next(&mut consumer);
-            assert_eq!((batch.len(), count()), (1, Reply::Int(6)));
-        },
+fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let (server, streams, ids) = topic_with_messages(topic, 1);
+    let (stream, meta) = (
+        format!("re:s:{{{topic}}}:0"),
+        format!("re:p:{{{topic}}}:c:meta"),
     );
+    let id = ids[0].to_string();
+    let mut consumer = streams
+        .consumer(topic)
+        .name("c")
+        .delivery(delivery)
+        .start_polling()
+        .unwrap();
+    if delivery == Delivery::Ordered {
+        run_command(
+            &server,
+            &["HSET", &meta, "0:deliveries", &format!("{id} 5")],
+        );
+    } else {
+        run_command(
+            &server,
+            &["XREADGROUP", "GROUP", "c", "old", "STREAMS", &stream, ">"],
+        );
+        run_command(
+            &server,
+            &["XCLAIM", &stream, "c", "old", "0", &id, "RETRYCOUNT", "5"],
+        );
+    }
+    let count = || {
+        if delivery == Delivery::Ordered {
+            let stored = command_text(&server, &["HGET", &meta, "0:deliveries"]);
+            Reply::Int(stored[id.len() + 1..].parse().unwrap())
+        } else {
+            run_command(&server, &["XPENDING", &stream, "c", "-", "+", "1"]).items()[0].items()[3]
+                .clone()
+        }
+    };
+    consumer.consumer().pause();
+    assert!(consumer.try_poll().unwrap().is_none());
+    consumer.consumer().resume();
+    wait_for_state(consumer.consumer(), 0, LaneState::Running);
+    thread::sleep(SHORT);
+    wait_until("the old count", || count() == Reply::Int(5));
+    drop(next(&mut consumer));
+    let batch = next(&mut consumer);
+    assert_eq!((batch.len(), count()), (1, Reply::Int(6)));
 }
+in_modes!(suspected_poison_message_is_counted_only_when_polled: ordered, leased_queue);

@@ -21,39 +21,38 @@ fn with_hooks(
         })
 }
 
-#[test]
-fn partition_is_revoked_before_it_is_assigned_elsewhere() {
-    for_modes("hooks", LEASED_MODES, |mode, topic| {
-        let (server, events) = (server(), Seen::default());
-        let [a, b] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
-        let mut polled = with_hooks(a.consumer(topic).delivery(mode), "a", &events)
-            .start_polling()
-            .unwrap();
-        assert!(polled.try_poll().unwrap().is_none());
-        events.wait_for(2);
-        // Batches that are never polled must not delay the rebalance.
-        for p in 0..2 {
-            publish_to(&a, topic, p, &[&format!("{p} handled")]);
-        }
-        let handled = recording(
-            with_hooks(b.consumer(topic).delivery(mode), "b", &events),
-            &events,
-        )
-        .start()
+fn partition_is_revoked_before_it_is_assigned_elsewhere(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let (server, events) = (server(), Seen::default());
+    let [a, b] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
+    let mut polled = with_hooks(a.consumer(topic).delivery(delivery), "a", &events)
+        .start_polling()
         .unwrap();
-        events.wait_for(5);
-        let p = handled.owned()[0];
-        handled.stop();
-        let expected = [
-            "a Released",
-            "b assigned",
-            "handled",
-            "b Released",
-            "a assigned",
-        ];
-        assert_eq!(
-            events.wait_for(7)[2..],
-            expected.map(|event| format!("{p} {event}"))
-        );
-    });
+    assert!(polled.try_poll().unwrap().is_none());
+    events.wait_for(2);
+    // Batches that are never polled must not delay the rebalance.
+    for p in 0..2 {
+        publish_to(&a, topic, p, &[&format!("{p} handled")]);
+    }
+    let handled = recording(
+        with_hooks(b.consumer(topic).delivery(delivery), "b", &events),
+        &events,
+    )
+    .start()
+    .unwrap();
+    events.wait_for(5);
+    let p = handled.owned()[0];
+    handled.stop();
+    let expected = [
+        "a Released",
+        "b assigned",
+        "handled",
+        "b Released",
+        "a assigned",
+    ];
+    assert_eq!(
+        events.wait_for(7)[2..],
+        expected.map(|event| format!("{p} {event}"))
+    );
 }
+in_modes!(partition_is_revoked_before_it_is_assigned_elsewhere: ordered, leased_queue);

@@ -665,31 +665,30 @@ fn blocked_or_failed_start_is_reported() {
     }
 }
 
-#[test]
-fn missing_payload_degrades_health_under_every_policy() {
+fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mode) {
     use streamlane::config::OnError::{BestEffort, DeadLetter};
-    for_modes("evicted", ALL_MODES, |mode, topic| {
-        let server = server();
-        let reference = "0123456789abcdef0123456789abcdef 70000";
-        let key = stream_key(topic, 0);
-        run_command(
-            &server,
-            &["XADD", &key, "*", "b", "", "t", "T", "x", reference],
-        );
-        for policy in [BestEffort, DeadLetter] {
-            let streams = open(&server.url(), topic, 1);
-            let mut builder = streams.consumer(topic).name(format!("{policy:?}"));
-            if mode == Delivery::WorkQueue {
-                builder = builder.concurrency(2);
-            }
-            let builder = builder.delivery(mode).on_error(policy);
-            let _consumer = builder.handler(|_| Ok(())).start().unwrap();
-            wait_until("degraded health", || {
-                streams.health().rule == Rule::PayloadMissing
-            });
+    let topic = &*unique_topic();
+    let server = server();
+    let reference = "0123456789abcdef0123456789abcdef 70000";
+    let key = stream_key(topic, 0);
+    run_command(
+        &server,
+        &["XADD", &key, "*", "b", "", "t", "T", "x", reference],
+    );
+    for policy in [BestEffort, DeadLetter] {
+        let streams = open(&server.url(), topic, 1);
+        let mut builder = streams.consumer(topic).name(format!("{policy:?}"));
+        if delivery == Delivery::WorkQueue {
+            builder = builder.concurrency(2);
         }
-    });
+        let builder = builder.delivery(delivery).on_error(policy);
+        let _consumer = builder.handler(|_| Ok(())).start().unwrap();
+        wait_until("degraded health", || {
+            streams.health().rule == Rule::PayloadMissing
+        });
+    }
 }
+in_modes!(missing_payload_degrades_health_under_every_policy: ordered, work_queue, leased_queue);
 
 #[test]
 fn eviction_policy_is_reported_without_config() {

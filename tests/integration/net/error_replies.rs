@@ -33,39 +33,38 @@ fn assert_few_warnings(topic: &str, partitions: u32, expected: &[&str]) {
     }
 }
 
-#[test]
-fn database_is_selected_after_every_reconnect() {
-    for_modes("base", ALL_MODES, |mode, topic| {
-        let server = server();
-        let url = format!("{}/5", server.tcp_url());
-        let streams = open(&url, topic, 2);
-        let seen = Seen::default();
-        let consumer = streams.consumer(topic).delivery(mode).name("c");
-        let consumer = recording(consumer.persist_interval(ms(5)), &seen)
-            .start()
-            .unwrap();
-        let publisher = streams.publisher(topic).unwrap();
-        let mut dedicated = publisher.dedicated();
-        let mut stored = 0;
-        for _ in 0..50 {
-            for n in 0..4 {
-                stored += usize::from(publisher.publish("", "T", n.to_string()).is_ok());
-            }
-            stored += usize::from(dedicated.publish("", "T", "dedicated").is_ok());
-            server
-                .command(&["CLIENT", "KILL", "TYPE", "normal"])
-                .unwrap();
+fn database_is_selected_after_every_reconnect(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let url = format!("{}/5", server.tcp_url());
+    let streams = open(&url, topic, 2);
+    let seen = Seen::default();
+    let consumer = streams.consumer(topic).delivery(delivery).name("c");
+    let consumer = recording(consumer.persist_interval(ms(5)), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    let mut dedicated = publisher.dedicated();
+    let mut stored = 0;
+    for _ in 0..50 {
+        for n in 0..4 {
+            stored += usize::from(publisher.publish("", "T", n.to_string()).is_ok());
         }
-        wait_until("publishing to resume", || {
-            publisher.publish("", "T", "last").is_ok()
-        });
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        assert!(seen.len() > stored, "{} of {stored}", seen.len());
-        assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(0));
-        let keys = server.command(&["INFO", "keyspace"]).unwrap().text();
-        assert!(keys.contains("db5:"), "{keys}");
+        stored += usize::from(dedicated.publish("", "T", "dedicated").is_ok());
+        server
+            .command(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
+    }
+    wait_until("publishing to resume", || {
+        publisher.publish("", "T", "last").is_ok()
     });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert!(seen.len() > stored, "{} of {stored}", seen.len());
+    assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(0));
+    let keys = server.command(&["INFO", "keyspace"]).unwrap().text();
+    assert!(keys.contains("db5:"), "{keys}");
 }
+in_modes!(database_is_selected_after_every_reconnect: ordered, work_queue, leased_queue);
 
 #[test]
 fn unknown_database_is_a_configuration_error() {
@@ -172,173 +171,171 @@ fn client_name_is_sanitized_and_optional() {
     assert_eq!(warned("greet"), [""; 0]);
 }
 
-#[test]
-fn maxclients_is_reported_without_reconnect_storm() {
-    for_modes("full", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.tcp_url(), topic, 16);
-        let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("k", "T", "first").unwrap();
-        let mut admin = server.client().unwrap();
-        // This client, the publisher and the delay scheduler.
-        let present = 3;
-        wait_until("the startup connection to close", || {
-            let clients = admin.command(&["CLIENT", "LIST"]).unwrap().text();
-            clients.lines().count() == present
-        });
-        let mut limit = |n: usize| {
-            let n = n.to_string();
-            admin.command(&["CONFIG", "SET", "maxclients", &n]).unwrap();
-        };
-        limit(present);
-        let full = settings(&server.tcp_url(), topic, 16).start_timeout(ms(1500));
-        let e = Streams::open(full).unwrap_err();
-        assert_rejected(&e, ServerErrorKind::Transient, "ERR", true);
-        let address = format!("127.0.0.1:{}", server.port());
-        for word in ["connect", "maxclients", &address] {
-            assert!(e.to_string().contains(word), "{word}: {e}");
-        }
-
-        // Allow enough connections for startup and some of the lanes.
-        limit(present + 6);
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
-            .start()
-            .unwrap();
-        let running_lanes = || {
-            let all = consumer.partitions();
-            all.iter().filter(|p| p.state == LaneState::Running).count()
-        };
-        wait_until("some lanes to run", || running_lanes() >= 3);
-        let is_reported = || streams.health().description.contains("maxclients");
-        wait_until("health to mention maxclients", is_reported);
-        let mut rejected = || {
-            let info = admin.command(&["INFO", "stats"]).unwrap().text();
-            let line = info
-                .lines()
-                .find_map(|l| l.strip_prefix("rejected_connections:"));
-            line.unwrap().trim().parse::<u64>().unwrap()
-        };
-        let (began, before) = (Instant::now(), rejected());
-        thread::sleep(4 * SECOND);
-        let (connects, took) = (rejected() - before, began.elapsed());
-        assert!(
-            (1..=took.as_secs() + 1).contains(&connects),
-            "{connects} in {took:?}"
-        );
-        admin
-            .command(&["CONFIG", "SET", "maxclients", "1000"])
-            .unwrap();
-        let raised_at = Instant::now();
-        wait_until("all lanes to run", || {
-            running_lanes() == consumer.partitions().len()
-        });
-        assert!(
-            raised_at.elapsed() < 5 * SECOND,
-            "{:?}",
-            raised_at.elapsed()
-        );
-        assert_few_warnings(topic, 16, &[]);
+fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.tcp_url(), topic, 16);
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    let mut admin = server.client().unwrap();
+    // This client, the publisher and the delay scheduler.
+    let present = 3;
+    wait_until("the startup connection to close", || {
+        let clients = admin.command(&["CLIENT", "LIST"]).unwrap().text();
+        clients.lines().count() == present
     });
-}
+    let mut limit = |n: usize| {
+        let n = n.to_string();
+        admin.command(&["CONFIG", "SET", "maxclients", &n]).unwrap();
+    };
+    limit(present);
+    let full = settings(&server.tcp_url(), topic, 16).start_timeout(ms(1500));
+    let e = Streams::open(full).unwrap_err();
+    assert_rejected(&e, ServerErrorKind::Transient, "ERR", true);
+    let address = format!("127.0.0.1:{}", server.port());
+    for word in ["connect", "maxclients", &address] {
+        assert!(e.to_string().contains(word), "{word}: {e}");
+    }
 
-#[test]
-fn rejected_reads_back_off_and_resume() {
-    for_modes("refuse", ALL_MODES, |mode, topic| {
-        let server = server();
-        let user = |more: &str| {
-            let rules = [
-                "ACL", "SETUSER", "reader", "on", ">pw", "~*", "&*", "+@all", more,
-            ];
-            server.command(&rules).unwrap()
-        };
-        let read = if mode == Delivery::Ordered {
-            "xread"
-        } else {
-            "xreadgroup"
-        };
-        user("+@all");
-        let url = format!("redis://reader:pw@127.0.0.1:{}", server.port());
-        let streams = open(&url, topic, 4);
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
-            .start()
-            .unwrap();
-        wait_until_running(&consumer);
-        let refuse = |inject: &dyn Fn(), fix: &dyn Fn(), class: &str, tag: &str| {
-            inject();
-            wait_until("health to report the error", || {
-                let health = streams.health();
-                health.rule == Rule::Refused && health.description.contains(class)
-            });
-            assert!(
-                consumer
-                    .partitions()
-                    .iter()
-                    .any(|p| p.state == LaneState::Refused)
-            );
-            let (began, before) = (
-                Instant::now(),
-                server_stat(&server, "total_connections_received"),
-            );
-            let (reads, used) = (
-                server_stat(&server, "total_error_replies"),
-                lane_threads(topic).1,
-            );
-            thread::sleep(2 * SECOND);
-            let connects = server_stat(&server, "total_connections_received") - before - 2; // Exclude the two INFO connections.
-            let (reads, used) = (
-                server_stat(&server, "total_error_replies") - reads,
-                lane_threads(topic).1.saturating_sub(used),
-            );
-            let took = began.elapsed();
-            assert!(connects <= took.as_secs() + 1, "{connects} in {took:?}");
-            assert!(
-                (1..=total_lanes(mode, 4) as u64 * (took.as_secs() + 1)).contains(&reads),
-                "{reads} refused reads in {took:?}"
-            );
-            assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
-            fix();
-            let fixed_at = Instant::now();
-            let body = seen.len() as u32;
-            for p in 0..4 {
-                let publisher = streams.publisher(topic).unwrap();
-                publisher.message("T", tag).partition(p).publish().unwrap();
-            }
-            seen.wait_for(body as usize + 4);
-            assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
-        };
-        refuse(
-            &|| drop(user(&format!("-{read}"))),
-            &|| drop(user("+@all")),
-            "NOPERM",
-            "permitted",
-        );
-        let key = &stream_key(topic, 2);
-        refuse(
-            &|| {
-                server.command(&["SET", key, "no stream"]).unwrap();
-            },
-            &|| {
-                server.command(&["DEL", key]).unwrap();
-            },
-            "WRONGTYPE",
-            "retyped",
-        );
-        // Replacing the stream is also reported as a loss.
-        let losses = [
-            "event=gap_detected",
-            "event=unread_trimmed",
-            "event=group_lost",
+    // Allow enough connections for startup and some of the lanes.
+    limit(present + 6);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
+        .start()
+        .unwrap();
+    let running_lanes = || {
+        let all = consumer.partitions();
+        all.iter().filter(|p| p.state == LaneState::Running).count()
+    };
+    wait_until("some lanes to run", || running_lanes() >= 3);
+    let is_reported = || streams.health().description.contains("maxclients");
+    wait_until("health to mention maxclients", is_reported);
+    let mut rejected = || {
+        let info = admin.command(&["INFO", "stats"]).unwrap().text();
+        let line = info
+            .lines()
+            .find_map(|l| l.strip_prefix("rejected_connections:"));
+        line.unwrap().trim().parse::<u64>().unwrap()
+    };
+    let (began, before) = (Instant::now(), rejected());
+    thread::sleep(4 * SECOND);
+    let (connects, took) = (rejected() - before, began.elapsed());
+    assert!(
+        (1..=took.as_secs() + 1).contains(&connects),
+        "{connects} in {took:?}"
+    );
+    admin
+        .command(&["CONFIG", "SET", "maxclients", "1000"])
+        .unwrap();
+    let raised_at = Instant::now();
+    wait_until("all lanes to run", || {
+        running_lanes() == consumer.partitions().len()
+    });
+    assert!(
+        raised_at.elapsed() < 5 * SECOND,
+        "{:?}",
+        raised_at.elapsed()
+    );
+    assert_few_warnings(topic, 16, &[]);
+}
+in_modes!(maxclients_is_reported_without_reconnect_storm: ordered, work_queue, leased_queue);
+
+fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let user = |more: &str| {
+        let rules = [
+            "ACL", "SETUSER", "reader", "on", ">pw", "~*", "&*", "+@all", more,
         ];
-        assert_few_warnings(topic, 4, &losses);
+        server.command(&rules).unwrap()
+    };
+    let read = if delivery == Delivery::Ordered {
+        "xread"
+    } else {
+        "xreadgroup"
+    };
+    user("+@all");
+    let url = format!("redis://reader:pw@127.0.0.1:{}", server.port());
+    let streams = open(&url, topic, 4);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let refuse = |inject: &dyn Fn(), fix: &dyn Fn(), class: &str, tag: &str| {
+        inject();
+        wait_until("health to report the error", || {
+            let health = streams.health();
+            health.rule == Rule::Refused && health.description.contains(class)
+        });
+        assert!(
+            consumer
+                .partitions()
+                .iter()
+                .any(|p| p.state == LaneState::Refused)
+        );
+        let (began, before) = (
+            Instant::now(),
+            server_stat(&server, "total_connections_received"),
+        );
+        let (reads, used) = (
+            server_stat(&server, "total_error_replies"),
+            lane_threads(topic).1,
+        );
+        thread::sleep(2 * SECOND);
+        let connects = server_stat(&server, "total_connections_received") - before - 2; // Exclude the two INFO connections.
+        let (reads, used) = (
+            server_stat(&server, "total_error_replies") - reads,
+            lane_threads(topic).1.saturating_sub(used),
+        );
+        let took = began.elapsed();
+        assert!(connects <= took.as_secs() + 1, "{connects} in {took:?}");
+        assert!(
+            (1..=total_lanes(delivery, 4) as u64 * (took.as_secs() + 1)).contains(&reads),
+            "{reads} refused reads in {took:?}"
+        );
+        assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+        fix();
+        let fixed_at = Instant::now();
+        let body = seen.len() as u32;
         for p in 0..4 {
-            let lane = format!("event=read_recovered topic={topic} partition={p} consumer=c");
-            let log_lines = logged(&["INFO", &lane]);
-            assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+            let publisher = streams.publisher(topic).unwrap();
+            publisher.message("T", tag).partition(p).publish().unwrap();
         }
-    });
+        seen.wait_for(body as usize + 4);
+        assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
+    };
+    refuse(
+        &|| drop(user(&format!("-{read}"))),
+        &|| drop(user("+@all")),
+        "NOPERM",
+        "permitted",
+    );
+    let key = &stream_key(topic, 2);
+    refuse(
+        &|| {
+            server.command(&["SET", key, "no stream"]).unwrap();
+        },
+        &|| {
+            server.command(&["DEL", key]).unwrap();
+        },
+        "WRONGTYPE",
+        "retyped",
+    );
+    // Replacing the stream is also reported as a loss.
+    let losses = [
+        "event=gap_detected",
+        "event=unread_trimmed",
+        "event=group_lost",
+    ];
+    assert_few_warnings(topic, 4, &losses);
+    for p in 0..4 {
+        let lane = format!("event=read_recovered topic={topic} partition={p} consumer=c");
+        let log_lines = logged(&["INFO", &lane]);
+        assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+    }
 }
+in_modes!(rejected_reads_back_off_and_resume: ordered, work_queue, leased_queue);
 
 #[test]
 fn noreplicas_rejects_publishes_and_defers_commits() {
@@ -395,132 +392,130 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
     }
 }
 
-#[test]
-fn busy_or_paused_server_loses_no_messages() {
-    for_modes("busy", ALL_MODES, |mode, topic| {
-        let server = server();
-        server
-            .command(&["CONFIG", "SET", "lua-time-limit", "100"])
-            .unwrap();
-        let streams = open(&server.url(), topic, 4);
-        let seen = Seen::default();
-        let handled = seen.clone();
-        let consumer = streams.consumer(topic).delivery(mode).name("c");
-        let consumer = if mode == Delivery::Ordered {
-            consumer.block(ms(300)).read_ahead(false)
-        } else {
-            // Idle queue lanes must stay in their reads. They pipeline a gap check with each read,
-            // and reconnect to cancel the read if the check is rejected.
-            consumer.block(10 * SECOND)
-        };
-        let consumer = consumer
-            .read_slack(10 * SECOND)
-            .persist_interval(ms(20))
-            .handler(move |m| {
-                handled.push(String::from_utf8_lossy(m.body()).into_owned());
-                // Make the next read arrive while the script is running.
-                if m.body() == b"0" {
-                    thread::sleep(ms(500));
-                }
-                Ok(())
-            })
-            .start()
-            .unwrap();
-        let publisher = streams.publisher(topic).unwrap();
-        wait_until_running(&consumer);
-        let blocked = format!("blocked_clients:{}\r", consumer.partitions().len());
-        wait_until("all lanes to block", || {
-            let info = server.command(&["INFO", "clients"]).unwrap();
-            info.text().contains(&blocked)
-        });
-        publisher.publish("k", "T", "0").unwrap();
-        seen.wait_for(1);
-
-        let mut script = server.client().unwrap();
-        let spin = "local t = redis.call('TIME') local till = t[1] * 1000 + t[2] / 1000 + 3000 \
-                repeat t = redis.call('TIME') until t[1] * 1000 + t[2] / 1000 > till";
-        script.send(&["EVAL", spin, "0"]).unwrap();
-        let mut busy = 0;
-        let mut stored = vec!["0".to_owned()];
-        let began = Instant::now();
-        while began.elapsed() < 4 * SECOND {
-            let body = (stored.len() + busy).to_string();
-            match publisher.publish("k", "T", &body) {
-                Ok(_) => stored.push(body),
-                Err(e) => {
-                    assert_rejected(&e, ServerErrorKind::Transient, "BUSY", true);
-                    busy += 1;
-                }
+fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    server
+        .command(&["CONFIG", "SET", "lua-time-limit", "100"])
+        .unwrap();
+    let streams = open(&server.url(), topic, 4);
+    let seen = Seen::default();
+    let handled = seen.clone();
+    let consumer = streams.consumer(topic).delivery(delivery).name("c");
+    let consumer = if delivery == Delivery::Ordered {
+        consumer.block(ms(300)).read_ahead(false)
+    } else {
+        // Idle queue lanes must stay in their reads. They pipeline a gap check with each read,
+        // and reconnect to cancel the read if the check is rejected.
+        consumer.block(10 * SECOND)
+    };
+    let consumer = consumer
+        .read_slack(10 * SECOND)
+        .persist_interval(ms(20))
+        .handler(move |m| {
+            handled.push(String::from_utf8_lossy(m.body()).into_owned());
+            // Make the next read arrive while the script is running.
+            if m.body() == b"0" {
+                thread::sleep(ms(500));
             }
-            thread::sleep(ms(20));
-        }
-        assert!(busy > 0, "the server was never busy");
-        seen.wait_for(stored.len());
-
-        server
-            .command(&["CLIENT", "PAUSE", "3000", "WRITE"])
-            .unwrap();
-        let began = Instant::now();
-        publisher.publish("k", "T", "paused").unwrap();
-        assert!(
-            began.elapsed() > SECOND,
-            "the publish should wait for the pause"
-        );
-        stored.push("paused".to_owned());
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        assert_eq!(seen.all(), stored);
-        for p in consumer.partitions() {
-            assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
-        }
-        assert_few_warnings(topic, 4, &[]);
-        let log_lines = warned(&format!("topic={topic} partition="));
-        assert!(
-            log_lines.iter().any(|l| l.contains("BUSY")),
-            "no lane logged BUSY"
-        );
-    });
-}
-
-#[test]
-fn fetch_size_shrinks_to_fit_output_buffer_limit() {
-    for_modes("large", ALL_MODES, |mode, topic| {
-        let server = server();
-        let limit = "normal 1048576 0 0";
-        let limit = ["CONFIG", "SET", "client-output-buffer-limit", limit];
-        server.command(&limit).unwrap();
-        let streams = open(&server.url(), topic, 1);
-        let publisher = streams.publisher(topic).unwrap();
-        let bodies: Vec<_> = (0..40)
-            .map(|n| format!("{n}{}", "x".repeat(100_000)))
-            .collect();
-        for body in &bodies {
-            publisher.publish("k", "T", body).unwrap();
-        }
-        let seen = Seen::default();
-        let recorded = seen.clone();
-        // A work queue would size its reads by the speed of a message handler.
-        let handler = queue::batched(move |m| {
-            recorded.push(String::from_utf8_lossy(m.body()).into_owned());
             Ok(())
-        });
-        let consumer = streams
-            .consumer(topic)
-            .delivery(mode)
-            .name("c")
-            .batch_handler(handler)
-            .start()
-            .unwrap();
-        seen.wait_for(40);
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        assert!(
-            seen.all() == bodies,
-            "messages lost, duplicated or reordered"
-        );
-        let p = &consumer.partitions()[0];
-        assert!(p.connects > 1, "the limit should have closed a connection");
-        assert_few_warnings(topic, 1, &[]);
+        })
+        .start()
+        .unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    wait_until_running(&consumer);
+    let blocked = format!("blocked_clients:{}\r", consumer.partitions().len());
+    wait_until("all lanes to block", || {
+        let info = server.command(&["INFO", "clients"]).unwrap();
+        info.text().contains(&blocked)
     });
+    publisher.publish("k", "T", "0").unwrap();
+    seen.wait_for(1);
+
+    let mut script = server.client().unwrap();
+    let spin = "local t = redis.call('TIME') local till = t[1] * 1000 + t[2] / 1000 + 3000 \
+                repeat t = redis.call('TIME') until t[1] * 1000 + t[2] / 1000 > till";
+    script.send(&["EVAL", spin, "0"]).unwrap();
+    let mut busy = 0;
+    let mut stored = vec!["0".to_owned()];
+    let began = Instant::now();
+    while began.elapsed() < 4 * SECOND {
+        let body = (stored.len() + busy).to_string();
+        match publisher.publish("k", "T", &body) {
+            Ok(_) => stored.push(body),
+            Err(e) => {
+                assert_rejected(&e, ServerErrorKind::Transient, "BUSY", true);
+                busy += 1;
+            }
+        }
+        thread::sleep(ms(20));
+    }
+    assert!(busy > 0, "the server was never busy");
+    seen.wait_for(stored.len());
+
+    server
+        .command(&["CLIENT", "PAUSE", "3000", "WRITE"])
+        .unwrap();
+    let began = Instant::now();
+    publisher.publish("k", "T", "paused").unwrap();
+    assert!(
+        began.elapsed() > SECOND,
+        "the publish should wait for the pause"
+    );
+    stored.push("paused".to_owned());
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), stored);
+    for p in consumer.partitions() {
+        assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
+    }
+    assert_few_warnings(topic, 4, &[]);
+    let log_lines = warned(&format!("topic={topic} partition="));
+    assert!(
+        log_lines.iter().any(|l| l.contains("BUSY")),
+        "no lane logged BUSY"
+    );
 }
+in_modes!(busy_or_paused_server_loses_no_messages: ordered, work_queue, leased_queue);
+
+fn fetch_size_shrinks_to_fit_output_buffer_limit(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let limit = "normal 1048576 0 0";
+    let limit = ["CONFIG", "SET", "client-output-buffer-limit", limit];
+    server.command(&limit).unwrap();
+    let streams = open(&server.url(), topic, 1);
+    let publisher = streams.publisher(topic).unwrap();
+    let bodies: Vec<_> = (0..40)
+        .map(|n| format!("{n}{}", "x".repeat(100_000)))
+        .collect();
+    for body in &bodies {
+        publisher.publish("k", "T", body).unwrap();
+    }
+    let seen = Seen::default();
+    let recorded = seen.clone();
+    // A work queue would size its reads by the speed of a message handler.
+    let handler = queue::batched(move |m| {
+        recorded.push(String::from_utf8_lossy(m.body()).into_owned());
+        Ok(())
+    });
+    let consumer = streams
+        .consumer(topic)
+        .delivery(delivery)
+        .name("c")
+        .batch_handler(handler)
+        .start()
+        .unwrap();
+    seen.wait_for(40);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert!(
+        seen.all() == bodies,
+        "messages lost, duplicated or reordered"
+    );
+    let p = &consumer.partitions()[0];
+    assert!(p.connects > 1, "the limit should have closed a connection");
+    assert_few_warnings(topic, 1, &[]);
+}
+in_modes!(fetch_size_shrinks_to_fit_output_buffer_limit: ordered, work_queue, leased_queue);
 
 #[test]
 fn redis_6_is_refused_with_the_found_and_required_versions() {

@@ -46,229 +46,226 @@ fn assert_resumes(
     assert!(up.elapsed() <= RECOVERY_LIMIT, "{tag}: {:?}", up.elapsed());
 }
 
-#[test]
-fn lanes_resume_after_crash_in_any_state() {
-    for_modes("crash", ALL_MODES, |mode, topic| {
-        let server = durable();
-        let streams = open(&server.url(), topic, 4);
-        let (seen, entered) = (Seen::default(), Seen::default());
-        let (bodies, calls) = (seen.clone(), entered.clone());
-        let consumer = streams
-            .consumer(topic)
-            .delivery(mode)
-            .name("c")
-            .persist_interval(ms(10))
-            .handler(move |m: &Message<'_>| {
-                let body = String::from_utf8_lossy(m.body()).into_owned();
-                calls.push(body.clone());
-                if body == "slow" {
-                    thread::sleep(ms(400));
-                }
-                bodies.push(body);
-                Ok(())
-            })
-            .start()
-            .unwrap();
-        wait_until_running(&consumer);
-        let publisher = streams.publisher(topic).unwrap();
-        let down = |streams: &Streams| streams.health().rule == Rule::ConnectionDown;
-        let mut stored = 0;
-        for round in 0..5 {
-            match round {
-                // Crash during a blocking read.
-                0 => {}
-                1 => {
-                    publisher.publish("k", "T", "slow").unwrap();
-                    wait_until("the handler to be called", || {
-                        entered.all().contains(&"slow".into())
-                    });
-                }
-                // Crash during position commits.
-                2 => {
-                    for _ in 0..200 {
-                        publisher.publish("", "T", "many").unwrap();
-                        stored += 1;
-                    }
-                }
-                // Crash again during the reconnect backoff.
-                3 => {
-                    server.kill();
-                    wait_until("the outage to be seen", || down(&streams));
-                    server.restart().unwrap();
-                }
-                // Stay down for longer than the read timeout.
-                _ => {
-                    server.kill();
-                    thread::sleep(ms(1500));
+fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = durable();
+    let streams = open(&server.url(), topic, 4);
+    let (seen, entered) = (Seen::default(), Seen::default());
+    let (bodies, calls) = (seen.clone(), entered.clone());
+    let consumer = streams
+        .consumer(topic)
+        .delivery(delivery)
+        .name("c")
+        .persist_interval(ms(10))
+        .handler(move |m: &Message<'_>| {
+            let body = String::from_utf8_lossy(m.body()).into_owned();
+            calls.push(body.clone());
+            if body == "slow" {
+                thread::sleep(ms(400));
+            }
+            bodies.push(body);
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let publisher = streams.publisher(topic).unwrap();
+    let down = |streams: &Streams| streams.health().rule == Rule::ConnectionDown;
+    let mut stored = 0;
+    for round in 0..5 {
+        match round {
+            // Crash during a blocking read.
+            0 => {}
+            1 => {
+                publisher.publish("k", "T", "slow").unwrap();
+                wait_until("the handler to be called", || {
+                    entered.all().contains(&"slow".into())
+                });
+            }
+            // Crash during position commits.
+            2 => {
+                for _ in 0..200 {
+                    publisher.publish("", "T", "many").unwrap();
+                    stored += 1;
                 }
             }
-            server.kill();
-            wait_until("the outage to be seen", || down(&streams));
-            server.restart().unwrap();
-            let tag = format!("round{round}");
-            assert_resumes(&publisher, 4, &seen, &tag, Instant::now());
-        }
-        assert_eq!(lane_threads(topic).0, total_lanes(mode, 4));
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        let seen = seen.all();
-        // Messages processed since the last flush may be redelivered.
-        assert!(seen.iter().filter(|b| *b == "many").count() >= stored);
-        assert!(seen.contains(&"slow".into()));
-        assert_eq!(
-            consumer
-                .partitions()
-                .iter()
-                .map(|p| p.failures)
-                .sum::<u64>(),
-            0
-        );
-    });
-}
-
-#[test]
-fn long_outage_limits_logs_cpu_and_reconnects() {
-    for_modes("long", ALL_MODES, |mode, topic| {
-        let server = durable();
-        let relay = Relay::to(&server).unwrap();
-        let address = relay.addr().to_string();
-        // An earlier test may have logged the same port.
-        let earlier_lines = logged(&[&address]).len();
-        let settings = settings(&relay.url(), topic, 16).publish_timeout(2 * SECOND);
-        let streams = Streams::open(settings).unwrap();
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
-            .start()
-            .unwrap();
-        wait_until_running(&consumer);
-        let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("k", "T", "first").unwrap();
-        seen.wait_for(1);
-        wait_until("all lane threads to start", || {
-            lane_threads(topic).0 == total_lanes(mode, 16)
-        });
-
-        let stop_flag = AtomicBool::new(false);
-        thread::scope(|s| {
-            let end = StopOnDrop(&stop_flag);
-            let hammering = s.spawn(|| {
-                let mut last = None;
-                while !stop_flag.load(Relaxed) {
-                    match publisher.publish("k", "T", "during") {
-                        Ok(_) => {}
-                        Err(e) => last = Some(e),
-                    }
-                }
-                last
-            });
-            server.kill();
-            let (began, connects, (threads, used)) =
-                (Instant::now(), relay.accepted(), lane_threads(topic));
-            thread::sleep(Duration::from_secs(8));
-            let (connects, took) = (relay.accepted() - connects, began.elapsed());
-            let (threads_now, used_now) = lane_threads(topic);
-            drop(end);
-            // One immediate reconnect, then one per second.
-            assert!(
-                (4..=took.as_secs() + 2).contains(&connects),
-                "{connects} in {took:?}"
-            );
-            assert_eq!([threads, threads_now], [total_lanes(mode, 16); 2]);
-            let used = used_now.saturating_sub(used);
-            assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
-            let e = hammering.join().unwrap().expect("publishing to fail");
-            assert_eq!(
-                (e.kind(), e.outcome()),
-                (ErrorKind::Connect, Outcome::NotApplied)
-            );
-            assert!(e.is_retryable());
-            let text = e.to_string();
-            for word in ["publish", topic, &relay.addr().to_string()] {
-                assert!(text.contains(word), "{word} is not in: {text}");
+            // Crash again during the reconnect backoff.
+            3 => {
+                server.kill();
+                wait_until("the outage to be seen", || down(&streams));
+                server.restart().unwrap();
             }
-        });
-        let mut lines = logged(&[&address]).split_off(earlier_lines);
-        lines.retain(|l| !l.starts_with("DEBUG"));
-        for p in 0..16 {
-            let of = format!("topic={topic} partition={p} ");
-            let n = lines.iter().filter(|l| l.contains(&of)).count();
-            assert!(n <= 1, "{n} lines of partition {p}");
+            // Stay down for longer than the read timeout.
+            _ => {
+                server.kill();
+                thread::sleep(ms(1500));
+            }
         }
-        // Four more lines: server address, outage, flusher or reclaimer, and leases.
-        assert!(lines.len() <= total_lanes(mode, 16) + 4, "{lines:#?}");
-        assert!(streams.health().description.contains(&address));
-
+        server.kill();
+        wait_until("the outage to be seen", || down(&streams));
         server.restart().unwrap();
-        assert_resumes(&publisher, 16, &seen, "after", Instant::now());
-        let mut recovery_logs = logged(&[&address]).split_off(earlier_lines);
-        recovery_logs.retain(|l| l.contains("event=server_reconnected"));
-        assert_eq!(recovery_logs.len(), 1, "{recovery_logs:?}");
-    });
+        let tag = format!("round{round}");
+        assert_resumes(&publisher, 4, &seen, &tag, Instant::now());
+    }
+    assert_eq!(lane_threads(topic).0, total_lanes(delivery, 4));
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let seen = seen.all();
+    // Messages processed since the last flush may be redelivered.
+    assert!(seen.iter().filter(|b| *b == "many").count() >= stored);
+    assert!(seen.contains(&"slow".into()));
+    assert_eq!(
+        consumer
+            .partitions()
+            .iter()
+            .map(|p| p.failures)
+            .sum::<u64>(),
+        0
+    );
 }
+in_modes!(lanes_resume_after_crash_in_any_state: ordered, work_queue, leased_queue);
 
-#[test]
-fn health_reports_outage_for_consumers_and_publishers() {
-    for_modes("health", ALL_MODES, |mode, topic| {
-        let server = durable();
-        let (block, slack) = (ms(500), ms(500));
-        let reads = open(&server.url(), topic, 2);
-        let consumer = reads.consumer(topic).delivery(mode).name("c");
-        let consumer = recording(consumer.block(block).read_slack(slack), &Seen::default())
-            .start()
-            .unwrap();
-        wait_until_running(&consumer);
-        // Use a second address so that the two clients share no circuit breaker. The publish timeout
-        // itself must mark the outage, since a failed reconnect would take twice as long.
-        let url = format!("redis://127.0.0.1:{}", server.port());
-        let settings = settings(&url, topic, 2).publish_timeout(ms(1100));
-        let writes = Streams::open(settings).unwrap();
-        let publisher = writes.publisher(topic).unwrap();
-        publisher.publish("k", "T", "first").unwrap();
+fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = durable();
+    let relay = Relay::to(&server).unwrap();
+    let address = relay.addr().to_string();
+    // An earlier test may have logged the same port.
+    let earlier_lines = logged(&[&address]).len();
+    let settings = settings(&relay.url(), topic, 16).publish_timeout(2 * SECOND);
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    seen.wait_for(1);
+    wait_until("all lane threads to start", || {
+        lane_threads(topic).0 == total_lanes(delivery, 16)
+    });
 
-        let stop_flag = AtomicBool::new(false);
-        thread::scope(|s| {
-            let _end = StopOnDrop(&stop_flag);
-            s.spawn(|| {
-                while !stop_flag.load(Relaxed) {
-                    let _ = publisher.publish("k", "T", "more");
-                    thread::sleep(ms(5));
-                }
-            });
-            for kind in ["hangs", "is dead"] {
-                for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
-                    wait_until(role, || streams.health().status == Status::Healthy);
-                }
-                match kind {
-                    "hangs" => server.pause().unwrap(),
-                    _ => server.kill(),
-                }
-                let began = Instant::now();
-                for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
-                    wait_until(role, || streams.health().rule == Rule::ConnectionDown);
-                    let took = began.elapsed();
-                    assert!(took < block + slack + ms(1000), "{kind}, {role}: {took:?}");
-                    let health = streams.health();
-                    assert_eq!(health.status, Status::Unhealthy);
-                    assert!(!health.description.is_empty());
-                }
-                let all = |state| consumer.partitions().iter().all(|p| p.state == state);
-                wait_until("all lanes to disconnect", || all(LaneState::Disconnected));
-                match kind {
-                    "hangs" => server.resume().unwrap(),
-                    _ => server.restart().unwrap(),
-                }
-                let up = Instant::now();
-                for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
-                    wait_until(role, || streams.health().status == Status::Healthy);
-                    assert!(
-                        up.elapsed() < RECOVERY_LIMIT,
-                        "{kind}, {role}: {:?}",
-                        up.elapsed()
-                    );
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        let end = StopOnDrop(&stop_flag);
+        let hammering = s.spawn(|| {
+            let mut last = None;
+            while !stop_flag.load(Relaxed) {
+                match publisher.publish("k", "T", "during") {
+                    Ok(_) => {}
+                    Err(e) => last = Some(e),
                 }
             }
+            last
         });
+        server.kill();
+        let (began, connects, (threads, used)) =
+            (Instant::now(), relay.accepted(), lane_threads(topic));
+        thread::sleep(Duration::from_secs(8));
+        let (connects, took) = (relay.accepted() - connects, began.elapsed());
+        let (threads_now, used_now) = lane_threads(topic);
+        drop(end);
+        // One immediate reconnect, then one per second.
+        assert!(
+            (4..=took.as_secs() + 2).contains(&connects),
+            "{connects} in {took:?}"
+        );
+        assert_eq!([threads, threads_now], [total_lanes(delivery, 16); 2]);
+        let used = used_now.saturating_sub(used);
+        assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+        let e = hammering.join().unwrap().expect("publishing to fail");
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Connect, Outcome::NotApplied)
+        );
+        assert!(e.is_retryable());
+        let text = e.to_string();
+        for word in ["publish", topic, &relay.addr().to_string()] {
+            assert!(text.contains(word), "{word} is not in: {text}");
+        }
+    });
+    let mut lines = logged(&[&address]).split_off(earlier_lines);
+    lines.retain(|l| !l.starts_with("DEBUG"));
+    for p in 0..16 {
+        let of = format!("topic={topic} partition={p} ");
+        let n = lines.iter().filter(|l| l.contains(&of)).count();
+        assert!(n <= 1, "{n} lines of partition {p}");
+    }
+    // Four more lines: server address, outage, flusher or reclaimer, and leases.
+    assert!(lines.len() <= total_lanes(delivery, 16) + 4, "{lines:#?}");
+    assert!(streams.health().description.contains(&address));
+
+    server.restart().unwrap();
+    assert_resumes(&publisher, 16, &seen, "after", Instant::now());
+    let mut recovery_logs = logged(&[&address]).split_off(earlier_lines);
+    recovery_logs.retain(|l| l.contains("event=server_reconnected"));
+    assert_eq!(recovery_logs.len(), 1, "{recovery_logs:?}");
+}
+in_modes!(long_outage_limits_logs_cpu_and_reconnects: ordered, work_queue, leased_queue);
+
+fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = durable();
+    let (block, slack) = (ms(500), ms(500));
+    let reads = open(&server.url(), topic, 2);
+    let consumer = reads.consumer(topic).delivery(delivery).name("c");
+    let consumer = recording(consumer.block(block).read_slack(slack), &Seen::default())
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    // Use a second address so that the two clients share no circuit breaker. The publish timeout
+    // itself must mark the outage, since a failed reconnect would take twice as long.
+    let url = format!("redis://127.0.0.1:{}", server.port());
+    let settings = settings(&url, topic, 2).publish_timeout(ms(1100));
+    let writes = Streams::open(settings).unwrap();
+    let publisher = writes.publisher(topic).unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        let _end = StopOnDrop(&stop_flag);
+        s.spawn(|| {
+            while !stop_flag.load(Relaxed) {
+                let _ = publisher.publish("k", "T", "more");
+                thread::sleep(ms(5));
+            }
+        });
+        for kind in ["hangs", "is dead"] {
+            for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
+                wait_until(role, || streams.health().status == Status::Healthy);
+            }
+            match kind {
+                "hangs" => server.pause().unwrap(),
+                _ => server.kill(),
+            }
+            let began = Instant::now();
+            for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
+                wait_until(role, || streams.health().rule == Rule::ConnectionDown);
+                let took = began.elapsed();
+                assert!(took < block + slack + ms(1000), "{kind}, {role}: {took:?}");
+                let health = streams.health();
+                assert_eq!(health.status, Status::Unhealthy);
+                assert!(!health.description.is_empty());
+            }
+            let all = |state| consumer.partitions().iter().all(|p| p.state == state);
+            wait_until("all lanes to disconnect", || all(LaneState::Disconnected));
+            match kind {
+                "hangs" => server.resume().unwrap(),
+                _ => server.restart().unwrap(),
+            }
+            let up = Instant::now();
+            for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
+                wait_until(role, || streams.health().status == Status::Healthy);
+                assert!(
+                    up.elapsed() < RECOVERY_LIMIT,
+                    "{kind}, {role}: {:?}",
+                    up.elapsed()
+                );
+            }
+        }
     });
 }
+in_modes!(health_reports_outage_for_consumers_and_publishers: ordered, work_queue, leased_queue);
 
 #[test]
 fn publish_survives_outage_shorter_than_timeout() {
@@ -289,133 +286,137 @@ fn publish_survives_outage_shorter_than_timeout() {
     assert_eq!(stored.int(), Some(2));
 }
 
-#[test]
-fn clients_wait_for_loading_server() {
-    for_modes("loading", ALL_MODES, |mode, topic| {
-        let server = server();
-        let relay = Relay::to(&server).unwrap();
-        let streams = open(&relay.url(), topic, 2);
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("early"), &seen)
-            .start()
-            .unwrap();
-        wait_until_running(&consumer);
-        // Use few long delays, because a busy machine stretches each one. The server replies once per KiB loaded.
-        run_command(&server, &["CONFIG", "SET", "rdbcompression", "no"]);
-        run_command(&server, &["DEBUG", "POPULATE", "250", "key", "1024"]);
-        server.command(&["SAVE"]).unwrap();
-        let slowly = ["--key-load-delay", "20000"];
-        let events = ["--loading-process-events-interval-bytes", "1024"];
-        server.restart_with(&[slowly, events].concat()).unwrap();
-        let (began, connects) = (Instant::now(), relay.accepted());
+fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), topic, 2);
+    let seen = Seen::default();
+    let consumer = recording(
+        streams.consumer(topic).delivery(delivery).name("early"),
+        &seen,
+    )
+    .start()
+    .unwrap();
+    wait_until_running(&consumer);
+    // Use few long delays, because a busy machine stretches each one. The server replies once per KiB loaded.
+    run_command(&server, &["CONFIG", "SET", "rdbcompression", "no"]);
+    run_command(&server, &["DEBUG", "POPULATE", "250", "key", "1024"]);
+    server.command(&["SAVE"]).unwrap();
+    let slowly = ["--key-load-delay", "20000"];
+    let events = ["--loading-process-events-interval-bytes", "1024"];
+    server.restart_with(&[slowly, events].concat()).unwrap();
+    let (began, connects) = (Instant::now(), relay.accepted());
 
-        wait_until("health to report LOADING", || {
-            let health = streams.health();
-            health.rule == Rule::ConnectionDown && health.description.contains("LOADING")
+    wait_until("health to report LOADING", || {
+        let health = streams.health();
+        health.rule == Rule::ConnectionDown && health.description.contains("LOADING")
+    });
+    let impatient = settings(&server.url(), topic, 2)
+        .start_timeout(ms(300))
+        .connect_timeout(ms(300));
+    let e = Streams::open(impatient).unwrap_err();
+    assert_eq!(
+        (e.kind(), e.server_error_kind(), e.server_code()),
+        (
+            ErrorKind::Connect,
+            Some(ServerErrorKind::Loading),
+            Some("LOADING")
+        )
+    );
+    assert!(
+        e.is_retryable() && e.to_string().contains("loading its data"),
+        "{e}"
+    );
+    thread::scope(|s| {
+        let loaded = s.spawn(|| {
+            let loading = || server.command(&["PING"]).is_err();
+            assert!(loading(), "loading finished too early for this test");
+            wait_until("the data to be loaded", || !loading());
+            let (connects, took) = (relay.accepted() - connects, began.elapsed());
+            // One per lost connection, one per connection on recovery, and one per second between.
+            let lanes = total_lanes(delivery, 2) as u64;
+            assert!(
+                connects <= (lanes + 1) + (lanes + 2) + took.as_secs(),
+                "{connects} in {took:?}"
+            );
+            Instant::now()
         });
-        let impatient = settings(&server.url(), topic, 2)
-            .start_timeout(ms(300))
-            .connect_timeout(ms(300));
-        let e = Streams::open(impatient).unwrap_err();
-        assert_eq!(
-            (e.kind(), e.server_error_kind(), e.server_code()),
-            (
-                ErrorKind::Connect,
-                Some(ServerErrorKind::Loading),
-                Some("LOADING")
-            )
+        let late = open(&server.url(), topic, 2);
+        let late_seen = Seen::default();
+        let late = recording(
+            late.consumer(topic).delivery(delivery).name("late"),
+            &late_seen,
+        )
+        .start()
+        .unwrap();
+        let publisher = streams.publisher(topic).unwrap();
+        let up = loaded.join().unwrap();
+        assert_resumes(&publisher, 2, &seen, "loaded", up);
+        late_seen.wait_for(2);
+        assert!(up.elapsed() < RECOVERY_LIMIT, "{:?}", up.elapsed());
+        // An idle retry lane is `Running` only after its first read returns.
+        wait_until_running(&late);
+        wait_until_running(&consumer);
+        for p in late.partitions().iter().chain(&consumer.partitions()) {
+            assert_eq!((p.failures, p.state), (0, LaneState::Running));
+        }
+    });
+    for p in 0..2 {
+        let lines = warned(&format!("topic={topic} partition={p} consumer=early"));
+        assert!(lines.len() <= 1, "{lines:?}");
+    }
+}
+in_modes!(clients_wait_for_loading_server: ordered, work_queue, leased_queue);
+
+fn temporary_demotion_causes_no_busy_loop_or_log_flood(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let settings = settings(&server.url(), topic, 2).publish_timeout(SECOND);
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+
+    server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+    let (began, used) = (Instant::now(), lane_threads(topic).1);
+    let mut errors = Vec::new();
+    while began.elapsed() < ms(3000) {
+        errors.push(publisher.publish("k", "T", "refused").unwrap_err());
+        thread::sleep(ms(5));
+    }
+    let (used, took) = (lane_threads(topic).1.saturating_sub(used), began.elapsed());
+    assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+    let address = server.socket_path();
+    for e in &errors {
+        let actual = (e.server_error_kind(), e.server_code(), e.outcome());
+        let readonly = (
+            Some(ServerErrorKind::ReadOnly),
+            Some("READONLY"),
+            Outcome::NotApplied,
         );
+        assert_eq!(actual, readonly, "{e}");
         assert!(
-            e.is_retryable() && e.to_string().contains("loading its data"),
+            e.is_retryable() && e.to_string().contains(address.to_str().unwrap()),
             "{e}"
         );
-        thread::scope(|s| {
-            let loaded = s.spawn(|| {
-                let loading = || server.command(&["PING"]).is_err();
-                assert!(loading(), "loading finished too early for this test");
-                wait_until("the data to be loaded", || !loading());
-                let (connects, took) = (relay.accepted() - connects, began.elapsed());
-                // One per lost connection, one per connection on recovery, and one per second between.
-                let lanes = total_lanes(mode, 2) as u64;
-                assert!(
-                    connects <= (lanes + 1) + (lanes + 2) + took.as_secs(),
-                    "{connects} in {took:?}"
-                );
-                Instant::now()
-            });
-            let late = open(&server.url(), topic, 2);
-            let late_seen = Seen::default();
-            let late = recording(late.consumer(topic).delivery(mode).name("late"), &late_seen)
-                .start()
-                .unwrap();
-            let publisher = streams.publisher(topic).unwrap();
-            let up = loaded.join().unwrap();
-            assert_resumes(&publisher, 2, &seen, "loaded", up);
-            late_seen.wait_for(2);
-            assert!(up.elapsed() < RECOVERY_LIMIT, "{:?}", up.elapsed());
-            // An idle retry lane is `Running` only after its first read returns.
-            wait_until_running(&late);
-            wait_until_running(&consumer);
-            for p in late.partitions().iter().chain(&consumer.partitions()) {
-                assert_eq!((p.failures, p.state), (0, LaneState::Running));
-            }
-        });
-        for p in 0..2 {
-            let lines = warned(&format!("topic={topic} partition={p} consumer=early"));
-            assert!(lines.len() <= 1, "{lines:?}");
-        }
+    }
+    wait_until("health to report the outage", || {
+        streams.health().rule == Rule::ConnectionDown
     });
+    server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
+    assert_resumes(&publisher, 2, &seen, "back", Instant::now());
+    assert!(!seen.all().contains(&"refused".into()));
+    for p in 0..2 {
+        let lines = warned(&format!("topic={topic} partition={p} "));
+        assert!(lines.len() <= 1, "{lines:?}");
+    }
 }
-
-#[test]
-fn temporary_demotion_causes_no_busy_loop_or_log_flood() {
-    for_modes("role", ALL_MODES, |mode, topic| {
-        let server = server();
-        let settings = settings(&server.url(), topic, 2).publish_timeout(SECOND);
-        let streams = Streams::open(settings).unwrap();
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
-            .start()
-            .unwrap();
-        wait_until_running(&consumer);
-        let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("k", "T", "first").unwrap();
-
-        server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-        let (began, used) = (Instant::now(), lane_threads(topic).1);
-        let mut errors = Vec::new();
-        while began.elapsed() < ms(3000) {
-            errors.push(publisher.publish("k", "T", "refused").unwrap_err());
-            thread::sleep(ms(5));
-        }
-        let (used, took) = (lane_threads(topic).1.saturating_sub(used), began.elapsed());
-        assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
-        let address = server.socket_path();
-        for e in &errors {
-            let actual = (e.server_error_kind(), e.server_code(), e.outcome());
-            let readonly = (
-                Some(ServerErrorKind::ReadOnly),
-                Some("READONLY"),
-                Outcome::NotApplied,
-            );
-            assert_eq!(actual, readonly, "{e}");
-            assert!(
-                e.is_retryable() && e.to_string().contains(address.to_str().unwrap()),
-                "{e}"
-            );
-        }
-        wait_until("health to report the outage", || {
-            streams.health().rule == Rule::ConnectionDown
-        });
-        server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
-        assert_resumes(&publisher, 2, &seen, "back", Instant::now());
-        assert!(!seen.all().contains(&"refused".into()));
-        for p in 0..2 {
-            let lines = warned(&format!("topic={topic} partition={p} "));
-            assert!(lines.len() <= 1, "{lines:?}");
-        }
-    });
-}
+in_modes!(temporary_demotion_causes_no_busy_loop_or_log_flood: ordered, work_queue, leased_queue);
 
 /// Counts the sockets to `port` that are in `CLOSE_WAIT`.
 fn close_wait_sockets(port: u16) -> usize {
@@ -429,61 +430,60 @@ fn close_wait_sockets(port: u16) -> usize {
         .count()
 }
 
-#[test]
-fn repeated_disconnects_leak_no_sockets_or_threads() {
-    for_modes("leak", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.tcp_url(), topic, 4);
-        let seen = Seen::default();
-        let consumer = streams
-            .consumer(topic)
-            .delivery(mode)
-            .name("c")
-            .block(LONG_BLOCK);
-        let consumer = recording(consumer.persist_interval(ms(50)), &seen)
-            .start()
+fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.tcp_url(), topic, 4);
+    let seen = Seen::default();
+    let consumer = streams
+        .consumer(topic)
+        .delivery(delivery)
+        .name("c")
+        .block(LONG_BLOCK);
+    let consumer = recording(consumer.persist_interval(ms(50)), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("", "T", "first").unwrap();
+    let all = || {
+        let names = [
+            topic,
+            "streams-pub",
+            "streams-leases",
+            "streams-positions",
+            "streams-claims",
+        ];
+        names
+            .map(|name| connections(&server, name).len())
+            .iter()
+            .sum::<usize>()
+    };
+    // The lanes, the flusher or reclaimer, the renewer and the publisher.
+    wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
+    // Only the first disconnect is logged. It must interrupt a read.
+    seen.wait_for(1);
+    wait_until_running(&consumer);
+    wait_until_lanes_block(&server, topic, total_lanes(delivery, 4));
+    for _ in 0..60 {
+        server
+            .command(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
-        let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("", "T", "first").unwrap();
-        let all = || {
-            let names = [
-                topic,
-                "streams-pub",
-                "streams-leases",
-                "streams-positions",
-                "streams-claims",
-            ];
-            names
-                .map(|name| connections(&server, name).len())
-                .iter()
-                .sum::<usize>()
-        };
-        // The lanes, the flusher or reclaimer, the renewer and the publisher.
-        wait_until("all connections", || all() == total_lanes(mode, 4) + 3);
-        // Only the first disconnect is logged. It must interrupt a read.
-        seen.wait_for(1);
-        wait_until_running(&consumer);
-        wait_until_lanes_block(&server, topic, total_lanes(mode, 4));
-        for _ in 0..60 {
-            server
-                .command(&["CLIENT", "KILL", "TYPE", "normal"])
-                .unwrap();
-            wait_until("publishing to resume", || {
-                publisher.publish("", "T", "more").is_ok()
-            });
-        }
-        assert_resumes(&publisher, 4, &seen, "after", Instant::now());
-        wait_until("all connections", || all() == total_lanes(mode, 4) + 3);
-        assert_eq!(lane_threads(topic).0, total_lanes(mode, 4));
-        let read = &format!("read on re:s:{{{topic}}}:0 at 127.0.0.1:");
-        for line in warned(&format!("topic={topic} partition=0 ")) {
-            assert!(line.contains(read) && !line.contains("applied"), "{line}");
-        }
-        wait_until("no dead socket", || close_wait_sockets(server.port()) == 0);
-        for p in 0..4 {
-            let lines = warned(&format!("topic={topic} partition={p} "));
-            assert!(lines.len() <= 1, "{lines:?}");
-        }
-        consumer.stop();
-    });
+        wait_until("publishing to resume", || {
+            publisher.publish("", "T", "more").is_ok()
+        });
+    }
+    assert_resumes(&publisher, 4, &seen, "after", Instant::now());
+    wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
+    assert_eq!(lane_threads(topic).0, total_lanes(delivery, 4));
+    let read = &format!("read on re:s:{{{topic}}}:0 at 127.0.0.1:");
+    for line in warned(&format!("topic={topic} partition=0 ")) {
+        assert!(line.contains(read) && !line.contains("applied"), "{line}");
+    }
+    wait_until("no dead socket", || close_wait_sockets(server.port()) == 0);
+    for p in 0..4 {
+        let lines = warned(&format!("topic={topic} partition={p} "));
+        assert!(lines.len() <= 1, "{lines:?}");
+    }
+    consumer.stop();
 }
+in_modes!(repeated_disconnects_leak_no_sockets_or_threads: ordered, work_queue, leased_queue);

@@ -60,127 +60,127 @@ fn late_reply_is_not_matched_to_next_request() {
     assert_eq!(body_of(&server, "late", id), "next");
 }
 
-#[test]
-fn brief_server_hang_causes_only_timeouts() {
-    for_modes("hang", ALL_MODES, |mode, topic| {
-        let server = server();
-        let settings = settings(&server.url(), topic, 1).publish_timeout(ms(500));
-        let streams = Streams::open(settings).unwrap();
-        let seen = Seen::default();
-        let consumer = recording(
-            streams
-                .consumer(topic)
-                .delivery(mode)
-                .name("c")
-                .block(ms(100))
-                .read_slack(ms(300)),
-            &seen,
-        )
-        .start()
-        .unwrap();
-        wait_until_running(&consumer);
-        let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("k", "T", "before").unwrap();
-        let mut sleeper = server.client().unwrap();
-        sleeper.send(&["DEBUG", "SLEEP", "1.2"]).unwrap();
-        let (started, mut ids, mut timeouts) = (Instant::now(), Vec::new(), 0);
-        while started.elapsed() < ms(2500) {
-            let body = (ids.len() + timeouts).to_string();
-            match publisher.publish("k", "T", &body) {
-                Ok(id) => ids.push((body, id)),
-                Err(_) => timeouts += 1,
-            }
-            thread::sleep(ms(2));
+fn brief_server_hang_causes_only_timeouts(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let settings = settings(&server.url(), topic, 1).publish_timeout(ms(500));
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let consumer = recording(
+        streams
+            .consumer(topic)
+            .delivery(delivery)
+            .name("c")
+            .block(ms(100))
+            .read_slack(ms(300)),
+        &seen,
+    )
+    .start()
+    .unwrap();
+    wait_until_running(&consumer);
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", "before").unwrap();
+    let mut sleeper = server.client().unwrap();
+    sleeper.send(&["DEBUG", "SLEEP", "1.2"]).unwrap();
+    let (started, mut ids, mut timeouts) = (Instant::now(), Vec::new(), 0);
+    while started.elapsed() < ms(2500) {
+        let body = (ids.len() + timeouts).to_string();
+        match publisher.publish("k", "T", &body) {
+            Ok(id) => ids.push((body, id)),
+            Err(_) => timeouts += 1,
         }
-        assert!(timeouts > 0, "some publishes should time out");
-        for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
-            assert_eq!(&body_of(&server, topic, *id), body);
-        }
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        let bodies = seen.all();
-        let mut handled = bodies.iter();
-        for (body, _) in &ids {
-            assert!(handled.any(|b| b == body), "{body} is lost or out of order");
-        }
-        let mut once = bodies.clone();
-        once.sort();
-        once.dedup();
-        assert_eq!(once.len(), bodies.len(), "something was handled twice");
-    });
+        thread::sleep(ms(2));
+    }
+    assert!(timeouts > 0, "some publishes should time out");
+    for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
+        assert_eq!(&body_of(&server, topic, *id), body);
+    }
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let bodies = seen.all();
+    let mut handled = bodies.iter();
+    for (body, _) in &ids {
+        assert!(handled.any(|b| b == body), "{body} is lost or out of order");
+    }
+    let mut once = bodies.clone();
+    once.sort();
+    once.dedup();
+    assert_eq!(once.len(), bodies.len(), "something was handled twice");
 }
+in_modes!(brief_server_hang_causes_only_timeouts: ordered, work_queue, leased_queue);
 
-#[test]
-fn idle_reads_outlast_command_timeout() {
+fn idle_reads_outlast_command_timeout(Mode { delivery, .. }: Mode) {
     let server = server();
     let url = format!(
         "127.0.0.1:{},syncTimeout=200,connectTimeout=5000",
         server.port()
     );
-    for (name, block) in [("idle1h", HOUR), ("idle1s", ms(1500))] {
-        for_modes(name, ALL_MODES, |mode, topic| {
-            let streams = open(&url, topic, 2);
-            let seen = Seen::default();
-            let consumer = recording(
-                streams
-                    .consumer(topic)
-                    .delivery(mode)
-                    .name("c")
-                    .block(block),
-                &seen,
-            )
-            .start()
-            .unwrap();
-            wait_until_running(&consumer);
-            wait_until("the lane connections", || {
-                connections(&server, topic).len() == total_lanes(mode, 2)
-            });
-            let before = connections(&server, topic);
-            // No connection may be replaced during this time.
-            thread::sleep(ms(3500));
-            assert_eq!(connections(&server, topic), before);
-            assert!(consumer.partitions().iter().all(|p| p.connects == 1));
-            publish(&streams, topic, 0..1);
-            seen.wait_for(1);
-            assert_eq!(warned(topic), [""; 0]);
-        });
-    }
-    let streams = open(&url, "idle0", 1);
-    let forever = streams.consumer("idle0").block(Duration::ZERO);
-    let e = recording(forever, &Seen::default()).start().unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Config);
-    assert!(e.to_string().contains("BlockMs"), "{e}");
-}
-
-#[test]
-fn reply_within_read_slack_is_accepted() {
-    for_modes("slack", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.url(), topic, 1);
+    for block in [HOUR, ms(1500)] {
+        let topic = &*unique_topic();
+        let streams = open(&url, topic, 2);
         let seen = Seen::default();
         let consumer = recording(
             streams
                 .consumer(topic)
-                .delivery(mode)
+                .delivery(delivery)
                 .name("c")
-                .block(SECOND),
+                .block(block),
             &seen,
         )
         .start()
         .unwrap();
         wait_until_running(&consumer);
-        // Longer than BLOCK, so that one read is certain to be late.
-        let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
-        sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
-        adder
-            .send(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "kept"])
-            .unwrap();
-        assert_eq!(seen.wait_for(1), ["kept"]);
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        assert_eq!(seen.all(), ["kept"]);
-        assert_eq!(consumer.partitions()[0].connects, 1);
-        assert_eq!(warned(&format!("topic={topic} partition=")), [""; 0]);
-    });
+        wait_until("the lane connections", || {
+            connections(&server, topic).len() == total_lanes(delivery, 2)
+        });
+        let before = connections(&server, topic);
+        // No connection may be replaced during this time.
+        thread::sleep(ms(3500));
+        assert_eq!(connections(&server, topic), before);
+        assert!(consumer.partitions().iter().all(|p| p.connects == 1));
+        publish(&streams, topic, 0..1);
+        seen.wait_for(1);
+        assert_eq!(warned(topic), [""; 0]);
+    }
+    let streams = open(&url, "idle0", 1);
+    let forever = streams
+        .consumer("idle0")
+        .delivery(delivery)
+        .block(Duration::ZERO);
+    let e = recording(forever, &Seen::default()).start().unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("BlockMs"), "{e}");
 }
+in_modes!(idle_reads_outlast_command_timeout: ordered, work_queue, leased_queue);
+
+fn reply_within_read_slack_is_accepted(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
+    let consumer = recording(
+        streams
+            .consumer(topic)
+            .delivery(delivery)
+            .name("c")
+            .block(SECOND),
+        &seen,
+    )
+    .start()
+    .unwrap();
+    wait_until_running(&consumer);
+    // Longer than BLOCK, so that one read is certain to be late.
+    let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
+    sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
+    adder
+        .send(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "kept"])
+        .unwrap();
+    assert_eq!(seen.wait_for(1), ["kept"]);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["kept"]);
+    assert_eq!(consumer.partitions()[0].connects, 1);
+    assert_eq!(warned(&format!("topic={topic} partition=")), [""; 0]);
+}
+in_modes!(reply_within_read_slack_is_accepted: ordered, work_queue, leased_queue);
 
 /// Starts a stub server with one partition. `read` supplies the reply to the nth `XREAD`, counting
 /// from 1.
@@ -241,67 +241,66 @@ fn late_read_reconnects_only_beyond_read_slack() {
     }
 }
 
-#[test]
-fn dead_link_is_detected_within_timeouts() {
-    for_modes("dead-link", ALL_MODES, |mode, topic| {
-        let server = server();
-        let relay = Relay::to(&server).unwrap();
-        let settings = settings(&relay.url(), topic, 1)
-            .connect_timeout(2 * SECOND)
-            .publish_timeout(2 * SECOND);
-        let streams = Streams::open(settings).unwrap();
-        let (block, slack) = (3 * SECOND, SECOND);
-        let publisher = streams.publisher(topic).unwrap();
-        let seen = Seen::default();
-        let consumer = recording(
-            streams
-                .consumer(topic)
-                .delivery(mode)
-                .name("c")
-                .block(block)
-                .read_slack(slack),
-            &seen,
-        )
-        .start()
-        .unwrap();
-        wait_until_running(&consumer);
-        // After this message the lane starts a new read, which is still blocked at the cut.
-        publisher.publish("k", "T", "before").unwrap();
-        seen.wait_for(1);
-        wait_until_lanes_block(&server, topic, total_lanes(mode, 1));
+fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), topic, 1)
+        .connect_timeout(2 * SECOND)
+        .publish_timeout(2 * SECOND);
+    let streams = Streams::open(settings).unwrap();
+    let (block, slack) = (3 * SECOND, SECOND);
+    let publisher = streams.publisher(topic).unwrap();
+    let seen = Seen::default();
+    let consumer = recording(
+        streams
+            .consumer(topic)
+            .delivery(delivery)
+            .name("c")
+            .block(block)
+            .read_slack(slack),
+        &seen,
+    )
+    .start()
+    .unwrap();
+    wait_until_running(&consumer);
+    // After this message the lane starts a new read, which is still blocked at the cut.
+    publisher.publish("k", "T", "before").unwrap();
+    seen.wait_for(1);
+    wait_until_lanes_block(&server, topic, total_lanes(delivery, 1));
 
-        relay.fault_existing(Direction::Requests, Fault::BlackHole);
-        relay.fault_existing(Direction::Replies, Fault::BlackHole);
-        let cut = Instant::now();
-        server
-            .command(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "direct"])
-            .unwrap();
-        let e = publisher.publish("k", "T", "swallowed").unwrap_err();
-        assert!(cut.elapsed() < 2 * SECOND + SECOND, "{:?}", cut.elapsed());
-        assert_eq!(
-            (e.kind(), e.outcome()),
-            (ErrorKind::Timeout, Outcome::Unknown)
-        );
-        assert_eq!(seen.wait_for(2), ["before", "direct"]);
-        let took = cut.elapsed();
-        assert!(took <= block + slack + 2 * SECOND, "{took:?}");
-        let lines = warned(&format!("topic={topic} partition=0 "));
-        assert_eq!(lines.len(), 1, "{lines:?}");
-        let address = relay.addr().to_string();
-        for word in [
-            &format!("read on re:s:{{{topic}}}:0"),
-            &address,
-            "no reply within 4000 ms",
-        ] {
-            assert!(lines[0].contains(word), "{word}: {}", lines[0]);
-        }
-        let id = publisher.publish("k", "T", "after").unwrap();
-        assert_eq!(seen.wait_for(3)[2], "after");
-        wait_until("a commit over another connection", || {
-            is_committed(&server, mode, topic, 0, id)
-        });
+    relay.fault_existing(Direction::Requests, Fault::BlackHole);
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+    let cut = Instant::now();
+    server
+        .command(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "direct"])
+        .unwrap();
+    let e = publisher.publish("k", "T", "swallowed").unwrap_err();
+    assert!(cut.elapsed() < 2 * SECOND + SECOND, "{:?}", cut.elapsed());
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Timeout, Outcome::Unknown)
+    );
+    assert_eq!(seen.wait_for(2), ["before", "direct"]);
+    let took = cut.elapsed();
+    assert!(took <= block + slack + 2 * SECOND, "{took:?}");
+    let lines = warned(&format!("topic={topic} partition=0 "));
+    assert_eq!(lines.len(), 1, "{lines:?}");
+    let address = relay.addr().to_string();
+    for word in [
+        &format!("read on re:s:{{{topic}}}:0"),
+        &address,
+        "no reply within 4000 ms",
+    ] {
+        assert!(lines[0].contains(word), "{word}: {}", lines[0]);
+    }
+    let id = publisher.publish("k", "T", "after").unwrap();
+    assert_eq!(seen.wait_for(3)[2], "after");
+    wait_until("a commit over another connection", || {
+        is_committed(&server, delivery, topic, 0, id)
     });
 }
+in_modes!(dead_link_is_detected_within_timeouts: ordered, work_queue, leased_queue);
 
 #[test]
 fn failed_command_between_reads_is_logged_as_a_read_error() {
@@ -417,84 +416,83 @@ fn handshake_timeout_names_server() {
     server.resume().unwrap();
 }
 
-#[test]
-fn killed_connection_is_replaced_with_accurate_outcomes() {
-    for_modes("cut", ALL_MODES, |mode, topic| {
-        let server = server();
-        let streams = open(&server.url(), topic, 1);
-        let seen = Seen::default();
-        let consumer = recording(streams.consumer(topic).delivery(mode).name("c"), &seen)
-            .start()
-            .unwrap();
-        let publisher = streams.publisher(topic).unwrap();
-        publisher.publish("k", "T", "first").unwrap();
-        wait_until_running(&consumer);
-        let kill = || {
-            server
-                .command(&["CLIENT", "KILL", "TYPE", "normal"])
-                .unwrap()
-        };
+fn killed_connection_is_replaced_with_accurate_outcomes(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    wait_until_running(&consumer);
+    let kill = || {
+        server
+            .command(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap()
+    };
 
-        kill();
-        let started = Instant::now();
-        publisher.publish("k", "T", "second").unwrap();
-        assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+    kill();
+    let started = Instant::now();
+    publisher.publish("k", "T", "second").unwrap();
+    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
 
-        kill();
-        let bodies = ["third", "fourth"];
-        let batch = bodies.map(|b| Record::new("T", b).key("k"));
-        for stored in publisher.publish_batch(&batch) {
-            stored.unwrap();
-        }
+    kill();
+    let bodies = ["third", "fourth"];
+    let batch = bodies.map(|b| Record::new("T", b).key("k"));
+    for stored in publisher.publish_batch(&batch) {
+        stored.unwrap();
+    }
 
-        let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let (ids, errors) = thread::scope(|s| {
-            let end = StopOnDrop(&stop_flag);
-            let publishing = s.spawn(|| {
-                let (mut ids, mut errors) = (Vec::new(), Vec::new());
-                while !stop_flag.load(Relaxed) {
-                    let body = (ids.len() + errors.len()).to_string();
-                    match publisher.publish("k", "T", &body) {
-                        Ok(_) => ids.push(body),
-                        Err(e) => errors.push((body, e)),
-                    }
-                    calls.fetch_add(1, Relaxed);
+    let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (ids, errors) = thread::scope(|s| {
+        let end = StopOnDrop(&stop_flag);
+        let publishing = s.spawn(|| {
+            let (mut ids, mut errors) = (Vec::new(), Vec::new());
+            while !stop_flag.load(Relaxed) {
+                let body = (ids.len() + errors.len()).to_string();
+                match publisher.publish("k", "T", &body) {
+                    Ok(_) => ids.push(body),
+                    Err(e) => errors.push((body, e)),
                 }
-                (ids, errors)
-            });
-            let wait_for_calls = || {
-                let before = calls.load(Relaxed);
-                wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
-            };
-            for _ in 0..100 {
-                wait_for_calls();
-                kill();
+                calls.fetch_add(1, Relaxed);
             }
-            // All of those kills may fall between calls, so also kill a call that the server holds.
-            wait_for_calls();
-            run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
-            wait_until("a blocked XADD", || has_blocked_client(&server, "xadd"));
-            kill();
-            run_command(&server, &["CLIENT", "UNPAUSE"]);
-            drop(end);
-            publishing.join().unwrap()
+            (ids, errors)
         });
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        let handled = seen.all();
-        for body in &ids {
-            assert!(
-                handled.contains(body),
-                "{body} was stored and never handled"
-            );
+        let wait_for_calls = || {
+            let before = calls.load(Relaxed);
+            wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
+        };
+        for _ in 0..100 {
+            wait_for_calls();
+            kill();
         }
-        assert!(!errors.is_empty(), "some kills should interrupt a call");
-        for (body, e) in &errors {
-            // Unsent requests are retried on the new connection, so only unknown outcomes remain.
-            assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
-            assert!(e.is_retryable());
-        }
+        // All of those kills may fall between calls, so also kill a call that the server holds.
+        wait_for_calls();
+        run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
+        wait_until("a blocked XADD", || has_blocked_client(&server, "xadd"));
+        kill();
+        run_command(&server, &["CLIENT", "UNPAUSE"]);
+        drop(end);
+        publishing.join().unwrap()
     });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let handled = seen.all();
+    for body in &ids {
+        assert!(
+            handled.contains(body),
+            "{body} was stored and never handled"
+        );
+    }
+    assert!(!errors.is_empty(), "some kills should interrupt a call");
+    for (body, e) in &errors {
+        // Unsent requests are retried on the new connection, so only unknown outcomes remain.
+        assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
+        assert!(e.is_retryable());
+    }
 }
+in_modes!(killed_connection_is_replaced_with_accurate_outcomes: ordered, work_queue, leased_queue);
 
 fn has_blocked_client(server: &PrivateServer, command: &str) -> bool {
     let command = format!(" cmd={command} ");
@@ -581,33 +579,32 @@ fn blocking_reads_do_not_delay_other_commands() {
     });
 }
 
-#[test]
-fn server_idle_timeout_causes_no_errors() {
-    for_modes("hangup", ALL_MODES, |mode, topic| {
-        let server = server();
-        server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
-        let streams = open(&server.url(), topic, 1);
-        let seen = Seen::default();
-        let reads = streams.consumer(topic).delivery(mode).name("c");
-        // Longer than the server's timeout, so that the flusher's connection goes idle.
-        let consumer = recording(reads.persist_interval(ms(3000)), &seen)
-            .start()
-            .unwrap();
-        let publisher = streams.publisher(topic).unwrap();
-        for n in 0..2 {
-            publisher.publish("k", "T", n.to_string()).unwrap();
-            seen.wait_for(n + 1);
-            // The lane is blocked in XREAD and therefore exempt. The reclaimer of a queue is never idle.
-            wait_until("the idle connections to close", || {
-                connections(&server, "streams-pub:").is_empty()
-                    && (mode != config::Delivery::Ordered
-                        || connections(&server, "streams-positions:").is_empty())
-            });
-        }
-        publisher.publish("k", "T", "2").unwrap();
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        assert_eq!(seen.all(), ["0", "1", "2"]);
-        assert_eq!(consumer.partitions()[0].connects, 1);
-        assert_eq!(warned(topic), [""; 0]);
-    });
+fn server_idle_timeout_causes_no_errors(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
+    let reads = streams.consumer(topic).delivery(delivery).name("c");
+    // Longer than the server's timeout, so that the flusher's connection goes idle.
+    let consumer = recording(reads.persist_interval(ms(3000)), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    for n in 0..2 {
+        publisher.publish("k", "T", n.to_string()).unwrap();
+        seen.wait_for(n + 1);
+        // The lane is blocked in XREAD and therefore exempt. The reclaimer of a queue is never idle.
+        wait_until("the idle connections to close", || {
+            connections(&server, "streams-pub:").is_empty()
+                && (delivery != config::Delivery::Ordered
+                    || connections(&server, "streams-positions:").is_empty())
+        });
+    }
+    publisher.publish("k", "T", "2").unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["0", "1", "2"]);
+    assert_eq!(consumer.partitions()[0].connects, 1);
+    assert_eq!(warned(topic), [""; 0]);
 }
+in_modes!(server_idle_timeout_causes_no_errors: ordered, work_queue, leased_queue);

@@ -16,35 +16,34 @@ fn with_identity(settings: Settings, pki: &Pki) -> Settings {
     settings.tls_certificate(certificate).tls_key(key)
 }
 
-#[test]
-fn every_publisher_and_consumer_works_with_mutual_tls() {
+fn every_publisher_and_consumer_works_with_mutual_tls(Mode { delivery, .. }: Mode) {
     let pki = Pki::new();
     for protocol in ["TLSv1.2", "TLSv1.3"] {
         let server = pki.server().config(format!("tls-protocols {protocol}"));
         let server = server.config("tls-auth-clients yes").start().unwrap();
         let address = format!("localhost:{},ssl=true", server.port());
-        for_modes("tls", ALL_MODES, |mode, topic| {
-            let settings = with_identity(pki.trust(settings(&address, topic, 1)), &pki);
-            let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
-            let builder = streams.consumer(topic).name("c").delivery(mode);
-            let consumer = recording(builder.block(LONG_BLOCK), &seen).start().unwrap();
-            let mut sent = Vec::new();
-            for (api, publish) in publish_apis(&streams, topic) {
-                // Within one record, and across several.
-                for body in [api.to_owned(), api.repeat(20_000 / api.len())] {
-                    publish(TestMessage {
-                        body: &body,
-                        ..TestMessage::default()
-                    })
-                    .unwrap();
-                    sent.push(body);
-                }
+        let topic = &*unique_topic();
+        let settings = with_identity(pki.trust(settings(&address, topic, 1)), &pki);
+        let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
+        let builder = streams.consumer(topic).name("c").delivery(delivery);
+        let consumer = recording(builder.block(LONG_BLOCK), &seen).start().unwrap();
+        let mut sent = Vec::new();
+        for (api, publish) in publish_apis(&streams, topic) {
+            // Within one record, and across several.
+            for body in [api.to_owned(), api.repeat(20_000 / api.len())] {
+                publish(TestMessage {
+                    body: &body,
+                    ..TestMessage::default()
+                })
+                .unwrap();
+                sent.push(body);
             }
-            assert!(seen.wait_for(sent.len()) == sent);
-            assert_prompt("stopping a blocked read", || consumer.stop());
-        });
+        }
+        assert!(seen.wait_for(sent.len()) == sent);
+        assert_prompt("stopping a blocked read", || consumer.stop());
     }
 }
+in_modes!(every_publisher_and_consumer_works_with_mutual_tls: ordered, work_queue, leased_queue);
 
 #[test]
 fn threads_share_one_session() {

@@ -130,30 +130,25 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         .unwrap();
 }
 
-#[test]
-fn every_mode_consumes_retries_and_replays() {
-    for_modes("existing", ALL_MODES, |mode, _| {
-        let server = server();
-        check_consuming(&server.url(), mode, ["cdc", "cdc:2"], |key, fields| {
-            xadd(&server, key, fields);
-        });
+fn every_mode_consumes_retries_and_replays(Mode { delivery, .. }: Mode) {
+    let server = server();
+    check_consuming(&server.url(), delivery, ["cdc", "cdc:2"], |key, fields| {
+        xadd(&server, key, fields);
     });
 }
+in_modes!(every_mode_consumes_retries_and_replays: ordered, work_queue, leased_queue);
 
-#[test]
-fn streams_may_be_on_different_cluster_nodes() {
+fn streams_may_be_on_different_cluster_nodes(Mode { delivery, .. }: Mode) {
     let cluster = PrivateCluster::start(3, 0).unwrap();
-    for_modes("existing", ALL_MODES, |mode, topic| {
-        let is_elsewhere = |key: &String| {
-            cluster.owner(key).unwrap().port() != cluster.owner(topic).unwrap().port()
-        };
-        let other = (0..100)
-            .map(|n| format!("{{{n}}}{topic}"))
-            .find(is_elsewhere)
-            .unwrap();
-        check_consuming(&cluster.url(), mode, [topic, &other], |key, fields| {
-            xadd(cluster.owner(key).unwrap(), key, fields);
-        });
+    let topic = &*unique_topic();
+    let is_elsewhere =
+        |key: &String| cluster.owner(key).unwrap().port() != cluster.owner(topic).unwrap().port();
+    let other = (0..100)
+        .map(|n| format!("{{{n}}}{topic}"))
+        .find(is_elsewhere)
+        .unwrap();
+    check_consuming(&cluster.url(), delivery, [topic, &other], |key, fields| {
+        xadd(cluster.owner(key).unwrap(), key, fields);
     });
     let keys = cluster
         .nodes()
@@ -161,10 +156,11 @@ fn streams_may_be_on_different_cluster_nodes() {
         .map(|node| command_int(node, &["DBSIZE"]));
     assert_eq!(
         keys.sum::<i64>(),
-        6 + 2,
-        "only the streams and two replay markers remain"
+        2 + i64::from(delivery != Delivery::WorkQueue),
+        "only the streams and the marker of a replay to all consumers remain"
     );
 }
+in_modes!(streams_may_be_on_different_cluster_nodes: ordered, work_queue, leased_queue);
 
 #[test]
 fn entry_without_a_mapping_is_retried_with_its_raw_fields() {
@@ -447,47 +443,46 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
     assert_eq!(admin.trim_now("t").unwrap()[1].trimmed, 0);
 }
 
-#[test]
-fn entry_without_a_required_field_reaches_no_handler() {
+fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode) {
     let typos = [("body", "op", "BodyField"), ("value", "Op", "TypeField")];
-    for_modes("lacking", ALL_MODES, |mode, topic| {
-        for (body, kind, setting) in typos {
-            let server = server();
-            xadd(&server, "cdc", "value 1 body 1 op c Op c");
-            xadd(&server, "cdc", "value 2 op c");
-            let fields = raw(&["cdc"]).body_field(body).type_field(kind);
-            let streams = open_with_topic(&server.url(), topic, fields);
-            let policy = config::OnError::BestEffort;
-            for name in ["messages", "batches", "polling"] {
-                let builder = streams.consumer(topic).name(name).delivery(mode);
-                let builder = builder.filter(["c"]).on_error(policy).block(SHORT);
-                let (seen, calls) = (Seen::default(), Seen::default());
-                let wait_until_blocked = |consumer: &Consumer| {
-                    let status = wait_for_state(consumer, 0, consumer::LaneState::Blocked);
-                    assert!(status.reason.contains(setting), "{}", status.reason);
-                };
-                if name == "polling" {
-                    let mut consumer = builder.start_polling().unwrap();
-                    let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
-                    assert_eq!(batch.len(), 1);
-                    batch.commit();
-                    wait_until_blocked(consumer.consumer());
-                } else if name == "batches" {
-                    let sizes = calls.clone();
-                    let builder = builder.batch_handler(move |batch| {
-                        sizes.push(batch.len());
-                        Ok(())
-                    });
-                    wait_until_blocked(&builder.start().unwrap());
-                    assert_eq!(calls.all(), [1]);
-                } else {
-                    wait_until_blocked(&recording(builder, &seen).start().unwrap());
-                    assert_eq!(seen.all(), ["1"]);
-                }
+    let topic = &*unique_topic();
+    for (body, kind, setting) in typos {
+        let server = server();
+        xadd(&server, "cdc", "value 1 body 1 op c Op c");
+        xadd(&server, "cdc", "value 2 op c");
+        let fields = raw(&["cdc"]).body_field(body).type_field(kind);
+        let streams = open_with_topic(&server.url(), topic, fields);
+        let policy = config::OnError::BestEffort;
+        for name in ["messages", "batches", "polling"] {
+            let builder = streams.consumer(topic).name(name).delivery(delivery);
+            let builder = builder.filter(["c"]).on_error(policy).block(SHORT);
+            let (seen, calls) = (Seen::default(), Seen::default());
+            let wait_until_blocked = |consumer: &Consumer| {
+                let status = wait_for_state(consumer, 0, consumer::LaneState::Blocked);
+                assert!(status.reason.contains(setting), "{}", status.reason);
+            };
+            if name == "polling" {
+                let mut consumer = builder.start_polling().unwrap();
+                let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+                assert_eq!(batch.len(), 1);
+                batch.commit();
+                wait_until_blocked(consumer.consumer());
+            } else if name == "batches" {
+                let sizes = calls.clone();
+                let builder = builder.batch_handler(move |batch| {
+                    sizes.push(batch.len());
+                    Ok(())
+                });
+                wait_until_blocked(&builder.start().unwrap());
+                assert_eq!(calls.all(), [1]);
+            } else {
+                wait_until_blocked(&recording(builder, &seen).start().unwrap());
+                assert_eq!(seen.all(), ["1"]);
             }
         }
-    });
+    }
 }
+in_modes!(entry_without_a_required_field_reaches_no_handler: ordered, work_queue, leased_queue);
 
 #[test]
 fn entry_without_an_optional_field_is_delivered_with_a_warning() {
@@ -546,21 +541,20 @@ fn calls_that_need_times_refuse_other_ids() {
     }
 }
 
-#[test]
-fn lag_is_not_derived_from_other_ids() {
-    for_modes("counted", ALL_MODES, |mode, topic| {
-        let server = server();
-        (1..4).for_each(|n| xadd_with_id(&server, n));
-        let settings = Settings::default().connection_string(server.url());
-        let settings = settings.sample_interval(SAMPLE_INTERVAL);
-        let streams = Streams::open(settings.with_topic(topic, mapped(&["cdc"]))).unwrap();
-        let builder = streams.consumer(topic).delivery(mode).batch_size(1);
-        let _consumer = builder.handler(|_| Err("down").or_block()).start().unwrap();
-        let lag = || partition_status(&streams, topic, 0)?.lag;
-        wait_until("the lag to grow", || lag() >= Some(SECOND));
-        assert!(lag() < Some(HOUR), "{:?}", lag());
-    });
+fn lag_is_not_derived_from_other_ids(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let server = server();
+    (1..4).for_each(|n| xadd_with_id(&server, n));
+    let settings = Settings::default().connection_string(server.url());
+    let settings = settings.sample_interval(SAMPLE_INTERVAL);
+    let streams = Streams::open(settings.with_topic(topic, mapped(&["cdc"]))).unwrap();
+    let builder = streams.consumer(topic).delivery(delivery).batch_size(1);
+    let _consumer = builder.handler(|_| Err("down").or_block()).start().unwrap();
+    let lag = || partition_status(&streams, topic, 0)?.lag;
+    wait_until("the lag to grow", || lag() >= Some(SECOND));
+    assert!(lag() < Some(HOUR), "{:?}", lag());
 }
+in_modes!(lag_is_not_derived_from_other_ids: ordered, work_queue, leased_queue);
 
 #[test]
 fn replay_leaves_the_next_id_to_the_owner() {

@@ -52,79 +52,77 @@ impl Pair {
 }
 
 /// A replica still serves reads, so only the failed renewals can stop the lanes.
-#[test]
-fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
-    for_modes("demoted", ALL_MODES, |mode, topic| {
-        let pair = Pair::start();
-        let [one, _] = &pair.0;
-        fill_backlog(one, topic, 400);
-        let a = slow_member_with(
-            &one.url(),
-            topic,
-            |b| b.delivery(mode),
-            || thread::sleep(ms(20)),
-        );
-        pair.set_replica(1, true);
-        pair.wait_for_link(1);
-        a.wait_for_call();
-        pair.set_replica(1, false);
-        pair.set_replica(0, true);
-        let demoted = Instant::now();
-        let publisher = a.streams.publisher(topic).unwrap();
-        wait_until("a rejected publish", || {
-            match publisher.publish("k", "T", "late") {
-                Ok(_) => false,
-                Err(e) => {
-                    assert!(
-                        e.is_retryable() && e.outcome() == Outcome::NotApplied,
-                        "{e}"
-                    );
-                    true
-                }
+fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .. }: Mode) {
+    let topic = &*unique_topic();
+    let pair = Pair::start();
+    let [one, _] = &pair.0;
+    fill_backlog(one, topic, 400);
+    let a = slow_member_with(
+        &one.url(),
+        topic,
+        |b| b.delivery(delivery),
+        || thread::sleep(ms(20)),
+    );
+    pair.set_replica(1, true);
+    pair.wait_for_link(1);
+    a.wait_for_call();
+    pair.set_replica(1, false);
+    pair.set_replica(0, true);
+    let demoted = Instant::now();
+    let publisher = a.streams.publisher(topic).unwrap();
+    wait_until("a rejected publish", || {
+        match publisher.publish("k", "T", "late") {
+            Ok(_) => false,
+            Err(e) => {
+                assert!(
+                    e.is_retryable() && e.outcome() == Outcome::NotApplied,
+                    "{e}"
+                );
+                true
             }
-        });
-        pair.wait_for_link(0);
-        thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
-        let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
-        assert_eq!(late, 0, "handler calls started after the leases expired");
-        assert!(
-            a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
-            "the lanes should have been busy"
-        );
-        // A work queue member has only a heartbeat, and no partition leases.
-        if mode == Delivery::WorkQueue {
-            wait_for_state(&a.consumer, 0, consumer::LaneState::LeaseExpired);
-        } else {
-            assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
         }
-        pair.set_replica(0, false);
-        let took = a.wait_for_call();
-        println!("resumed after {took:?}");
-        assert!(took < RECOVERY_LIMIT, "{took:?}");
-        publisher.publish("k", "T", "late").unwrap();
     });
+    pair.wait_for_link(0);
+    thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
+    let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
+    assert_eq!(late, 0, "handler calls started after the leases expired");
+    assert!(
+        a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
+        "the lanes should have been busy"
+    );
+    // A work queue member has only a heartbeat, and no partition leases.
+    if delivery == Delivery::WorkQueue {
+        wait_for_state(&a.consumer, 0, consumer::LaneState::LeaseExpired);
+    } else {
+        assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
+    }
+    pair.set_replica(0, false);
+    let took = a.wait_for_call();
+    println!("resumed after {took:?}");
+    assert!(took < RECOVERY_LIMIT, "{took:?}");
+    publisher.publish("k", "T", "late").unwrap();
 }
+in_modes!(owner_on_demoted_server_stops_at_lease_expiry_and_recovers: ordered, work_queue, leased_queue);
 
 /// Connections to the old primary still work but see no new data, so clients must close them.
-#[test]
-fn clients_reconnect_to_new_primary_after_demotion() {
+fn clients_reconnect_to_new_primary_after_demotion(Mode { delivery, .. }: Mode) {
     thread::scope(|s| {
-        for (name, work) in [("moved-idle", ms(0)), ("moved-busy", ms(20))] {
+        for work in [ms(0), ms(20)] {
+            s.spawn(move || run_failover(&unique_topic(), delivery, work, |b| b));
+        }
+        if delivery == Delivery::Ordered {
             s.spawn(move || {
-                for_modes(name, ALL_MODES, |mode, topic| {
-                    run_failover(topic, mode, work, |b| b);
-                });
+                run_failover("moved-sync", delivery, ms(20), |b| {
+                    b.persist(Persist::SyncBatch)
+                })
+            });
+            s.spawn(move || {
+                run_failover("moved-static", delivery, ms(20), |b| b.instance_of(0, 1))
             });
         }
-        let mode = Delivery::Ordered;
-        s.spawn(move || {
-            run_failover("moved-sync", mode, ms(20), |b| {
-                b.persist(Persist::SyncBatch)
-            });
-        });
-        s.spawn(move || run_failover("moved-static", mode, ms(20), |b| b.instance_of(0, 1)));
     });
 }
+in_modes!(clients_reconnect_to_new_primary_after_demotion: ordered, work_queue, leased_queue);
 
 /// Runs a failover behind one address. The lanes are busy unless `work` is zero.
 fn run_failover(

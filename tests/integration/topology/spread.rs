@@ -46,137 +46,146 @@ fn to_each_partition(body: &str) -> Vec<Record<'_>> {
         .collect()
 }
 
-#[test]
-fn every_publisher_and_mode_works_across_nodes() {
-    let cluster = PrivateCluster::start(3, 0).unwrap();
-    let test = |mode, topic: &str| {
-        partition_node(&cluster, topic);
-        let streams = open_with_topic(&cluster.url(), topic, spread());
-        let (seen, is_fixed) = (Seen::default(), Switch::default());
-        let builder = streams
-            .consumer(topic)
-            .name("c")
-            .delivery(mode)
-            .block(SHORT);
-        let builder = match mode {
-            Delivery::Ordered => builder.persist(Persist::SyncBatch).dead_letter_after(0),
-            Delivery::LeasedQueue => builder.dead_letter_after(0),
-            _ => builder.retry(1).retry_delays(SHORT, SHORT),
-        };
-        let builder = if topic.starts_with("pooled") {
-            builder.concurrency(3)
-        } else {
-            builder
-        };
-        let (log, fixed) = (seen.clone(), is_fixed.clone());
-        let consumer = builder.handler(move |m: &Message<'_>| {
-            if m.body().starts_with(b"bad") && !fixed.is_on() {
-                return Err("not fixed".into());
-            }
-            log.push(format!("{} {}", m.partition(), body_text(m).trim_end()));
-            Ok(())
-        });
-        let consumer = consumer.start().unwrap();
-
-        let (publisher, mut expected) = (streams.publisher(topic).unwrap(), Vec::new());
-        let batch = to_each_partition("deduped")
-            .into_iter()
-            .map(|m| m.dedupe("id", DAY));
-        let batch: Vec<_> = batch.collect();
-        let ids = || {
-            publisher
-                .publish_batch(&batch)
-                .into_iter()
-                .map(Result::unwrap)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(ids(), ids());
-        let (apis, external) = (
-            publish_apis(&streams, topic),
-            "bad".to_owned() + &" ".repeat(INLINE),
-        );
-        for p in 0..PARTITIONS {
-            for (body, send) in &apis {
-                send(TestMessage {
-                    key: "k",
-                    body,
-                    partition: Some(p),
-                })
-                .unwrap();
-                expected.push(format!("{p} {body}"));
-            }
-            let message = |body| publisher.message::<str, str>("T", body).partition(p);
-            message(&external).publish().unwrap();
-            message("delayed").deliver_after(SHORT).publish().unwrap();
-            assert!(
-                publisher
-                    .cancel(&message("never").deliver_after(DAY).publish().unwrap())
-                    .unwrap()
-            );
-            expected.extend(["deduped", "bad", "delayed"].map(|body| format!("{p} {body}")));
-        }
-        wait_for_dead_letters(&streams, topic, 4);
-        let retried: u64 = consumer.partitions().iter().map(|p| p.retried).sum();
-        assert_eq!(retried > 0, mode == Delivery::WorkQueue);
-        is_fixed.turn_on();
-        for count in [4, 0] {
-            assert_eq!(
-                dead_letter_admin(&streams, topic)
-                    .replay_all(TO_ALL, 1000)
-                    .unwrap()
-                    .replayed,
-                count
-            );
-        }
-        seen.wait_for(expected.len());
-        wait_until("lag samples", || {
-            streams.partitions().iter().all(|p| p.sample_age.is_some())
-        });
-        consumer.drain(LONG).unwrap();
-        assert_eq!(sorted(seen.all()), sorted(expected.clone()));
-        drop((consumer, apis, publisher, streams));
-
-        // This client has no settings for the topic.
-        let streams = Streams::connect(cluster.url()).unwrap();
-        let e = streams
-            .publisher(topic)
-            .unwrap()
-            .publish("k", "T", "x")
-            .unwrap_err();
-        assert!(
-            e.kind() == ErrorKind::Config && e.to_string().contains("CoLocatePartitions"),
-            "{e}"
-        );
-        let admin = streams.admin();
-        assert!(!admin.describe(topic).unwrap().unwrap().co_located);
-        let (mut tail, mut entries) = (admin.tail(topic, ResetTo::Start).unwrap(), 0);
-        wait_until("the tail", || {
-            entries += tail.next(SHORT).unwrap().len();
-            entries == expected.len() + 4
-        });
-        let reset = admin.reset(topic, "c", ResetTo::Start).force();
-        let reset = if mode == Delivery::Ordered {
-            reset
-        } else {
-            reset.pending(PendingPolicy::Keep)
-        };
-        assert_eq!(reset.apply().unwrap().len(), 4);
-        assert_eq!(admin.grow(topic, 6).unwrap(), 4);
-        let count_keys = |pattern: String| -> usize {
-            cluster
-                .nodes()
-                .iter()
-                .map(|n| run_command(n, &["KEYS", &pattern]).items().len())
-                .sum()
-        };
-        admin.delete_consumer(topic, "c").force().apply().unwrap();
-        assert_eq!(count_keys(format!("re:p:*{topic}*")), 0);
-        admin.delete(topic).dead_letters().force().apply().unwrap();
-        assert_eq!(count_keys(format!("*{topic}*")), 0);
+fn every_publisher_works_across_nodes(
+    Mode {
+        delivery: mode,
+        has_pool,
+        ..
+    }: Mode,
+) {
+    let (cluster, topic) = (
+        PrivateCluster::start(3, 0).unwrap(),
+        if has_pool { "pooled" } else { "wide" },
+    );
+    partition_node(&cluster, topic);
+    let streams = open_with_topic(&cluster.url(), topic, spread());
+    let (seen, is_fixed) = (Seen::default(), Switch::default());
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .delivery(mode)
+        .block(SHORT);
+    let builder = match mode {
+        Delivery::Ordered => builder.persist(Persist::SyncBatch).dead_letter_after(0),
+        Delivery::LeasedQueue => builder.dead_letter_after(0),
+        _ => builder.retry(1).retry_delays(SHORT, SHORT),
     };
-    for_modes("wide", ALL_MODES, test);
-    for_modes("pooled", &[Delivery::WorkQueue], test);
+    let builder = if has_pool {
+        builder.concurrency(3)
+    } else {
+        builder
+    };
+    let (log, fixed) = (seen.clone(), is_fixed.clone());
+    let consumer = builder.handler(move |m: &Message<'_>| {
+        if m.body().starts_with(b"bad") && !fixed.is_on() {
+            return Err("not fixed".into());
+        }
+        log.push(format!("{} {}", m.partition(), body_text(m).trim_end()));
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
 
+    let (publisher, mut expected) = (streams.publisher(topic).unwrap(), Vec::new());
+    let batch = to_each_partition("deduped")
+        .into_iter()
+        .map(|m| m.dedupe("id", DAY));
+    let batch: Vec<_> = batch.collect();
+    let ids = || {
+        publisher
+            .publish_batch(&batch)
+            .into_iter()
+            .map(Result::unwrap)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(ids(), ids());
+    let (apis, external) = (
+        publish_apis(&streams, topic),
+        "bad".to_owned() + &" ".repeat(INLINE),
+    );
+    for p in 0..PARTITIONS {
+        for (body, send) in &apis {
+            send(TestMessage {
+                key: "k",
+                body,
+                partition: Some(p),
+            })
+            .unwrap();
+            expected.push(format!("{p} {body}"));
+        }
+        let message = |body| publisher.message::<str, str>("T", body).partition(p);
+        message(&external).publish().unwrap();
+        message("delayed").deliver_after(SHORT).publish().unwrap();
+        assert!(
+            publisher
+                .cancel(&message("never").deliver_after(DAY).publish().unwrap())
+                .unwrap()
+        );
+        expected.extend(["deduped", "bad", "delayed"].map(|body| format!("{p} {body}")));
+    }
+    wait_for_dead_letters(&streams, topic, 4);
+    let retried: u64 = consumer.partitions().iter().map(|p| p.retried).sum();
+    assert_eq!(retried > 0, mode == Delivery::WorkQueue);
+    is_fixed.turn_on();
+    for count in [4, 0] {
+        assert_eq!(
+            dead_letter_admin(&streams, topic)
+                .replay_all(TO_ALL, 1000)
+                .unwrap()
+                .replayed,
+            count
+        );
+    }
+    seen.wait_for(expected.len());
+    wait_until("lag samples", || {
+        streams.partitions().iter().all(|p| p.sample_age.is_some())
+    });
+    consumer.drain(LONG).unwrap();
+    assert_eq!(sorted(seen.all()), sorted(expected.clone()));
+    drop((consumer, apis, publisher, streams));
+
+    // This client has no settings for the topic.
+    let streams = Streams::connect(cluster.url()).unwrap();
+    let e = streams
+        .publisher(topic)
+        .unwrap()
+        .publish("k", "T", "x")
+        .unwrap_err();
+    assert!(
+        e.kind() == ErrorKind::Config && e.to_string().contains("CoLocatePartitions"),
+        "{e}"
+    );
+    let admin = streams.admin();
+    assert!(!admin.describe(topic).unwrap().unwrap().co_located);
+    let (mut tail, mut entries) = (admin.tail(topic, ResetTo::Start).unwrap(), 0);
+    wait_until("the tail", || {
+        entries += tail.next(SHORT).unwrap().len();
+        entries == expected.len() + 4
+    });
+    let reset = admin.reset(topic, "c", ResetTo::Start).force();
+    let reset = if mode == Delivery::Ordered {
+        reset
+    } else {
+        reset.pending(PendingPolicy::Keep)
+    };
+    assert_eq!(reset.apply().unwrap().len(), 4);
+    assert_eq!(admin.grow(topic, 6).unwrap(), 4);
+    let count_keys = |pattern: String| -> usize {
+        cluster
+            .nodes()
+            .iter()
+            .map(|n| run_command(n, &["KEYS", &pattern]).items().len())
+            .sum()
+    };
+    admin.delete_consumer(topic, "c").force().apply().unwrap();
+    assert_eq!(count_keys(format!("re:p:*{topic}*")), 0);
+    admin.delete(topic).dead_letters().force().apply().unwrap();
+    assert_eq!(count_keys(format!("*{topic}*")), 0);
+}
+in_modes!(every_publisher_works_across_nodes: ordered, work_queue, pool, leased_queue);
+
+#[test]
+fn expired_entries_are_trimmed_on_every_node() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
     let aged = retention_settings(HOUR)
         .partitions(PARTITIONS)
         .co_locate_partitions(false);

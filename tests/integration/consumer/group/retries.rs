@@ -428,47 +428,46 @@ fn retry_after_follows_delivery_mode_and_policy() {
 }
 
 /// Dead-lettering deletes the last retry of a batch, so the lane cannot look it up after the restart.
-#[test]
-fn server_restart_does_not_redeliver_processed_retries() {
+fn server_restart_does_not_redeliver_processed_retries(Mode { delivery, .. }: Mode) {
     capture_logs();
-    for_modes("retries-restart", QUEUE_MODES, |mode, topic| {
-        let server = Arc::new(PrivateServer::builder().aof(Aof::Always).start().unwrap());
-        let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
-        let restarts = Seen::<()>::default();
-        let (hook_server, hook_restarts) = (Arc::downgrade(&server), restarts.clone());
-        let event = format!("event=message_dead_lettered topic={topic} ");
-        // Runs on the lane's thread, before its next acknowledgement.
-        on_log(move |line| {
-            if line.contains(&event)
-                && let Some(server) = hook_server.upgrade()
-            {
-                server.kill();
-                server.restart().unwrap();
-                hook_restarts.push(());
-            }
-        });
-        let _consumer = worker(&streams, topic)
-            .delivery(mode)
-            .retry(1)
-            .retry_delays(HOUR, HOUR)
-            .retry_jitter(0)
-            .handler(recording_handler(&seen, |m| {
-                m.attempt() == 1 || m.body() == b"2"
-            }))
-            .start()
-            .unwrap();
-        publish(&streams, topic, 0..3);
-        let queue = format!("re:r:{{{topic}}}:c");
-        wait_until("the retries", || {
-            command_int(&server, &["ZCARD", &queue]) == 3
-        });
-        // Halves the due times, so that all retries become due together and in order.
-        run_command(
-            &server,
-            &["ZUNIONSTORE", &queue, "1", &queue, "WEIGHTS", "0.5"],
-        );
-        restarts.wait_for(1);
-        wait_until_drained(&server, topic, 1);
-        assert_eq!(bodies(&seen.all()), ["0", "1", "2", "0", "1", "2"]);
+    let topic = &*unique_topic();
+    let server = Arc::new(PrivateServer::builder().aof(Aof::Always).start().unwrap());
+    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let restarts = Seen::<()>::default();
+    let (hook_server, hook_restarts) = (Arc::downgrade(&server), restarts.clone());
+    let event = format!("event=message_dead_lettered topic={topic} ");
+    // Runs on the lane's thread, before its next acknowledgement.
+    on_log(move |line| {
+        if line.contains(&event)
+            && let Some(server) = hook_server.upgrade()
+        {
+            server.kill();
+            server.restart().unwrap();
+            hook_restarts.push(());
+        }
     });
+    let _consumer = worker(&streams, topic)
+        .delivery(delivery)
+        .retry(1)
+        .retry_delays(HOUR, HOUR)
+        .retry_jitter(0)
+        .handler(recording_handler(&seen, |m| {
+            m.attempt() == 1 || m.body() == b"2"
+        }))
+        .start()
+        .unwrap();
+    publish(&streams, topic, 0..3);
+    let queue = format!("re:r:{{{topic}}}:c");
+    wait_until("the retries", || {
+        command_int(&server, &["ZCARD", &queue]) == 3
+    });
+    // Halves the due times, so that all retries become due together and in order.
+    run_command(
+        &server,
+        &["ZUNIONSTORE", &queue, "1", &queue, "WEIGHTS", "0.5"],
+    );
+    restarts.wait_for(1);
+    wait_until_drained(&server, topic, 1);
+    assert_eq!(bodies(&seen.all()), ["0", "1", "2", "0", "1", "2"]);
 }
+in_modes!(server_restart_does_not_redeliver_processed_retries: work_queue, leased_queue);
