@@ -2,21 +2,11 @@
 
 use std::{
     fs,
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, Ordering::SeqCst},
-        mpsc,
-    },
-    thread,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
-use streamlane::{
-    config::{Persist, StartFrom},
-    consumer::LaneState,
-    health::Status,
-    *,
-};
+use streamlane::{config::Persist, consumer::LaneState, health::Status, *};
 
 use crate::support::{process::run_isolated, *};
 

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{config::OnError, consumer::LaneState, testing::PrivateServer, *};
+use streamlane::*;
 
 use crate::support::*;
 

@@ -6,11 +6,10 @@ use std::{
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use streamlane::{
-    consumer::LaneState,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::dead_letters::DeadLetterReason,
     config::{Delivery, StartFrom},
     idempotency::SourcePosition,
     producer::Record,
-    testing::Reply,
     *,
 };
 

@@ -1,16 +1,6 @@
-//! Pausing, draining and `MaxInFlight` in queues.
+//! Pausing and draining queues.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::SeqCst},
-    },
-    thread,
-    time::Duration,
-};
-
-use streamlane::{config::Delivery, consumer::LaneState, *};
+use streamlane::*;
 
 use crate::support::{queue::*, *};
 

@@ -2,12 +2,7 @@
 
 use std::{collections::BTreeSet, thread};
 
-use streamlane::{
-    config::{Delivery, OnError},
-    consumer::{ConsumerBuilder, LaneState},
-    handler::Action,
-    *,
-};
+use streamlane::{config::Delivery, consumer::ConsumerBuilder, *};
 
 use super::child::ChildConfig;
 use crate::support::{queue::*, *};

@@ -5,13 +5,13 @@ use std::{
         Arc,
         atomic::{AtomicU32, Ordering::SeqCst},
     },
-    time::{Duration, Instant, SystemTime},
+    time::Duration,
 };
 
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason},
     config::{ConsumerSettings, OnError, Persist, StartFrom},
-    consumer::{ConsumerBuilder, LaneState},
+    consumer::ConsumerBuilder,
     handler::Action,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
