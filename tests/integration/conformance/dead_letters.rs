@@ -108,6 +108,10 @@ pub fn evicted_dead_letters_are_reported(mode: Mode) {
     case.redis("CONFIG SET stream-node-max-entries 5");
     case.publish(0, &["dead"; 30]);
     let instance = case.start(|b| b.dead_letter_retention(10, HOUR));
+    // A worker that exits resets the shared log throttle.
+    wait_until("the dead letters", || {
+        instance.total(|p| p.dead_lettered) == 30
+    });
     instance.finish();
     let kept = case.dead_letters().len() as u64;
     assert!((10..=15).contains(&kept), "{kept}");
