@@ -26,11 +26,6 @@ pub(crate) struct PendingSummary {
     pub(crate) members: Vec<String>,
 }
 
-/// Converts the idle time in an `XPENDING` reply. It is -1 for an entry that `XNACK` released.
-pub(crate) fn idle_time(ms: i64) -> Duration {
-    Duration::from_millis(ms.try_into().unwrap_or(0))
-}
-
 /// Lists the pending entries in an inclusive ID range, optionally only those of one member.
 pub(crate) fn xpending(
     key: impl AsRef<[u8]>,
@@ -39,11 +34,12 @@ pub(crate) fn xpending(
     count: usize,
     member: Option<&str>,
 ) -> Request<Vec<PendingEntry>> {
-    let parse = |(id, member, idle, deliveries): (Vec<u8>, Vec<u8>, _, _)| {
+    let parse = |(id, member, idle, deliveries): (Vec<u8>, Vec<u8>, i64, _)| {
         Ok(PendingEntry {
             id: parse_id(&id)?,
             member: String::from_utf8_lossy(&member).into(),
-            idle: idle_time(idle),
+            // The idle time is -1 for an entry that `XNACK` released.
+            idle: Duration::from_millis(u64::try_from(idle).unwrap_or(0)),
             deliveries,
         })
     };

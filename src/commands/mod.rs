@@ -28,8 +28,7 @@ mod xtrim;
 
 pub(crate) use self::{
     group::{
-        PendingEntry, idle_time, xack, xgroup_create, xgroup_destroy, xgroup_setid, xpending,
-        xpending_summary,
+        PendingEntry, xack, xgroup_create, xgroup_destroy, xgroup_setid, xpending, xpending_summary,
     },
     hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpexpire, hpttl, hset, hsetnx},
     history::{

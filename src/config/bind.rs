@@ -423,6 +423,11 @@ mod tests {
                 "did you mean Streams:Consumers[0]:Backpressure:Capacity?",
             ),
             (
+                r#"{"KEYPREFIKS": "a"}"#,
+                "Streams:KEYPREFIKS: ",
+                "did you mean Streams:KeyPrefix?",
+            ),
+            (
                 r#"{"Consumer s": []}"#,
                 "Streams:Consumer s: ",
                 "did you mean Streams:Consumers?",

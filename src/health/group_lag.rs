@@ -6,6 +6,7 @@ use redis::{FromRedisValue, Value};
 
 use crate::{
     commands::{self, StreamInfo},
+    runtime::clock,
     wire::StreamId,
 };
 
@@ -96,9 +97,21 @@ pub(crate) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
 /// Summarizes an extended `XPENDING` reply. Returns the default if the reply is malformed.
 pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
     // ID, member, idle milliseconds and delivery count.
-    let entries: Vec<(Value, Value, i64, u64)> = decode(reply).unwrap_or_default();
+    let entries: Vec<(String, Value, i64, u64)> = decode(reply).unwrap_or_default();
+    // An entry that `XNACK` released has no idle time. Its age reveals it if no member claims it.
+    let age = |id| {
+        clock::wall()
+            .duration_since(StreamId::parse(id)?.checked_timestamp()?)
+            .ok()
+    };
+    let idle = entries
+        .iter()
+        .map(|(id, _, ms, _)| match u64::try_from(*ms) {
+            Ok(ms) => Duration::from_millis(ms),
+            Err(_) => age(id.as_bytes()).unwrap_or_default(),
+        });
     PendingSample {
-        oldest_idle: entries.iter().map(|e| commands::idle_time(e.2)).max(),
+        oldest_idle: idle.max(),
         max_deliveries: entries.iter().map(|e| e.3).max(),
     }
 }

@@ -13,8 +13,17 @@ end
 if from ~= '' then
   collect(from)
 else
-  for _, owner in ipairs(redis.call('XPENDING', stream, group)[4] or {}) do
+  local summary = redis.call('XPENDING', stream, group)
+  local unowned = summary[1]
+  for _, owner in ipairs(summary[4] or {}) do
+    unowned = unowned - owner[2]
     if owner[1] ~= member and #pending < count then collect(owner[1]) end
+  end
+  -- Entries that XNACK released have no owner, and count as idle since 1970.
+  if unowned > 0 and #pending < count then
+    for _, entry in ipairs(redis.call('XPENDING', stream, group, 'IDLE', '1000000000000', '-', '+', count - #pending)) do
+      if entry[2] == '' then pending[#pending + 1] = entry[1] end
+    end
   end
 end
 local reply, claimed = {#pending}, {}

@@ -183,6 +183,10 @@ fn pending_summary_reports_maxima() {
     assert_eq!(parse_pending(reply.as_bytes()), want);
     let released = parse_pending(b"*1\r\n*4\r\n$3\r\n1-1\r\n$0\r\n\r\n:-1\r\n:1\r\n");
     assert_eq!(released.oldest_idle, Some(Duration::ZERO));
+    let id = StreamId::starting_at(clock::wall() - Duration::from_mins(5));
+    let old = format!("*1\r\n*4\r\n+{id}\r\n+\r\n:-1\r\n:1\r\n");
+    let age = parse_pending(old.as_bytes()).oldest_idle.unwrap();
+    assert!((300..600).contains(&age.as_secs()), "{age:?}");
     for none in [
         "*0\r\n",
         "-ERR no\r\n",

@@ -370,7 +370,7 @@ fn scheduling_ends_despite_a_corrupt_item_id() {
 }
 
 #[test]
-fn entry_released_by_another_client_has_no_idle_time() {
+fn entry_released_by_another_client_has_no_idle_time_and_is_delivered() {
     let (server, streams, ids) = topic_with_messages("released", 1);
     let key = stream_key("released", 0);
     run(&server, &format!("XGROUP CREATE {key} c 0"));
@@ -387,4 +387,10 @@ fn entry_released_by_another_client_has_no_idle_time() {
         .unwrap();
     assert_eq!(page.messages[0].member.is_empty(), is_released);
     assert!(page.messages[0].idle < HOUR, "{}", page.messages[0]);
+
+    let seen = Seen::default();
+    let _consumer = recording(leased_worker(&streams, "released"), &seen)
+        .start()
+        .unwrap();
+    assert_eq!(seen.wait_for(1), ["0"]);
 }
