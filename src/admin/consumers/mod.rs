@@ -218,6 +218,7 @@ fn summarize(
         if position < Some(newest) {
             let from = position.map(|id| id.max(stream.first.unwrap_or(id)));
             let time_lag = from.map(|id| Duration::from_millis(newest.ms() - id.ms()));
+            let time_lag = time_lag.filter(|_| newest.checked_timestamp().is_some());
             info.time_lag = info.time_lag.zip(time_lag).map(|(a, b)| a.max(b));
             // A group's ordinal also counts its pending entries. Trimmed entries do not count as lag.
             let ordinal = stored.ordinal.filter(|_| !state.mode.is_group());

@@ -8,6 +8,7 @@ mod case;
 mod dead_letters;
 mod delivery;
 mod faults;
+mod health;
 mod instance;
 mod lifecycle;
 mod outages;
@@ -59,6 +60,7 @@ promises! {
     delivery::trimmed_messages_are_reported_as_a_gap except NEEDS_SERVER, RETRIES_ARE_NOT_TRIMMED;
     delivery::message_that_is_trimmed_during_its_call_is_still_retried except NEEDS_SERVER;
     delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
+    health::blocked_start_is_not_ready except NEEDS_SERVER;
 
     policies::best_effort_skips_only_the_failed_message;
     policies::failure_logs_are_throttled;

@@ -553,6 +553,7 @@ fn lag_is_not_derived_from_other_ids(Mode { delivery, .. }: Mode) {
     let lag = || partition_status(&streams, topic, 0)?.lag;
     wait_until("the lag to grow", || lag() >= Some(SECOND));
     assert!(lag() < Some(HOUR), "{:?}", lag());
+    assert_eq!(streams.admin().consumers(topic).unwrap()[0].time_lag, None);
 }
 in_modes!(lag_is_not_derived_from_other_ids: ordered, work_queue, leased_queue);
 
