@@ -46,6 +46,7 @@ impl Settings {
         validate(&others, true, &mut problems);
         let path = format!("consumer {}/{}", consumer.topic, self.name_of(consumer));
         check_consumer(path, consumer, &mut problems);
+        check_filter(self, consumer, &mut problems);
         problems.into_result()
     }
 }
@@ -60,6 +61,7 @@ pub(super) fn validate(s: &Settings, environment_known: bool, problems: &mut Pro
     }
     for (i, consumer) in s.consumers.iter().enumerate() {
         check_consumer(format!("Streams:Consumers[{i}]"), consumer, problems);
+        check_filter(s, consumer, problems);
     }
     for (i, producer) in s.producers.iter().enumerate() {
         check_producer(format!("Streams:Producers[{i}]"), producer, problems);
@@ -142,7 +144,7 @@ fn check_topic(
         v.no_effect(&keys, "ClaimCheck", text);
     }
     if topic.has_existing_streams() {
-        return check_existing_streams(s, name, topic, &mut v);
+        return check_existing_streams(s, topic, &mut v);
     }
     let text = "without StreamKeys; remove it or list the streams to read";
     v.no_effect(&["BodyField", "KeyField", "TypeField"], "StreamKeys", text);
@@ -169,7 +171,6 @@ fn check_topic(
 
 fn check_existing_streams(
     s: &Settings,
-    name: &str,
     topic: &TopicSettings,
     v: &mut Validator<'_, TopicSettings>,
 ) {
@@ -203,10 +204,15 @@ fn check_existing_streams(
         };
         v.conflict(&["StreamKeys"], &format!("{key:?} {problem}"));
     }
-    let filters = |c: &ConsumerSettings| c.topic == name && !c.filter.is_empty();
-    if topic.type_field.is_none() && s.consumers.iter().any(filters) {
+}
+
+/// Rejects a filter on existing streams that have no message types.
+fn check_filter(s: &Settings, consumer: &ConsumerSettings, problems: &mut Problems) {
+    let topic = s.topic(&consumer.topic);
+    if topic.has_existing_streams() && topic.type_field.is_none() && !consumer.filter.is_empty() {
+        let path = format!("Streams:Topics:{}", printable(&consumer.topic));
         let text = "is not set, so a consumer's Filter would skip every message; set TypeField or remove Filter";
-        v.conflict(&["TypeField"], text);
+        Validator::new(&topic, path, problems).conflict(&["TypeField"], text);
     }
 }
 

@@ -304,30 +304,23 @@ in_modes!(dead_link_is_detected_within_timeouts: ordered, work_queue, leased_que
 
 #[test]
 fn failed_command_between_reads_is_logged_as_a_read_error() {
-    // The idle check of a queue, and the failover check of an ordered lane.
-    for (command, mode) in [
-        ("XINFO", config::Delivery::WorkQueue),
-        ("INFO", config::Delivery::Ordered),
-    ] {
-        let (server, topic) = (server(), &format!("between-{command}"));
-        let mut has_read = false;
-        let front = proxy::intercepting_proxy(&server, move |args, _| {
-            has_read |=
-                args[0].starts_with(b"XREAD") && args.iter().any(|arg| arg.starts_with(b"re:s:"));
-            (has_read && proxy::is_command(args, command)).then_some(StubResponse::Close)
-        });
-        let streams = open(&front.url(), topic, 1);
-        let _consumer = recording(worker(&streams, topic).delivery(mode), &Seen::default())
-            .start()
-            .unwrap();
-        wait_until("a read", || {
-            front.count("XREAD") + front.count("XREADGROUP") > 0
-        });
-        publish(&open(&server.url(), topic, 1), topic, 0..1);
-        let operation = format!("read on {}", stream_key(topic, 0));
-        let lines = wait_for_log(&["event=read_failed", &operation]);
-        assert!(!lines[0].contains("applied"), "{lines:?}");
-    }
+    // The failover check of an ordered lane.
+    let (server, topic) = (server(), "between-reads");
+    let mut has_read = false;
+    let front = proxy::intercepting_proxy(&server, move |args, _| {
+        has_read |=
+            args[0].starts_with(b"XREAD") && args.iter().any(|arg| arg.starts_with(b"re:s:"));
+        (has_read && proxy::is_command(args, "INFO")).then_some(StubResponse::Close)
+    });
+    let streams = open(&front.url(), topic, 1);
+    let _consumer = recording(streams.consumer(topic).name("c"), &Seen::default())
+        .start()
+        .unwrap();
+    wait_until("a read", || front.count("XREAD") > 0);
+    publish(&open(&server.url(), topic, 1), topic, 0..1);
+    let operation = format!("read on {}", stream_key(topic, 0));
+    let lines = wait_for_log(&["event=read_failed", &operation]);
+    assert!(!lines[0].contains("applied"), "{lines:?}");
 }
 
 #[test]

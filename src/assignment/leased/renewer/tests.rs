@@ -14,9 +14,8 @@ use std::{
 use super::*;
 use crate::{
     assignment::{context::AssignmentContext, mailbox::ReadFault},
-    net::Target,
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
-    wire::{InstanceId, Keys},
+    wire::InstanceId,
 };
 
 const N: u32 = 4;

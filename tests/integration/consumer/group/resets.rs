@@ -55,7 +55,7 @@ fn group_reset_keeps_or_drops_pending_entries() {
     );
     assert!(preview.to_string().contains("pending 5"), "{preview}");
     let e = reset(ResetTo::Start).apply().unwrap_err();
-    assert!(e.to_string().contains("PendingPolicy::Keep"), "{e}");
+    assert!(e.to_string().contains("--pending keep"), "{e}");
     reset(ResetTo::End)
         .pending(PendingPolicy::Keep)
         .apply()
@@ -190,7 +190,7 @@ fn reset_with_pending_entries_requires_policy() {
     refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
     let e = reset().apply().unwrap_err();
-    assert!(e.to_string().contains("PendingPolicy::"), "{e}");
+    assert!(e.to_string().contains("--pending drop"), "{e}");
     assert_eq!(pending_count(&server, &key), 5, "nothing was changed");
     reset()
         .force()
