@@ -55,7 +55,7 @@ impl ConsumerEnv {
             _ if settings.persist == Persist::None => 0,
             max => max,
         };
-        let (topic, name) = (&*settings.topic, client.name_of(&settings).to_string());
+        let (topic, name) = (&*settings.topic, client.name_of(&settings));
         let topic_settings = client.topic(topic);
         let fields = topic_settings.existing_streams().map(|e| e.fields);
         Self {

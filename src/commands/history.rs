@@ -32,7 +32,7 @@ pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool>
         return Ok(false);
     };
     let reply = c.request(timeout, |out| {
-        resp::encode_command(out, &[b"INFO", b"replication"])
+        resp::encode_command(out, &[b"INFO", b"replication"]);
     });
     let Some(info) = if_available(reply.and_then(Reply::text))? else {
         return Ok(false);

@@ -236,12 +236,12 @@ impl LagState {
         if self.waiting.is_none_or(|(id, _)| Some(id) <= reached) {
             self.waiting = stream.newest.map(|id| (id, now_ms));
         }
-        let oldest_age = group.and_then(|g| match lag {
-            Some(0) => Some(Duration::ZERO),
-            _ => {
-                let since = g.delivered.max(stream.first.unwrap_or_default());
-                self.age(since, (now_ms, wall_ms))
+        let oldest_age = group.and_then(|g| {
+            if lag == Some(0) {
+                return Some(Duration::ZERO);
             }
+            let since = g.delivered.max(stream.first.unwrap_or_default());
+            self.age(since, (now_ms, wall_ms))
         });
         let sample = LagSample {
             reply: *reply,

@@ -81,7 +81,7 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
             }
         }
         Loss::Group(how) => {
-            log::error!("consumer group was lost {how} (event=group_lost {context})")
+            log::error!("consumer group was lost {how} (event=group_lost {context})");
         }
         Loss::Tail(id) => log::error!(
             "a failover or restart of Redis lost messages that this process published or read \

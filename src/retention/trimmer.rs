@@ -330,7 +330,7 @@ impl Trimmer {
         let stats = Arc::clone(&self.dead_letters);
         self.for_each_server(round, has_due, |c, topics, errors| {
             for ServedTopic { topic, state } in topics {
-                for (consumer, stream) in state.dead_letters.iter_mut() {
+                for (consumer, stream) in &mut state.dead_letters {
                     if stream.due > now {
                         continue;
                     }

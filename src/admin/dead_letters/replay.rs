@@ -18,6 +18,9 @@ use crate::{
     },
 };
 
+/// The name and value of a stream entry's field.
+type BorrowedField<'a> = (&'a [u8], &'a [u8]);
+
 /// How long an interrupted replay to a spread topic can be retried without a duplicate.
 const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Publishers also add to the backlog, so a long replay checks it repeatedly.
@@ -142,7 +145,7 @@ impl DeadLetters {
         id: StreamId,
         stream: &str,
         payload: Option<&ReplayPayload<'_>>,
-        entry: (&str, &[(&[u8], &[u8])]),
+        entry: (&str, &[BorrowedField<'_>]),
     ) -> Result<Vec<u8>> {
         let (id, timeout) = (id.to_string(), client.timeout());
         let state: Vec<u8> =

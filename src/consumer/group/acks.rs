@@ -189,7 +189,7 @@ impl AckBuffer {
     ) -> Result<()> {
         while !self.is_empty() {
             let reply = eval(connection, timeout, |out, mode| {
-                self.encode(mode, out, control.key())
+                self.encode(mode, out, control.key());
             });
             let sent = reply.and_then(|reply| self.apply_reply(reply.text()?));
             self.due_ms = clock::coarse_ms() + self.group.ack_ms();

@@ -19,7 +19,7 @@ use crate::{
     message::IndexEntry,
     metrics::Loss,
     net::Connection,
-    runtime::clock,
+    runtime::{clock, log},
     scripts::SET_PENDING_COUNTS,
     wire::StreamId,
 };

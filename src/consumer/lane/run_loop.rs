@@ -202,7 +202,7 @@ impl<R: Reader> Lane<R> {
         let (fetcher, batch, control) = (&mut self.fetcher, &mut self.batch, &self.control);
         control.poll(|| {
             self.reader
-                .on_event(fetcher, batch, control, LaneEvent::Paused)
+                .on_event(fetcher, batch, control, LaneEvent::Paused);
         })
     }
 

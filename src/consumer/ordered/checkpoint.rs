@@ -84,7 +84,7 @@ impl PositionCheckpoint {
             write_despite_oom(c, store.meta_key(), &[history.into_cmd()], timeout)?;
         } else if self.saved != Some((server, id)) {
             c.request(timeout, |out| {
-                resp::encode_command(out, &[b"HSET", key, field, value])
+                resp::encode_command(out, &[b"HSET", key, field, value]);
             })?;
         }
         self.saved = Some((server, id));

@@ -222,7 +222,7 @@ impl GapDetector {
                 let reply = reply.bytes();
                 match i {
                     0 => {
-                        results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default)
+                        results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default);
                     }
                     1 => results.ttl = number(reply), // PTTL is negative without a TTL.
                     2 => results.is_stored = number(reply).map(|n| n != 0),

@@ -15,7 +15,7 @@ use crate::support::*;
 fn commands(stub: &Stub) -> Vec<String> {
     let seen = stub.received();
     let own = |s: &&testing::ReceivedCommand| {
-        !["HELLO", "CLIENT", "PING", "CONFIG", "INFO"].contains(&&*s.name())
+        !["HELLO", "CLIENT", "PING", "CONFIG"].contains(&&*s.name()) && s.text() != "INFO"
     };
     seen.iter()
         .filter(own)

@@ -201,7 +201,7 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
 }
 
 pub(super) fn owner(p: &PartitionProgress) -> String {
-    p.owner.as_ref().map_or(String::new(), |o| o.to_string())
+    p.owner.as_ref().map_or(String::new(), ToString::to_string)
 }
 
 /// Formats the lag as an exact value, a lower bound or `?`.
