@@ -874,11 +874,14 @@ fn retryable_redirects<R>(results: &[Result<R>]) -> Vec<usize> {
 
 /// Returns whether the error affects only one message, so the remaining replies can still be read.
 fn is_message_error(e: &Error) -> bool {
-    matches!(e.kind(), ErrorKind::Server | ErrorKind::Config) || e.is_node_failure()
+    matches!(
+        e.kind(),
+        ErrorKind::Server | ErrorKind::Config | ErrorKind::Argument
+    ) || e.is_node_failure()
 }
 
 pub(crate) fn requires_reconnect(e: &Error) -> bool {
-    !e.is_connection_reusable() && e.kind() != ErrorKind::Config
+    !e.is_connection_reusable() && !matches!(e.kind(), ErrorKind::Config | ErrorKind::Argument)
 }
 
 pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {

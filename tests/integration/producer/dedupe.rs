@@ -567,6 +567,24 @@ fn invalid_marker_is_reported_and_not_overwritten() {
 }
 
 #[test]
+fn marker_of_a_delayed_message_fails_only_that_message_of_a_batch() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    let delayed = publisher.message("T", "a").dedupe("id", HOUR);
+    delayed.deliver_after(HOUR).publish().unwrap();
+    let batch = [
+        Record::new("T", "a").dedupe("id", HOUR),
+        Record::new("T", "b"),
+    ];
+    let mut results = publisher.publish_batch(&batch);
+    assert_eq!(stream_len(&server, "orders", 0), 1);
+    assert_publish_fails(results.remove(0), ErrorKind::Argument, Outcome::NotApplied);
+    results.remove(0).unwrap();
+}
+
+#[test]
 fn retries_across_server_kills_store_one_copy() {
     const EACH: u32 = 120;
     capture_logs();
