@@ -86,7 +86,7 @@ impl ConsumerEnv {
     pub(crate) fn for_test(url: &str, settings: ConsumerSettings) -> Self {
         let client = Settings::default().consumer("c");
         let holder = LeaseHolder::new(InstanceId::derive("test"), "test");
-        let target = Arc::new(Target::parse(url).unwrap());
+        let target = Arc::new(Target::parse(url).expect("the URL is valid"));
         Self {
             timeout: Duration::from_secs(20),
             ..Self::new(

@@ -235,7 +235,7 @@ mod tests {
         url: &str,
         mut round: impl FnMut(&mut Round, &mut BackgroundLock, &Arc<Target>) + Send + 'static,
     ) -> ServiceHandle {
-        let target = Arc::new(Target::parse(url).unwrap());
+        let target = Arc::new(Target::parse(url).expect("the test set-up is valid"));
         let handle = ServiceHandle::new("test", "pod", &target, LONG * 2);
         let lock = BackgroundLock::new("lock".into(), &"token".into(), &target);
         let run = move |r: &mut Round, lock: &mut BackgroundLock| round(r, lock, &target);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     fn send_now(times: &Sender<Instant>) {
-        times.send(clock::now()).unwrap();
+        times.send(clock::now()).expect("the test set-up is valid");
     }
 
     #[test]

@@ -299,7 +299,7 @@ impl Case {
             self.consume(configure, self.handler());
             let reports = self.reports.all();
             assert_eq!(
-                Vec::from_iter(reports.iter().map(|r| r.disposition)),
+                reports.iter().map(|r| r.disposition).collect::<Vec<_>>(),
                 expected
             );
             return reports.iter().map(|r| r.errors.len() as u64).sum();
@@ -400,11 +400,10 @@ impl Case {
             .filter(|call| call.body == body);
         let calls: Vec<_> = calls.collect();
         // Redis measures the delay in whole milliseconds.
-        let mut delays = Vec::from_iter(
-            calls
-                .windows(2)
-                .map(|c| c[1].started - c[0].started + ms(2)),
-        );
+        let mut delays = calls
+            .windows(2)
+            .map(|c| c[1].started - c[0].started + ms(2))
+            .collect::<Vec<_>>();
         if self.mode.is_double {
             let index = self
                 .published

@@ -140,7 +140,10 @@ pub fn message_stays_unprocessed_until_its_dead_letter_is_stored(mode: Mode) {
         case.redis(&format!("DEL {key}"));
         instance.finish();
         assert_eq!(
-            Vec::from_iter(case.dead_letters().iter().map(|l| l.first_id)),
+            case.dead_letters()
+                .iter()
+                .map(|l| l.first_id)
+                .collect::<Vec<_>>(),
             ids
         );
         assert_eq!(bodies(&case.calls.all()), ["a", "dead"]);

@@ -97,7 +97,10 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
     let mut exits = (0..20).map(|_| run().0.wait().unwrap().code());
     assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
     let letters = case.dead_letters();
-    assert_eq!(Vec::from_iter(letters.iter().map(|l| l.first_id)), poison);
+    assert_eq!(
+        letters.iter().map(|l| l.first_id).collect::<Vec<_>>(),
+        poison
+    );
     assert!(read_dead_letters(&case.streams, OTHER).is_empty());
 }
 

@@ -168,7 +168,7 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
             (mode.is_retry && mode.delivery == config::Delivery::LeasedQueue).then_some(1);
         assert_eq!(
             instance.stop().still_running,
-            Vec::from_iter(waiting.into_iter().chain([lane]))
+            waiting.into_iter().chain([lane]).collect::<Vec<_>>()
         );
     }
     release.turn_on();

@@ -50,7 +50,7 @@ pub fn message_is_dead_lettered_after_its_retries(mode: Mode) {
             &[Processed, DeadLettered, Processed],
         );
         assert_eq!(failures, u64::from(retries) + 1);
-        assert_eq!(case.attempts("fail"), Vec::from_iter(1..=retries + 1));
+        assert_eq!(case.attempts("fail"), (1..=retries + 1).collect::<Vec<_>>());
         for letter in case.dead_letters() {
             assert_eq!((letter.attempts, letter.deliveries), (retries, retries + 1));
         }
@@ -480,5 +480,8 @@ pub fn batches_include_malformed_entries(mode: Mode) {
     add_malformed(&case);
     case.expect(|b| b, &[Processed; 5]);
     let malformed = case.calls.all().into_iter().map(|call| call.is_malformed);
-    assert_eq!(Vec::from_iter(malformed), [false, true, true, true, false]);
+    assert_eq!(
+        malformed.collect::<Vec<_>>(),
+        [false, true, true, true, false]
+    );
 }

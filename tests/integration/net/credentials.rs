@@ -54,7 +54,7 @@ fn everything_resumes_after_rotating_the_password_and_killing_all_connections(
     thread::sleep(SHORT);
     let rotated = Instant::now();
     assert_prompt("resuming", publish_and_commit);
-    println!("{delivery:?} resumed after {:?}", rotated.elapsed());
+    eprintln!("{delivery:?} resumed after {:?}", rotated.elapsed());
     seen.wait_for(2 * apis.len());
 }
 in_modes!(everything_resumes_after_rotating_the_password_and_killing_all_connections: ordered, work_queue, leased_queue);

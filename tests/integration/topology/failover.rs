@@ -114,10 +114,10 @@ fn clients_reconnect_to_new_primary_after_demotion(Mode { delivery, .. }: Mode) 
             s.spawn(move || {
                 run_failover("moved-sync", delivery, ms(20), |b| {
                     b.persist(Persist::SyncBatch)
-                })
+                });
             });
             s.spawn(move || {
-                run_failover("moved-static", delivery, ms(20), |b| b.instance_of(0, 1))
+                run_failover("moved-static", delivery, ms(20), |b| b.instance_of(0, 1));
             });
         }
     });

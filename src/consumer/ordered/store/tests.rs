@@ -154,7 +154,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     store
         .commit(connection, &[(0, almost)], LONG, |_, f| {
-            commit_result = Some(f)
+            commit_result = Some(f);
         })
         .unwrap();
     assert_eq!(commit_result, Some(PositionCommit::Stale));

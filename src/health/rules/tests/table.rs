@@ -37,7 +37,7 @@ pub(super) fn with(state: LaneState, change: impl FnOnce(&mut PartitionStatus)) 
 
 fn payload_missing(ms_ago: u64) -> Vec<PartitionStatus> {
     vec![with(Running, |p| {
-        p.since_payload_missing = Some(ms(ms_ago))
+        p.since_payload_missing = Some(ms(ms_ago));
     })]
 }
 
