@@ -82,7 +82,7 @@ impl ConsumerEnv {
     }
 
     /// Describes a consumer named `c`, with the default key prefix.
-    #[cfg(all(test, not(loom)))]
+    #[cfg(test)]
     pub(crate) fn for_test(url: &str, settings: ConsumerSettings) -> Self {
         let client = Settings::default().consumer("c");
         let holder = LeaseHolder::new(InstanceId::derive("test"), "test");

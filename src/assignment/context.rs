@@ -18,7 +18,7 @@ pub(crate) struct AssignmentContext {
 }
 
 impl AssignmentContext {
-    #[cfg(all(test, not(loom)))]
+    #[cfg(test)]
     pub(crate) fn for_test(url: &str, ttl: Duration, renew: Duration) -> Self {
         let settings = crate::config::ConsumerSettings::new("t");
         Self {
