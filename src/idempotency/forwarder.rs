@@ -11,8 +11,8 @@ use crate::{
     net::follow_redirects,
     outbox::Reply,
     producer::{
-        EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, check_marker,
-        check_ttl, lock_until, not_durable, protocol_error, requires_reconnect,
+        EncodeBuffers, Encoder, PublishConfig, Record, TopicConnection, check_marker, check_ttl,
+        lock_until, not_durable, protocol_error, release_if_large, requires_reconnect,
     },
     resp,
     runtime::{Deadline, LogThrottle, clock, log},
@@ -87,7 +87,8 @@ struct ForwarderShared {
 }
 
 struct ForwardState {
-    exclusive: ExclusiveConnection,
+    connection: TopicConnection,
+    out: Vec<u8>,
     encode_buffers: EncodeBuffers,
 }
 
@@ -187,7 +188,8 @@ impl Forwarder {
             marker_ttl: DEFAULT_MARKER_TTL,
             shared: Arc::new(ForwarderShared {
                 state: Mutex::new(ForwardState {
-                    exclusive: ExclusiveConnection::new(Arc::clone(&config)),
+                    connection: TopicConnection::new(Arc::clone(&config)),
+                    out: Vec::new(),
                     encode_buffers: EncodeBuffers::default(),
                 }),
                 log_throttle: Mutex::default(),
@@ -257,7 +259,8 @@ impl Forwarder {
             let mut state = lock_until(&self.shared.state, deadline, holders)?;
             let forward = || state.forward(self, source, messages, deadline);
             let result = follow_redirects(&config.target, deadline, forward);
-            state.exclusive.mark_idle();
+            state.connection.mark_idle();
+            release_if_large(&mut state.out);
             result
         });
         match &result {
@@ -333,7 +336,7 @@ impl ForwardState {
         for m in messages {
             config.entry(m, &mut self.encode_buffers)?;
         }
-        let encoder = self.exclusive.ensure_ready(deadline)?;
+        let encoder = self.connection.ensure_ready(deadline)?;
         let partitions = messages
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
@@ -360,7 +363,7 @@ impl ForwardState {
             ForwardResult::Forwarded(ids) => (&ids[..], None),
             _ => (&[][..], Some(partitions[0])),
         };
-        self.exclusive
+        self.connection
             .confirm(repeated_in, deadline)
             .map_err(|e| not_durable(&e, ids, None))?;
         Ok(result)
@@ -387,7 +390,7 @@ impl ForwardState {
             payloads.extend(payload.map(|payload| (payload, m.body)));
             args += 1 + count;
         }
-        let out = self.exclusive.out();
+        let out = &mut self.out;
         out.clear();
         let keys = 2 + payloads.len() + messages.len();
         FORWARD.begin(out, mode, keys, args + payloads.len());
@@ -414,13 +417,13 @@ impl ForwardState {
 
     /// Sends the buffered command and reads its reply.
     fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
-        let mut c = self.exclusive.take_connection(deadline)?;
+        let mut c = self.connection.take_connection(deadline)?;
         // Redis never executes a partially written command.
-        c.send(self.exclusive.out(), deadline.io_timeout())
+        c.send(&self.out, deadline.io_timeout())
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let reply = c.read_replies(1, deadline.io_timeout())?.remove(0);
         if !reply.as_ref().is_err_and(requires_reconnect) {
-            self.exclusive.return_connection(c);
+            self.connection.return_connection(c);
         }
         reply
     }

@@ -18,8 +18,8 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, follow_redirects},
     producer::{
-        EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, not_durable,
-        requires_reconnect,
+        EncodeBuffers, Encoder, PublishConfig, Record, TopicConnection, not_durable,
+        release_if_large, requires_reconnect,
     },
     resp,
     runtime::Deadline,
@@ -111,7 +111,8 @@ impl TransactionRoutes<'_> {
 pub(super) struct TransactionConnection {
     config: Arc<PublishConfig>,
     /// Its send buffer holds the second round trip.
-    exclusive: ExclusiveConnection,
+    connection: TopicConnection,
+    out: Vec<u8>,
     /// Send buffer for the first round trip.
     begin_buf: Vec<u8>,
     encode_buffers: EncodeBuffers,
@@ -120,7 +121,8 @@ pub(super) struct TransactionConnection {
 impl TransactionConnection {
     pub(super) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
-            exclusive: ExclusiveConnection::new(Arc::clone(&config)),
+            connection: TopicConnection::new(Arc::clone(&config)),
+            out: Vec::new(),
             config,
             begin_buf: Vec::new(),
             encode_buffers: EncodeBuffers::default(),
@@ -135,16 +137,16 @@ impl TransactionConnection {
     ) -> Result<T> {
         let target = Arc::clone(&self.config.target);
         follow_redirects(&target, deadline, || {
-            let mut c = self.exclusive.take_connection(deadline)?;
+            let mut c = self.connection.take_connection(deadline)?;
             let mut reply = f(&mut c);
             // The connection may have been closed while idle.
             if reply.as_ref().is_err_and(|e| e.kind() == ErrorKind::Io) {
-                c = self.exclusive.take_connection(deadline)?;
+                c = self.connection.take_connection(deadline)?;
                 reply = f(&mut c);
             }
             let reply = reply.map_err(|e| e.with_outcome(Outcome::NotApplied));
             if !reply.as_ref().is_err_and(requires_reconnect) {
-                self.exclusive.return_connection(c);
+                self.connection.return_connection(c);
             }
             reply
         })
@@ -157,7 +159,8 @@ impl TransactionConnection {
     ) -> Result<CommitResult> {
         let target = Arc::clone(&self.config.target);
         let commit = follow_redirects(&target, deadline, || self.try_commit(parts, deadline));
-        self.exclusive.mark_idle();
+        self.connection.mark_idle();
+        release_if_large(&mut self.out);
         commit
     }
 
@@ -166,7 +169,7 @@ impl TransactionConnection {
         parts: &TransactionParts<'_>,
         deadline: Deadline,
     ) -> Result<CommitResult> {
-        let encoder = self.exclusive.ensure_ready(deadline)?;
+        let encoder = self.connection.ensure_ready(deadline)?;
         self.config.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
         let result = self.execute(parts, &routes, deadline);
@@ -177,7 +180,7 @@ impl TransactionConnection {
             Ok(_) => (&[][..], Some(partition)),
             Err(_) => return result,
         };
-        self.exclusive
+        self.connection
             .confirm(repeated_in, deadline)
             .map_err(|e| not_durable(&e, ids, None))?;
         result
@@ -192,12 +195,12 @@ impl TransactionConnection {
         self.encode(parts, routes)?;
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
-        let mut c = self.exclusive.take_connection(deadline)?;
+        let mut c = self.connection.take_connection(deadline)?;
         let begun = match self.begin(parts, &mut c, deadline) {
             // The connection was probably closed while idle. Nothing has changed yet, so retry
             // once.
             Err(e) if e.kind() == ErrorKind::Io => {
-                c = self.exclusive.take_connection(deadline)?;
+                c = self.connection.take_connection(deadline)?;
                 self.begin(parts, &mut c, deadline)?
             }
             begun => begun?,
@@ -218,12 +221,12 @@ impl TransactionConnection {
         // `EXEC` is written last, so a failed write executes nothing.
         let sent = c
             .check_idle()
-            .and_then(|()| c.send(self.exclusive.out(), deadline.io_timeout()));
+            .and_then(|()| c.send(&self.out, deadline.io_timeout()));
         sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let queued = parts.commands.len() + parts.messages.len();
         let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
-            self.exclusive.return_connection(c);
+            self.connection.return_connection(c);
         }
         match executed {
             ExecResult::Done(values) => split_exec_reply(parts, routes, values),
@@ -307,7 +310,7 @@ impl TransactionConnection {
         };
         // On failure the connection is dropped, which has the same effect.
         if let Ok(Value::Okay) = c.call(&cmd, deadline.io_timeout()) {
-            self.exclusive.return_connection(c);
+            self.connection.return_connection(c);
         }
     }
 
@@ -317,7 +320,7 @@ impl TransactionConnection {
         parts: &TransactionParts<'_>,
         routes: &TransactionRoutes<'_>,
     ) -> Result<()> {
-        let out = self.exclusive.out();
+        let out = &mut self.out;
         out.clear();
         for command in &parts.commands {
             command.encode(out);

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use super::{
     config::{PublishConfig, lock_until},
     encoder::{Encoder, parse_xadd_reply},
-    exclusive_connection::requires_reconnect,
     multiplexer::{Multiplexer, Transport},
+    topic_connection::requires_reconnect,
 };
 use crate::{
     config::{Address, TopicSettings},

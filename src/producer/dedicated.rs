@@ -7,8 +7,9 @@ use super::{
     config::PublishConfig,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
-    exclusive_connection::ExclusiveConnection,
     record::Record,
+    topic_connection::TopicConnection,
+    topic_writer::TopicWriter,
 };
 use crate::{error::Result, runtime::Deadline, wire::StreamId};
 
@@ -29,18 +30,18 @@ use crate::{error::Result, runtime::Deadline, wire::StreamId};
 /// ```
 #[derive(Debug)]
 pub struct DedicatedPublisher {
-    exclusive: ExclusiveConnection,
+    writer: TopicWriter,
 }
 
 impl DedicatedPublisher {
     pub(super) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
-            exclusive: ExclusiveConnection::new(config),
+            writer: TopicWriter::new(TopicConnection::new(config)),
         }
     }
 
     pub(super) fn config(&self) -> &Arc<PublishConfig> {
-        self.exclusive.config()
+        self.writer.config()
     }
 
     /// Publishes a message like [`Publisher::publish`](crate::Publisher::publish). Does not
@@ -92,8 +93,8 @@ impl DedicatedPublisher {
         messages: &[Record<'_>],
         results: &mut Vec<Result<R>>,
     ) {
-        let deadline = Deadline::after(self.exclusive.config().timeout);
-        self.exclusive.publish_batch(messages, deadline, results);
+        let deadline = Deadline::after(self.writer.config().timeout);
+        self.writer.publish_batch(messages, deadline, results);
     }
 
     /// Cancels a delayed message and returns whether it was still scheduled.
@@ -102,8 +103,8 @@ impl DedicatedPublisher {
     ///
     /// See [`Publisher::cancel`](crate::Publisher::cancel).
     pub fn cancel(&mut self, delayed: &ScheduledMessage) -> Result<bool> {
-        let deadline = Deadline::after(self.exclusive.config().timeout);
-        self.exclusive.cancel(delayed, deadline)
+        let deadline = Deadline::after(self.writer.config().timeout);
+        self.writer.cancel(delayed, deadline)
     }
 
     /// Sets how long to busy-poll for a reply before blocking. Off by default.
@@ -111,18 +112,18 @@ impl DedicatedPublisher {
     /// Saves a few microseconds on a dedicated core, but severely reduces performance on a shared
     /// core.
     pub fn set_spin(&mut self, spin: Duration) {
-        self.exclusive.set_spin(spin);
+        self.writer.connection.set_spin(spin);
     }
 }
 
 impl PublishTarget for &mut DedicatedPublisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
-        let deadline = Deadline::after(self.exclusive.config().timeout);
-        self.exclusive.publish(message, deadline)
+        let deadline = Deadline::after(self.writer.config().timeout);
+        self.writer.publish(message, deadline)
     }
 
     fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        let deadline = Deadline::after(self.exclusive.config().timeout);
-        self.exclusive.schedule(message, when, deadline)
+        let deadline = Deadline::after(self.writer.config().timeout);
+        self.writer.schedule(message, when, deadline)
     }
 }

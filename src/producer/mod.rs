@@ -12,8 +12,9 @@
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
 //! Redis](crate::guide::testing).
 
-// Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. Requests that
-// are not multiplexed use an `exclusive_connection`. All topics share the `connections`.
+// Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
+// the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
+// sender run a `pipeline` on a `topic_connection`.
 // Input: `record`, `builder` and `typed`, validated by `config` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed` and
@@ -30,12 +31,14 @@ mod dedupe;
 mod delayed;
 mod durability;
 mod encoder;
-mod exclusive_connection;
 mod marker;
 mod multiplexer;
+mod pipeline;
 pub(crate) mod publisher;
 mod record;
 pub(crate) mod routing;
+mod topic_connection;
+mod topic_writer;
 mod traits;
 mod typed;
 
@@ -45,9 +48,10 @@ pub(crate) use self::{
     connections::PublisherConnections,
     durability::{DurableWait, not_durable},
     encoder::{Encoder, protocol_error},
-    exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
     marker::{check_marker, check_ttl},
     publisher::Publisher,
+    topic_connection::{TopicConnection, release_if_large, requires_reconnect},
+    topic_writer::error_of,
 };
 pub use self::{
     buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt, Undelivered},

@@ -20,9 +20,10 @@ use super::{
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
-    exclusive_connection::{ExclusiveConnection, error_of},
     multiplexer::Waiter,
     record::Record,
+    topic_connection::TopicConnection,
+    topic_writer::{TopicWriter, error_of},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
@@ -58,42 +59,42 @@ pub struct Publisher {
 
 struct PublisherShared {
     config: Arc<PublishConfig>,
-    /// Messages of at least this size use an exclusive connection.
+    /// Messages of at least this size are not multiplexed.
     min_exclusive_bytes: usize,
     connections: Arc<PublisherConnections>,
     /// `None` until the topic is known to exist.
     routes: Mutex<Option<Arc<TopicRoutes>>>,
     /// Creates the topic and checks its length, without waiting for a batch.
-    setup: Mutex<ExclusiveConnection>,
+    setup: Mutex<TopicWriter>,
     /// For requests that are not multiplexed.
-    exclusive: Box<[OnceLock<Mutex<ExclusiveConnection>>]>,
-    /// Selects the exclusive connection to wait for when all are in use.
-    next_exclusive: AtomicUsize,
+    writers: Box<[OnceLock<Mutex<TopicWriter>>]>,
+    /// Selects the writer to wait for when all are in use.
+    next_writer: AtomicUsize,
 }
 
-/// An exclusive connection that returns its socket to the pool on drop.
-struct CheckedOut<'a> {
-    connection: MutexGuard<'a, ExclusiveConnection>,
+/// A writer that returns its socket to the pool on drop.
+struct PooledWriter<'a> {
+    writer: MutexGuard<'a, TopicWriter>,
     pool: &'a Pool,
 }
 
-impl Deref for CheckedOut<'_> {
-    type Target = ExclusiveConnection;
+impl Deref for PooledWriter<'_> {
+    type Target = TopicWriter;
 
-    fn deref(&self) -> &ExclusiveConnection {
-        &self.connection
+    fn deref(&self) -> &TopicWriter {
+        &self.writer
     }
 }
 
-impl DerefMut for CheckedOut<'_> {
-    fn deref_mut(&mut self) -> &mut ExclusiveConnection {
-        &mut self.connection
+impl DerefMut for PooledWriter<'_> {
+    fn deref_mut(&mut self) -> &mut TopicWriter {
+        &mut self.writer
     }
 }
 
-impl Drop for CheckedOut<'_> {
+impl Drop for PooledWriter<'_> {
     fn drop(&mut self) {
-        self.connection.check_in(self.pool);
+        self.writer.connection.check_in(self.pool);
     }
 }
 
@@ -107,7 +108,7 @@ impl Publisher {
     pub(crate) fn new(config: PublishConfig, connections: Arc<PublisherConnections>) -> Self {
         let config = Arc::new(config);
         let is_durable = config.settings.is_durable();
-        let max_exclusive = if is_durable || config.target.is_in_cluster() {
+        let max_writers = if is_durable || config.target.is_in_cluster() {
             MAX_EXCLUSIVE_CONNECTIONS
         } else {
             1
@@ -120,14 +121,14 @@ impl Publisher {
         };
         Self {
             shared: Arc::new(PublisherShared {
-                exclusive: (0..max_exclusive).map(|_| OnceLock::new()).collect(),
-                next_exclusive: AtomicUsize::new(0),
+                writers: (0..max_writers).map(|_| OnceLock::new()).collect(),
+                next_writer: AtomicUsize::new(0),
                 min_exclusive_bytes,
                 routes: Mutex::default(),
-                setup: Mutex::new(ExclusiveConnection::pooled(
+                setup: Mutex::new(TopicWriter::new(TopicConnection::pooled(
                     Arc::clone(&config),
                     connections.client_name(),
-                )),
+                ))),
                 connections,
                 config,
             }),
@@ -226,8 +227,8 @@ impl Publisher {
     ) {
         let config = &*self.shared.config;
         let deadline = Deadline::after(config.timeout);
-        match self.shared.exclusive(deadline) {
-            Ok(mut exclusive) => exclusive.publish_batch(messages, deadline, results),
+        match self.shared.writer(deadline) {
+            Ok(mut writer) => writer.publish_batch(messages, deadline, results),
             Err(e) => results.extend(messages.iter().map(|_| {
                 config.counts.count_failure(&e);
                 Err(e.clone())
@@ -248,9 +249,9 @@ impl Publisher {
     /// `false` may mean that the first call succeeded.
     pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
         let deadline = Deadline::after(self.shared.config.timeout);
-        let exclusive = self.shared.exclusive(deadline);
-        let mut exclusive = exclusive.map_err(|e| e.with_operation("cancel"))?;
-        exclusive.cancel(delayed, deadline)
+        let writer = self.shared.writer(deadline);
+        let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
+        writer.cancel(delayed, deadline)
     }
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
@@ -264,9 +265,9 @@ impl PublishTarget for &Publisher {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.config.timeout);
         if message.size() >= shared.min_exclusive_bytes || message.dedupe.is_some() {
-            let exclusive = shared.exclusive(deadline);
-            let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
-            return exclusive.publish(message, deadline);
+            let writer = shared.writer(deadline);
+            let mut writer = writer.inspect_err(|e| shared.config.counts.count_failure(e))?;
+            return writer.publish(message, deadline);
         }
         let publish = || {
             let id = CallState::with_local(|state| shared.publish(message, state, deadline));
@@ -285,9 +286,9 @@ impl PublishTarget for &Publisher {
     fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.config.timeout);
-        let exclusive = shared.exclusive(deadline);
-        let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
-        exclusive.schedule(message, when, deadline)
+        let writer = shared.writer(deadline);
+        let mut writer = writer.inspect_err(|e| shared.config.counts.count_failure(e))?;
+        writer.schedule(message, when, deadline)
     }
 }
 
@@ -347,7 +348,7 @@ impl PublisherShared {
         let known = self.routes.lock().clone();
         let encoder = match &known {
             Some(routes) => Arc::clone(routes.encoder()),
-            None => setup.ensure_ready(deadline)?,
+            None => setup.connection.ensure_ready(deadline)?,
         };
         if let Some(routes) = known.as_ref().filter(|routes| !routes.is_stale()) {
             return Ok(Arc::clone(routes));
@@ -357,13 +358,14 @@ impl PublisherShared {
             && !routes.encoder().is_spread()
             && routes.node(0).multiplexer().is_none()
         {
-            self.connections.multiplex(setup.take_connection(deadline)?);
+            self.connections
+                .multiplex(setup.connection.take_connection(deadline)?);
         }
         *self.routes.lock() = Some(Arc::clone(&routes));
         Ok(routes)
     }
 
-    /// Retries a redirected message on the exclusive connection.
+    /// Retries a redirected message with a writer.
     #[cold]
     fn retry_if_redirected(
         &self,
@@ -375,31 +377,33 @@ impl PublisherShared {
         if !self.config.target.can_redirect() || !is_redirect(&e) {
             return Err(e);
         }
-        match self.exclusive(deadline) {
-            Ok(mut exclusive) => exclusive.retry_if_redirected(e, m, deadline),
+        match self.writer(deadline) {
+            Ok(mut writer) => writer.retry_if_redirected(e, m, deadline),
             Err(_) => Err(e),
         }
     }
 
-    fn check_out<'a>(
-        &'a self,
-        mut connection: MutexGuard<'a, ExclusiveConnection>,
-    ) -> CheckedOut<'a> {
+    fn check_out<'a>(&'a self, mut writer: MutexGuard<'a, TopicWriter>) -> PooledWriter<'a> {
         let pool = self.connections.pool(&self.config.settings);
-        connection.check_out(pool);
-        CheckedOut { connection, pool }
+        writer.connection.check_out(pool);
+        PooledWriter { writer, pool }
     }
 
-    fn exclusive(&self, deadline: Deadline) -> Result<CheckedOut<'_>> {
+    fn writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
         self.config.target.process().check()?;
         let name = self.connections.client_name();
-        let create = || Mutex::new(ExclusiveConnection::pooled(Arc::clone(&self.config), name));
-        let mut all = self.exclusive.iter();
+        let create = || {
+            Mutex::new(TopicWriter::new(TopicConnection::pooled(
+                Arc::clone(&self.config),
+                name,
+            )))
+        };
+        let mut all = self.writers.iter();
         if let Some(idle) = all.find_map(|slot| slot.get_or_init(create).try_lock()) {
             return Ok(self.check_out(idle));
         }
-        let next = self.next_exclusive.fetch_add(1, Ordering::Relaxed) % self.exclusive.len();
-        Ok(self.check_out(self.lock(self.exclusive[next].get_or_init(create), deadline)?))
+        let next = self.next_writer.fetch_add(1, Ordering::Relaxed) % self.writers.len();
+        Ok(self.check_out(self.lock(self.writers[next].get_or_init(create), deadline)?))
     }
 
     fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {

@@ -10,9 +10,9 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::{
     error::Result,
     producer::{
-        batch_trim::BatchTrim,
         config::{EncodeBuffers, PublishConfig},
         encoder::{Encoder, encode_fields},
+        pipeline::Pipeline,
         record::Record,
     },
     resp::Cursor,
@@ -108,19 +108,18 @@ impl QueuedMessage {
         matches!(self.route, Route::RoundRobin)
     }
 
-    /// Encodes the command that appends this message to `partition`.
-    pub(super) fn write(
-        &self,
-        out: &mut Vec<u8>,
-        encoder: &Encoder,
-        trim: &mut BatchTrim,
-        partition: u32,
-    ) {
+    /// Adds the command that appends this message to `partition`.
+    #[inline]
+    pub(super) fn push_to(&self, pipeline: &mut Pipeline, encoder: &Encoder, partition: u32) {
         if encoder.claim_check().is_external(self.body_len) {
-            return encoder.append(out, &self.entry(), partition);
+            return self.push_external_to(pipeline, encoder, partition);
         }
-        trim.head(encoder, out, self.pairs, partition);
-        out.extend_from_slice(&self.fields);
+        pipeline.push_encoded(encoder, partition, self.pairs, &self.fields);
+    }
+
+    #[cold]
+    fn push_external_to(&self, pipeline: &mut Pipeline, encoder: &Encoder, partition: u32) {
+        pipeline.push(encoder, partition, &self.entry(), None);
     }
 
     /// Decodes the fields again.

@@ -1,4 +1,6 @@
 //! The sender thread. It completes each batch before taking the next, unless a cluster node is down.
+//!
+//! The [`Pipeline`] determines the outcome of each message. This module decides whether and when to retry.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -12,17 +14,14 @@ use super::{
 };
 use crate::{
     config::Address,
-    error::{Error, ErrorKind, Outcome, ServerErrorKind::Auth},
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind::Auth},
     metrics::PublishCounter,
     net::{Connection, STOP},
     producer::{
-        batch_trim::BatchTrim,
         config::PublishConfig,
-        durability::not_durable,
         encoder::Encoder,
-        exclusive_connection::{
-            CHUNK_BYTES, ExclusiveConnection, deadline_after, is_chunk_full, requires_reconnect,
-        },
+        pipeline::{CHUNK_BYTES, Pipeline},
+        topic_connection::TopicConnection,
     },
     runtime::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
     trace::SpanError,
@@ -44,8 +43,6 @@ const MAX_FAILED_SENDS: u32 = 3;
 /// The result of one attempt to send a message.
 #[derive(Debug)]
 enum SendResult {
-    /// Awaiting the reply.
-    Sent,
     Stored(StreamId),
     /// Definitely not stored; may be retried.
     Retry(Error),
@@ -56,7 +53,7 @@ enum SendResult {
 impl SendResult {
     fn from_error(e: Error) -> Self {
         // Connection and authentication errors are not specific to a message and can be fixed while
-        // it cause. Interrupted messages are kept so that `close` can return them.
+        // it waits. Interrupted messages are kept so that `close` can return them.
         let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
             || e.server_error_kind() == Some(Auth);
         if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
@@ -72,8 +69,7 @@ struct StalledChunk {
     connection: Connection,
     encoder: Arc<Encoder>,
     messages: Vec<BoxedMessage>,
-    results: Vec<SendResult>,
-    partitions: Vec<u32>,
+    pipeline: Pipeline,
     /// The partitions whose later messages must wait, to stay in order.
     blocked: Vec<u32>,
     deadline: Deadline,
@@ -81,15 +77,16 @@ struct StalledChunk {
 
 pub(super) struct BatchSender {
     shared: Arc<SharedQueue>,
-    exclusive: ExclusiveConnection,
+    connection: TopicConnection,
     /// The incomplete messages of the current batch, in queue order.
     batch: Vec<BoxedMessage>,
     deferred: DeferredMessages,
     stalled: Vec<StalledChunk>,
-    /// Results for the prefix of the batch that is being sent.
+    /// The prefix of the batch that is being sent.
+    pipeline: Pipeline,
+    /// The outcome of each message in `pipeline`, until [`Self::classify`] moves it to `results`.
+    replies: Vec<Result<StreamId>>,
     results: Vec<SendResult>,
-    partitions: Vec<u32>,
-    trim: BatchTrim,
     /// Scratch buffers, reused between attempts.
     retries: Vec<BoxedMessage>,
     has_later_write: Vec<bool>,
@@ -105,13 +102,13 @@ impl BatchSender {
     pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
         let (config, interrupt) = (Arc::clone(&shared.config), Arc::clone(&shared.interrupt));
         Self {
-            exclusive: ExclusiveConnection::background(config, interrupt, report_stalls),
+            connection: TopicConnection::background(config, interrupt, report_stalls),
             batch: Vec::with_capacity(shared.settings.max_batch as usize),
             deferred: DeferredMessages::default(),
             stalled: Vec::new(),
+            pipeline: Pipeline::default(),
+            replies: Vec::new(),
             results: Vec::new(),
-            partitions: Vec::new(),
-            trim: BatchTrim::default(),
             retries: Vec::new(),
             has_later_write: Vec::new(),
             is_probing: false,
@@ -214,8 +211,7 @@ impl BatchSender {
     fn send_chunk(&mut self) {
         let deadline = Deadline::after(self.shared.config.timeout);
         self.results.clear();
-        self.partitions.clear();
-        match self.exclusive.ensure_ready(deadline) {
+        match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
                 if self.deferred.is_active() {
                     self.deferred.take_from(&mut self.batch, &encoder);
@@ -223,18 +219,13 @@ impl BatchSender {
                         return;
                     }
                 }
-                self.write(&encoder);
+                self.fill_pipeline(&encoder);
                 let deadline = self.reply_deadline();
                 if self.shared.config.trace.has_spans() {
                     self.with_span(|sender| sender.exchange(&encoder, deadline));
                 } else {
                     self.exchange(&encoder, deadline);
                 }
-                preserve_order(
-                    &mut self.results,
-                    &self.partitions,
-                    &mut self.has_later_write,
-                );
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
             // Nothing was sent. Retry unless the settings conflict with the topic: other problems,
@@ -246,7 +237,8 @@ impl BatchSender {
                     _ => SendResult::Retry(e.clone()),
                 })),
         }
-        self.exclusive.mark_idle();
+        self.connection.mark_idle();
+        self.pipeline.shrink();
         if let Some(e) = self.complete()
             && !self.is_stopped()
         {
@@ -259,24 +251,22 @@ impl BatchSender {
     /// Returns the deadline for the encoded messages: when the newest is `RetryForMs` old, but at least
     /// `PublishTimeoutMs` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
     fn reply_deadline(&self) -> Deadline {
-        let newest = self.batch[..self.results.len()].last();
+        let newest = self.batch[..self.pipeline.len()].last();
         let age = Duration::from_millis(newest.map_or(0, |message| message.age_ms()));
         let left = self.shared.settings.retry_for.saturating_sub(age);
         Deadline::after(left.max(self.shared.config.timeout))
     }
 
     /// Encodes the commands of one chunk.
-    fn write(&mut self, encoder: &Encoder) {
-        let out = self.exclusive.out();
-        out.clear();
-        self.trim.begin(encoder);
+    fn fill_pipeline(&mut self, encoder: &Encoder) {
+        self.pipeline.begin(encoder);
         let max = if mem::take(&mut self.is_probing) {
             1
         } else {
             self.batch.len()
         };
         for message in &self.batch[..max] {
-            if is_chunk_full(out, self.partitions.len(), message.len()) {
+            if self.pipeline.is_full(message.len()) {
                 break;
             }
             let routed = if self.deferred.is_active() {
@@ -284,17 +274,11 @@ impl BatchSender {
             } else {
                 message.partition(encoder)
             };
-            let (result, partition) = match routed {
-                Ok(p) => {
-                    message.write(out, encoder, &mut self.trim, p);
-                    (SendResult::Sent, p)
-                }
-                Err(e) => (SendResult::Failed(e), 0),
-            };
-            self.results.push(result);
-            self.partitions.push(partition);
+            match routed {
+                Ok(partition) => message.push_to(&mut self.pipeline, encoder, partition),
+                Err(e) => self.pipeline.push_rejected(e),
+            }
         }
-        self.trim.finish(encoder, out);
     }
 
     /// Runs `exchange` inside a trace span that records the chunk's results.
@@ -302,20 +286,16 @@ impl BatchSender {
     fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
         let shared = Arc::clone(&self.shared);
         let (topic, trace) = (&shared.config.topic, &shared.config.trace);
-        let chunk = self.batch[..self.results.len()].iter();
+        let chunk = self.batch[..self.pipeline.len()].iter();
         let entries = chunk.map(|message| message.entry());
         let message_type = entries.clone().next().unwrap_or_default().message_type;
         let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
         let span = trace.start_send(topic, message_type, &parents);
         exchange(self);
-        let mut failed = None;
-        for (result, partition) in self.results.iter().zip(&self.partitions) {
-            match result {
-                SendResult::Stored(id) => trace.record_stored(*partition, *id),
-                SendResult::Retry(e) | SendResult::Failed(e) => failed = failed.or(Some(e)),
-                SendResult::Sent => {}
-            }
-        }
+        let failed = self.results.iter().find_map(|result| match result {
+            SendResult::Stored(_) => None,
+            SendResult::Retry(e) | SendResult::Failed(e) => Some(e),
+        });
         if let Some(span) = span {
             span.end(failed.map(|e| e as &dyn SpanError));
         }
@@ -323,23 +303,21 @@ impl BatchSender {
 
     /// Sends the chunk and reads its replies.
     fn exchange(&mut self, encoder: &Arc<Encoder>, deadline: Deadline) {
-        if self.exclusive.out().is_empty() {
-            return;
-        }
         // Waiting longer for a paused cluster node would stall the partitions on the other nodes.
         let by = if encoder.is_spread() {
             Deadline::after(self.shared.config.timeout)
         } else {
             deadline
         };
-        if let Err(e) = self.exclusive.send(by) {
-            self.exclusive.disconnect();
-            return self.fail_unsent(&self.shared.config.add_context(e));
+        let (c, replies) = (&mut self.connection, &mut self.replies);
+        if self.pipeline.send(c, encoder, by, replies).is_err() {
+            self.classify();
+            return self.give_up_if_oversized();
         }
-        if !encoder.is_spread() {
+        if !encoder.is_spread() || !self.pipeline.has_commands() {
             return self.receive(encoder, by, deadline);
         }
-        if let Some(slots) = self.exclusive.buffer_replies(by.io_timeout()) {
+        if let Some(slots) = self.connection.buffer_replies(by.io_timeout()) {
             return self.defer_chunk(encoder, &slots, deadline);
         }
         let by = Deadline::after(by.remaining().max(STALLED_READ_TIMEOUT));
@@ -349,7 +327,7 @@ impl BatchSender {
     /// Moves the sent chunk and its connection to `stalled`, and defers the partitions on the nodes of `slots`.
     #[cold]
     fn defer_chunk(&mut self, encoder: &Arc<Encoder>, slots: &[u16], deadline: Deadline) {
-        let connection = self.exclusive.replace_connection(None);
+        let connection = self.connection.replace_connection(None);
         let nodes: Vec<_> = slots
             .iter()
             .map(|slot| self.shared.config.target.for_slot(*slot))
@@ -361,9 +339,8 @@ impl BatchSender {
         self.stalled.push(StalledChunk {
             connection: connection.expect("the chunk was just sent"),
             encoder: Arc::clone(encoder),
-            messages: self.batch.drain(..self.results.len()).collect(),
-            results: mem::take(&mut self.results),
-            partitions: mem::take(&mut self.partitions),
+            messages: self.batch.drain(..self.pipeline.len()).collect(),
+            pipeline: mem::take(&mut self.pipeline),
             blocked: (0..encoder.partitions()).filter(is_blocked).collect(),
             deadline,
         });
@@ -406,19 +383,14 @@ impl BatchSender {
             }
             let chunk = self.stalled.remove(i);
             self.batch.splice(0..0, chunk.messages);
-            (self.results, self.partitions) = (chunk.results, chunk.partitions);
-            let current = self.exclusive.replace_connection(Some(chunk.connection));
+            self.pipeline = chunk.pipeline;
+            let current = self.connection.replace_connection(Some(chunk.connection));
             self.receive(
                 &chunk.encoder,
                 Deadline::after(STALLED_READ_TIMEOUT),
                 chunk.deadline,
             );
-            self.exclusive.replace_connection(current);
-            preserve_order(
-                &mut self.results,
-                &self.partitions,
-                &mut self.has_later_write,
-            );
+            self.connection.replace_connection(current);
             self.complete();
         }
         self.defer_blocked_partitions();
@@ -426,101 +398,63 @@ impl BatchSender {
 
     /// Reads the replies to the sent chunk until `by`, and waits for durability until `deadline`.
     fn receive(&mut self, encoder: &Encoder, mut by: Deadline, deadline: Deadline) {
-        let mut should_disconnect = false;
-        for i in 0..self.results.len() {
-            if !matches!(self.results[i], SendResult::Sent) {
-                continue;
-            }
-            self.results[i] = match self.exclusive.receive_id(encoder, self.partitions[i], by) {
-                Ok(id) => SendResult::Stored(id),
-                Err(e) if e.is_node_failure() => {
-                    by = deadline_after(&e, by);
-                    self.deferred.add_partition(self.partitions[i]);
-                    SendResult::from_error(e)
-                }
-                Err(e) if e.kind() == ErrorKind::Server => {
-                    should_disconnect |= requires_reconnect(&e);
-                    SendResult::from_error(e)
-                }
-                Err(e) => {
-                    self.exclusive.disconnect();
-                    self.fail_unanswered(&self.shared.config.add_context(e));
-                    break;
-                }
-            };
-        }
-        if self.shared.config.settings.is_durable() {
-            self.confirm(deadline);
-        }
-        if should_disconnect {
-            self.exclusive.disconnect();
-        }
-    }
-
-    /// Waits until the stored messages are durable, and fails them otherwise.
-    #[cold]
-    fn confirm(&mut self, deadline: Deadline) {
-        if !self
-            .results
-            .iter()
-            .any(|r| matches!(r, SendResult::Stored(_)))
-        {
-            return;
-        }
-        let config = &self.shared.config;
-        let cause = loop {
-            let step = Deadline::after(deadline.remaining().min(config.timeout));
-            let Err(e) = self.exclusive.confirm(None, step) else {
-                return;
-            };
-            if e.kind() != ErrorKind::NotDurable || deadline.remaining().is_zero() {
-                break e;
-            }
-            config.counts.record_error(&e);
+        let (c, config) = (&mut self.connection, &self.shared.config);
+        // The replies contain the error.
+        let _ = self
+            .pipeline
+            .receive(c, encoder, &mut by, &mut self.replies);
+        self.pipeline.confirm(c, deadline, &mut self.replies, |e| {
+            config.counts.record_error(e);
             log::warn_throttled!(
                 self.retry_log,
                 "buffered messages are not durable yet, waiting up to RetryForMs: {e} \
                  (event=publish_stalled topic={}){suppressed}",
                 config.topic
             );
+        });
+        self.classify();
+    }
+
+    /// Decides which messages of the chunk may be retried, and defers the partitions of failed nodes.
+    fn classify(&mut self) {
+        let replies = self.replies.drain(..).zip(self.pipeline.partitions());
+        self.results
+            .extend(replies.map(|(reply, partition)| match reply {
+                Ok(id) => SendResult::Stored(id),
+                Err(e) => {
+                    // A failed wait does not show which partitions are on the node.
+                    if e.is_node_failure() && e.kind() != ErrorKind::NotDurable {
+                        self.deferred.add_partition(partition);
+                    }
+                    SendResult::from_error(e)
+                }
+            }));
+        preserve_order(
+            &mut self.results,
+            self.pipeline.partitions(),
+            &mut self.has_later_write,
+        );
+    }
+
+    /// Call after a failed write. Stops retrying a large message that keeps breaking the connection.
+    #[cold]
+    fn give_up_if_oversized(&mut self) {
+        // A large message is the only command of its chunk, and the last message.
+        let Some((result, message)) = self.results.iter_mut().zip(&mut self.batch).next_back()
+        else {
+            return;
         };
-        for result in &mut self.results {
-            if let SendResult::Stored(id) = *result {
-                *result = SendResult::Failed(not_durable(&cause, &[id], None));
-            }
-        }
-    }
-
-    /// Records the results of a partially written chunk.
-    fn fail_unsent(&mut self, e: &Error) {
-        let mut sent = self.results.iter_mut().zip(&mut self.batch).rev();
-        let mut sent = sent.by_ref().filter(|(r, _)| matches!(r, SendResult::Sent));
-        // The last command is incomplete, so the server cannot have executed it.
-        if let Some((result, message)) = sent.next() {
-            let not_applied = e.clone().with_outcome(Outcome::NotApplied);
-            message.failed_sends += 1;
-            let too_large =
-                message.len() >= CHUNK_BYTES && message.failed_sends >= MAX_FAILED_SENDS;
-            *result = if too_large {
-                let description = format!(
-                    "{}; the connection failed {MAX_FAILED_SENDS} times while sending this \
-                     message, which may exceed the server's proto-max-bulk-len",
-                    not_applied.message()
-                );
-                SendResult::Failed(not_applied.with_message(description))
-            } else {
-                SendResult::from_error(not_applied)
-            };
-        }
-        sent.for_each(|(result, _)| *result = SendResult::from_error(e.clone()));
-    }
-
-    /// Marks every message still awaiting a reply as having an unknown outcome.
-    fn fail_unanswered(&mut self, e: &Error) {
-        for result in &mut self.results {
-            if matches!(result, SendResult::Sent) {
-                *result = SendResult::Failed(e.clone().with_outcome(Outcome::Unknown));
-            }
+        message.failed_sends += 1;
+        if message.len() >= CHUNK_BYTES
+            && message.failed_sends >= MAX_FAILED_SENDS
+            && let SendResult::Retry(e) = result
+        {
+            let description = format!(
+                "{}; the connection failed {MAX_FAILED_SENDS} times while sending this \
+                 message, which may exceed the server's proto-max-bulk-len",
+                e.message()
+            );
+            *result = SendResult::Failed(e.clone().with_message(description));
         }
     }
 
@@ -545,7 +479,6 @@ impl BatchSender {
                     continue;
                 }
                 SendResult::Retry(e) | SendResult::Failed(e) => e,
-                SendResult::Sent => unreachable!("every sent message should have a result"),
             };
             totals.count_failure(e.outcome());
             shared.config.counts.count_failure(&e);
@@ -601,13 +534,17 @@ impl BatchSender {
 
 /// Preserves ordering by failing retryable messages if a later message for the same partition may
 /// have been stored.
-fn preserve_order(results: &mut [SendResult], partitions: &[u32], has_later_write: &mut Vec<bool>) {
+fn preserve_order(
+    results: &mut [SendResult],
+    partitions: impl DoubleEndedIterator<Item = u32> + ExactSizeIterator,
+    has_later_write: &mut Vec<bool>,
+) {
     if !results.iter().any(|r| matches!(r, SendResult::Retry(_))) {
         return;
     }
     has_later_write.clear();
     for (result, partition) in results.iter_mut().zip(partitions).rev() {
-        let partition = *partition as usize;
+        let partition = partition as usize;
         if has_later_write.len() <= partition {
             has_later_write.resize(partition + 1, false);
         }
@@ -624,7 +561,7 @@ fn preserve_order(results: &mut [SendResult], partitions: &[u32], has_later_writ
                 );
                 *result = SendResult::Failed(e.clone().with_message(description));
             }
-            SendResult::Retry(_) | SendResult::Sent => {}
+            SendResult::Retry(_) => {}
         }
     }
 }
@@ -686,7 +623,6 @@ mod tests {
             SendResult::Retry(_) => 'a',
             SendResult::Failed(e) if e.outcome() == Outcome::Unknown => 'u',
             SendResult::Failed(_) => 'r',
-            SendResult::Sent => '?',
         };
         for (results, partitions, kept) in [
             ("ass", [0, 0, 0], "rss"),
@@ -699,7 +635,7 @@ mod tests {
             ("", [0, 0, 0], ""),
         ] {
             let mut all: Vec<_> = results.chars().map(result).collect();
-            preserve_order(&mut all, &partitions, &mut vec![true; 2]);
+            preserve_order(&mut all, partitions.into_iter(), &mut vec![true; 2]);
             let now: String = all.iter().map(short).collect();
             assert_eq!(now, kept, "{results} on {partitions:?}");
         }

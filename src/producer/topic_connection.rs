@@ -1,0 +1,333 @@
+//! A connection to one topic: connecting, creating the topic, and waiting for durability.
+
+use std::{mem, sync::Arc, thread, time::Duration};
+
+use super::{config::PublishConfig, durability::DurableWait, encoder::Encoder};
+use crate::{
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing},
+    resp::Reply,
+    runtime::{Deadline, clock},
+};
+
+/// Larger send buffers are freed after use.
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+/// A connection to one topic. One call at a time.
+#[derive(Debug)]
+pub(crate) struct TopicConnection {
+    config: Arc<PublishConfig>,
+    client_name: String,
+    /// None until the topic is known to exist.
+    encoder: Option<Arc<Encoder>>,
+    connection: Option<Connection>,
+    used_ms: u64,
+    /// How long to busy-poll for a reply.
+    spin: Duration,
+    setup: fn(&mut Connection, &Arc<PublishConfig>),
+    interrupt: Option<Arc<Interrupt>>,
+    generation: u64,
+}
+
+impl TopicConnection {
+    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
+        Self {
+            client_name: config.client_name.clone(),
+            config,
+            encoder: None,
+            connection: None,
+            used_ms: 0,
+            spin: Duration::ZERO,
+            setup: |_, _| {},
+            interrupt: None,
+            generation: 0,
+        }
+    }
+
+    /// Creates a connection for a background thread. `interrupt` aborts blocking calls, and `setup`
+    /// runs after every connect.
+    pub(super) fn background(
+        config: Arc<PublishConfig>,
+        interrupt: Arc<Interrupt>,
+        setup: fn(&mut Connection, &Arc<PublishConfig>),
+    ) -> Self {
+        Self {
+            setup,
+            interrupt: Some(interrupt),
+            ..Self::new(config)
+        }
+    }
+
+    /// Creates a connection whose sockets serve several topics.
+    pub(super) fn pooled(config: Arc<PublishConfig>, client_name: &str) -> Self {
+        Self {
+            client_name: client_name.to_owned(),
+            ..Self::new(config)
+        }
+    }
+
+    /// Takes a socket from the pool for one call. If there is none, the call connects.
+    pub(super) fn check_out(&mut self, pool: &Pool) {
+        let (target, is_spread) = (&self.config.target, self.is_spread());
+        let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
+        if self.connection.is_none()
+            && let Some(IdleConnection {
+                connection: mut c,
+                used_ms,
+            }) = pool.take(is_suitable)
+        {
+            let was_unpinned = !c.needs_idle_home();
+            target.adopt(&mut c);
+            c.set_routing(if is_spread {
+                Routing::Unpinned
+            } else {
+                Routing::Pinned
+            });
+            // A spread topic may not have used the home socket, so force the idle check.
+            self.used_ms = if was_unpinned { 0 } else { used_ms };
+            self.connection = Some(c);
+        }
+    }
+
+    /// Returns the socket to the pool after a call.
+    pub(super) fn check_in(&mut self, pool: &Pool) {
+        // After a failed call, the next wait could include nodes that only this topic uses.
+        let is_private = self.is_spread() && self.config.settings.is_durable();
+        if thread::panicking()
+            || self
+                .connection
+                .as_ref()
+                .is_some_and(Connection::has_unread_data)
+        {
+            self.disconnect();
+        } else if !is_private && let Some(c) = self.connection.take() {
+            pool.put(c, self.used_ms);
+        }
+    }
+
+    fn is_spread(&self) -> bool {
+        self.encoder
+            .as_ref()
+            .is_some_and(|encoder| encoder.is_spread())
+    }
+
+    pub(super) fn set_spin(&mut self, spin: Duration) {
+        self.spin = spin;
+        if let Some(c) = &mut self.connection {
+            c.set_spin(spin);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn config(&self) -> &Arc<PublishConfig> {
+        &self.config
+    }
+
+    /// Counts connects. A wait for durability covers only the writes of the current socket.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Closes the connection unless it is reusable after `e`.
+    pub(super) fn on_error(&mut self, e: &Error) {
+        self.connection.take_if(|_| requires_reconnect(e));
+    }
+
+    /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
+    ///
+    /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
+    #[inline]
+    pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
+        if self.config.settings.is_durable() {
+            self.wait_until_durable(repeated_in.as_slice(), deadline)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Like [`Self::confirm`], for a topic that is known to be durable.
+    #[cold]
+    pub(super) fn wait_until_durable(
+        &mut self,
+        repeated_in: &[u32],
+        deadline: Deadline,
+    ) -> Result<()> {
+        let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
+            return Err(self.config.add_context(not_connected()));
+        };
+        let mut wait = DurableWait {
+            settings: &self.config.settings,
+            connection,
+        };
+        let result = repeated_in
+            .iter()
+            .try_for_each(|&p| wait.write_barrier(encoder.barrier_key(p), deadline))
+            .and_then(|()| wait.run(deadline))
+            .map_err(|e| {
+                self.config
+                    .add_context(e.with_endpoint(connection.endpoint()))
+            });
+        self.config.counts.count_wait(result.is_ok());
+        if result
+            .as_ref()
+            .is_err_and(|e| e.kind() != ErrorKind::NotDurable)
+        {
+            self.disconnect();
+        }
+        result
+    }
+
+    /// Records the end of a call.
+    #[inline]
+    pub(crate) fn mark_idle(&mut self) {
+        self.used_ms = clock::coarse_ms();
+    }
+
+    /// Replaces the connection, which may have replies outstanding.
+    pub(super) fn replace_connection(&mut self, c: Option<Connection>) -> Option<Connection> {
+        mem::replace(&mut self.connection, c)
+    }
+
+    /// See [`Connection::buffer_replies`].
+    pub(super) fn buffer_replies(&mut self, timeout: Duration) -> Option<Vec<u16>> {
+        self.connection.as_mut()?.buffer_replies(timeout)
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Connects and creates the topic, each only if necessary.
+    pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        if let Some(c) = &mut self.connection
+            && (c.has_unread_data()
+                || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
+                    && c.check_idle().is_err())
+        {
+            self.connection = None;
+        }
+        if self.connection.is_some()
+            && let Some(encoder) = &mut self.encoder
+        {
+            encoder.refresh();
+            return Ok(Arc::clone(encoder));
+        }
+        let was_connected = self.connection.is_some();
+        match self.prepare(deadline) {
+            // The idle socket was closed or its server was demoted. Every step is safe to repeat.
+            Err(e) if was_connected && e.kind() == ErrorKind::Io => self.prepare(deadline),
+            prepared => prepared,
+        }
+    }
+
+    /// The steps of [`Self::ensure_ready`] that need round trips.
+    #[cold]
+    fn prepare(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        let c = if let Some(c) = &mut self.connection {
+            c
+        } else {
+            let mut c = self.dial(deadline)?;
+            self.generation += 1;
+            self.used_ms = clock::coarse_ms();
+            if self.config.settings.is_durable() {
+                let mut wait = DurableWait {
+                    settings: &self.config.settings,
+                    connection: &mut c,
+                };
+                wait.check_supported(deadline)
+                    .map_err(|e| self.config.add_context(e))?;
+            }
+            (self.setup)(&mut c, &self.config);
+            c.set_spin(self.spin);
+            self.connection.insert(c)
+        };
+        if let Some(encoder) = &mut self.encoder {
+            encoder.refresh();
+            return Ok(Arc::clone(encoder));
+        }
+        // Errors are not cached, so the next call retries.
+        let loaded = Encoder::load(&self.config, c, deadline);
+        if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
+            c.set_routing(Routing::Unpinned);
+        }
+        let encoder = loaded.inspect_err(|e| self.on_error(e))?;
+        Ok(Arc::clone(self.encoder.insert(encoder)))
+    }
+
+    /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
+    #[cold]
+    fn dial(&self, deadline: Deadline) -> Result<Connection> {
+        let (config, interrupt) = (&self.config, self.interrupt.as_ref());
+        if !self.is_spread() {
+            return config.dial(&config.target, &self.client_name, interrupt, deadline);
+        }
+        let reachable = config
+            .target
+            .nodes()
+            .into_iter()
+            .find(|node| node.outage().is_none());
+        let mut c = config.dial(
+            reachable.as_ref().unwrap_or(&config.target),
+            &self.client_name,
+            interrupt,
+            deadline,
+        )?;
+        c.set_routing(Routing::Unpinned);
+        Ok(c)
+    }
+
+    /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
+    /// replies are outstanding.
+    pub(crate) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
+        self.ensure_ready(deadline)?;
+        self.connection.take().ok_or_else(not_connected)
+    }
+
+    pub(crate) fn return_connection(&mut self, c: Connection) {
+        self.connection = Some(c);
+        self.used_ms = clock::coarse_ms();
+    }
+
+    /// Sends `commands`. Reconnects and retries once if the connection failed before any byte was
+    /// written.
+    #[inline]
+    pub(super) fn send(&mut self, commands: &[u8], deadline: Deadline) -> Result<()> {
+        match self.try_send(commands, deadline) {
+            Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
+                self.connection = None;
+                self.ensure_ready(deadline)?;
+                self.try_send(commands, deadline)
+            }
+            sent => sent,
+        }
+    }
+
+    #[inline]
+    fn try_send(&mut self, commands: &[u8], deadline: Deadline) -> Result<()> {
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        c.send(commands, deadline.io_timeout())
+    }
+
+    #[inline(always)]
+    pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        c.read_reply(deadline)
+    }
+}
+
+/// Frees a buffer that a large message has grown.
+#[inline]
+pub(crate) fn release_if_large(buffer: &mut Vec<u8>) {
+    if buffer.capacity() > MAX_RETAINED_BYTES {
+        *buffer = Vec::new();
+    }
+}
+
+pub(crate) fn requires_reconnect(e: &Error) -> bool {
+    !e.is_connection_reusable() && !matches!(e.kind(), ErrorKind::Config | ErrorKind::Argument)
+}
+
+#[cold]
+pub(super) fn not_connected() -> Error {
+    Error::new(ErrorKind::Io, "publish", "not connected")
+}
