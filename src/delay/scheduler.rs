@@ -13,6 +13,7 @@ use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult};
 use crate::{
     background::{BackgroundLock, Round, RoundErrors, Service, group_by_server, release_locks},
     commands::{self, run_each},
+    config::{AclRole, AclRules},
     error::{Error, Result},
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, Target},
@@ -365,6 +366,9 @@ fn publish_due_items(
                 queue.next.is_none()
             }
             Err(e) if e.is_connection_reusable() => {
+                // The script returns some errors as values, which the connection does not see.
+                let rules = AclRules::of(AclRole::Publisher).with(AclRole::Delay, true);
+                let e = rules.any_topic(topic.keys.prefix()).advise(e);
                 record_error(counts, topic, &e);
                 log::error_throttled!(
                     state.failure_throttle,
