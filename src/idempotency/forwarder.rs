@@ -11,7 +11,7 @@ use crate::{
     net::follow_redirects,
     outbox::Reply,
     producer::{
-        EncodeBuffers, Encoder, PublishConfig, Record, TopicConnection, check_marker, check_ttl,
+        EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, check_marker, check_ttl,
         lock_until, not_durable, protocol_error, release_if_large, requires_reconnect,
     },
     resp,
@@ -81,7 +81,7 @@ pub struct Forwarder {
 }
 
 struct ForwarderShared {
-    config: Arc<PublishConfig>,
+    context: Arc<PublishContext>,
     state: Mutex<ForwardState>,
     log_throttle: Mutex<LogThrottle>,
 }
@@ -173,27 +173,27 @@ const DEFAULT_MARKER_TTL: Duration = Duration::from_hours(7 * 24);
 const DEFAULT_NAME: &str = "forward";
 
 impl Forwarder {
-    pub(crate) fn new(config: PublishConfig) -> Result<Self> {
-        if !config.settings.co_locate_partitions {
+    pub(crate) fn new(context: PublishContext) -> Result<Self> {
+        if !context.topic.settings.co_locate_partitions {
             let description = format!(
                 "topic {:?} has CoLocatePartitions false, but forwarding requires all \
                  partitions in one slot; use a co-located topic",
-                config.topic
+                context.topic.name
             );
             return Err(Error::config(description));
         }
-        let config = Arc::new(config);
+        let context = Arc::new(context);
         Ok(Self {
-            marks_key: marks_key(&config, DEFAULT_NAME),
+            marks_key: marks_key(&context, DEFAULT_NAME),
             marker_ttl: DEFAULT_MARKER_TTL,
             shared: Arc::new(ForwarderShared {
                 state: Mutex::new(ForwardState {
-                    connection: TopicConnection::new(Arc::clone(&config)),
+                    connection: TopicConnection::new(Arc::clone(&context)),
                     out: Vec::new(),
                     encode_buffers: EncodeBuffers::default(),
                 }),
                 log_throttle: Mutex::default(),
-                config,
+                context,
             }),
         })
     }
@@ -211,7 +211,7 @@ impl Forwarder {
         if name.trim().is_empty() {
             return Err(Error::config("the name of a forwarder is blank"));
         }
-        self.marks_key = marks_key(&self.shared.config, name);
+        self.marks_key = marks_key(&self.shared.context, name);
         Ok(self)
     }
 
@@ -230,7 +230,7 @@ impl Forwarder {
 
     /// Returns the name of the target topic.
     pub fn topic(&self) -> &str {
-        &self.shared.config.topic
+        &self.shared.context.topic.name
     }
 
     /// Publishes the messages derived from one source message, unless it was already forwarded.
@@ -252,13 +252,13 @@ impl Forwarder {
         source: &SourcePosition<'_>,
         messages: &[Record<'_>],
     ) -> Result<ForwardResult> {
-        let config = &*self.shared.config;
-        let deadline = Deadline::after(config.timeout);
+        let context = &*self.shared.context;
+        let deadline = Deadline::after(context.timeout);
         let result = self.check(source, messages).and_then(|()| {
             let holders = "other callers of this forwarder";
             let mut state = lock_until(&self.shared.state, deadline, holders)?;
             let forward = || state.forward(self, source, messages, deadline);
-            let result = follow_redirects(&config.target, deadline, forward);
+            let result = follow_redirects(&context.target, deadline, forward);
             state.connection.mark_idle();
             release_if_large(&mut state.out);
             result
@@ -266,7 +266,9 @@ impl Forwarder {
         match &result {
             Ok(ForwardResult::OutOfOrder { mark }) => self.warn(source, *mark),
             Ok(_) => {}
-            Err(e) => messages.iter().for_each(|_| config.counts.count_failure(e)),
+            Err(e) => messages
+                .iter()
+                .for_each(|_| context.counts.count_failure(e)),
         }
         result.map_err(|e| {
             let description = format!(
@@ -279,7 +281,7 @@ impl Forwarder {
                 Some(_) => e,
                 None => e.with_key(&self.marks_key),
             };
-            config
+            context
                 .target
                 .add_context(e.with_message(description).with_operation("forward"))
         })
@@ -317,10 +319,11 @@ impl Forwarder {
     }
 }
 
-fn marks_key(config: &PublishConfig, name: &str) -> String {
-    config
+fn marks_key(context: &PublishContext, name: &str) -> String {
+    context
+        .topic
         .keys
-        .state(&config.topic, &format!("{name}:high-water"))
+        .state(&context.topic.name, &format!("{name}:high-water"))
 }
 
 impl ForwardState {
@@ -331,10 +334,10 @@ impl ForwardState {
         messages: &[Record<'_>],
         deadline: Deadline,
     ) -> Result<ForwardResult> {
-        let config = &forwarder.shared.config;
+        let context = &forwarder.shared.context;
         // Validate every message before connecting.
         for m in messages {
-            config.entry(m, &mut self.encode_buffers)?;
+            context.entry(m, &mut self.encode_buffers)?;
         }
         let encoder = self.connection.ensure_ready(deadline)?;
         let partitions = messages
@@ -378,11 +381,11 @@ impl ForwardState {
         messages: &[Record<'_>],
         partitions: &[u32],
     ) -> Result<()> {
-        let config = &forwarder.shared.config;
+        let context = &forwarder.shared.context;
         let (mut appends, mut payloads) = (Vec::new(), Vec::new());
         let mut args = 5;
         for (m, p) in messages.iter().zip(partitions) {
-            let entry = config.entry(m, &mut self.encode_buffers)?;
+            let entry = context.entry(m, &mut self.encode_buffers)?;
             let payload = encoder.claim_check().payload(m.body, *p);
             let count = encoder.script_arg_count(&entry);
             resp::arg_number(&mut appends, count as u64);
@@ -395,7 +398,7 @@ impl ForwardState {
         let keys = 2 + payloads.len() + messages.len();
         FORWARD.begin(out, mode, keys, args + payloads.len());
         resp::arg(out, forwarder.marks_key.as_bytes());
-        let prefix = config.keys.idempotency_prefix(&config.topic);
+        let prefix = context.topic.keys.idempotency_prefix(&context.topic.name);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
         for (payload, _) in &payloads {
             payload.encode_key(out);
@@ -451,7 +454,7 @@ impl fmt::Debug for Forwarder {
         f.debug_struct("Forwarder")
             .field("topic", &self.topic())
             .field("marks", &self.marks_key)
-            .field("endpoint", &self.shared.config.target.endpoint())
+            .field("endpoint", &self.shared.context.target.endpoint())
             .finish_non_exhaustive()
     }
 }

@@ -29,7 +29,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCounts},
     net::Connection,
-    producer::{PublishConfig, Record, error_of, lock_until},
+    producer::{PublishContext, Record, error_of, lock_until},
     runtime::{Deadline, exponential},
     wire::StreamId,
 };
@@ -72,22 +72,22 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
 /// again to get a separate connection.
 #[derive(Clone)]
 pub struct Outbox {
-    config: Arc<PublishConfig>,
+    context: Arc<PublishContext>,
     connection: Arc<Mutex<TransactionConnection>>,
 }
 
 impl Outbox {
-    pub(crate) fn new(config: PublishConfig) -> Self {
-        let config = Arc::new(config);
+    pub(crate) fn new(context: PublishContext) -> Self {
+        let context = Arc::new(context);
         Self {
-            connection: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&config)))),
-            config,
+            connection: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&context)))),
+            context,
         }
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.config.topic
+        &self.context.topic.name
     }
 
     /// Returns a key for application state in the topic's slot, such as
@@ -106,7 +106,11 @@ impl Outbox {
                 Error::new(ErrorKind::Argument, "outbox", description).with_key(self.topic())
             );
         }
-        Ok(self.config.keys.state(&self.config.topic, name))
+        Ok(self
+            .context
+            .topic
+            .keys
+            .state(&self.context.topic.name, name))
     }
 
     /// Returns the key of a hash of views (read models) that belongs to the service `owner`, such as
@@ -120,7 +124,7 @@ impl Outbox {
             let reason = "a view needs a name, and an owner without a colon";
             return Err(Error::new(ErrorKind::Argument, "outbox", reason).with_key(self.topic()));
         }
-        Ok(self.config.keys.view(self.topic(), owner, name))
+        Ok(self.context.topic.keys.view(self.topic(), owner, name))
     }
 
     /// Runs a read-only command, such as `GET`, `HGETALL` or `ZRANGE`, and returns its reply.
@@ -139,7 +143,7 @@ impl Outbox {
         self.transaction()
             .when(condition)
             .parts
-            .check(&self.config)?;
+            .check(&self.context)?;
         let reply = self.with_connection(|c, deadline| {
             c.send_commands(deadline, |out| {
                 command.encode(out);
@@ -171,7 +175,7 @@ impl Outbox {
         &self,
         mut decide: impl FnMut(&mut Update) -> Result<T, E>,
     ) -> Result<T, E> {
-        let deadline = Deadline::after(self.config.timeout);
+        let deadline = Deadline::after(self.context.timeout);
         let mut attempts = 0;
         loop {
             let mut update = Update::new(self.clone());
@@ -202,8 +206,8 @@ impl Outbox {
         }
     }
 
-    pub(crate) fn config(&self) -> &PublishConfig {
-        &self.config
+    pub(crate) fn context(&self) -> &PublishContext {
+        &self.context
     }
 
     /// Runs read-only commands on the outbox connection.
@@ -211,16 +215,16 @@ impl Outbox {
         &self,
         mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
-        let deadline = Deadline::after(self.config.timeout);
+        let deadline = Deadline::after(self.context.timeout);
         let reply = self
             .lock(deadline)
             .and_then(|mut s| s.read(deadline, |c| f(c, deadline)));
-        reply.map_err(|e| self.config.target.add_context(e))
+        reply.map_err(|e| self.context.target.add_context(e))
     }
 
     fn commit(&self, parts: &TransactionParts<'_>) -> Result<CommitResult> {
-        let deadline = Deadline::after(self.config.timeout);
-        parts.check(&self.config)?;
+        let deadline = Deadline::after(self.context.timeout);
+        parts.check(&self.context)?;
         self.lock(deadline)?.commit(parts, deadline)
     }
 
@@ -232,8 +236,8 @@ impl Outbox {
 impl fmt::Debug for Outbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outbox")
-            .field("topic", &self.config.topic)
-            .field("endpoint", &self.config.target.endpoint())
+            .field("topic", &self.context.topic.name)
+            .field("endpoint", &self.context.target.endpoint())
             .finish_non_exhaustive()
     }
 }
@@ -287,21 +291,21 @@ impl<'a> Transaction<'a> {
     ///   messages that were published.
     pub fn commit(self) -> Result<CommitResult> {
         let Self { outbox, parts } = self;
-        let config = &outbox.config;
+        let context = &outbox.context;
         let commit = if parts.messages.is_empty() {
             outbox.commit(&parts)
         } else {
-            config.with_span(&parts.messages, || outbox.commit(&parts), error_of)
+            context.with_span(&parts.messages, || outbox.commit(&parts), error_of)
         };
         let commit = commit.map_err(|e| {
             let e = match e.key() {
                 Some(_) => e,
-                None => e.with_key(&config.topic),
+                None => e.with_key(&context.topic.name),
             };
-            config.target.add_context(e.with_operation("outbox"))
+            context.target.add_context(e.with_operation("outbox"))
         });
         if let Err(e) = &commit {
-            count_failed(&config.counts, e, parts.messages.len());
+            count_failed(&context.counts, e, parts.messages.len());
         }
         commit
     }

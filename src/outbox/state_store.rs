@@ -4,7 +4,7 @@ use super::{CommitResult, Outbox, Transaction, command::Command, condition::Cond
 use crate::{
     commands::{self, StreamEntry},
     error::{Error, ErrorKind, Outcome, Result},
-    producer::{EncodeBuffers, PublishConfig, Record},
+    producer::{EncodeBuffers, PublishContext, Record},
     wire::{DecodeError, Entry, Headers, StreamId},
 };
 
@@ -54,17 +54,17 @@ pub struct StateStore {
 
 impl StateStore {
     /// Fails if the topic's partitions are not co-located.
-    pub(crate) fn new(config: PublishConfig) -> Result<Self> {
-        if !config.settings.co_locate_partitions {
+    pub(crate) fn new(context: PublishContext) -> Result<Self> {
+        if !context.topic.settings.co_locate_partitions {
             let reason = format!(
                 "topic {:?} is set to CoLocatePartitions=false, and a state store needs its state and \
                  all partitions in one slot: remove the setting, or keep the state on another topic",
-                config.topic
+                context.topic.name
             );
             return Err(Error::config(reason));
         }
         Ok(Self {
-            outbox: Outbox::new(config),
+            outbox: Outbox::new(context),
         })
     }
 
@@ -130,7 +130,7 @@ impl StateStore {
     /// `name` is blank.
     pub fn wait_until_durable(&self, name: impl AsRef<str>, expected: u64) -> Result<bool> {
         let key = self.outbox.state_key(name)?;
-        if !self.outbox.config().settings.is_durable() {
+        if !self.outbox.context().topic.settings.is_durable() {
             return Ok(true);
         }
         let check = self
@@ -148,7 +148,7 @@ impl StateStore {
     ) -> Result<AppendResult> {
         let transaction = self.transaction(name, expected, events).inspect_err(|e| {
             // `commit` counts later failures itself.
-            let counts = &self.outbox.config().counts;
+            let counts = &self.outbox.context().counts;
             for _ in events {
                 counts.count_failure(e);
             }
@@ -196,9 +196,9 @@ impl StateStore {
         event: &Record<'_>,
         encode_buffers: &mut EncodeBuffers,
     ) -> Result<Command> {
-        let config = self.outbox.config();
-        let entry = if config.settings.state_metadata {
-            config.entry(event, encode_buffers)?
+        let context = self.outbox.context();
+        let entry = if context.topic.settings.state_metadata {
+            context.entry(event, encode_buffers)?
         } else {
             Entry {
                 body: event.body,

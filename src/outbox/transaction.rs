@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, follow_redirects},
     producer::{
-        EncodeBuffers, Encoder, PublishConfig, Record, TopicConnection, not_durable,
+        EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
         release_if_large, requires_reconnect,
     },
     resp,
@@ -39,7 +39,7 @@ impl TransactionParts<'_> {
     }
 
     /// Runs the checks that need no server.
-    pub(super) fn check(&self, config: &PublishConfig) -> Result<()> {
+    pub(super) fn check(&self, context: &PublishContext) -> Result<()> {
         if self.is_empty() {
             return Err(invalid_argument(
                 "the transaction is empty; add a command or at least one message",
@@ -47,8 +47,8 @@ impl TransactionParts<'_> {
         }
         self.conditions.iter().try_for_each(Condition::check_read)?;
         self.commands.iter().try_for_each(Command::check)?;
-        if config.settings.co_locate_partitions {
-            let any = config.keys.stream(&config.topic, 0, true);
+        if context.topic.settings.co_locate_partitions {
+            let any = context.topic.keys.stream(&context.topic.name, 0, true);
             self.check_slot(any.as_bytes())?;
         }
         Ok(())
@@ -109,7 +109,7 @@ impl TransactionRoutes<'_> {
 /// A connection that runs one transaction at a time.
 #[derive(Debug)]
 pub(super) struct TransactionConnection {
-    config: Arc<PublishConfig>,
+    context: Arc<PublishContext>,
     /// Its send buffer holds the second round trip.
     connection: TopicConnection,
     out: Vec<u8>,
@@ -119,11 +119,11 @@ pub(super) struct TransactionConnection {
 }
 
 impl TransactionConnection {
-    pub(super) fn new(config: Arc<PublishConfig>) -> Self {
+    pub(super) fn new(context: Arc<PublishContext>) -> Self {
         Self {
-            connection: TopicConnection::new(Arc::clone(&config)),
+            connection: TopicConnection::new(Arc::clone(&context)),
             out: Vec::new(),
-            config,
+            context,
             begin_buf: Vec::new(),
             encode_buffers: EncodeBuffers::default(),
         }
@@ -135,7 +135,7 @@ impl TransactionConnection {
         deadline: Deadline,
         mut f: impl FnMut(&mut Connection) -> Result<T>,
     ) -> Result<T> {
-        let target = Arc::clone(&self.config.target);
+        let target = Arc::clone(&self.context.target);
         follow_redirects(&target, deadline, || {
             let mut c = self.connection.take_connection(deadline)?;
             let mut reply = f(&mut c);
@@ -157,7 +157,7 @@ impl TransactionConnection {
         parts: &TransactionParts<'_>,
         deadline: Deadline,
     ) -> Result<CommitResult> {
-        let target = Arc::clone(&self.config.target);
+        let target = Arc::clone(&self.context.target);
         let commit = follow_redirects(&target, deadline, || self.try_commit(parts, deadline));
         self.connection.mark_idle();
         release_if_large(&mut self.out);
@@ -170,7 +170,7 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         let encoder = self.connection.ensure_ready(deadline)?;
-        self.config.check_transactions()?; // The server may have been unreachable at the start.
+        self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
         let result = self.execute(parts, &routes, deadline);
         // A result without new messages may depend on an earlier attempt that is not durable yet.
@@ -241,7 +241,7 @@ impl TransactionConnection {
         parts: &TransactionParts<'_>,
         encoder: &'e Encoder,
     ) -> Result<TransactionRoutes<'e>> {
-        let spread = !self.config.settings.co_locate_partitions;
+        let spread = !self.context.topic.settings.co_locate_partitions;
         let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
         for m in &parts.messages {
             let keyless = || match partitions.first() {
@@ -326,7 +326,7 @@ impl TransactionConnection {
             command.encode(out);
         }
         for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
-            let entry = self.config.entry(m, &mut self.encode_buffers)?;
+            let entry = self.context.entry(m, &mut self.encode_buffers)?;
             routes.encoder.append(out, &entry, *partition);
         }
         resp::encode_command(out, &[b"EXEC"]);
@@ -356,7 +356,7 @@ fn split_exec_reply(
     let Some((command, e)) = failed else {
         let ids: Vec<_> = published.into_iter().flatten().collect();
         if let (Some(p), Some(id)) = (routes.partitions.last(), ids.last()) {
-            routes.encoder.config().trace.record_stored(*p, *id);
+            routes.encoder.context().trace.record_stored(*p, *id);
         }
         return Ok(CommitResult::Committed(Committed { ids, replies }));
     };

@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    config::{PublishConfig, lock_until},
+    context::{PublishContext, lock_until},
     encoder::{Encoder, parse_xadd_reply},
     multiplexer::{Multiplexer, Transport},
     topic_connection::requires_reconnect,
@@ -71,15 +71,15 @@ impl PublisherConnections {
     pub(super) fn connect(
         &self,
         node: &NodeConnection,
-        config: &PublishConfig,
+        context: &PublishContext,
         target: &Target,
         deadline: Deadline,
     ) -> Result<SharedMultiplexer> {
         let _connecting = lock_until(&node.connecting, deadline, "other callers to connect")
-            .map_err(|e| config.add_context(e))?;
+            .map_err(|e| context.add_context(e))?;
         match node.multiplexer() {
             Some(multiplexer) => Ok(multiplexer),
-            None => Ok(self.multiplex(config.dial(target, &self.client_name, None, deadline)?)),
+            None => Ok(self.multiplex(context.dial(target, &self.client_name, None, deadline)?)),
         }
     }
 
@@ -131,7 +131,7 @@ impl TopicRoutes {
         encoder.refresh();
         let node = |p| connections.node(encoder.target(p).cluster_node());
         Self {
-            generation: encoder.config().target.slot_map_generation(),
+            generation: encoder.context().target.slot_map_generation(),
             nodes: (0..encoder.partitions()).map(node).collect(),
             encoder,
         }
@@ -140,7 +140,7 @@ impl TopicRoutes {
     #[inline]
     pub(super) fn is_stale(&self) -> bool {
         self.encoder.is_stale()
-            || self.generation != self.encoder.config().target.slot_map_generation()
+            || self.generation != self.encoder.context().target.slot_map_generation()
     }
 
     pub(super) fn encoder(&self) -> &Arc<Encoder> {

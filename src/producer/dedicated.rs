@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     builder::{PublishBuilder, PublishTarget},
-    config::PublishConfig,
+    context::PublishContext,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     record::Record,
@@ -34,14 +34,14 @@ pub struct DedicatedPublisher {
 }
 
 impl DedicatedPublisher {
-    pub(super) fn new(config: Arc<PublishConfig>) -> Self {
+    pub(super) fn new(context: Arc<PublishContext>) -> Self {
         Self {
-            writer: TopicWriter::new(TopicConnection::new(config)),
+            writer: TopicWriter::new(TopicConnection::new(context)),
         }
     }
 
-    pub(super) fn config(&self) -> &Arc<PublishConfig> {
-        self.writer.config()
+    pub(super) fn context(&self) -> &Arc<PublishContext> {
+        self.writer.context()
     }
 
     /// Publishes a message like [`Publisher::publish`](crate::Publisher::publish). Does not
@@ -93,7 +93,7 @@ impl DedicatedPublisher {
         messages: &[Record<'_>],
         results: &mut Vec<Result<R>>,
     ) {
-        let deadline = Deadline::after(self.writer.config().timeout);
+        let deadline = Deadline::after(self.writer.context().timeout);
         self.writer.publish_batch(messages, deadline, results);
     }
 
@@ -103,7 +103,7 @@ impl DedicatedPublisher {
     ///
     /// See [`Publisher::cancel`](crate::Publisher::cancel).
     pub fn cancel(&mut self, delayed: &ScheduledMessage) -> Result<bool> {
-        let deadline = Deadline::after(self.writer.config().timeout);
+        let deadline = Deadline::after(self.writer.context().timeout);
         self.writer.cancel(delayed, deadline)
     }
 
@@ -118,12 +118,12 @@ impl DedicatedPublisher {
 
 impl PublishTarget for &mut DedicatedPublisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
-        let deadline = Deadline::after(self.writer.config().timeout);
+        let deadline = Deadline::after(self.writer.context().timeout);
         self.writer.publish(message, deadline)
     }
 
     fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        let deadline = Deadline::after(self.writer.config().timeout);
+        let deadline = Deadline::after(self.writer.context().timeout);
         self.writer.schedule(message, when, deadline)
     }
 }

@@ -78,7 +78,7 @@ pub(super) fn parse_reply(
 ) -> Result<PublishAck> {
     let Some(marker) = text.strip_prefix(DUPLICATE_PREFIX) else {
         let id = encoder.parse_id(head, text, partition).map(PublishAck::new);
-        return id.map_err(|e| encoder.config().target.advise_with(e, AclRole::Markers));
+        return id.map_err(|e| encoder.context().target.advise_with(e, AclRole::Markers));
     };
     if let Some(id) = StreamId::parse(marker) {
         encoder.count_repeated();

@@ -183,7 +183,7 @@ pub(super) struct ScheduleRequest<'a> {
 }
 
 fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueKeys {
-    DelayQueueKeys::new(&encoder.config().keys, &encoder.hash_tag(partition))
+    DelayQueueKeys::new(&encoder.context().topic.keys, &encoder.hash_tag(partition))
 }
 
 /// Encodes the schedule command into `out`, using the second buffer as scratch space.
@@ -206,7 +206,7 @@ pub(super) fn encode_schedule(
         max_len: encoder.limits().max_len,
     };
     // The partition's index among the delay queue's target streams.
-    let co_located = encoder.config().settings.co_locate_partitions;
+    let co_located = encoder.context().topic.settings.co_locate_partitions;
     let target = if co_located { partition } else { 0 };
     scratch.clear();
     item::write_header(scratch, target, trim, entry.pair_count());
@@ -226,7 +226,7 @@ pub(super) fn encode_schedule(
     resp::arg(out, time_base);
     resp::arg_number(out, ms);
     resp::arg(out, scratch);
-    resp::arg(out, encoder.config().scheduler_token.as_bytes());
+    resp::arg(out, encoder.context().scheduler_token.as_bytes());
     resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
     if let Some(dedupe) = dedupe {
         resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
@@ -241,10 +241,10 @@ pub(super) fn parse_schedule_reply(
     text: &[u8],
     partition: u32,
 ) -> Result<ScheduledMessage> {
-    let config = encoder.config();
+    let context = encoder.context();
     if let Head::Error(_) = head {
         let e = Error::server("publish", text);
-        return Err(encoder.config().target.advise_with(e, AclRole::Delay));
+        return Err(encoder.context().target.advise_with(e, AclRole::Delay));
     }
     if text == b"far" {
         return Err(delay_too_long());
@@ -268,9 +268,9 @@ pub(super) fn parse_schedule_reply(
     };
     let delayed = ScheduledMessage::parse(text, partition)
         .ok_or_else(|| protocol_error("publish", "unexpected reply from the schedule script"))?;
-    config.counts.add(PublishCounter::Scheduled, 1);
+    context.counts.add(PublishCounter::Scheduled, 1);
     if took_lease {
-        config.scheduler.wake();
+        context.scheduler.wake();
     }
     Ok(delayed)
 }
@@ -294,7 +294,7 @@ pub(super) fn parse_cancel_reply(encoder: &Encoder, head: Head, text: &[u8]) -> 
         (Head::Scalar(_), b"1") => Ok(true),
         (Head::Error(_), _) => {
             let e = Error::server("cancel", text);
-            Err(encoder.config().target.advise_with(e, AclRole::Delay))
+            Err(encoder.context().target.advise_with(e, AclRole::Delay))
         }
         _ => Err(protocol_error(
             "cancel",

@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     claim_check::{ClaimCheck, ExternalPayload},
-    config::PublishConfig,
+    context::PublishContext,
     record::Record,
     routing::route,
 };
@@ -37,7 +37,7 @@ const UNTRIMMED_DIVISOR: u64 = 512;
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
 #[derive(Debug)]
 pub(crate) struct Encoder {
-    config: Arc<PublishConfig>,
+    context: Arc<PublishContext>,
     streams: StreamKeys,
     is_spread: bool,
     limits: RetentionLimits,
@@ -59,13 +59,13 @@ pub(crate) struct Encoder {
 impl Encoder {
     /// Creates the topic if necessary and returns an encoder for it.
     pub(super) fn load(
-        config: &Arc<PublishConfig>,
+        context: &Arc<PublishContext>,
         c: &mut Connection,
         deadline: Deadline,
     ) -> Result<Arc<Self>> {
-        match config.ensure_topic(c, deadline) {
-            Ok(streams) => Ok(Arc::new(Self::new(config, streams))),
-            Err(e) => Err(config
+        match context.ensure_topic(c, deadline) {
+            Ok(streams) => Ok(Arc::new(Self::new(context, streams))),
+            Err(e) => Err(context
                 .target
                 .add_context(e)
                 .with_outcome(Outcome::NotApplied)),
@@ -75,7 +75,7 @@ impl Encoder {
     /// Returns whether the topic's partition count or retention limits have changed.
     #[inline]
     pub(super) fn is_stale(&self) -> bool {
-        let current = &self.config.partitions;
+        let current = &self.context.topic;
         self.partitions() < current.count() || self.limits_generation != current.limits.generation()
     }
 
@@ -83,9 +83,9 @@ impl Encoder {
     #[inline(always)]
     pub(super) fn refresh(self: &mut Arc<Self>) {
         if self.is_stale() {
-            let config = &self.config;
-            let streams = config.topic_ref().streams(0..config.partitions.count());
-            *self = Arc::new(Self::new(config, streams));
+            let context = &self.context;
+            let streams = context.topic.to_ref().streams(0..context.topic.count());
+            *self = Arc::new(Self::new(context, streams));
         }
     }
 
@@ -93,10 +93,10 @@ impl Encoder {
         &self.limits
     }
 
-    fn new(config: &Arc<PublishConfig>, streams: StreamKeys) -> Self {
+    fn new(context: &Arc<PublishContext>, streams: StreamKeys) -> Self {
         // Read first, so that a concurrent change causes another rebuild.
-        let limits_generation = config.partitions.limits.generation();
-        let limits = config.partitions.limits.current();
+        let limits_generation = context.topic.limits.generation();
+        let limits = context.topic.limits.current();
         let mut trim = Vec::new();
         let mut trim_args = 1;
         if limits.trim != Trim::None {
@@ -117,18 +117,18 @@ impl Encoder {
             head
         };
         let prefixes = |prefix: fn(&Keys, &str) -> String| {
-            let tags = streams.iter().map(|key| hash_tag(config, key));
-            tags.map(|tag| prefix(&config.keys, &tag)).collect()
+            let tags = streams.iter().map(|key| hash_tag(context, key));
+            tags.map(|tag| prefix(&context.topic.keys, &tag)).collect()
         };
-        let (max_inline, ttl) = (config.settings.max_inline(), config.settings.payload_ttl);
+        let (max_inline, ttl) = (
+            context.topic.settings.max_inline(),
+            context.topic.settings.payload_ttl,
+        );
         // An external body must not expire before its message does.
         let ttl = ttl.max(limits.retention.unwrap_or_default());
-        let tails = config
-            .partitions
-            .tails
-            .for_streams(&streams, &config.target);
+        let tails = context.topic.tails.for_streams(&streams, &context.target);
         Self {
-            is_spread: streams.iter().any(|key| config.target.is_cross_slot(key)),
+            is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             markers: prefixes(Keys::dedupe_marker_prefix),
             claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
             heads: streams.iter().map(|key| head(key, &trim)).collect(),
@@ -136,13 +136,13 @@ impl Encoder {
                 .iter()
                 .map(|key| head(key, b"$1\r\n*\r\n"))
                 .collect(),
-            stored: config
+            stored: context
                 .counts
                 .stored(streams.len())
                 .into_iter()
                 .zip(tails)
                 .collect(),
-            config: Arc::clone(config),
+            context: Arc::clone(context),
             streams,
             limits,
             limits_generation,
@@ -151,13 +151,13 @@ impl Encoder {
         }
     }
 
-    pub(crate) fn config(&self) -> &PublishConfig {
-        &self.config
+    pub(crate) fn context(&self) -> &PublishContext {
+        &self.context
     }
 
     /// Returns the hash tag that places a key in the same slot as the partition's stream.
     pub(super) fn hash_tag(&self, partition: u32) -> Cow<'_, str> {
-        hash_tag(&self.config, self.stream(partition))
+        hash_tag(&self.context, self.stream(partition))
     }
 
     /// Returns whether the partitions can be on other cluster nodes than the topic's metadata.
@@ -167,7 +167,7 @@ impl Encoder {
     }
 
     pub(super) fn target(&self, partition: u32) -> Arc<Target> {
-        self.config.target.for_key(self.stream(partition))
+        self.context.target.for_key(self.stream(partition))
     }
 
     pub(super) fn partitions(&self) -> u32 {
@@ -193,18 +193,18 @@ impl Encoder {
 
     /// Returns the next round-robin partition.
     pub(crate) fn next_partition(&self) -> u32 {
-        self.config.counts.round_robin.next(self.partitions())
+        self.context.counts.round_robin.next(self.partitions())
     }
 
     /// Selects the partition. Calls `keyless` if the message has no partition, key or dedupe ID.
     #[inline]
     pub(crate) fn route(&self, m: &Record<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
-        route(m, &self.config.settings, self.partitions(), keyless)
-            .map_err(|e| self.config.add_context(e))
+        route(m, &self.context.topic.settings, self.partitions(), keyless)
+            .map_err(|e| self.context.add_context(e))
     }
 
     pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
-        self.config.check_partition(partition, self.partitions())?;
+        self.context.check_partition(partition, self.partitions())?;
         Ok(partition)
     }
 
@@ -299,7 +299,7 @@ impl Encoder {
     }
 
     pub(crate) fn count_repeated(&self) {
-        self.config.counts.add(PublishCounter::Repeated, 1);
+        self.context.counts.add(PublishCounter::Repeated, 1);
     }
 
     pub(crate) fn add_context(&self, e: Error, partition: u32) -> Error {
@@ -319,9 +319,9 @@ pub(super) fn parse_xadd_reply(head: Head, text: &[u8]) -> Result<StreamId> {
 }
 
 /// Returns the hash tag that places a key in the same slot as `stream`.
-fn hash_tag<'a>(config: &'a PublishConfig, stream: &'a [u8]) -> Cow<'a, str> {
-    if config.settings.co_locate_partitions {
-        Cow::from(&config.topic)
+fn hash_tag<'a>(context: &'a PublishContext, stream: &'a [u8]) -> Cow<'a, str> {
+    if context.topic.settings.co_locate_partitions {
+        Cow::from(&context.topic.name)
     } else {
         String::from_utf8_lossy(stream)
     }

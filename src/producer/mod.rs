@@ -15,7 +15,7 @@
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`.
-// Input: `record`, `builder` and `typed`, validated by `config` and `marker`. `routing` selects the
+// Input: `record`, `builder` and `typed`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed` and
 // `durability`.
@@ -24,8 +24,8 @@ mod batch_trim;
 mod buffered;
 mod builder;
 mod claim_check;
-mod config;
 mod connections;
+mod context;
 mod dedicated;
 mod dedupe;
 mod delayed;
@@ -44,8 +44,8 @@ mod typed;
 
 pub(crate) use self::{
     buffered::SenderHandle,
-    config::{EncodeBuffers, PublishConfig, dial, lock_until},
     connections::PublisherConnections,
+    context::{EncodeBuffers, PublishContext, dial, lock_until},
     durability::{DurableWait, not_durable},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},

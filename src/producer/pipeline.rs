@@ -122,7 +122,7 @@ impl Pipeline {
             // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
             // In a cluster, any message can be the first on its node.
             let is_loaded = mem::replace(&mut self.has_dedupe_script, true);
-            let mode = if is_loaded && !encoder.config().target.is_in_cluster() {
+            let mode = if is_loaded && !encoder.context().target.is_in_cluster() {
                 EvalMode::EvalSha
             } else {
                 EvalMode::Eval
@@ -208,8 +208,8 @@ impl Pipeline {
         deadline: &mut Deadline,
         results: &mut Vec<Result<R>>,
     ) -> Result<()> {
-        let config = encoder.config();
-        let is_durable = config.settings.is_durable();
+        let context = encoder.context();
+        let is_durable = context.topic.settings.is_durable();
         for (i, PipelinedMessage { partition, kind }) in self.messages.iter().enumerate() {
             let is_deduplicated = match kind {
                 MessageKind::Plain => false,
@@ -226,7 +226,7 @@ impl Pipeline {
             };
             match published {
                 Ok(ack) => {
-                    config.trace.record_stored(partition, ack.id);
+                    context.trace.record_stored(partition, ack.id);
                     if is_durable {
                         self.unconfirmed.push(UnconfirmedWrite {
                             index: results.len(),
@@ -281,7 +281,7 @@ impl Pipeline {
             for write in self.unconfirmed.drain(..) {
                 let cause = match &confirmed {
                     Ok(()) if write.generation == c.generation() => continue,
-                    Ok(()) => &c.config().add_context(not_connected()),
+                    Ok(()) => &c.context().add_context(not_connected()),
                     Err(e) => e,
                 };
                 results[write.index] = Err(not_durable(cause, &[write.ack.id], None));
@@ -303,10 +303,10 @@ impl Pipeline {
         let mut repeated: Vec<_> = repeated.map(|write| write.partition).collect();
         repeated.sort_unstable();
         repeated.dedup();
-        if !c.config().target.is_in_cluster() {
+        if !c.context().target.is_in_cluster() {
             repeated.truncate(1); // One barrier covers the whole server.
         }
-        let step = c.config().timeout;
+        let step = c.context().timeout;
         while deadline.remaining() > step {
             match c.wait_until_durable(&repeated, Deadline::after(step)) {
                 Err(e) if e.kind() == ErrorKind::NotDurable => on_stall(&e),

@@ -15,8 +15,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     builder::{PublishBuilder, PublishTarget},
-    config::{EncodeBuffers, PublishConfig, lock_until},
     connections::{PublisherConnections, TopicRoutes},
+    context::{EncodeBuffers, PublishContext, lock_until},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
@@ -58,7 +58,7 @@ pub struct Publisher {
 }
 
 struct PublisherShared {
-    config: Arc<PublishConfig>,
+    context: Arc<PublishContext>,
     /// Messages of at least this size are not multiplexed.
     min_exclusive_bytes: usize,
     connections: Arc<PublisherConnections>,
@@ -105,10 +105,10 @@ const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 const MAX_EXCLUSIVE_CONNECTIONS: usize = 64;
 
 impl Publisher {
-    pub(crate) fn new(config: PublishConfig, connections: Arc<PublisherConnections>) -> Self {
-        let config = Arc::new(config);
-        let is_durable = config.settings.is_durable();
-        let max_writers = if is_durable || config.target.is_in_cluster() {
+    pub(crate) fn new(context: PublishContext, connections: Arc<PublisherConnections>) -> Self {
+        let context = Arc::new(context);
+        let is_durable = context.topic.settings.is_durable();
+        let max_writers = if is_durable || context.target.is_in_cluster() {
             MAX_EXCLUSIVE_CONNECTIONS
         } else {
             1
@@ -117,7 +117,7 @@ impl Publisher {
         let min_exclusive_bytes = if is_durable {
             0
         } else {
-            MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()) + 1
+            MAX_MULTIPLEXED_BYTES.min(context.topic.settings.max_inline()) + 1
         };
         Self {
             shared: Arc::new(PublisherShared {
@@ -126,22 +126,22 @@ impl Publisher {
                 min_exclusive_bytes,
                 routes: Mutex::default(),
                 setup: Mutex::new(TopicWriter::new(TopicConnection::pooled(
-                    Arc::clone(&config),
+                    Arc::clone(&context),
                     connections.client_name(),
                 ))),
                 connections,
-                config,
+                context,
             }),
         }
     }
 
-    pub(crate) fn config(&self) -> &PublishConfig {
-        &self.shared.config
+    pub(crate) fn context(&self) -> &PublishContext {
+        &self.shared.context
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.shared.config.topic
+        &self.shared.context.topic.name
     }
 
     /// Publishes a message and returns its stream ID.
@@ -225,12 +225,12 @@ impl Publisher {
         messages: &[Record<'_>],
         results: &mut Vec<Result<R>>,
     ) {
-        let config = &*self.shared.config;
-        let deadline = Deadline::after(config.timeout);
+        let context = &*self.shared.context;
+        let deadline = Deadline::after(context.timeout);
         match self.shared.writer(deadline) {
             Ok(mut writer) => writer.publish_batch(messages, deadline, results),
             Err(e) => results.extend(messages.iter().map(|_| {
-                config.counts.count_failure(&e);
+                context.counts.count_failure(&e);
                 Err(e.clone())
             })),
         }
@@ -248,7 +248,7 @@ impl Publisher {
     /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
     /// `false` may mean that the first call succeeded.
     pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
-        let deadline = Deadline::after(self.shared.config.timeout);
+        let deadline = Deadline::after(self.shared.context.timeout);
         let writer = self.shared.writer(deadline);
         let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
         writer.cancel(delayed, deadline)
@@ -256,38 +256,38 @@ impl Publisher {
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
     pub fn dedicated(&self) -> DedicatedPublisher {
-        DedicatedPublisher::new(Arc::clone(&self.shared.config))
+        DedicatedPublisher::new(Arc::clone(&self.shared.context))
     }
 }
 
 impl PublishTarget for &Publisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
-        let deadline = Deadline::after(shared.config.timeout);
+        let deadline = Deadline::after(shared.context.timeout);
         if message.size() >= shared.min_exclusive_bytes || message.dedupe.is_some() {
             let writer = shared.writer(deadline);
-            let mut writer = writer.inspect_err(|e| shared.config.counts.count_failure(e))?;
+            let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
             return writer.publish(message, deadline);
         }
         let publish = || {
             let id = CallState::with_local(|state| shared.publish(message, state, deadline));
             id.or_else(|e| shared.retry_if_redirected(e, message, deadline))
         };
-        let id = if shared.config.trace.has_spans() {
+        let id = if shared.context.trace.has_spans() {
             let message = slice::from_ref(message);
-            shared.config.with_span(message, publish, error_of)
+            shared.context.with_span(message, publish, error_of)
         } else {
             publish()
         };
         id.map(PublishAck::new)
-            .inspect_err(|e| shared.config.counts.count_failure(e))
+            .inspect_err(|e| shared.context.counts.count_failure(e))
     }
 
     fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
-        let deadline = Deadline::after(shared.config.timeout);
+        let deadline = Deadline::after(shared.context.timeout);
         let writer = shared.writer(deadline);
-        let mut writer = writer.inspect_err(|e| shared.config.counts.count_failure(e))?;
+        let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
         writer.schedule(message, when, deadline)
     }
 }
@@ -299,7 +299,7 @@ impl PublisherShared {
         state: &mut CallState,
         deadline: Deadline,
     ) -> Result<StreamId> {
-        let entry = self.config.entry(m, &mut state.encode_buffers)?;
+        let entry = self.context.entry(m, &mut state.encode_buffers)?;
         let mut may_retry = true;
         loop {
             let known = self.routes.lock().clone();
@@ -314,7 +314,7 @@ impl PublisherShared {
                 Some(multiplexer) => multiplexer,
                 None => {
                     self.connections
-                        .connect(node, &self.config, &encoder.target(p), deadline)?
+                        .connect(node, &self.context, &encoder.target(p), deadline)?
                 }
             };
             state.command.clear();
@@ -334,7 +334,7 @@ impl PublisherShared {
                 Some(Err(e)) => return Err(encoder.add_context(e, p)),
                 Some(Ok(id)) => {
                     encoder.count_stored(p, id);
-                    self.config.trace.record_stored(p, id);
+                    self.context.trace.record_stored(p, id);
                     return Ok(id);
                 }
             }
@@ -374,7 +374,7 @@ impl PublisherShared {
         deadline: Deadline,
     ) -> Result<StreamId> {
         // Check before locking, so that a lock timeout cannot replace an unknown outcome.
-        if !self.config.target.can_redirect() || !is_redirect(&e) {
+        if !self.context.target.can_redirect() || !is_redirect(&e) {
             return Err(e);
         }
         match self.writer(deadline) {
@@ -384,17 +384,17 @@ impl PublisherShared {
     }
 
     fn check_out<'a>(&'a self, mut writer: MutexGuard<'a, TopicWriter>) -> PooledWriter<'a> {
-        let pool = self.connections.pool(&self.config.settings);
+        let pool = self.connections.pool(&self.context.topic.settings);
         writer.connection.check_out(pool);
         PooledWriter { writer, pool }
     }
 
     fn writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
-        self.config.target.process().check()?;
+        self.context.target.process().check()?;
         let name = self.connections.client_name();
         let create = || {
             Mutex::new(TopicWriter::new(TopicConnection::pooled(
-                Arc::clone(&self.config),
+                Arc::clone(&self.context),
                 name,
             )))
         };
@@ -408,7 +408,7 @@ impl PublisherShared {
 
     fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {
         lock_until(mutex, deadline, "other callers of this publisher")
-            .map_err(|e| self.config.add_context(e))
+            .map_err(|e| self.context.add_context(e))
     }
 }
 
@@ -442,10 +442,10 @@ impl CallState {
 
 impl fmt::Debug for Publisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let config = &*self.shared.config;
+        let context = &*self.shared.context;
         f.debug_struct("Publisher")
-            .field("topic", &config.topic)
-            .field("endpoint", &config.target.endpoint())
+            .field("topic", &context.topic.name)
+            .field("endpoint", &context.target.endpoint())
             .finish_non_exhaustive()
     }
 }

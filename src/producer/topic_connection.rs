@@ -2,7 +2,7 @@
 
 use std::{mem, sync::Arc, thread, time::Duration};
 
-use super::{config::PublishConfig, durability::DurableWait, encoder::Encoder};
+use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing},
@@ -16,7 +16,7 @@ const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]
 pub(crate) struct TopicConnection {
-    config: Arc<PublishConfig>,
+    context: Arc<PublishContext>,
     client_name: String,
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
@@ -24,16 +24,16 @@ pub(crate) struct TopicConnection {
     used_ms: u64,
     /// How long to busy-poll for a reply.
     spin: Duration,
-    setup: fn(&mut Connection, &Arc<PublishConfig>),
+    setup: fn(&mut Connection, &Arc<PublishContext>),
     interrupt: Option<Arc<Interrupt>>,
     generation: u64,
 }
 
 impl TopicConnection {
-    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
+    pub(crate) fn new(context: Arc<PublishContext>) -> Self {
         Self {
-            client_name: config.client_name.clone(),
-            config,
+            client_name: context.client_name.clone(),
+            context,
             encoder: None,
             connection: None,
             used_ms: 0,
@@ -47,28 +47,28 @@ impl TopicConnection {
     /// Creates a connection for a background thread. `interrupt` aborts blocking calls, and `setup`
     /// runs after every connect.
     pub(super) fn background(
-        config: Arc<PublishConfig>,
+        context: Arc<PublishContext>,
         interrupt: Arc<Interrupt>,
-        setup: fn(&mut Connection, &Arc<PublishConfig>),
+        setup: fn(&mut Connection, &Arc<PublishContext>),
     ) -> Self {
         Self {
             setup,
             interrupt: Some(interrupt),
-            ..Self::new(config)
+            ..Self::new(context)
         }
     }
 
     /// Creates a connection whose sockets serve several topics.
-    pub(super) fn pooled(config: Arc<PublishConfig>, client_name: &str) -> Self {
+    pub(super) fn pooled(context: Arc<PublishContext>, client_name: &str) -> Self {
         Self {
             client_name: client_name.to_owned(),
-            ..Self::new(config)
+            ..Self::new(context)
         }
     }
 
     /// Takes a socket from the pool for one call. If there is none, the call connects.
     pub(super) fn check_out(&mut self, pool: &Pool) {
-        let (target, is_spread) = (&self.config.target, self.is_spread());
+        let (target, is_spread) = (&self.context.target, self.is_spread());
         let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
         if self.connection.is_none()
             && let Some(IdleConnection {
@@ -92,7 +92,7 @@ impl TopicConnection {
     /// Returns the socket to the pool after a call.
     pub(super) fn check_in(&mut self, pool: &Pool) {
         // After a failed call, the next wait could include nodes that only this topic uses.
-        let is_private = self.is_spread() && self.config.settings.is_durable();
+        let is_private = self.is_spread() && self.context.topic.settings.is_durable();
         if thread::panicking()
             || self
                 .connection
@@ -119,8 +119,8 @@ impl TopicConnection {
     }
 
     #[inline]
-    pub(crate) fn config(&self) -> &Arc<PublishConfig> {
-        &self.config
+    pub(crate) fn context(&self) -> &Arc<PublishContext> {
+        &self.context
     }
 
     /// Counts connects. A wait for durability covers only the writes of the current socket.
@@ -138,7 +138,7 @@ impl TopicConnection {
     /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
     #[inline]
     pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
-        if self.config.settings.is_durable() {
+        if self.context.topic.settings.is_durable() {
             self.wait_until_durable(repeated_in.as_slice(), deadline)
         } else {
             Ok(())
@@ -153,10 +153,10 @@ impl TopicConnection {
         deadline: Deadline,
     ) -> Result<()> {
         let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
-            return Err(self.config.add_context(not_connected()));
+            return Err(self.context.add_context(not_connected()));
         };
         let mut wait = DurableWait {
-            settings: &self.config.settings,
+            settings: &self.context.topic.settings,
             connection,
         };
         let result = repeated_in
@@ -164,10 +164,10 @@ impl TopicConnection {
             .try_for_each(|&p| wait.write_barrier(encoder.barrier_key(p), deadline))
             .and_then(|()| wait.run(deadline))
             .map_err(|e| {
-                self.config
+                self.context
                     .add_context(e.with_endpoint(connection.endpoint()))
             });
-        self.config.counts.count_wait(result.is_ok());
+        self.context.counts.count_wait(result.is_ok());
         if result
             .as_ref()
             .is_err_and(|e| e.kind() != ErrorKind::NotDurable)
@@ -229,15 +229,15 @@ impl TopicConnection {
             let mut c = self.dial(deadline)?;
             self.generation += 1;
             self.used_ms = clock::coarse_ms();
-            if self.config.settings.is_durable() {
+            if self.context.topic.settings.is_durable() {
                 let mut wait = DurableWait {
-                    settings: &self.config.settings,
+                    settings: &self.context.topic.settings,
                     connection: &mut c,
                 };
                 wait.check_supported(deadline)
-                    .map_err(|e| self.config.add_context(e))?;
+                    .map_err(|e| self.context.add_context(e))?;
             }
-            (self.setup)(&mut c, &self.config);
+            (self.setup)(&mut c, &self.context);
             c.set_spin(self.spin);
             self.connection.insert(c)
         };
@@ -246,7 +246,7 @@ impl TopicConnection {
             return Ok(Arc::clone(encoder));
         }
         // Errors are not cached, so the next call retries.
-        let loaded = Encoder::load(&self.config, c, deadline);
+        let loaded = Encoder::load(&self.context, c, deadline);
         if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
             c.set_routing(Routing::Unpinned);
         }
@@ -257,17 +257,17 @@ impl TopicConnection {
     /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
     #[cold]
     fn dial(&self, deadline: Deadline) -> Result<Connection> {
-        let (config, interrupt) = (&self.config, self.interrupt.as_ref());
+        let (context, interrupt) = (&self.context, self.interrupt.as_ref());
         if !self.is_spread() {
-            return config.dial(&config.target, &self.client_name, interrupt, deadline);
+            return context.dial(&context.target, &self.client_name, interrupt, deadline);
         }
-        let reachable = config
+        let reachable = context
             .target
             .nodes()
             .into_iter()
             .find(|node| node.outage().is_none());
-        let mut c = config.dial(
-            reachable.as_ref().unwrap_or(&config.target),
+        let mut c = context.dial(
+            reachable.as_ref().unwrap_or(&context.target),
             &self.client_name,
             interrupt,
             deadline,

@@ -3,7 +3,7 @@
 use std::{convert::identity, slice, sync::Arc};
 
 use super::{
-    config::{EncodeBuffers, PublishConfig},
+    context::{EncodeBuffers, PublishContext},
     dedupe::{self, PublishAck},
     delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
     durability::not_durable,
@@ -40,14 +40,14 @@ impl TopicWriter {
     }
 
     #[inline]
-    pub(super) fn config(&self) -> &Arc<PublishConfig> {
-        self.connection.config()
+    pub(super) fn context(&self) -> &Arc<PublishContext> {
+        self.connection.context()
     }
 
     pub(super) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
-        if self.config().trace.has_spans() {
-            let config = Arc::clone(self.config());
-            return config.with_span(
+        if self.context().trace.has_spans() {
+            let context = Arc::clone(self.context());
+            return context.with_span(
                 slice::from_ref(m),
                 || self.publish_one(m, deadline),
                 error_of,
@@ -63,12 +63,12 @@ impl TopicWriter {
             published => published,
         };
         self.end_call();
-        published.inspect_err(|e| self.config().counts.count_failure(e))
+        published.inspect_err(|e| self.context().counts.count_failure(e))
     }
 
     fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
         let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
-        let (entry, dedupe) = c.config().entry_with_dedupe(m, &mut self.encode_buffers)?;
+        let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         let partition = encoder.route(m, || encoder.next_partition())?;
         let add_context = |e| encoder.add_context(e, partition);
@@ -90,7 +90,7 @@ impl TopicWriter {
                 )
             }),
         }?;
-        c.config().trace.record_stored(partition, ack.id);
+        c.context().trace.record_stored(partition, ack.id);
         c.confirm(ack.repeated.then_some(partition), deadline)
             .map_err(|e| not_durable(&e, &[ack.id], None))?;
         Ok(ack)
@@ -103,12 +103,12 @@ impl TopicWriter {
         when: DeliveryTime,
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
-        let config = Arc::clone(self.config());
+        let context = Arc::clone(self.context());
         let attempt = || self.try_schedule(m, when, deadline);
-        let schedule = || follow_redirects(&config.target, deadline, attempt);
-        let scheduled = config.with_span(slice::from_ref(m), schedule, error_of);
+        let schedule = || follow_redirects(&context.target, deadline, attempt);
+        let scheduled = context.with_span(slice::from_ref(m), schedule, error_of);
         self.end_call();
-        scheduled.inspect_err(|e| config.counts.count_failure(e))
+        scheduled.inspect_err(|e| context.counts.count_failure(e))
     }
 
     fn try_schedule(
@@ -118,8 +118,8 @@ impl TopicWriter {
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
         let (c, pipeline, item) = (&mut self.connection, &mut self.pipeline, &mut self.item);
-        let when = when.encode().map_err(|e| c.config().add_context(e))?;
-        let (entry, dedupe) = c.config().entry_with_dedupe(m, &mut self.encode_buffers)?;
+        let when = when.encode().map_err(|e| c.context().add_context(e))?;
+        let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         let partition = encoder.route(m, || encoder.next_partition())?;
         let request = ScheduleRequest {
@@ -157,9 +157,9 @@ impl TopicWriter {
         message: &ScheduledMessage,
         deadline: Deadline,
     ) -> Result<bool> {
-        let config = Arc::clone(self.config());
+        let context = Arc::clone(self.context());
         let attempt = || self.try_cancel(message, deadline);
-        let cancelled = follow_redirects(&config.target, deadline, attempt);
+        let cancelled = follow_redirects(&context.target, deadline, attempt);
         self.end_call();
         cancelled.map_err(|e| e.with_operation("cancel"))
     }
@@ -190,8 +190,8 @@ impl TopicWriter {
         deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) {
-        if self.config().trace.has_spans() {
-            let (config, first) = (Arc::clone(self.config()), results.len());
+        if self.context().trace.has_spans() {
+            let (context, first) = (Arc::clone(self.context()), results.len());
             let publish = || {
                 self.publish_all(messages, deadline, results);
                 results[first..]
@@ -199,7 +199,7 @@ impl TopicWriter {
                     .find_map(|r| r.as_ref().err())
                     .cloned()
             };
-            config.with_span(messages, publish, Option::clone);
+            context.with_span(messages, publish, Option::clone);
         } else {
             self.publish_all(messages, deadline, results);
         }
@@ -216,7 +216,7 @@ impl TopicWriter {
         self.retry_redirected(messages, deadline, &mut results[first..]);
         self.end_call();
         for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
-            self.config().counts.count_failure(e);
+            self.context().counts.count_failure(e);
         }
     }
 
@@ -249,7 +249,7 @@ impl TopicWriter {
             };
             let rejection = error_of(&results[*first]);
             if let Some(e) =
-                rejection.and_then(|e| redirects.on_error(e, &self.config().target, deadline))
+                rejection.and_then(|e| redirects.on_error(e, &self.context().target, deadline))
             {
                 results[*first] = Err(e);
                 return;
@@ -288,26 +288,26 @@ impl TopicWriter {
             if let Err(e) = sent {
                 c.disconnect();
                 pipeline.confirm(c, deadline, results, |_| {});
-                let e = c.config().add_context(e).with_outcome(Outcome::NotApplied);
+                let e = c.context().add_context(e).with_outcome(Outcome::NotApplied);
                 return results.extend(rest.iter().map(|_| Err(e.clone())));
             }
             if rest.is_empty() || pipeline.must_reconnect() {
                 pipeline.confirm(c, deadline, results, |_| {});
             }
-            deadline = Deadline::after(c.config().timeout);
+            deadline = Deadline::after(c.context().timeout);
         }
     }
 
     /// Encodes as many messages as fit into one chunk, and returns their number.
     fn fill_pipeline(&mut self, encoder: &Encoder, messages: &[Record<'_>]) -> usize {
-        let (config, pipeline) = (encoder.config(), &mut self.pipeline);
+        let (context, pipeline) = (encoder.context(), &mut self.pipeline);
         pipeline.begin(encoder);
         for m in messages {
             if pipeline.is_full(m.size()) {
                 break;
             }
             let pushed = encoder.route(m, || encoder.next_partition()).and_then(|p| {
-                let (entry, dedupe) = config.entry_with_dedupe(m, &mut self.encode_buffers)?;
+                let (entry, dedupe) = context.entry_with_dedupe(m, &mut self.encode_buffers)?;
                 pipeline.push(encoder, p, &entry, dedupe);
                 Ok(())
             });

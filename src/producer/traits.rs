@@ -201,7 +201,7 @@ impl PublishTarget for &dyn Publish {
 
 impl Publish for Publisher {
     fn on_encode_error(&self, error: Error) -> Error {
-        self.config().reject(error)
+        self.context().reject(error)
     }
 
     fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
@@ -226,7 +226,7 @@ impl Publish for Publisher {
 impl Publish for std::sync::Mutex<DedicatedPublisher> {
     fn on_encode_error(&self, error: Error) -> Error {
         let publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.config().reject(error)
+        publisher.context().reject(error)
     }
 
     fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
@@ -252,7 +252,7 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
 
 impl Enqueue for BufferedPublisher {
     fn on_encode_error(&self, error: Error) -> Error {
-        self.config().reject(error)
+        self.context().reject(error)
     }
 
     fn enqueue(&self, message: &Record<'_>) -> Result<()> {

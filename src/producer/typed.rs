@@ -5,7 +5,7 @@ use std::{cell::Cell, mem, ops::Range};
 use serde::{Serialize, Serializer};
 
 use super::{
-    buffered::BufferedPublisher, builder::PublishTarget, config::PublishConfig,
+    buffered::BufferedPublisher, builder::PublishTarget, context::PublishContext,
     dedicated::DedicatedPublisher, publisher::Publisher, record::Record,
 };
 use crate::{
@@ -159,7 +159,7 @@ impl Publisher {
         V: TypedMessage + ?Sized,
     {
         with_record(codec, key.as_ref(), value, |m| {
-            let m = m.map_err(|e| self.config().reject(e))?;
+            let m = m.map_err(|e| self.context().reject(e))?;
             Ok(self.send(m)?.id)
         })
     }
@@ -198,7 +198,7 @@ impl Publisher {
             buffers.publish_all(
                 codec,
                 values,
-                self.config(),
+                self.context(),
                 &mut results,
                 |messages, results| {
                     *results = self.publish_batch(messages);
@@ -241,7 +241,7 @@ impl DedicatedPublisher {
         V: TypedMessage + ?Sized,
     {
         with_record(codec, key.as_ref(), value, |m| {
-            let m = m.map_err(|e| self.config().reject(e))?;
+            let m = m.map_err(|e| self.context().reject(e))?;
             Ok(self.send(m)?.id)
         })
     }
@@ -304,9 +304,9 @@ impl DedicatedPublisher {
         K: AsRef<[u8]>,
         V: TypedMessage,
     {
-        let config = self.config().clone();
+        let context = self.context().clone();
         BodyBuffers::with_local(|buffers| {
-            buffers.publish_all(codec, values, &config, results, |messages, results| {
+            buffers.publish_all(codec, values, &context, results, |messages, results| {
                 self.publish_batch_into(messages, results);
             });
         });
@@ -350,7 +350,7 @@ impl BufferedPublisher {
         V: TypedMessage + ?Sized,
     {
         with_record(codec, key.as_ref(), value, |m| {
-            self.enqueue(m.map_err(|e| self.config().reject(e))?)
+            self.enqueue(m.map_err(|e| self.context().reject(e))?)
         })
     }
 }
@@ -421,7 +421,7 @@ impl BodyBuffers {
         &mut self,
         codec: &impl Encode<V::Value>,
         values: &[(K, V)],
-        config: &PublishConfig,
+        context: &PublishContext,
         results: &mut Vec<Result<StreamId>>,
         publish: impl FnOnce(&[Record<'_>], &mut Vec<Result<StreamId>>),
     ) {
@@ -434,7 +434,7 @@ impl BodyBuffers {
             self.spans.push(match written {
                 Ok(()) => Some(start..self.bodies.len()),
                 Err(e) => {
-                    errors.push(config.reject(e));
+                    errors.push(context.reject(e));
                     None
                 }
             });

@@ -24,7 +24,7 @@ use crate::{
     error::Result,
     idempotency::{Forwarder, Idempotency},
     outbox::{Outbox, StateStore},
-    producer::{BufferedPublisher, PublishConfig, Publisher, PublisherConnections, SenderHandle},
+    producer::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
     wire::{check_scope, check_topic, client_name, topic::read_only_error},
 };
 
@@ -121,14 +121,14 @@ impl Streams {
         let topic = topic.into();
         let settings = &self.context.settings;
         settings.producer_for(&topic, false, "streams.publisher")?;
-        let config = self.publish_config("streams-pub", AclRole::Publisher, topic)?;
+        let publish = self.publish_context("streams-pub", AclRole::Publisher, topic)?;
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
             let name = client_name(&["streams-pub", &self.context.pod]);
             Arc::new(PublisherConnections::new(name, &self.context))
         });
         *open = Arc::downgrade(&connections);
-        Ok(Publisher::new(config, connections))
+        Ok(Publisher::new(publish, connections))
     }
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.
@@ -147,8 +147,8 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
-        let config = self.publish_config("streams-sender", AclRole::Publisher, topic.clone())?;
-        let publisher = BufferedPublisher::start(config, producer)?;
+        let publish = self.publish_context("streams-sender", AclRole::Publisher, topic.clone())?;
+        let publisher = BufferedPublisher::start(publish, producer)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
     }
@@ -162,9 +162,9 @@ impl Streams {
     /// Fails if the topic name is invalid or the topic has `StreamKeys`. In a cluster, also fails if
     /// the topic has `CoLocatePartitions: false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
-        let config = self.publish_config("streams-outbox", AclRole::Outbox, topic.into())?;
-        config.check_transactions()?;
-        Ok(Outbox::new(config))
+        let publish = self.publish_context("streams-outbox", AclRole::Outbox, topic.into())?;
+        publish.check_transactions()?;
+        Ok(Outbox::new(publish))
     }
 
     /// Creates a state store for a topic.
@@ -175,16 +175,16 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(self.publish_config("streams-outbox", AclRole::Outbox, topic.into())?)
+        StateStore::new(self.publish_context("streams-outbox", AclRole::Outbox, topic.into())?)
     }
 
-    /// Builds a publisher's configuration. `name` is the prefix of its Redis client name.
-    fn publish_config(
+    /// Builds a publisher's context. `name` is the prefix of its Redis client name.
+    fn publish_context(
         &self,
         name: &str,
         acl_role: AclRole,
         topic: String,
-    ) -> Result<PublishConfig> {
+    ) -> Result<PublishContext> {
         self.context.target.process().check()?;
         check_topic(&topic)?;
         let (context, settings) = (&*self.context, self.settings());
@@ -199,13 +199,10 @@ impl Streams {
             &topic,
             &topic_settings,
         );
-        Ok(PublishConfig {
+        Ok(PublishContext {
             target: context.topic_target(&topic).with_acl(rules),
-            keys: context.keys.clone(),
-            partitions: context.watch_topic(&topic, &topic_settings),
-            settings: topic_settings,
+            topic: context.watch_topic(&topic, &topic_settings),
             client_name: client_name(&[name, &topic, &context.pod]),
-            topic,
             connect_timeout: settings.connect_timeout,
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
@@ -227,7 +224,11 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
-        Forwarder::new(self.publish_config("streams-forward", AclRole::Forwarder, target.into())?)
+        Forwarder::new(self.publish_context(
+            "streams-forward",
+            AclRole::Forwarder,
+            target.into(),
+        )?)
     }
 
     /// Creates an [`Idempotency`] store, which detects IDs that were already processed.

@@ -26,7 +26,7 @@ use self::{
     sender::BatchSender,
 };
 pub use self::{queued_message::Undelivered, receipt::Receipt};
-use super::{config::PublishConfig, record::Record};
+use super::{context::PublishContext, record::Record};
 use crate::{
     config::ProducerSettings,
     error::{Error, ErrorKind, Result},
@@ -170,10 +170,10 @@ pub(crate) struct SenderHandle {
 }
 
 impl BufferedPublisher {
-    pub(crate) fn start(config: PublishConfig, settings: ProducerSettings) -> Result<Self> {
-        let shared = Arc::new(SharedQueue::new(config, settings));
+    pub(crate) fn start(context: PublishContext, settings: ProducerSettings) -> Result<Self> {
+        let shared = Arc::new(SharedQueue::new(context, settings));
         let sender = BatchSender::new(Arc::clone(&shared));
-        let name = format!("sender-{}", shared.config.topic);
+        let name = format!("sender-{}", shared.context.topic.name);
         let thread = spawn(&name, move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
         Ok(Self::from_handle(Arc::new(SenderHandle {
@@ -200,13 +200,13 @@ impl BufferedPublisher {
         Arc::downgrade(&self.handle)
     }
 
-    pub(crate) fn config(&self) -> &PublishConfig {
-        &self.shared().config
+    pub(crate) fn context(&self) -> &PublishContext {
+        &self.shared().context
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.shared().config.topic
+        &self.shared().context.topic.name
     }
 
     /// Returns the number of queued and in-flight messages.
@@ -283,7 +283,7 @@ impl BufferedPublisher {
     /// included. The receipts of the returned messages report that they were not stored.
     #[must_use = "the returned messages were not stored and are lost if dropped"]
     pub fn reclaim(&self) -> Vec<Undelivered> {
-        if self.config().target.process().is_forked() {
+        if self.context().target.process().is_forked() {
             return Vec::new();
         }
         self.shared().drain()
@@ -312,14 +312,14 @@ impl BufferedPublisher {
 
     /// Returns the report for a forked child. The queued messages belong to the parent, which sends them.
     fn report_after_fork(&self) -> Option<FlushReport> {
-        let error = self.config().target.process().check().err()?;
+        let error = self.context().target.process().check().err()?;
         Some(FlushReport {
             stored: 0,
             refused: 0,
             unknown: 0,
             dropped: 0,
             returned: 0,
-            queued: self.config().counts.get(PublishCounter::Queued),
+            queued: self.context().counts.get(PublishCounter::Queued),
             error: Some(error),
         })
     }
@@ -372,7 +372,7 @@ impl fmt::Debug for BufferedPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BufferedPublisher")
             .field("topic", &self.topic())
-            .field("endpoint", &self.shared().config.target.endpoint())
+            .field("endpoint", &self.shared().context.target.endpoint())
             .field("queued", &self.queued())
             .finish_non_exhaustive()
     }
@@ -397,7 +397,7 @@ impl SenderHandle {
 
 impl Drop for SenderHandle {
     fn drop(&mut self) {
-        if self.shared.config.target.process().is_forked() {
+        if self.shared.context.target.process().is_forked() {
             return fork::leak(self.thread.get_mut().take());
         }
         let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
@@ -410,7 +410,7 @@ impl Drop for SenderHandle {
                 "buffered publisher was dropped with unsent messages{2} \
                  (event=buffered_abandoned topic={0} count={1}); call `close` to recover \
                  unsent messages",
-                self.shared.config.topic,
+                self.shared.context.topic.name,
                 unsent.len(),
                 reason.unwrap_or_default()
             );
@@ -423,34 +423,30 @@ mod tests {
     use super::*;
     use crate::{
         background::ServiceHandle, config::TopicSettings, error::Outcome, metrics::PublishCounts,
-        net::Target, topic::ActiveTopics, trace::Tracing, wire::Keys,
+        net::Target, topic::ActiveTopics, trace::Tracing,
     };
 
     const LONG: Duration = Duration::from_secs(20);
 
     fn shared(settings: ProducerSettings) -> Arc<SharedQueue> {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
-        let keys = Keys::with_prefix("re:").expect("a prefix");
         let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
         let topics = Arc::new(ActiveTopics::unreachable());
-        let config = PublishConfig {
+        let context = PublishContext {
             scheduler: Arc::clone(&service),
             scheduler_token: "token".into(),
             target,
-            keys,
-            topic: "orders".to_owned(),
-            settings: TopicSettings::default(),
             client_name: "test".to_owned(),
             connect_timeout: LONG,
             timeout: LONG,
             max_message_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
-            partitions: topics.open("orders", &TopicSettings::default()),
+            topic: topics.open("orders", &TopicSettings::default()),
             topics,
             _watcher: service,
             trace: Tracing::default(),
         };
-        Arc::new(SharedQueue::new(config, settings))
+        Arc::new(SharedQueue::new(context, settings))
     }
 
     /// Creates a handle without a sender thread.
@@ -491,7 +487,7 @@ mod tests {
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(publisher.flush(LONG).error.is_some());
         assert_eq!(publisher.close(LONG).undelivered.len(), 3);
-        let status = shared.config.counts.status("orders");
+        let status = shared.context.counts.status("orders");
         assert_eq!((status.queued, status.unknown), (0, 2));
     }
 
@@ -538,9 +534,9 @@ mod tests {
         let push = |body: &str| {
             let mut message = shared.pool.take();
             message
-                .fill(&shared.config, &Record::new("T", body), None)
+                .fill(&shared.context, &Record::new("T", body), None)
                 .unwrap();
-            shared.config.counts.add(PublishCounter::Queued, 1);
+            shared.context.counts.add(PublishCounter::Queued, 1);
             shared.queue.try_send(message).unwrap();
         };
         let step = std::sync::Barrier::new(2);
@@ -576,7 +572,7 @@ mod tests {
             // These callers block on the full queue until the sender exits.
             let wait = || s.spawn(|| publisher.enqueue_timeout(&m, LONG));
             let late: Vec<_> = (0..4).map(|_| wait()).collect();
-            while shared.config.counts.status("orders").queued < 5 {
+            while shared.context.counts.status("orders").queued < 5 {
                 thread::yield_now();
             }
             shared.on_sender_exit([].into_iter());
@@ -599,7 +595,7 @@ mod tests {
             (seen as u64, seen)
         );
         assert!(publisher.queued() == 0 && publisher.close(LONG).undelivered.is_empty());
-        let status = shared.config.counts.status("orders");
+        let status = shared.context.counts.status("orders");
         assert_eq!((status.queued, status.returned), (0, seen as u64));
         assert_eq!(status.refused, 5 - seen as u64);
     }

@@ -22,7 +22,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     net::{Interrupt, STOP},
-    producer::{config::PublishConfig, record::Record},
+    producer::{context::PublishContext, record::Record},
     runtime::{LogThrottle, clock, fork::Condvar, log},
     wire::StreamId,
 };
@@ -34,7 +34,7 @@ const GRACE: Duration = Duration::from_millis(400);
 const SPARE_BUFFERS: usize = 64;
 
 pub(super) struct SharedQueue {
-    pub(super) config: Arc<PublishConfig>,
+    pub(super) context: Arc<PublishContext>,
     pub(super) settings: ProducerSettings,
     /// The receiving end is owned by [`Accounting`].
     pub(super) queue: Sender<BoxedMessage>,
@@ -57,7 +57,7 @@ pub(super) enum OverflowPolicy {
 }
 
 impl SharedQueue {
-    pub(super) fn new(config: PublishConfig, settings: ProducerSettings) -> Self {
+    pub(super) fn new(context: PublishContext, settings: ProducerSettings) -> Self {
         let (capacity, batch) = (settings.max_queue as usize, settings.max_batch as usize);
         let (queue, messages) = bounded(capacity);
         let interrupt = Arc::<Interrupt>::default();
@@ -68,7 +68,7 @@ impl SharedQueue {
             completed: Condvar::new(),
             closing: AtomicBool::new(false),
             drop_log: Mutex::default(),
-            config: Arc::new(config),
+            context: Arc::new(context),
             queue,
             interrupt,
             settings,
@@ -79,7 +79,7 @@ impl SharedQueue {
         if self.settings.drop_oldest {
             OverflowPolicy::DropOldest
         } else {
-            OverflowPolicy::Block(self.config.timeout)
+            OverflowPolicy::Block(self.context.timeout)
         }
     }
 
@@ -92,15 +92,15 @@ impl SharedQueue {
         let mut queued = self.pool.take();
         let filled = self
             .validate(m)
-            .and_then(|()| queued.fill(&self.config, m, receipt));
+            .and_then(|()| queued.fill(&self.context, m, receipt));
         if let Err(e) = filled {
             self.pool.put(queued);
             return Err(self.record_rejection(e));
         }
         // Count first, because the sender may complete the message immediately.
-        self.config.counts.add(PublishCounter::Queued, 1);
+        self.context.counts.add(PublishCounter::Queued, 1);
         if let Err((mut queued, e)) = self.push(queued, policy) {
-            self.config.counts.sub(PublishCounter::Queued, 1);
+            self.context.counts.sub(PublishCounter::Queued, 1);
             queued.complete(|| Err(e.clone()));
             self.pool.put(queued);
             return Err(self.record_rejection(e));
@@ -118,7 +118,7 @@ impl SharedQueue {
         let Some(mut queued) = late else {
             return Ok(());
         };
-        self.config.counts.sub(PublishCounter::Queued, 1);
+        self.context.counts.sub(PublishCounter::Queued, 1);
         queued.complete(|| Err(self.closed_error()));
         self.pool.put(queued);
         Err(self.record_rejection(self.closed_error()))
@@ -137,7 +137,7 @@ impl SharedQueue {
 
     #[cold]
     fn record_rejection(&self, e: Error) -> Error {
-        self.config.counts.count_failure(&e);
+        self.context.counts.count_failure(&e);
         e.with_operation("enqueue")
     }
 
@@ -175,13 +175,13 @@ impl SharedQueue {
         self.completed.notify_all();
         oldest.complete(|| Err(self.dropped_error()));
         self.pool.put(oldest);
-        self.config.counts.sub(PublishCounter::Queued, 1);
-        self.config.counts.add(PublishCounter::Dropped, 1);
+        self.context.counts.sub(PublishCounter::Queued, 1);
+        self.context.counts.add(PublishCounter::Dropped, 1);
         log::error_throttled!(
             self.drop_log.lock(),
             "queue is full, dropping the oldest message (event=buffered_queue_overflow \
              topic={} capacity={}){suppressed}",
-            self.config.topic,
+            self.context.topic.name,
             self.settings.max_queue
         );
     }
@@ -200,8 +200,8 @@ impl SharedQueue {
 
     fn mark_returned(&self, messages: &mut [Undelivered]) {
         let n = messages.len() as u64;
-        self.config.counts.sub(PublishCounter::Queued, n);
-        self.config.counts.add(PublishCounter::Returned, n);
+        self.context.counts.sub(PublishCounter::Queued, n);
+        self.context.counts.add(PublishCounter::Returned, n);
         for m in messages {
             m.0.complete(|| {
                 let description = "message was returned unsent";
@@ -239,14 +239,15 @@ impl SharedQueue {
     /// progress.
     pub(super) fn reason(&self, retry_error: Option<Error>) -> Option<Error> {
         retry_error.or_else(|| {
-            let down = self.config.target.outage()?;
+            let down = self.context.target.outage()?;
             Some(self.error(ErrorKind::Connect, down))
         })
     }
 
     #[cold]
     fn error(&self, kind: ErrorKind, reason: impl Into<Cow<'static, str>>) -> Error {
-        self.config.add_context(Error::new(kind, "publish", reason))
+        self.context
+            .add_context(Error::new(kind, "publish", reason))
     }
 
     #[cold]
@@ -293,7 +294,7 @@ impl SharedQueue {
         if !exits_within(GRACE) {
             log::error!(
                 "sender thread did not stop in time (event=buffered_stop_timeout topic={})",
-                self.config.topic
+                self.context.topic.name
             );
             self.seal(&mut self.accounting.lock());
         }

@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::{
     error::Result,
     producer::{
-        config::{EncodeBuffers, PublishConfig},
+        context::{EncodeBuffers, PublishContext},
         encoder::{Encoder, encode_fields},
         pipeline::Pipeline,
         record::Record,
@@ -65,11 +65,11 @@ impl QueuedMessage {
     /// Validates and encodes a message.
     pub(super) fn fill(
         &mut self,
-        config: &PublishConfig,
+        context: &PublishContext,
         m: &Record<'_>,
         receipt: Option<Sender<Result<StreamId>>>,
     ) -> Result<()> {
-        let entry = config.entry(m, &mut self.encode_buffers)?;
+        let entry = context.entry(m, &mut self.encode_buffers)?;
         self.fields.clear();
         let overhead = entry.pair_count() * FIELD_OVERHEAD;
         self.fields.reserve(entry.size() + overhead);
@@ -79,7 +79,7 @@ impl QueuedMessage {
         self.route = match m.partition {
             Some(p) => Route::Partition(p),
             None if m.key.is_empty() => Route::RoundRobin,
-            None if config.settings.custom_partitioner.is_some() => Route::Custom,
+            None if context.topic.settings.custom_partitioner.is_some() => Route::Custom,
             None => Route::Key(hash_of(m.key)),
         };
         self.queued_ms = clock::coarse_ms();

@@ -18,7 +18,7 @@ use crate::{
     metrics::PublishCounter,
     net::{Connection, STOP},
     producer::{
-        config::PublishConfig,
+        context::PublishContext,
         encoder::Encoder,
         pipeline::{CHUNK_BYTES, Pipeline},
         topic_connection::TopicConnection,
@@ -100,9 +100,9 @@ pub(super) struct BatchSender {
 
 impl BatchSender {
     pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
-        let (config, interrupt) = (Arc::clone(&shared.config), Arc::clone(&shared.interrupt));
+        let (context, interrupt) = (Arc::clone(&shared.context), Arc::clone(&shared.interrupt));
         Self {
-            connection: TopicConnection::background(config, interrupt, report_stalls),
+            connection: TopicConnection::background(context, interrupt, report_stalls),
             batch: Vec::with_capacity(shared.settings.max_batch as usize),
             deferred: DeferredMessages::default(),
             stalled: Vec::new(),
@@ -134,11 +134,11 @@ impl BatchSender {
             let reason = "sender thread panicked with messages in flight";
             log::error!(
                 "{reason} (event=buffered_sender_panicked topic={})",
-                self.shared.config.topic
+                self.shared.context.topic.name
             );
             let lost =
                 self.shared
-                    .config
+                    .context
                     .add_context(Error::new(ErrorKind::Stopped, "publish", reason));
             let lost = lost.with_outcome(Outcome::Unknown);
             self.batch
@@ -209,7 +209,7 @@ impl BatchSender {
 
     /// Makes one attempt to send the next chunk of the batch.
     fn send_chunk(&mut self) {
-        let deadline = Deadline::after(self.shared.config.timeout);
+        let deadline = Deadline::after(self.shared.context.timeout);
         self.results.clear();
         match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
@@ -221,7 +221,7 @@ impl BatchSender {
                 }
                 self.fill_pipeline(&encoder);
                 let deadline = self.reply_deadline();
-                if self.shared.config.trace.has_spans() {
+                if self.shared.context.trace.has_spans() {
                     self.with_span(|sender| sender.exchange(&encoder, deadline));
                 } else {
                     self.exchange(&encoder, deadline);
@@ -242,7 +242,7 @@ impl BatchSender {
         if let Some(e) = self.complete()
             && !self.is_stopped()
         {
-            self.shared.config.counts.record_error(&e);
+            self.shared.context.counts.record_error(&e);
             self.is_probing |= matches!(e.server_code(), Some("CLUSTERDOWN" | "LOADING"));
             self.back_off(&e);
         }
@@ -254,7 +254,7 @@ impl BatchSender {
         let newest = self.batch[..self.pipeline.len()].last();
         let age = Duration::from_millis(newest.map_or(0, |message| message.age_ms()));
         let left = self.shared.settings.retry_for.saturating_sub(age);
-        Deadline::after(left.max(self.shared.config.timeout))
+        Deadline::after(left.max(self.shared.context.timeout))
     }
 
     /// Encodes the commands of one chunk.
@@ -285,7 +285,7 @@ impl BatchSender {
     #[cold]
     fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
         let shared = Arc::clone(&self.shared);
-        let (topic, trace) = (&shared.config.topic, &shared.config.trace);
+        let (topic, trace) = (&shared.context.topic.name, &shared.context.trace);
         let chunk = self.batch[..self.pipeline.len()].iter();
         let entries = chunk.map(|message| message.entry());
         let message_type = entries.clone().next().unwrap_or_default().message_type;
@@ -305,7 +305,7 @@ impl BatchSender {
     fn exchange(&mut self, encoder: &Arc<Encoder>, deadline: Deadline) {
         // Waiting longer for a paused cluster node would stall the partitions on the other nodes.
         let by = if encoder.is_spread() {
-            Deadline::after(self.shared.config.timeout)
+            Deadline::after(self.shared.context.timeout)
         } else {
             deadline
         };
@@ -330,7 +330,7 @@ impl BatchSender {
         let connection = self.connection.replace_connection(None);
         let nodes: Vec<_> = slots
             .iter()
-            .map(|slot| self.shared.config.target.for_slot(*slot))
+            .map(|slot| self.shared.context.target.for_slot(*slot))
             .collect();
         let is_blocked = |p: &u32| {
             let target = encoder.target(*p);
@@ -349,12 +349,12 @@ impl BatchSender {
 
     /// Defers the partitions that wait for a stalled chunk, and reports the outage.
     fn defer_blocked_partitions(&mut self) {
-        let config = &self.shared.config;
+        let context = &self.shared.context;
         for StalledChunk { blocked, .. } in &self.stalled {
             for partition in blocked {
                 self.deferred.add_partition(*partition);
             }
-            config
+            context
                 .counts
                 .record_failure(format_args!("no reply for the partitions {blocked:?}"));
             log::warn_throttled!(
@@ -362,7 +362,7 @@ impl BatchSender {
                 "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled \
                  topic={} partitions={blocked:?}); check whether a cluster node is paused or \
                  overloaded{suppressed}",
-                config.topic
+                context.topic.name
             );
         }
     }
@@ -398,18 +398,18 @@ impl BatchSender {
 
     /// Reads the replies to the sent chunk until `by`, and waits for durability until `deadline`.
     fn receive(&mut self, encoder: &Encoder, mut by: Deadline, deadline: Deadline) {
-        let (c, config) = (&mut self.connection, &self.shared.config);
+        let (c, context) = (&mut self.connection, &self.shared.context);
         // The replies contain the error.
         let _ = self
             .pipeline
             .receive(c, encoder, &mut by, &mut self.replies);
         self.pipeline.confirm(c, deadline, &mut self.replies, |e| {
-            config.counts.record_error(e);
+            context.counts.record_error(e);
             log::warn_throttled!(
                 self.retry_log,
                 "buffered messages are not durable yet, waiting up to RetryForMs: {e} \
                  (event=publish_stalled topic={}){suppressed}",
-                config.topic
+                context.topic.name
             );
         });
         self.classify();
@@ -481,7 +481,7 @@ impl BatchSender {
                 SendResult::Retry(e) | SendResult::Failed(e) => e,
             };
             totals.count_failure(e.outcome());
-            shared.config.counts.count_failure(&e);
+            shared.context.counts.count_failure(&e);
             message.complete(|| Err(e.clone()));
             shared.pool.put(message);
             lost = Some(e);
@@ -497,12 +497,12 @@ impl BatchSender {
                 self.failure_log,
                 "failed to publish buffered messages, not retrying: {e} \
                  (event=buffered_publish_failed topic={} count={}){suppressed}",
-                shared.config.topic,
+                shared.context.topic.name,
                 totals.lost()
             );
         }
         shared
-            .config
+            .context
             .counts
             .sub(PublishCounter::Queued, totals.sum());
         // An interruption must not replace the error that delayed the messages.
@@ -522,7 +522,7 @@ impl BatchSender {
             self.retry_log,
             "failed to publish buffered messages, retrying: {e} \
              (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
-            self.shared.config.topic
+            self.shared.context.topic.name
         );
         if e.is_node_failure() {
             return; // Only the deferred partitions wait.
@@ -567,22 +567,22 @@ fn preserve_order(
 }
 
 /// Logs and records overdue replies. Stops waiting for them after a failover.
-fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
-    let (interval, config) = (config.timeout, Arc::clone(config));
+fn report_stalls(connection: &mut Connection, context: &Arc<PublishContext>) {
+    let (interval, context) = (context.timeout, Arc::clone(context));
     let throttle = Mutex::new(LogThrottle::default());
     let report = move |endpoint: &Address| {
-        if !config.target.is_served_by(endpoint) {
+        if !context.target.is_served_by(endpoint) {
             return false;
         }
 
-        config
+        context
             .counts
             .record_failure(format_args!("no reply from {endpoint}"));
         log::warn_throttled!(
             throttle.lock(),
             "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
              endpoint={endpoint}); check whether Redis is paused or overloaded{suppressed}",
-            config.topic
+            context.topic.name
         );
         true
     };

@@ -380,7 +380,7 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
         let message = within.message("T", "from the hook");
         message.traceparent("").publish().unwrap();
         if thread::current().name() == Some("dawdler") {
-            barrier.wait(); // The exclusive connection is now held.
+            barrier.wait(); // The writer is now held.
             barrier.wait();
         }
         None

@@ -1,4 +1,4 @@
-//! Publisher configuration and client-side message validation.
+//! The state that every publisher needs, and client-side message validation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,32 +11,28 @@ use super::{
 };
 use crate::{
     background::ServiceHandle,
-    config::TopicSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target},
     runtime::Deadline,
-    topic::{ActiveTopics, ClientRole, StreamKeys, Topic, TopicRef, ensure_topic},
+    topic::{ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic},
     trace::Tracing,
-    wire::{Entry, Keys, Traceparent},
+    wire::{Entry, Traceparent},
 };
 
-/// The configuration and shared services of a publisher.
+/// The topic, limits and shared services of a publisher.
 #[derive(Clone, Debug)]
-pub(crate) struct PublishConfig {
+pub(crate) struct PublishContext {
+    /// Shared by all publishers and consumers of the topic.
+    pub(crate) topic: Arc<Topic>,
+    /// The topic's server, with the ACL rules of this publisher.
     pub(crate) target: Arc<Target>,
-    pub(crate) keys: Keys,
-    pub(crate) topic: String,
-    pub(crate) settings: TopicSettings,
     pub(crate) client_name: String,
-
     pub(crate) connect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) max_message_bytes: usize,
     /// Shared by all publishers of the topic.
     pub(crate) counts: Arc<PublishCounts>,
-    /// Shared by all publishers and consumers of the topic.
-    pub(crate) partitions: Arc<Topic>,
     /// All topics of the client, because their publishers share connections.
     pub(crate) topics: Arc<ActiveTopics>,
     pub(crate) trace: Tracing,
@@ -60,7 +56,7 @@ impl EncodeBuffers {
     }
 }
 
-impl PublishConfig {
+impl PublishContext {
     /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
     /// skip this call when tracing is off.
     #[cold]
@@ -72,7 +68,9 @@ impl PublishConfig {
     ) -> R {
         let first = messages.first();
         let first = first.map_or((&[][..], None), |m| (m.message_type, m.partition));
-        let span = self.trace.start_publish(&self.topic, messages.len(), first);
+        let span = self
+            .trace
+            .start_publish(&self.topic.name, messages.len(), first);
         let done = publish();
         if let Some(span) = span {
             match error(&done) {
@@ -126,10 +124,10 @@ impl PublishConfig {
         let entry = m
             .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
             .map_err(|e| self.add_context(e))?;
-        match (m.partition, self.settings.partitions) {
-            (Some(p), Some(set)) => self.check_partition(p, set.max(self.partitions.count()))?,
+        match (m.partition, self.topic.settings.partitions) {
+            (Some(p), Some(set)) => self.check_partition(p, set.max(self.topic.count()))?,
             (None, _) if !m.key.is_empty() => {
-                check_routing(&self.settings).map_err(|e| self.add_context(e))?;
+                check_routing(&self.topic.settings).map_err(|e| self.add_context(e))?;
             }
             _ => {}
         }
@@ -171,35 +169,31 @@ impl PublishConfig {
         c: &mut Connection,
         deadline: Deadline,
     ) -> Result<StreamKeys> {
-        let streams = ensure_topic(c, self.topic_ref(), ClientRole::Publisher, deadline)?;
+        let streams = ensure_topic(c, self.topic.to_ref(), ClientRole::Publisher, deadline)?;
         let count = streams.len() as u32;
-        self.partitions.limits.load(c, count, deadline)?;
-        self.partitions.register(c, deadline)?;
-        self.partitions.tails.init(c, deadline.remaining())?;
-        self.partitions.update_and_notify(count);
+        self.topic.limits.load(c, count, deadline)?;
+        self.topic.register(c, deadline)?;
+        self.topic.tails.init(c, deadline.remaining())?;
+        self.topic.update_and_notify(count);
         Ok(streams)
     }
 
     /// Fails if the topic is spread over a cluster, where a transaction cannot span its keys.
     pub(crate) fn check_transactions(&self) -> Result<()> {
-        if self.settings.co_locate_partitions || !self.target.is_in_cluster() {
+        if self.topic.settings.co_locate_partitions || !self.target.is_in_cluster() {
             return Ok(());
         }
         Err(Error::config(format!(
             "Streams:Topics:{}:CoLocatePartitions: an outbox on a cluster needs all keys in one hash slot; use a \
              topic with CoLocatePartitions true",
-            self.topic
+            self.topic.name
         )))
-    }
-
-    pub(super) fn topic_ref(&self) -> TopicRef<'_> {
-        TopicRef::new(&self.keys, &self.topic, &self.settings)
     }
 
     /// Adds the operation, topic and server to an error.
     pub(crate) fn add_context(&self, e: Error) -> Error {
         self.target
-            .add_context(e.with_operation("publish").with_key(&self.topic))
+            .add_context(e.with_operation("publish").with_key(&self.topic.name))
     }
 }
 
