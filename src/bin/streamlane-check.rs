@@ -1,4 +1,4 @@
-//! Checks recorded histories for lost, duplicated and reordered messages, and for overlapping
+//! Checks event logs for lost, duplicated and reordered messages, and for overlapping
 //! partition ownership.
 
 use std::{

@@ -1,4 +1,4 @@
-//! Checks a recorded history for lost, duplicated and reordered messages.
+//! Checks recorded events for lost, duplicated and reordered messages.
 //!
 //! Events are grouped by partition and sorted, so logs from several threads or processes can be
 //! added in any order.
@@ -45,7 +45,7 @@ pub struct Checker {
     /// Instance numbers and epochs.
     owners: Interner<[u64]>,
     /// The events by topic number and partition.
-    histories: HashMap<(u32, u32), PartitionEvents>,
+    partitions: HashMap<(u32, u32), PartitionEvents>,
     /// The number of publishes with an unknown outcome, by topic and key.
     unknown: HashMap<(u32, u32), u64>,
     /// The kill times of each instance.
@@ -108,23 +108,23 @@ impl Checker {
             return;
         }
         let at = (topic, event.partition);
-        let history = self.histories.entry(at).or_default();
-        (history.topic, history.partition) = at;
+        let events = self.partitions.entry(at).or_default();
+        (events.topic, events.partition) = at;
         let mut owner = || self.owners.intern(&[instance.into(), event.epoch]);
         let (message, ns) = (MessageKey { id: event.id, key }, event.time_ns);
         let (count, messages) = match event.kind {
-            Kind::Published => (&mut counts.published, Some(&mut history.published)),
-            Kind::Skipped => (&mut counts.skipped, Some(&mut history.settled)),
-            Kind::DeadLettered => (&mut counts.dead_lettered, Some(&mut history.settled)),
-            Kind::Lost => (&mut counts.lost, Some(&mut history.settled)),
+            Kind::Published => (&mut counts.published, Some(&mut events.published)),
+            Kind::Skipped => (&mut counts.skipped, Some(&mut events.settled)),
+            Kind::DeadLettered => (&mut counts.dead_lettered, Some(&mut events.settled)),
+            Kind::Lost => (&mut counts.lost, Some(&mut events.settled)),
             Kind::Started => {
-                extend_period(&mut history.started, owner(), ns);
+                extend_period(&mut events.started, owner(), ns);
                 (&mut counts.started, None)
             }
             Kind::Handled => {
                 let owner = owner();
-                extend_period(&mut history.periods, owner, ns);
-                history.handled.push(Handling { message, ns, owner });
+                extend_period(&mut events.periods, owner, ns);
+                events.handled.push(Handling { message, ns, owner });
                 (&mut counts.handled, None)
             }
             Kind::Unknown | Kind::Killed => return,
@@ -166,25 +166,25 @@ impl Checker {
 
     /// Runs all checks. Findings are sorted by topic, partition and ID.
     pub fn finish(mut self) -> Report {
-        let mut histories: Vec<_> = self.histories.drain().map(|(_, h)| h).collect();
-        histories.sort_by_key(|h| (self.topics.name(h.topic), h.partition));
-        for mut history in histories {
-            history.published.sort_unstable();
-            history.settled.sort_unstable();
-            history.handled.sort_unstable();
-            self.find_losses(&history);
-            self.check_deliveries(&history);
-            self.find_overlaps(&history);
+        let mut partitions: Vec<_> = self.partitions.drain().map(|(_, h)| h).collect();
+        partitions.sort_by_key(|h| (self.topics.name(h.topic), h.partition));
+        for mut events in partitions {
+            events.published.sort_unstable();
+            events.settled.sort_unstable();
+            events.handled.sort_unstable();
+            self.find_losses(&events);
+            self.check_deliveries(&events);
+            self.find_overlaps(&events);
         }
         self.report
     }
 
-    fn find_losses(&mut self, history: &PartitionEvents) {
-        let mut handled = history.handled.iter().map(|h| h.message).peekable();
-        let mut settled = history.settled.iter().copied().peekable();
-        for message in &history.published {
+    fn find_losses(&mut self, events: &PartitionEvents) {
+        let mut handled = events.handled.iter().map(|h| h.message).peekable();
+        let mut settled = events.settled.iter().copied().peekable();
+        for message in &events.published {
             if !advance_to(&mut handled, *message) && !advance_to(&mut settled, *message) {
-                let message_ref = self.message_ref(history, *message);
+                let message_ref = self.message_ref(events, *message);
                 self.report.losses.push(message_ref);
             }
         }
@@ -192,23 +192,23 @@ impl Checker {
 
     /// Finds unexpected, duplicated and reordered messages. Only first deliveries count for
     /// ordering.
-    fn check_deliveries(&mut self, history: &PartitionEvents) {
-        let mut published = history.published.iter().copied().peekable();
+    fn check_deliveries(&mut self, events: &PartitionEvents) {
+        let mut published = events.published.iter().copied().peekable();
         // For each key, the first delivery with the latest timestamp so far.
         let mut latest: HashMap<u32, Handling> = HashMap::new();
-        for same in history.handled.chunk_by(|a, b| a.message == b.message) {
+        for same in events.handled.chunk_by(|a, b| a.message == b.message) {
             let first = same[0];
             if !advance_to(&mut published, first.message) {
-                self.record_unexpected(history, first.message);
+                self.record_unexpected(events, first.message);
             }
             for again in &same[1..] {
-                let duplicate = self.duplicate(history, &first, again);
+                let duplicate = self.duplicate(events, &first, again);
                 self.report.duplicates.push(duplicate);
             }
             let latest = latest.entry(first.message.key).or_insert(first);
             if first.ns < latest.ns {
                 self.report.reorders.push(Reorder {
-                    message: self.message_ref(history, first.message),
+                    message: self.message_ref(events, first.message),
                     overtaken: latest.message.id,
                     duration: Duration::from_nanos(latest.ns - first.ns),
                 });
@@ -218,22 +218,17 @@ impl Checker {
         }
     }
 
-    fn record_unexpected(&mut self, history: &PartitionEvents, message: MessageKey) {
-        if let Some(n @ 1..) = self.unknown.get_mut(&(history.topic, message.key)) {
+    fn record_unexpected(&mut self, events: &PartitionEvents, message: MessageKey) {
+        if let Some(n @ 1..) = self.unknown.get_mut(&(events.topic, message.key)) {
             *n -= 1;
             self.report.counts.unknown_handled += 1;
         } else {
-            let message_ref = self.message_ref(history, message);
+            let message_ref = self.message_ref(events, message);
             self.report.unexpected.push(message_ref);
         }
     }
 
-    fn duplicate(
-        &self,
-        history: &PartitionEvents,
-        first: &Handling,
-        again: &Handling,
-    ) -> Duplicate {
+    fn duplicate(&self, events: &PartitionEvents, first: &Handling, again: &Handling) -> Duplicate {
         let first_by = self.owner(first.owner);
         let kills = self.instances.get(&first_by.instance);
         let kills = kills.and_then(|i| self.killed.get(&i));
@@ -243,7 +238,7 @@ impl Checker {
             .filter(|ns| (first.ns..=again.ns).contains(ns));
         let end = end.min().copied().unwrap_or(again.ns);
         Duplicate {
-            message: self.message_ref(history, first.message),
+            message: self.message_ref(events, first.message),
             first_by,
             again_by: self.owner(again.owner),
             first_ns: first.ns,
@@ -254,11 +249,11 @@ impl Checker {
 
     /// Finds owners that were active after a newer owner started. Owners are ordered by epoch, then
     /// by start time.
-    fn find_overlaps(&mut self, history: &PartitionEvents) {
-        let periods = if history.started.is_empty() {
-            &history.periods
+    fn find_overlaps(&mut self, events: &PartitionEvents) {
+        let periods = if events.started.is_empty() {
+            &events.periods
         } else {
-            &history.started
+            &events.started
         };
         let mut periods: Vec<_> = periods.clone().into_iter().collect();
         periods.sort_by_key(|(owner, (first, _))| (self.owner(*owner).epoch, *first, *owner));
@@ -267,8 +262,8 @@ impl Checker {
         for (owner, (first, last)) in periods.into_iter().rev() {
             if let Some((other, began)) = newer.filter(|(_, began)| last > *began) {
                 found.push(Overlap {
-                    topic: self.topics.name(history.topic),
-                    partition: history.partition,
+                    topic: self.topics.name(events.topic),
+                    partition: events.partition,
                     older: self.owner(owner),
                     newer: self.owner(other),
                     duration: Duration::from_nanos(last - began),
@@ -287,10 +282,10 @@ impl Checker {
         Owner { instance, epoch }
     }
 
-    fn message_ref(&self, history: &PartitionEvents, message: MessageKey) -> MessageRef {
+    fn message_ref(&self, events: &PartitionEvents, message: MessageKey) -> MessageRef {
         MessageRef {
-            topic: self.topics.name(history.topic),
-            partition: history.partition,
+            topic: self.topics.name(events.topic),
+            partition: events.partition,
             id: message.id,
             key: self.keys.name(message.key),
         }

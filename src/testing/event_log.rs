@@ -1,4 +1,4 @@
-//! The history log: one line per publish or delivery event.
+//! The event log: one line per publish or delivery event.
 
 use std::{
     borrow::Cow,

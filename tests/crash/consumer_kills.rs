@@ -12,7 +12,7 @@ use crate::{
     CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
     load::Load,
     open, positions_key, serial_guard,
-    support::{history::Logs, number_from_env, rng::Rng},
+    support::{event_logs::Logs, number_from_env, rng::Rng},
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

@@ -11,7 +11,7 @@ use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC,
     load::Load,
     open, positions_key, serial_guard,
-    support::{history::Logs, number_from_env, rng::Rng},
+    support::{event_logs::Logs, number_from_env, rng::Rng},
     worker::{CommitPolicy, Worker, WorkerConfig, fails},
 };
 

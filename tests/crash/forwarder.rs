@@ -17,7 +17,7 @@ use crate::{
     PARTITIONS, TOPIC, WAIT_TIMEOUT,
     load::Load,
     serial_guard, settings,
-    support::{history::Logs, number_from_env, process::Process, rng::Rng, stream_len},
+    support::{event_logs::Logs, number_from_env, process::Process, rng::Rng, stream_len},
     untrimmed,
 };
 

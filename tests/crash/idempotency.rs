@@ -21,7 +21,7 @@ use streamlane::{
 use crate::{
     WAIT_TIMEOUT, serial_guard,
     support::{
-        history::{Logs, numbered, numbered_entries},
+        event_logs::{Logs, numbered, numbered_entries},
         number_from_env,
         process::Process,
         rng::Rng,
@@ -198,7 +198,7 @@ fn highest_started(dir: &Path) -> u64 {
     numbers.max().unwrap_or(0)
 }
 
-/// Completes abandoned work once its claims expire, then checks the history. `lost` is the number
+/// Completes abandoned work once its claims expire, then checks the event logs. `lost` is the number
 /// of killed workers or failed calls.
 #[track_caller]
 fn check(server: &PrivateServer, lost: u64) {

@@ -11,7 +11,7 @@ use streamlane::{
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key, serial_guard,
-    support::history::Logs,
+    support::event_logs::Logs,
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

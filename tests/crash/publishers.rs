@@ -29,7 +29,7 @@ use crate::{
     publish_apis::{PublishApi, PublishFn, Stored},
     serial_guard,
     support::{
-        history::{Logs, by_id, numbered, numbered_entries},
+        event_logs::{Logs, by_id, numbered, numbered_entries},
         number_from_env,
         process::Process,
         rng::Rng,
@@ -63,7 +63,7 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
             rng.wait_ms(0..100);
             publishers.kill();
         }
-        History::of(server.dir()).check(&server);
+        PublishLogs::of(server.dir()).check(&server);
         kills = kills.saturating_sub(20);
     }
 }
@@ -74,11 +74,11 @@ fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
         return;
     };
-    let history = History::of(dir.as_ref());
-    let resume_points = history.resume_points();
+    let publish_logs = PublishLogs::of(dir.as_ref());
+    let resume_points = publish_logs.resume_points();
     let streams = open(&url);
     for (api, i, publish_fn) in publish_fns(&streams) {
-        let outcome_recorder = history.outcome_recorder(api);
+        let outcome_recorder = publish_logs.outcome_recorder(api);
         let next = resume_points.get(&(api.topic(), i)).copied();
         thread::spawn(move || {
             let forever = AtomicBool::new(false);
@@ -178,7 +178,7 @@ fn publish_while(
     url: &str,
     inject_faults: impl FnOnce(),
 ) -> Vec<(PublishApi, OutcomeCounts)> {
-    let history = History::of(server.dir());
+    let publish_logs = PublishLogs::of(server.dir());
     let stop_flag = AtomicBool::new(false);
     let streams = open(url);
     let all_counts = thread::scope(|s| {
@@ -186,7 +186,7 @@ fn publish_while(
             let publisher = SequencePublisher::new(
                 api,
                 publish_fn,
-                history.outcome_recorder(api),
+                publish_logs.outcome_recorder(api),
                 PublishApi::first_of(i),
             );
             (api, s.spawn(|| publisher.run(&stop_flag)))
@@ -209,7 +209,7 @@ fn publish_while(
     for (api, counts) in &all_counts {
         eprintln!("{api:?}: {counts}");
     }
-    history.check(server);
+    publish_logs.check(server);
     all_counts
 }
 
@@ -346,7 +346,7 @@ enum RecordedOutcome {
 
 /// Two pairs of event logs. The pair keyed by number detects lost, duplicate and unexpected
 /// messages. The pair keyed by entry ID verifies the returned IDs.
-struct History {
+struct PublishLogs {
     numbers: Logs,
     ids: Logs,
 }
@@ -358,7 +358,7 @@ struct OutcomeRecorder {
     ids: Recorder,
 }
 
-impl History {
+impl PublishLogs {
     fn of(dir: &Path) -> Self {
         let logs = |name| Logs::named(dir, name);
         Self {

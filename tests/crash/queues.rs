@@ -23,7 +23,7 @@ use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT,
     load::Load,
     open, serial_guard,
-    support::{history::Logs, key_audit, number_from_env, rng::Rng},
+    support::{event_logs::Logs, key_audit, number_from_env, rng::Rng},
     worker::{CommitPolicy, HandlerOutcome, QueueMode, RETRIES, Worker, WorkerConfig},
 };
 
@@ -326,7 +326,7 @@ return {n, missing}";
         }
     }
 
-    /// Checks the history and replays the dead letters.
+    /// Checks the event logs and replays the dead letters.
     #[track_caller]
     pub fn check(&self, description: &str) -> Report {
         let groups = Groups(&self.server);

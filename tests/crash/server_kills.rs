@@ -18,7 +18,7 @@ use crate::{
     CONSUMER, PARTITIONS, TOPIC, WAIT_TIMEOUT,
     load::{Load, publish},
     positions_key, serial_guard, settings,
-    support::{history::Logs, number_from_env, process::run_isolated, rng::Rng},
+    support::{event_logs::Logs, number_from_env, process::run_isolated, rng::Rng},
 };
 
 /// Documented time limit for lanes to resume once the server is reachable.

@@ -9,7 +9,7 @@ use streamlane::{
 
 use crate::{
     CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key, serial_guard,
-    support::history::Logs,
+    support::event_logs::Logs,
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

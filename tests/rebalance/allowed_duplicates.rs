@@ -8,7 +8,7 @@ use std::{collections::HashMap, time::Duration};
 
 use streamlane::testing::{Duplicate, Kind, Overlap, Owner, Report, Rules};
 
-use crate::support::history::Logs;
+use crate::support::event_logs::Logs;
 
 /// Instance, epoch, partition and entry ID.
 type DeliveryKey = (String, u64, u32, (u64, u64));

@@ -1,4 +1,4 @@
-//! Reconstructs the history of writes from the server's append-only file (AOF).
+//! Reconstructs the writes from the server's append-only file (AOF).
 
 use std::{collections::BTreeMap, fs};
 
@@ -41,7 +41,7 @@ pub fn positions_in_order(
 }
 
 /// Returns the successive lease holders of each partition, ignoring renewals.
-pub fn lease_history(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
+pub fn lease_owners(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
     let mut all: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for command in commands(server) {
         let [name, key, fields @ ..] = &command[..] else {

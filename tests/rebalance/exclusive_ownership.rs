@@ -1,4 +1,4 @@
-//! Checks exclusive ownership against the lease history in the AOF. No handler call may start under
+//! Checks exclusive ownership against the lease changes in the AOF. No handler call may start under
 //! an old lease after the first call under a newer lease.
 
 use std::collections::{BTreeMap, HashMap};
@@ -32,7 +32,7 @@ pub fn assert_exclusive(fleet: &Fleet) {
     let names = InstanceEpochs {
         epochs: fleet.epochs(),
     };
-    let leases = aof::lease_history(&fleet.server);
+    let leases = aof::lease_owners(&fleet.server);
     let (mut changes, mut under_way) = (0, 0);
     for (p, starts) in starts(fleet) {
         let leases = &leases[&p];

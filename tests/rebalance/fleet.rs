@@ -14,7 +14,7 @@ use streamlane::{
 use crate::{
     PARTITIONS,
     leases::LeaseTable,
-    support::history::Logs,
+    support::event_logs::Logs,
     workload::{
         SLACK, TOPIC, WAIT_TIMEOUT,
         load::{Load, publish},

@@ -21,7 +21,7 @@ mod threads;
 mod time;
 
 pub mod cluster;
-pub mod history;
+pub mod event_logs;
 pub mod key_audit;
 pub mod leases;
 pub mod process;

@@ -42,7 +42,7 @@ fn check(rules: &Rules, log: &[Event<'_>]) -> Report {
     report
 }
 
-/// A valid history with two keys, an ownership change, and one skipped, one dead-lettered and one
+/// A valid log with two keys, an ownership change, and one skipped, one dead-lettered and one
 /// lost message.
 fn clean() -> Vec<Event<'static>> {
     vec![
@@ -81,7 +81,7 @@ fn found(r: &Report) -> [usize; 5] {
 }
 
 #[test]
-fn valid_history_has_no_faults() {
+fn valid_log_has_no_faults() {
     let r = strict(&clean());
     assert_eq!(found(&r), [0; 5], "{r}");
     assert!(r.is_clean());

@@ -255,7 +255,7 @@ fn standby_member_is_healthy_and_takes_over() {
 }
 
 #[test]
-fn trimmed_history_and_partial_drain_are_logged() {
+fn trimmed_messages_and_partial_drain_are_logged() {
     let server = server();
     fill(&server, "about", &["0", "1", "2"]);
     let trim = ["XTRIM", "re:s:{about}:3", "MAXLEN", "1"];

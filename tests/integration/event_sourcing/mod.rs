@@ -127,7 +127,7 @@ fn stored_events_and_views_match_redisevents_vectors() {
 }
 
 #[test]
-fn long_history_round_trips_and_stale_save_conflicts() {
+fn many_events_round_trip_and_stale_save_conflicts() {
     let (server, _, carts) = setup();
     assert!(carts.load("42").unwrap().is_none());
     assert!(matches!(carts.load(" "), Err(StoreError::BlankId)));

@@ -21,7 +21,7 @@ use streamlane::{
 use super::{TOPIC, WAIT_TIMEOUT};
 use crate::{
     PARTITIONS,
-    support::{history::Logs, number_from_env},
+    support::{event_logs::Logs, number_from_env},
 };
 
 /// Keys per partition.

@@ -21,7 +21,7 @@ use streamlane::{
 use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, settings};
 use crate::{
     PARTITIONS,
-    support::{history::Logs, process::Process},
+    support::{event_logs::Logs, process::Process},
 };
 
 /// Environment variable that holds the [`WorkerConfig`] as JSON.

@@ -1,4 +1,4 @@
-//! Publishes numbered messages, consumes them in every mode and checks the history.
+//! Publishes numbered messages, consumes them in every mode and checks the results.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -80,7 +80,7 @@ impl Api {
     }
 }
 
-/// One message. Its body is its index in [`History::attempts`].
+/// One message. Its body is its index in [`TopicRecord::attempts`].
 #[derive(Debug)]
 struct Attempt {
     api: Api,
@@ -103,7 +103,7 @@ impl Attempt {
 }
 
 /// A topic and all messages that were sent to it.
-struct History {
+struct TopicRecord {
     topic: String,
     partitions: u32,
     is_durable: bool,
@@ -112,7 +112,7 @@ struct History {
     attempts: Mutex<Vec<Attempt>>,
 }
 
-impl History {
+impl TopicRecord {
     fn len(&self) -> usize {
         self.attempts.lock().unwrap().len()
     }
@@ -157,14 +157,14 @@ impl History {
         if mode != Delivery::Ordered {
             builder = builder.claim_idle(2 * SECOND).claim_interval(ms(1500));
         }
-        let history = Arc::clone(self);
+        let topic_record = Arc::clone(self);
         // Only the leases of the second instance expire during a failover.
         let is_second = streams.settings().pod_name.as_deref() == Some("b");
         let ttl = if is_second { 4 * SECOND } else { 30 * SECOND };
         let builder = builder.lease_ttl(ttl).lease_renew(ms(1500));
         let builder = builder.handler(move |m: &Message<'_>| {
             let n: usize = body_text(m).parse().unwrap();
-            history.attempts.lock().unwrap()[n]
+            topic_record.attempts.lock().unwrap()[n]
                 .deliveries
                 .push((mode, m.id(), now_ns()));
             Ok(())
@@ -252,7 +252,7 @@ pub(super) struct Totals {
 
 pub(super) struct Workload {
     /// The last topic is not durable, so it uses the multiplexer and works without a replica.
-    histories: [Arc<History>; 3],
+    records: [Arc<TopicRecord>; 3],
     _consumers: Vec<Consumer>,
     instances: [Streams; 2],
     publishers: Vec<JoinHandle<()>>,
@@ -261,9 +261,9 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn start(mut settings: Settings, prefix: &str, spread: bool) -> Self {
-        let history = |name, partitions, is_durable, apis, modes| {
+        let topic_record = |name, partitions, is_durable, apis, modes| {
             let topic = format!("{prefix}-{name}");
-            Arc::new(History {
+            Arc::new(TopicRecord {
                 topic,
                 partitions,
                 is_durable,
@@ -272,8 +272,8 @@ impl Workload {
                 attempts: Mutex::default(),
             })
         };
-        let histories = [
-            history(
+        let records = [
+            topic_record(
                 "orders",
                 3,
                 true,
@@ -285,14 +285,14 @@ impl Workload {
                 ],
                 ALL_MODES,
             ),
-            history(
+            topic_record(
                 "ledger",
                 1,
                 true,
                 &[Api::Outbox, Api::StateStore, Api::Forwarder],
                 ALL_MODES,
             ),
-            history(
+            topic_record(
                 "clicks",
                 3,
                 false,
@@ -300,7 +300,7 @@ impl Workload {
                 &[Delivery::Ordered],
             ),
         ];
-        for h in &histories {
+        for h in &records {
             let topic = TopicSettings::default()
                 .partitions(h.partitions)
                 .max_len(10_000_000)
@@ -315,31 +315,31 @@ impl Workload {
         consumers.extend(
             ALL_MODES
                 .iter()
-                .map(|mode| histories[0].consume(&instances[1], *mode)),
+                .map(|mode| records[0].consume(&instances[1], *mode)),
         );
-        for history in &histories {
+        for topic_record in &records {
             consumers.extend(
-                history
+                topic_record
                     .modes
                     .iter()
-                    .map(|mode| history.consume(&instances[0], *mode)),
+                    .map(|mode| topic_record.consume(&instances[0], *mode)),
             );
         }
-        for history in &histories {
-            for &api in history.apis {
-                let (history, streams, stop) =
-                    (Arc::clone(history), instances[0].clone(), stop.clone());
+        for topic_record in &records {
+            for &api in topic_record.apis {
+                let (topic_record, streams, stop) =
+                    (Arc::clone(topic_record), instances[0].clone(), stop.clone());
                 publishers.push(thread::spawn(move || {
-                    let mut send = api.open(&streams, &history.topic).unwrap();
+                    let mut send = api.open(&streams, &topic_record.topic).unwrap();
                     while !stop.is_on() {
-                        history.publish_round(api, &mut send);
+                        topic_record.publish_round(api, &mut send);
                         thread::sleep(ROUND_INTERVAL);
                     }
                 }));
             }
         }
         Self {
-            histories,
+            records,
             _consumers: consumers,
             instances,
             publishers,
@@ -349,22 +349,22 @@ impl Workload {
 
     /// Returns the time until new messages flow through the topic that needs no replica.
     pub(super) fn wait_for_switch(&self) -> Duration {
-        self.wait_for_progress(&self.histories[2..])
+        self.wait_for_progress(&self.records[2..])
     }
 
     /// Returns the time until new messages flow through all topics and the backlog is handled.
     pub(super) fn wait_for_recovery(&self) -> Duration {
-        self.wait_for_progress(&self.histories)
+        self.wait_for_progress(&self.records)
     }
 
-    fn wait_for_progress(&self, histories: &[Arc<History>]) -> Duration {
-        let marks: Vec<_> = histories.iter().map(|h| (h, h.len())).collect();
+    fn wait_for_progress(&self, records: &[Arc<TopicRecord>]) -> Duration {
+        let marks: Vec<_> = records.iter().map(|h| (h, h.len())).collect();
         let waited = wait_for_none(|| {
             let stalled = marks.iter().find_map(|(h, mark)| h.find_stalled(*mark));
             stalled.or_else(|| marks.iter().find_map(|(h, mark)| h.find_unhandled(*mark)))
         });
         waited.unwrap_or_else(|problem| {
-            let (prefix, _) = histories[0].topic.split_once('-').unwrap();
+            let (prefix, _) = records[0].topic.split_once('-').unwrap();
             let log = logged(&[prefix]);
             let log = log[log.len().saturating_sub(60)..].join("\n");
             let [a, b] = self.instances.each_ref().map(Streams::health);
@@ -380,8 +380,8 @@ impl Workload {
                 .iter()
                 .map(|s| format!("{s:?} {:?} {:?}", s.settings(), s.health())),
         );
-        for history in &self.histories {
-            let attempts = history.attempts.lock().unwrap();
+        for topic_record in &self.records {
+            let attempts = topic_record.attempts.lock().unwrap();
             let errors = attempts
                 .iter()
                 .filter_map(|a| a.result.as_ref()?.as_ref().err());
@@ -405,16 +405,16 @@ impl Workload {
         totals
             .violations
             .extend(wait_for_none(|| unready().map(|h| h.to_string())).err());
-        for history in &self.histories {
+        for topic_record in &self.records {
             totals
                 .violations
-                .extend(wait_for_none(|| history.find_unhandled(history.len())).err());
-            for &mode in history.modes {
-                let report = history.check(mode);
+                .extend(wait_for_none(|| topic_record.find_unhandled(topic_record.len())).err());
+            for &mode in topic_record.modes {
+                let report = topic_record.check(mode);
                 if mode == Delivery::Ordered {
                     totals.messages += report.counts.published;
                 }
-                if history.is_durable {
+                if topic_record.is_durable {
                     totals.lost += report.losses.len();
                     totals.duplicated += report.duplicates.len();
                 }

@@ -75,7 +75,7 @@ pub(crate) struct Demo {
     #[arg(long, requires = "url")]
     keep: bool,
 
-    /// Inject a fault into the recorded history to test the verifier
+    /// Inject a fault into the recorded events to test the verifier
     #[arg(long, hide = true, value_name = "FAULT")]
     break_it: Option<InjectedFault>,
 }

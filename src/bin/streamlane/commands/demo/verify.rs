@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use crate::commands::demo::{handler::HandlerCall, workload::PUBLISHERS};
 
-    /// Builds a correct history with three messages per key on two partitions.
+    /// Builds a correct run with three messages per key on two partitions.
     fn clean() -> (Vec<Vec<StreamId>>, Vec<Log>) {
         let each = 3 * KEYS / PUBLISHERS;
         let mut sent = vec![Vec::new(); PUBLISHERS];
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn correct_history_is_clean() {
+    fn correct_run_is_clean() {
         let (sent, logs) = clean();
         let v = check(&sent, &logs);
         assert_eq!((v.published, v.handled, v.is_clean()), (3000, 3000, true));

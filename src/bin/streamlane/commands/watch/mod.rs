@@ -1,7 +1,7 @@
-//! `streamlane watch`: a live view of consumer progress. `history` computes the rates, and `view`
+//! `streamlane watch`: a live view of consumer progress. `rates` computes the rates, and `view`
 //! draws the screen and handles keys.
 
-mod history;
+mod rates;
 mod view;
 
 use std::{
@@ -16,7 +16,7 @@ use streamlane::{
 };
 
 use self::{
-    history::History,
+    rates::RateTracker,
     view::{Screen, View},
 };
 use super::status;
@@ -87,13 +87,13 @@ impl Watch {
         sample: &mut LastSample,
     ) -> io::Result<()> {
         let mut terminal = ratatui::try_init()?;
-        let (mut history, mut view) = (History::default(), View::default());
+        let (mut tracker, mut view) = (RateTracker::default(), View::default());
         for _ in 0..self.times.unwrap_or(u64::MAX) {
-            history.record(&sample.progress);
+            tracker.record(&sample.progress);
             let screen = Screen {
                 endpoint,
                 progress: &sample.progress,
-                rates: &history.rates(),
+                rates: &tracker.rates(),
                 error: sample.error.as_deref(),
             };
             let refresh_ns = now_ns() + self.every.as_nanos() as u64;

@@ -15,7 +15,7 @@ use ratatui::{
 };
 use streamlane::admin::consumers::{ConsumerProgress, PartitionProgress, ProgressState};
 
-use super::history::Rates;
+use super::rates::Rates;
 use crate::commands::status::{lag, owner, state_name, summary};
 use crate::output::format::{escape, format_count, format_id, format_time, truncate, with_commas};
 
@@ -130,7 +130,7 @@ fn table(screen: &Screen<'_>, partitions: &[&PartitionProgress], width: u16) -> 
         let latest = rates(p).and_then(Rates::latest);
         latest.map_or("?".into(), format_rate)
     });
-    column("rate history", Length(samples), left, &|p| {
+    column("recent rates", Length(samples), left, &|p| {
         rates(p).map_or(String::new(), |rates| sparkline(rates, samples.into()))
     });
     if width >= WIDE {

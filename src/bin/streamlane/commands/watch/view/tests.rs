@@ -4,7 +4,7 @@ use ratatui::{Terminal, backend::TestBackend};
 use streamlane::{StreamId, consumer::Member};
 
 use super::*;
-use crate::commands::watch::history::History;
+use crate::commands::watch::rates::RateTracker;
 
 const START_MS: u64 = 1_769_846_400_000;
 
@@ -55,10 +55,10 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
     all.members = [0, 1]
         .map(|n| partition(n, CaughtUp, None).owner.unwrap())
         .into();
-    let mut history = History::default();
+    let mut tracker = RateTracker::default();
     for second in 0..=seconds {
         all.at = StreamId::new(START_MS + 1000 * second, 0).timestamp();
-        history.record(&all);
+        tracker.record(&all);
         for p in &mut all.partitions {
             // Each partition has a different rate, and the rates of even partitions fluctuate.
             let rate = u64::from(p.partition + 1) * 100;
@@ -69,7 +69,7 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
             };
         }
     }
-    (all, history.rates())
+    (all, tracker.rates())
 }
 
 fn screen<'a>(all: &'a ConsumerProgress, rates: &'a [Rates], error: Option<&'a str>) -> Screen<'a> {
@@ -231,15 +231,15 @@ fn control_characters_in_names_are_escaped() {
 
 #[test]
 fn rates_are_computed_between_samples() {
-    let mut history = History::default();
+    let mut tracker = RateTracker::default();
     let mut all = ConsumerProgress::default();
     let mut sample = |second: u64, added: u64, lag: Option<u64>| {
         let mut p = PartitionProgress::default();
         (p.added, p.lag) = (added, lag);
         all.at = std::time::UNIX_EPOCH + Duration::from_secs(second);
         all.partitions = vec![p];
-        history.record(&all);
-        let rates = history.rates().remove(0);
+        tracker.record(&all);
+        let rates = tracker.rates().remove(0);
         (rates.latest(), rates.added)
     };
     assert_eq!(sample(10, 100, Some(50)), (None, None));

@@ -23,20 +23,20 @@ impl Rates {
 }
 
 #[derive(Default)]
-pub(crate) struct History {
+pub(crate) struct RateTracker {
     at: Option<SystemTime>,
-    partitions: Vec<PartitionHistory>,
+    partitions: Vec<PartitionRates>,
 }
 
 #[derive(Clone, Default)]
-struct PartitionHistory {
+struct PartitionRates {
     added: u64,
     /// The total number of processed entries, if known.
     processed: Option<u64>,
     rates: Rates,
 }
 
-impl History {
+impl RateTracker {
     /// Records a sample, unless it has the same timestamp as the previous one.
     pub(super) fn record(&mut self, sample: &ConsumerProgress) {
         let since = self.at.and_then(|at| sample.at.duration_since(at).ok());
@@ -46,7 +46,7 @@ impl History {
         let seconds = since.map(|since| since.as_secs_f64());
         self.at = Some(sample.at);
         self.partitions
-            .resize(sample.partitions.len(), PartitionHistory::default());
+            .resize(sample.partitions.len(), PartitionRates::default());
         for (p, sample) in self.partitions.iter_mut().zip(&sample.partitions) {
             let processed = sample.lag.map(|lag| sample.added.saturating_sub(lag));
             if let Some(seconds) = seconds {
