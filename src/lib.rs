@@ -115,7 +115,7 @@ pub mod __private {
         config::{acl::acl_table, display::settings_table},
         runtime::escape::{Escaped, escape_json},
         wire::{
-            keys_of, keys_table,
+            DocumentedKey, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},
         },
     };

@@ -26,7 +26,7 @@ use crate::{
         infer_partition_count, read_positions, registered,
     },
     wire::{
-        ExistingStreams, FieldMap, Keys, StreamId, slot_of,
+        ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
         topic::{TopicRecord, excess_partitions_error, field},
     },
 };
@@ -289,7 +289,12 @@ impl<'a> TopicClient<'a> {
         stream: &str,
         scanned: &BTreeSet<String>,
     ) -> Result<Vec<PartitionReader>> {
-        let (location, timeout) = ((self.topic, partition, stream.as_bytes()), self.timeout());
+        let location = PartitionStream {
+            topic: self.topic,
+            partition,
+            key: stream.as_bytes(),
+        };
+        let timeout = self.timeout();
         readers(self.connection, self.keys, location, scanned, timeout)
     }
 

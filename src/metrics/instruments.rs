@@ -22,7 +22,7 @@ const PARTITIONS: &str = "partitions";
 /// In the order in which they are visited.
 pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
-        (Counter, "streams.published", MESSAGES),
+        Counter.named("streams.published", MESSAGES),
         "Messages stored by any publishing method, excluding delayed messages that are not \
          yet due.",
         Custom(BY_PARTITION, |snapshot, out| {
@@ -34,62 +34,62 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Counter, "streams.publish.refused", MESSAGES),
+        Counter.named("streams.publish.refused", MESSAGES),
         "Messages whose publish failed and that were definitely not stored.",
         Topic(|t| Some(t.published.refused)),
     ),
     Metric::new(
-        (Counter, "streams.publish.unknown", MESSAGES),
+        Counter.named("streams.publish.unknown", MESSAGES),
         "Messages that may or may not be stored because the reply was lost.",
         Topic(|t| Some(t.published.unknown)),
     ),
     Metric::new(
-        (Counter, "streams.publish.repeated", MESSAGES),
+        Counter.named("streams.publish.repeated", MESSAGES),
         "Duplicate publishes suppressed by a dedupe ID.",
         Topic(|t| Some(t.published.repeated)),
     ),
     Metric::new(
-        (Gauge, "streams.buffer.queued", MESSAGES),
+        Gauge.named("streams.buffer.queued", MESSAGES),
         "Messages queued in a buffered publisher; absent after it is closed.",
         Topic(|t| t.has_queue.then_some(t.published.queued)),
     ),
     Metric::new(
-        (Counter, "streams.buffer.dropped", MESSAGES),
+        Counter.named("streams.buffer.dropped", MESSAGES),
         "Messages dropped from a full publish buffer without being stored.",
         Topic(|t| Some(t.published.dropped)),
     ),
     Metric::new(
-        (Counter, "streams.buffer.returned", MESSAGES),
+        Counter.named("streams.buffer.returned", MESSAGES),
         "Unsent messages returned to the caller when a buffered publisher was closed.",
         Topic(|t| Some(t.published.returned)),
     ),
     Metric::new(
-        (Counter, "streams.delayed.scheduled", MESSAGES),
+        Counter.named("streams.delayed.scheduled", MESSAGES),
         "Messages scheduled for delayed delivery.",
         Topic(|t| Some(t.published.scheduled)),
     ),
     Metric::new(
-        (Counter, "streams.delayed.moved", MESSAGES),
+        Counter.named("streams.delayed.moved", MESSAGES),
         "Delayed messages that this process published when they became due.",
         Topic(|t| Some(t.published.moved)),
     ),
     Metric::new(
-        (Counter, "streams.delayed.postponed", "attempts"),
+        Counter.named("streams.delayed.postponed", "attempts"),
         "Failed attempts to publish a delayed message; the log gives the cause.",
         Topic(|t| Some(t.published.postponed)),
     ),
     Metric::new(
-        (Counter, "streams.consumed", MESSAGES),
+        Counter.named("streams.consumed", MESSAGES),
         "Messages handled successfully.",
         Lane(|l| Some(l.status.handled)),
     ),
     Metric::new(
-        (Counter, "streams.filtered", MESSAGES),
+        Counter.named("streams.filtered", MESSAGES),
         "Entries rejected by the consumer's filter.",
         Consumer(|c| Some(c.filtered)),
     ),
     Metric::new(
-        (Counter, "streams.errors", "failures"),
+        Counter.named("streams.errors", "failures"),
         "Failed handler calls and reads, by action taken and error type.",
         Custom(BY_ERROR, |snapshot, out| {
             for c in &snapshot.consumers {
@@ -100,145 +100,145 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Counter, "streams.skipped", MESSAGES),
+        Counter.named("streams.skipped", MESSAGES),
         "Messages skipped after a failure.",
         Lane(|l| Some(l.status.skipped)),
     ),
     Metric::new(
-        (Counter, "streams.dead", MESSAGES),
+        Counter.named("streams.dead", MESSAGES),
         "Messages that became dead letters.",
         Lane(|l| Some(l.status.dead_lettered)),
     ),
     Metric::new(
-        (Counter, "streams.dead.displaced", MESSAGES),
+        Counter.named("streams.dead.displaced", MESSAGES),
         "Dead letters trimmed because their stream exceeded DeadLetters:MaxLen.",
         Lane(|l| Some(l.status.dead_letters_trimmed)),
     ),
     Metric::new(
-        (Counter, "streams.payload.missing", "attempts"),
+        Counter.named("streams.payload.missing", "attempts"),
         "Delivery attempts for which the external payload was missing.",
         Lane(|l| Some(l.payload_missing)),
     ),
     Metric::new(
-        (Counter, "streams.acked", MESSAGES),
+        Counter.named("streams.acked", MESSAGES),
         "Queues: messages acknowledged, regardless of the handler's result.",
         QueueLane(|l| Some(l.acked)),
     ),
     Metric::new(
-        (Counter, "streams.retried", MESSAGES),
+        Counter.named("streams.retried", MESSAGES),
         "Queues: messages scheduled for retry.",
         QueueLane(|l| Some(l.status.retried)),
     ),
     Metric::new(
-        (Counter, "streams.late", MESSAGES),
+        Counter.named("streams.late", MESSAGES),
         "Queues: messages completed after another member claimed them, and therefore handled \
          twice.",
         QueueLane(|l| Some(l.status.late)),
     ),
     Metric::new(
-        (Gauge, "streams.unread", MESSAGES),
+        Gauge.named("streams.unread", MESSAGES),
         "Queues: messages not yet delivered to any member.",
         QueueLane(|l| l.status.unread),
     ),
     Metric::new(
-        (Gauge, "streams.pending", MESSAGES),
+        Gauge.named("streams.pending", MESSAGES),
         "Queues: messages delivered but not acknowledged.",
         QueueLane(|l| l.status.pending),
     ),
     Metric::new(
-        (Gauge, "streams.pending.oldest_idle_ms", MS),
+        Gauge.named("streams.pending.oldest_idle_ms", MS),
         "Queues: longest idle time among the first 100 pending messages.",
         QueueLane(|l| l.status.oldest_idle.map(nanos)),
     ),
     Metric::new(
-        (Gauge, "streams.pending.max_deliveries", "deliveries"),
+        Gauge.named("streams.pending.max_deliveries", "deliveries"),
         "Queues: highest delivery count among the first 100 pending messages.",
         QueueLane(|l| l.status.max_deliveries),
     ),
     Metric::new(
-        (Gauge, "streams.lag.entries", "entries"),
+        Gauge.named("streams.lag.entries", "entries"),
         "Unprocessed messages; for queues, undelivered messages.",
         Lane(|l| l.status.lag_entries),
     ),
     Metric::new(
-        (Gauge, "streams.lag.ms", MS),
+        Gauge.named("streams.lag.ms", MS),
         "Upper bound on the age of the oldest unprocessed message; for queues, the oldest \
          undelivered one.",
         Lane(|l| l.status.lag.map(nanos)),
     ),
     Metric::new(
-        (Gauge, "streams.sample.age_ms", MS),
+        Gauge.named("streams.sample.age_ms", MS),
         "Time since lag, stream lengths and pending counts were sampled from Redis.",
         Lane(|l| l.status.sample_age.map(nanos)),
     ),
     Metric::new(
-        (Gauge, "streams.stream.length", "entries"),
+        Gauge.named("streams.stream.length", "entries"),
         "Stream length of a partition consumed by this process.",
         Custom(BY_PARTITION, stream_lengths),
     ),
     Metric::new(
-        (Counter, "streams.gaps", "gaps"),
+        Counter.named("streams.gaps", "gaps"),
         "Gaps detected: occasions on which messages were removed before they were read.",
         Lane(|l| Some(l.status.gaps)),
     ),
     Metric::new(
-        (Counter, "streams.gaps.unknown", "gaps"),
+        Counter.named("streams.gaps.unknown", "gaps"),
         "Possible gaps for which the number of lost messages is unknown.",
         Lane(|l| Some(l.status.unknown_gaps)),
     ),
     Metric::new(
-        (Gauge, "streams.missing", MESSAGES),
+        Gauge.named("streams.missing", MESSAGES),
         "Unread messages that were trimmed but are not yet counted as lost because the lane \
          is behind.",
         Lane(|l| Some(l.status.missing)),
     ),
     Metric::new(
-        (Counter, "streams.lost", MESSAGES),
+        Counter.named("streams.lost", MESSAGES),
         "Messages known to be lost in gaps.",
         Lane(|l| Some(l.status.lost)),
     ),
     Metric::new(
-        (Counter, "streams.connections", "connections"),
+        Counter.named("streams.connections", "connections"),
         "Connections opened to read the partition.",
         Lane(|l| Some(l.status.connects)),
     ),
     Metric::new(
-        (Counter, "streams.positions.flush_failures", "failures"),
+        Counter.named("streams.positions.flush_failures", "failures"),
         "Failed periodic position commits.",
         Consumer(|c| (!c.is_queue).then_some(c.flush_failures)),
     ),
     Metric::new(
-        (Histogram, "streams.batch.duration", MS),
+        Histogram.named("streams.batch.duration", MS),
         "Handler time per batch: one batch call, or the messages of one read.",
         ConsumerHistogram(|c| Some(&c.durations)),
     ),
     Metric::new(
-        (Histogram, "streams.batch.size", MESSAGES),
+        Histogram.named("streams.batch.size", MESSAGES),
         "Messages per handler batch.",
         ConsumerHistogram(|c| Some(&c.sizes)),
     ),
     Metric::new(
-        (Histogram, "streams.backpressure.wait", MS),
+        Histogram.named("streams.backpressure.wait", MS),
         "Time that handler calls waited because MaxInFlight was reached.",
         ConsumerHistogram(|c| c.max_in_flight.map(|_| &c.permit_waits)),
     ),
     Metric::new(
-        (Gauge, "streams.in_flight", "calls"),
+        Gauge.named("streams.in_flight", "calls"),
         "Handler calls in progress.",
         Consumer(|c| Some(c.lanes.iter().map(|l| l.running_calls).sum())),
     ),
     Metric::new(
-        (Gauge, "streams.in_flight.max", "calls"),
+        Gauge.named("streams.in_flight.max", "calls"),
         "Maximum concurrent handler calls: Concurrency, MaxInFlight, or the number of lanes.",
         Consumer(|c| Some(c.max_in_flight.map_or(c.live().count() as u64, u64::from))),
     ),
     Metric::new(
-        (Gauge, "streams.blocked", "status"),
+        Gauge.named("streams.blocked", "status"),
         "1 while the partition is blocked by a message that must not be skipped, else 0.",
         Lane(|l| Some(u64::from(l.status.state == LaneState::Blocked))),
     ),
     Metric::new(
-        (Gauge, "streams.block.duration_ms", MS),
+        Gauge.named("streams.block.duration_ms", MS),
         "Time for which the partition has been blocked, or 0.",
         Lane(|l| match l.status.state {
             LaneState::Blocked => Some(nanos(l.status.in_state)),
@@ -246,52 +246,52 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Gauge, "streams.stopped", "status"),
+        Gauge.named("streams.stopped", "status"),
         "1 if the partition was stopped by its error policy or an ownership conflict, else 0.",
         Lane(|l| Some(u64::from(l.status.state == LaneState::Stopped))),
     ),
     Metric::new(
-        (Gauge, "streams.paused", "status"),
+        Gauge.named("streams.paused", "status"),
         "1 while the partition is paused, else 0.",
         Lane(|l| Some(u64::from(l.status.state == LaneState::Paused))),
     ),
     Metric::new(
-        (Gauge, "streams.handler.busy_ms", MS),
+        Gauge.named("streams.handler.busy_ms", MS),
         "Duration of the current handler call, or 0.",
         Lane(|l| Some(l.status.handler_elapsed.map_or(0, nanos))),
     ),
     Metric::new(
-        (Gauge, "streams.partitions.eligible", PARTITIONS),
+        Gauge.named("streams.partitions.eligible", PARTITIONS),
         "Partitions that this instance may lease.",
         Consumer(|c| Some(c.eligible)),
     ),
     Metric::new(
-        (Gauge, "streams.partitions.leased", PARTITIONS),
+        Gauge.named("streams.partitions.leased", PARTITIONS),
         "Partitions that this instance owns.",
         Consumer(|c| Some(c.owned as u64)),
     ),
     Metric::new(
-        (Gauge, "streams.partitions.leased.max", PARTITIONS),
+        Gauge.named("streams.partitions.leased.max", PARTITIONS),
         "The Instances:MaxPartitions limit; absent if unlimited.",
         Consumer(|c| c.max_partitions.map(u64::from)),
     ),
     Metric::new(
-        (Gauge, "streams.partitions.unowned", PARTITIONS),
+        Gauge.named("streams.partitions.unowned", PARTITIONS),
         "Unassigned partitions; absent if there are none.",
         Consumer(|c| (c.unowned > 0).then_some(c.unowned as u64)),
     ),
     Metric::new(
-        (Gauge, "streams.partitions.contested", PARTITIONS),
+        Gauge.named("streams.partitions.contested", PARTITIONS),
         "Partitions with conflicting owners; absent if there are none.",
         Consumer(|c| (c.contested > 0).then_some(c.contested as u64)),
     ),
     Metric::new(
-        (Counter, "streams.trimmed", MESSAGES),
+        Counter.named("streams.trimmed", MESSAGES),
         "Messages trimmed by this process, excluding MaxLen trimming during publish.",
         Trims(TrimStats::messages),
     ),
     Metric::new(
-        (Counter, "streams.trimmed.unread", MESSAGES),
+        Counter.named("streams.trimmed.unread", MESSAGES),
         "Unread messages trimmed because a consumer exceeded ClampReleaseThreshold.",
         Custom(BY_PARTITION, |snapshot, out| {
             for t in &snapshot.trimmed {
@@ -300,7 +300,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Counter, "streams.trimmed.before.start", MESSAGES),
+        Counter.named("streams.trimmed.before.start", MESSAGES),
         "Messages removed before a new consumer started from the beginning. Raise \
          MaxLen to keep them.",
         Custom(BY_LANE, |snapshot, out| {
@@ -312,12 +312,12 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Counter, "streams.trim.attempts", "attempts"),
+        Counter.named("streams.trim.attempts", "attempts"),
         "Trim attempts by this process, including those that deleted no messages.",
         Trims(TrimStats::attempts),
     ),
     Metric::new(
-        (Counter, "streams.clamp.released", "releases"),
+        Counter.named("streams.clamp.released", "releases"),
         "Times that retention stopped protecting a consumer's unread messages \
          (ClampReleaseThreshold).",
         Custom(BY_LANE, |snapshot, out| {
@@ -329,17 +329,17 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Gauge, "streams.dead.length", MESSAGES),
+        Gauge.named("streams.dead.length", MESSAGES),
         "Length of a local consumer's dead-letter stream, including replayed entries.",
         Consumer(|c| c.dead_letters),
     ),
     Metric::new(
-        (Counter, "streams.dead.replayed", MESSAGES),
+        Counter.named("streams.dead.replayed", MESSAGES),
         "Dead letters replayed by this process.",
         DeadLetters(|n| n.replayed.total()),
     ),
     Metric::new(
-        (Histogram, "streams.dead.replay.duration", MS),
+        Histogram.named("streams.dead.replay.duration", MS),
         "Time to replay one dead letter.",
         Custom(BY_CONSUMER, |snapshot, out| {
             for ((topic, consumer), n) in &snapshot.dead_letters {
@@ -348,18 +348,18 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
-        (Counter, "streams.dead.replay_failures", "attempts"),
+        Counter.named("streams.dead.replay_failures", "attempts"),
         "Replays that failed because of a Redis error, a malformed message or a missing \
          payload.",
         DeadLetters(|n| n.replay_failures),
     ),
     Metric::new(
-        (Counter, "streams.dead.deleted", MESSAGES),
+        Counter.named("streams.dead.deleted", MESSAGES),
         "Dead letters deleted by this process through the admin API.",
         DeadLetters(|n| n.deleted),
     ),
     Metric::new(
-        (Counter, "streams.dead.trimmed", MESSAGES),
+        Counter.named("streams.dead.trimmed", MESSAGES),
         "Dead letters deleted by this process because they exceeded \
          DeadLetters:MaxAgeSeconds.",
         DeadLetters(|n| n.trimmed),

@@ -40,9 +40,25 @@ pub(super) const BY_PARTITION: &[&str] = &["topic", "partition"];
 pub(super) const BY_CONSUMER: &[&str] = &["topic", "consumer"];
 pub(super) const BY_LANE: &[&str] = &["topic", "partition", "consumer"];
 
+pub(super) struct MetricName {
+    kind: InstrumentKind,
+    name: &'static str,
+    unit: &'static str,
+}
+
+impl InstrumentKind {
+    pub(super) const fn named(self, name: &'static str, unit: &'static str) -> MetricName {
+        MetricName {
+            kind: self,
+            name,
+            unit,
+        }
+    }
+}
+
 impl Metric {
     pub(super) const fn new(
-        (kind, name, unit): (InstrumentKind, &'static str, &'static str),
+        MetricName { kind, name, unit }: MetricName,
         help: &'static str,
         reader: Reader,
     ) -> Self {

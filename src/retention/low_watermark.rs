@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     net::Connection,
     topic::{CommitMode, read_existing, registered, stream_users},
-    wire::{Keys, PositionValue, StreamId},
+    wire::{Keys, PartitionStream, PositionValue, StreamId},
 };
 
 /// The progress of one reader of a partition.
@@ -39,7 +39,11 @@ pub(crate) struct PartitionReader {
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
-    (topic, partition, stream): (&str, u32, &[u8]),
+    PartitionStream {
+        topic,
+        partition,
+        key: stream,
+    }: PartitionStream<'_>,
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {

@@ -13,7 +13,7 @@ use crate::{
     metrics::{PartitionTrims, TrimReason},
     net::Connection,
     topic::{RetentionLimits, require_time_ids},
-    wire::{Keys, StreamId},
+    wire::{Keys, PartitionStream, StreamId},
 };
 
 /// A placeholder reader that protects unread entries if the consumer scan did not complete.
@@ -103,7 +103,11 @@ pub(crate) fn sweep(
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
         require_time_ids(job.keys, stream, &info)?;
     }
-    let location = (job.topic, job.partition, stream);
+    let location = PartitionStream {
+        topic: job.topic,
+        partition: job.partition,
+        key: stream,
+    };
     let mut readers = readers(c, job.keys, location, job.unregistered, timeout)?;
     if !job.is_scan_complete {
         readers.push(PartitionReader {

@@ -28,23 +28,11 @@ pub(crate) enum CommitMode {
 }
 
 impl CommitMode {
-    const ALL: [(Self, &'static str, &'static str); 4] = [
-        (
-            Self::Untracked,
-            "nothing",
-            "no stored progress (Persist None)",
-        ),
-        (Self::Positions, "positions", "positions (Delivery Ordered)"),
-        (
-            Self::Group,
-            "group",
-            "a consumer group (Delivery WorkQueue or LeasedQueue)",
-        ),
-        (
-            Self::DeletingGroup,
-            "group, deleting",
-            "a consumer group that deletes acknowledged messages (AckDelete Immediate)",
-        ),
+    const ALL: [Self; 4] = [
+        Self::Untracked,
+        Self::Positions,
+        Self::Group,
+        Self::DeletingGroup,
     ];
 
     pub(crate) fn from_settings(delivery: Delivery, persist: Persist, delete: AckDelete) -> Self {
@@ -61,14 +49,23 @@ impl CommitMode {
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let found = Self::ALL.iter().find(|(_, t, _)| *t == text);
-        found.map(|(mode, ..)| *mode)
+        Self::ALL.into_iter().find(|mode| mode.texts().0 == text)
     }
 
     /// Returns the stored value and a description for errors.
     pub(super) fn texts(self) -> (&'static str, &'static str) {
-        let found = Self::ALL.iter().find(|(mode, ..)| *mode == self);
-        found.map_or(("", ""), |(_, stored, label)| (stored, label))
+        match self {
+            Self::Untracked => ("nothing", "no stored progress (Persist None)"),
+            Self::Positions => ("positions", "positions (Delivery Ordered)"),
+            Self::Group => (
+                "group",
+                "a consumer group (Delivery WorkQueue or LeasedQueue)",
+            ),
+            Self::DeletingGroup => (
+                "group, deleting",
+                "a consumer group that deletes acknowledged messages (AckDelete Immediate)",
+            ),
+        }
     }
 }
 
@@ -180,8 +177,8 @@ mod tests {
         // Positions of an unregistered consumer.
         server.command(&["HSET", "p", "0", "1-0|x"]).unwrap();
         assert_eq!(register("v", "a", Group, &["p"]), "mpositions");
-        for (mode, stored, _) in CommitMode::ALL {
-            assert_eq!(CommitMode::parse(stored), Some(mode));
+        for mode in CommitMode::ALL {
+            assert_eq!(CommitMode::parse(mode.texts().0), Some(mode));
         }
     }
 }

@@ -16,7 +16,13 @@ use crate::runtime::Escaped;
 thread_local! {
     static CONTEXT: Cell<Option<Traceparent>> = const { Cell::new(None) };
     /// The open spans of this thread, in order of their tokens.
-    static ENTERED: RefCell<Vec<(u64, EnteredSpan, ContextGuard)>> = const { RefCell::new(Vec::new()) };
+    static ENTERED: RefCell<Vec<OpenSpan>> = const { RefCell::new(Vec::new()) };
+}
+
+struct OpenSpan {
+    token: u64,
+    span: EnteredSpan,
+    _context: ContextGuard,
 }
 
 type StartCallback = dyn Fn(&tracing::Span, &Span<'_>) + Send + Sync;
@@ -98,8 +104,12 @@ impl SpanHooks for TracingHooks {
         }
         let (entered, context) = (created.entered(), ContextGuard::set(span.parent));
         ENTERED.with_borrow_mut(|open| {
-            let token = open.last().map_or(0, |(token, ..)| token + 1);
-            open.push((token, entered, context));
+            let token = open.last().map_or(0, |last| last.token + 1);
+            open.push(OpenSpan {
+                token,
+                span: entered,
+                _context: context,
+            });
             token
         })
     }
@@ -107,10 +117,10 @@ impl SpanHooks for TracingHooks {
     fn end(&self, span: u64, end: &SpanEnd<'_>) {
         // A subscriber may publish, so it must not be called during the borrow.
         let removed = ENTERED.with_borrow_mut(|open| {
-            let index = open.iter().rposition(|(token, ..)| *token == span)?;
+            let index = open.iter().rposition(|open| open.token == span)?;
             Some(open.remove(index))
         });
-        if let Some((_, span, _)) = &removed {
+        if let Some(OpenSpan { span, .. }) = &removed {
             end.attributes(&mut |name, value| record(span, name, value));
             if let Some(error) = end.error {
                 span.record("otel.status_code", "ERROR");

@@ -244,14 +244,27 @@ pub fn keys_table() -> String {
     out
 }
 
-/// Returns the pattern, type and expiry flag of each row that matches `key`. Only for tests; not
-/// public API.
-pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
+/// A row of the key table. Only for tests; not public API.
+#[derive(Debug)]
+pub struct DocumentedKey {
+    /// The pattern that the guide shows.
+    pub pattern: String,
+    /// The result of `TYPE`, or `any`.
+    pub redis_type: &'static str,
+    /// Whether the key has a TTL.
+    pub expires: bool,
+}
+
+/// Returns each row that matches `key`. Only for tests; not public API.
+pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<DocumentedKey> {
     parse_key(prefix, key)
         .map(|name| {
             let row = KeyRow::for_kind(name.kind);
-            let expires = row.lifetime == Lifetime::Expires;
-            (row.pattern(), row.redis_type, expires)
+            DocumentedKey {
+                pattern: row.pattern(),
+                redis_type: row.redis_type,
+                expires: row.lifetime == Lifetime::Expires,
+            }
         })
         .collect()
 }

@@ -326,6 +326,14 @@ fn check_characters(label: &str, name: &str) -> Result<(), Error> {
     }
 }
 
+/// A partition of a topic, and the key of its stream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartitionStream<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) partition: u32,
+    pub(crate) key: &'a [u8],
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,7 +22,11 @@ use super::{
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
-use crate::{commands, error::Result, wire::StreamId};
+use crate::{
+    commands,
+    error::Result,
+    wire::{PartitionStream, StreamId},
+};
 
 const MAX_PAGE_LEN: usize = 10_000;
 const MAX_RECENT: usize = 1000;
@@ -226,7 +230,11 @@ fn read_range(
         let parse = |entry| {
             parse_entry(
                 client.keys,
-                (client.topic, partition, key),
+                PartitionStream {
+                    topic: client.topic,
+                    partition,
+                    key: key.as_bytes(),
+                },
                 field_map,
                 entry,
             )

@@ -9,7 +9,8 @@ use crate::{
     error::Result,
     runtime::{Escaped, clock::IsoTimestamp},
     wire::{
-        DecodeError, Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, StreamId, hash_tag,
+        DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
+        StreamId, hash_tag,
     },
 };
 
@@ -35,7 +36,11 @@ pub struct StoredEntry {
 
 pub(super) fn parse_entry(
     keys: &Keys,
-    (topic, partition, key): (&str, u32, &str),
+    PartitionStream {
+        topic,
+        partition,
+        key,
+    }: PartitionStream<'_>,
     field_map: Option<&FieldMap>,
     (id, fields): StreamEntry,
 ) -> StoredEntry {
@@ -49,8 +54,9 @@ pub(super) fn parse_entry(
     };
     if let Some(reference) = entry.reference().and_then(PayloadRef::parse) {
         // A payload key uses the same hash slot as its stream.
-        let is_co_located = hash_tag(key.as_bytes()) == topic.as_bytes();
-        let prefix = keys.payload(if is_co_located { topic } else { key });
+        let is_co_located = hash_tag(key) == topic.as_bytes();
+        let key = String::from_utf8_lossy(key);
+        let prefix = keys.payload(if is_co_located { topic } else { &key });
         entry.payload = Some(PayloadFetch::new(&prefix, reference));
     }
     entry
@@ -226,7 +232,11 @@ mod tests {
             StreamId::new(1_700_000_000_000, 7),
             fields.iter().map(owned).collect(),
         );
-        let of = ("orders", 3, "re:s:{orders}:3");
+        let of = PartitionStream {
+            topic: "orders",
+            partition: 3,
+            key: b"re:s:{orders}:3",
+        };
         parse_entry(&Keys::default(), of, None, raw)
     }
 

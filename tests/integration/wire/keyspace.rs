@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    __private::{keys_of, keys_table},
+    __private::{DocumentedKey, keys_of, keys_table},
     admin::{
         dead_letters::{ReplayResult, ReplayTo},
         reset::ResetTo,
@@ -53,7 +53,14 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
                 },
                 key.as_bytes(),
             );
-            let [(row, documented_type, expires)] = &rows[..] else {
+            let [
+                DocumentedKey {
+                    pattern: row,
+                    redis_type: documented_type,
+                    expires,
+                },
+            ] = &rows[..]
+            else {
                 wrong.insert(format!("{key} should match one row, found {rows:?}"));
                 continue;
             };

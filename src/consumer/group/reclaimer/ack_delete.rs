@@ -15,7 +15,7 @@ use crate::{
     net::STOP,
     retention::{LowWatermark, low_watermark, readers},
     runtime::{LogThrottle, clock, log},
-    wire::StreamId,
+    wire::{PartitionStream, StreamId},
 };
 
 /// Warn only after this many blocked deletions in a row, because a starting consumer blocks
@@ -136,7 +136,11 @@ impl AckDeleter {
         discovery: &ConsumerDiscovery,
     ) -> Result<()> {
         let group = Arc::clone(client.group());
-        let location = (&*group.env.topic, lane, stream);
+        let location = PartitionStream {
+            topic: &group.env.topic,
+            partition: lane,
+            key: stream,
+        };
         let all = readers(
             client.connection()?,
             &group.env.key_names,

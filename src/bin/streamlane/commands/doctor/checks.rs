@@ -24,7 +24,8 @@ const SLOW_WAIT: Duration = Duration::from_millis(250);
 const SKEW_WARNING_MS: u64 = 1_000;
 const SKEW_ERROR_MS: u64 = 30_000;
 
-type Version = (u32, u32, u32);
+/// Major, minor and patch.
+type Version = [u32; 3];
 
 pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![version(facts), role(facts)];
@@ -47,7 +48,7 @@ pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
 fn parse(text: &str) -> Option<Version> {
     let mut numbers = text.split(['.', '-']).map(str::parse::<u32>);
     let mut next = || numbers.next()?.ok();
-    Some((next()?, next()?, next().unwrap_or(0)))
+    Some([next()?, next()?, next().unwrap_or(0)])
 }
 
 fn version(facts: &ServerFacts) -> Finding {
@@ -62,7 +63,7 @@ fn version(facts: &ServerFacts) -> Finding {
     let Some(version) = parse(text) else {
         return CheckStatus::Unknown.finding("version", format!("{name} {text}"));
     };
-    if valkey.is_none() && version < (7, 0, 0) {
+    if valkey.is_none() && version < [7, 0, 0] {
         let message = format!("{name} {text} is too old");
         return CheckStatus::Error
             .finding("version", message)
