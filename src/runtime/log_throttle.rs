@@ -38,9 +38,10 @@ impl LogThrottle {
         Some(std::mem::take(&mut self.suppressed))
     }
 
-    /// Returns the number of records suppressed since the last one logged.
-    pub(crate) fn suppressed(&self) -> u64 {
-        self.suppressed
+    /// Returns the number of records suppressed since the last one logged, and clears it. The
+    /// window continues.
+    pub(crate) fn take_suppressed(&mut self) -> u64 {
+        std::mem::take(&mut self.suppressed)
     }
 
     /// Allows the next record immediately. Call after recovery.

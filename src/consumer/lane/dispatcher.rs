@@ -281,7 +281,7 @@ impl Dispatcher {
 
     /// Logs the failures that were suppressed so far. Call when the lane exits.
     pub(crate) fn close(&self, control: &Control) {
-        mem::take(&mut *self.log.lock()).flush(control);
+        self.log.lock().flush(control);
     }
 
     /// Fetches the payload of the message at `start` and counts its delivery, where needed. Checks the signals and the

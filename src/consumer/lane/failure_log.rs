@@ -137,15 +137,15 @@ impl FailureLog {
     }
 
     /// Logs how many skips and dead letters the throttles have suppressed since their last record.
-    pub(super) fn flush(&self, control: &Control) {
-        let suppressed = self.skip.suppressed();
+    pub(super) fn flush(&mut self, control: &Control) {
+        let suppressed = self.skip.take_suppressed();
         if suppressed > 0 {
             log::warn!(
                 "more failed handler calls were skipped since the last report \
              (event=skips_suppressed {control} count={suppressed})"
             );
         }
-        let suppressed = self.dead_letter.suppressed();
+        let suppressed = self.dead_letter.take_suppressed();
         if suppressed > 0 {
             log::warn!(
                 "more messages were dead-lettered since the last report \
