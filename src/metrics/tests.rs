@@ -85,7 +85,7 @@ fn trims() -> Vec<super::trim_stats::TrimStats> {
     }
     trims.add_unread(1);
     trims.record_release(SPECIAL_CHARS);
-    all.report_trimmed_before_start((SPECIAL_CHARS, 0, SPECIAL_CHARS), 3);
+    all.report_trimmed_before_start(SPECIAL_CHARS, 0, SPECIAL_CHARS, 3);
     all.snapshot()
 }
 

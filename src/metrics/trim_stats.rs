@@ -105,7 +105,9 @@ impl TrimCounters {
     /// Counts and logs the messages that a new consumer starting from the beginning will never receive.
     pub(crate) fn report_trimmed_before_start(
         &self,
-        (topic, partition, consumer): (&str, u32, &str),
+        topic: &str,
+        partition: u32,
+        consumer: &str,
         count: u64,
     ) {
         let trims = self.for_partition(topic, partition);

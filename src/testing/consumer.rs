@@ -13,7 +13,7 @@ use crate::{
     consumer::{
         ConsumerBuilder, HasHandler,
         lane::{
-            Control, Delivery, FailedMessage, FetchedBatch, LaneId, LaneIo, LaneResources,
+            CallPlan, Control, FailedMessage, FetchedBatch, LaneId, LaneIo, LaneResources,
             OfflineLane, Step, StoredDeadLetter, Tracker,
         },
     },
@@ -275,13 +275,13 @@ impl Tracker for MemoryTracker {
         panic!("a test message cannot reference an external payload");
     }
 
-    fn delivery(&self, _: &ConsumerSettings, index: usize) -> Delivery {
+    fn plan_call(&self, _: &ConsumerSettings, index: usize) -> CallPlan {
         let first = &self.batch[index];
-        Delivery {
+        CallPlan {
             partition: Some(first.message.message().partition()),
             attempt_offset: first.deliveries,
             retries: first.retries,
-            ..Delivery::FIRST
+            ..CallPlan::FIRST
         }
     }
 

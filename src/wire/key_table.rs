@@ -76,8 +76,8 @@ key_table! {
         "Committed positions and reset markers, by partition. Written by partition \
          owners.";
     PositionsMeta: "p:{T*}:C:meta", "hash", Persistent, Consumer,
-        "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
-         group checkpoints. Written with positions, and by queues.";
+        "Position metadata: commit time, writer, ordinal, in-flight message and \
+         checkpoints. Written with positions, and by queues.";
     Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
         "Checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
          is not the topic name. Written by consumers.";

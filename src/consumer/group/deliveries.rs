@@ -1,4 +1,4 @@
-//! The delivery history of fetched entries. Reads that never reach the handler do not count towards `MaxDeliveries`.
+//! The delivery counts of fetched entries. Reads that never reach the handler do not count towards `MaxDeliveries`.
 //!
 //! Redis increments an entry's delivery count on every `XREADGROUP`, even if the reply is lost. The lane therefore
 //! decrements the count before it rereads a pending entry, and increments it just before the handler call. The
@@ -12,7 +12,7 @@ use crate::{
     commands,
     config::ConsumerSettings,
     consumer::lane::{
-        Control, Delivery, FailedMessage, FailureHistory, FetchedBatch, Fetcher, LaneId, LaneIo,
+        CallPlan, Control, FailedMessage, FailureSummary, FetchedBatch, Fetcher, LaneId, LaneIo,
     },
     context::ISOLATION_THRESHOLD,
     error::Result,
@@ -55,7 +55,7 @@ impl PendingUpdate {
     }
 }
 
-/// An entry's origin and delivery history.
+/// An entry's origin and delivery count.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeliveryInfo {
     /// The entry's ID in the pending list.
@@ -81,13 +81,13 @@ impl DeliveryInfo {
     }
 
     /// Returns the total deliveries across all retries.
-    pub(super) fn deliveries(&self, failures: &FailureHistory<'_>) -> u32 {
+    pub(super) fn deliveries(&self, failures: &FailureSummary<'_>) -> u32 {
         let earlier = self.origin.deliveries.saturating_add(self.prior_deliveries);
         earlier.saturating_add(failures.deliveries)
     }
 
     /// Returns the time of the first failure, in Unix milliseconds on the client's clock.
-    pub(super) fn failed_since_ms(&self, failures: &FailureHistory<'_>) -> u64 {
+    pub(super) fn failed_since_ms(&self, failures: &FailureSummary<'_>) -> u64 {
         match self.origin.since_ms {
             0 => {
                 let ago = clock::now().duration_since(failures.since).as_millis() as u64;
@@ -98,7 +98,7 @@ impl DeliveryInfo {
     }
 }
 
-/// The history of each entry in a lane's current batch.
+/// The [`DeliveryInfo`] of each entry in a lane's current batch.
 pub(super) struct Deliveries {
     group: Arc<GroupContext>,
     /// Delivery info for each in-flight record. Empty for first deliveries.
@@ -184,7 +184,7 @@ impl Deliveries {
         self.store_counts(connection, control, &counts, true)
     }
 
-    /// Collects the history of newly fetched entries, and gives retried messages their original IDs.
+    /// Collects the delivery info of newly fetched entries, and gives retried messages their original IDs.
     pub(super) fn start_batch(&mut self, batch: &mut FetchedBatch, lane: LaneId, is_reread: bool) {
         self.load(batch.records().len(), &[], is_reread);
         if !is_reread && lane != LaneId::Retry {
@@ -204,16 +204,16 @@ impl Deliveries {
         }
     }
 
-    /// Returns the history of the current batch, which is empty for first deliveries.
-    pub(super) fn history(&self) -> &[DeliveryInfo] {
+    /// Returns the delivery info of the current batch, which is empty for first deliveries.
+    pub(super) fn batch_info(&self) -> &[DeliveryInfo] {
         &self.info
     }
 
-    /// Starts a batch of `len` entries. A worker passes a part of its lane's [`history`](Self::history).
-    pub(super) fn load(&mut self, len: usize, history: &[DeliveryInfo], is_reread: bool) {
+    /// Starts a batch of `len` entries. A worker passes a part of its lane's [`batch_info`](Self::batch_info).
+    pub(super) fn load(&mut self, len: usize, info: &[DeliveryInfo], is_reread: bool) {
         (self.is_reread, self.is_counted) = (is_reread, !is_reread);
         self.unprocessed = 0..len;
-        history.clone_into(&mut self.info);
+        info.clone_into(&mut self.info);
     }
 
     /// Returns the earlier deliveries of the entry at `index`, if it may have crashed the process repeatedly.
@@ -280,9 +280,9 @@ impl Deliveries {
 
     /// Describes the next handler call. It covers only entries with the same partition and number of retries.
     #[inline]
-    pub(super) fn delivery(&self, settings: &ConsumerSettings, index: usize) -> Delivery {
+    pub(super) fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan {
         let Some(first) = self.info.get(index) else {
-            return Delivery::FIRST;
+            return CallPlan::FIRST;
         };
         let (origin, threshold) = (first.origin, isolation_threshold(settings));
         let compatible = self.info[index..].iter().take_while(|info| {
@@ -290,7 +290,7 @@ impl Deliveries {
                 && info.origin.attempts == origin.attempts
                 && info.prior_deliveries < threshold
         });
-        Delivery {
+        CallPlan {
             max_messages: compatible.count().max(1),
             partition: Some(origin.partition),
             attempt_offset: origin.deliveries.saturating_add(first.prior_deliveries),

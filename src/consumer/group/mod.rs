@@ -9,7 +9,7 @@
 //!
 //! - `reader` and `tracker`: connect the parts below to a lane. `context` holds the state that all lanes share.
 //! - `acks`: buffers and sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
-//! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their history.
+//! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their metadata.
 //! - `retry_router`: under leases, passes each retry to the owner of its partition.
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.

@@ -170,7 +170,7 @@ struct OfferedBatch {
     bytes: Vec<u8>,
     records: Vec<IndexEntry>,
     /// Empty for first deliveries.
-    history: Vec<DeliveryInfo>,
+    deliveries: Vec<DeliveryInfo>,
     is_reread: bool,
     /// The index of the first message that no worker has taken.
     next: usize,
@@ -267,7 +267,7 @@ impl PoolSender {
         fetched.bytes().clone_into(&mut batch.bytes);
         batch.bytes.shrink_to(2 * control.env().arena_bytes());
         fetched.records().clone_into(&mut batch.records);
-        deliveries.history().clone_into(&mut batch.history);
+        deliveries.batch_info().clone_into(&mut batch.deliveries);
         batch.is_reread = deliveries.is_reread();
         batch.sequence += 1;
         batch.next = 0;
@@ -366,7 +366,7 @@ impl Checkout<'_> {
             fetched.load_records(records);
             deliveries.load(
                 records.len(),
-                batch.history.get(range).unwrap_or_default(),
+                batch.deliveries.get(range).unwrap_or_default(),
                 batch.is_reread,
             );
             let taken = self.ids.len();

@@ -336,7 +336,7 @@ impl GroupReader {
             .start_batch(batch, self.lane, fetcher.is_reading_pending());
         if self.lane == LaneId::Retry
             && let Some(locks) = &control.resources().partition_locks
-            && !(self.tracker.deliveries.history().iter())
+            && !(self.tracker.deliveries.batch_info().iter())
                 .all(|i| locks.is_available(i.origin.partition))
         {
             // Forward the whole batch, so that the other instances do not wait for this one's handler.

@@ -90,7 +90,7 @@ pub(crate) fn create_groups(
             after,
             reason,
             checkpoint: Some(checkpoint),
-        }) = recreate_group(connection, group, (lane, stream, &info), known)?
+        }) = recreate_group(connection, group, lane, stream, &info, known)?
         {
             let how =
                 format!("while no member was running and was recreated after {after}, {reason}");
@@ -223,7 +223,9 @@ struct RecreatedGroup {
 fn recreate_group(
     connection: &mut Connection,
     group: &GroupContext,
-    (lane, stream, info): (LaneId, &[u8], &StreamInfo),
+    lane: LaneId,
+    stream: &[u8],
+    info: &StreamInfo,
     known: Option<u32>,
 ) -> Result<Option<RecreatedGroup>> {
     let stored = commands::hget(group.checkpoints_key(stream), &checkpoint_fields(lane)[0]);
@@ -270,10 +272,12 @@ fn recreate_group(
         && info.removed > 0
         && let LaneId::Partition(p) = lane
     {
-        group
-            .env
-            .trims
-            .report_trimmed_before_start((&group.env.topic, p, &group.env.name), info.removed);
+        group.env.trims.report_trimmed_before_start(
+            &group.env.topic,
+            p,
+            &group.env.name,
+            info.removed,
+        );
     }
     Ok(created.then(|| RecreatedGroup {
         after: start.text(),
@@ -293,7 +297,7 @@ pub(super) fn recover_group(
     let (lane, key) = (control.spec().id, control.key());
     let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
     let known = known_partitions(group, connection)?;
-    let recreated = recreate_group(connection, group, (lane, key, &info), known);
+    let recreated = recreate_group(connection, group, lane, key, &info, known);
     on_attempt(&info);
     let (name, code) = (&group.env.name, e.server_code().unwrap_or("none"));
     let context = format!(

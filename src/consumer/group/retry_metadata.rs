@@ -18,7 +18,7 @@ use crate::{
     wire::{StreamId, decimal, topic::parse_partition},
 };
 
-/// A retried message's original location and retry history.
+/// A retried message's original location and earlier failures.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RetryMetadata {
     pub(super) partition: u32,
@@ -32,7 +32,7 @@ pub(crate) struct RetryMetadata {
 const FIELD_COUNT: usize = 6;
 
 impl RetryMetadata {
-    /// Creates metadata with no history, as for a replayed message.
+    /// Creates metadata with no failures, as for a replayed message.
     pub(crate) fn new(partition: u32, first: StreamId) -> Self {
         Self {
             partition,

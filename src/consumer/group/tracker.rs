@@ -12,7 +12,7 @@ use crate::{
     commands::is_group_missing,
     config::ConsumerSettings,
     consumer::lane::{
-        Control, Delivery, FailedMessage, FetchedBatch, INTERRUPTS, LaneId, LaneIo, PAUSE, Step,
+        CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, LaneId, LaneIo, PAUSE, Step,
         StoredDeadLetter, Tracker, retry,
     },
     error::{Outcome, Result},
@@ -154,8 +154,8 @@ impl Tracker for AckTracker {
     }
 
     #[inline]
-    fn delivery(&self, settings: &ConsumerSettings, index: usize) -> Delivery {
-        self.deliveries.delivery(settings, index)
+    fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan {
+        self.deliveries.plan_call(settings, index)
     }
 
     /// Does nothing: entries are acknowledged after the call, to save round trips.

@@ -33,8 +33,8 @@ impl StoredDeadLetter {
     }
 }
 
-/// A message's failure history, stored in its dead letter.
-pub(crate) struct FailureHistory<'a> {
+/// A message's failures so far, as stored in its dead letter.
+pub(crate) struct FailureSummary<'a> {
     /// Retries made by the error policy.
     pub(crate) attempts: u32,
     /// Total deliveries.
@@ -56,7 +56,7 @@ pub(crate) struct FailedMessage<'a> {
     pub(crate) record: IndexEntry,
     /// The message's fields in order, up to the field limit.
     pub(crate) fields: Vec<Field>,
-    pub(crate) failures: &'a FailureHistory<'a>,
+    pub(crate) failures: &'a FailureSummary<'a>,
     /// The delay of an out-of-order retry; `None` to dead-letter the message.
     pub(crate) retry_after: Option<Duration>,
     /// The message's ID before any replay.
@@ -71,7 +71,7 @@ impl<'a> FailedMessage<'a> {
         control: &Control,
         context: &MessageContext,
         index: usize,
-        failures: &'a FailureHistory<'a>,
+        failures: &'a FailureSummary<'a>,
         retry_after: Option<Duration>,
     ) -> Self {
         let record = batch.records()[index];
@@ -113,7 +113,7 @@ impl<'a> FailedMessage<'a> {
         }
     }
 
-    /// Builds the dead letter from the failures in this lane. The tracker adds any earlier history.
+    /// Builds the dead letter from the failures in this lane. The tracker adds any earlier failures.
     pub(crate) fn dead_letter(&'a self, control: &'a Control) -> PendingDeadLetter<'a> {
         let (failures, settings) = (self.failures, control.settings());
         PendingDeadLetter {

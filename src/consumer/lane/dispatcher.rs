@@ -14,7 +14,7 @@ use super::{
     backoff::retry_delay,
     batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, Step},
-    dead_letter::{FailedMessage, FailureHistory, payload_reference},
+    dead_letter::{FailedMessage, FailureSummary, payload_reference},
     failure_log::{Ids, SharedFailureLog},
     handler_timer::HandlerTimer,
     handlers::{Handler, Handlers},
@@ -23,7 +23,7 @@ use super::{
     semaphore::Permit,
     signals::{INTERRUPTS, LOST, PAUSE, RESET},
     spec::LaneId,
-    tracker::{Delivery, Tracker, poll_signals, retry},
+    tracker::{CallPlan, Tracker, poll_signals, retry},
 };
 use crate::{
     config::{ConsumerSettings, OnError, Persist},
@@ -197,8 +197,8 @@ impl Dispatcher {
         let mut start = 0;
         while start < total {
             let now_ms = self.prepare(tracker, io, batch, control, start)?;
-            let delivery = tracker.delivery(settings, start);
-            if !self.select_partition(control, delivery) {
+            let plan = tracker.plan_call(settings, start);
+            if !self.select_partition(control, plan) {
                 return Ok(());
             }
             let lock = self.partition_lock.clone();
@@ -215,14 +215,14 @@ impl Dispatcher {
             };
             self.attempts.calls += 1;
             self.context
-                .start_call(delivery.attempt_offset.saturating_add(self.attempts.calls));
+                .start_call(plan.attempt_offset.saturating_add(self.attempts.calls));
 
             stats.start_call(now_ms);
             self.timer.start(start);
-            let (result, call) = if exceeds_max_deliveries(settings, delivery) {
-                fail_poison_message(start, delivery)
+            let (result, call) = if exceeds_max_deliveries(settings, plan) {
+                fail_poison_message(start, plan)
             } else {
-                self.call(tracker, batch, control, start, delivery.max_messages)
+                self.call(tracker, batch, control, start, plan.max_messages)
             };
             stats.end_call();
             start += call.delivered;
@@ -261,8 +261,8 @@ impl Dispatcher {
     /// Prepares the context and the handler for the partition of the next call. Returns `false` if that is a retry whose
     /// partition is unavailable.
     #[inline(always)]
-    fn select_partition(&mut self, control: &Control, delivery: Delivery) -> bool {
-        let Some(partition) = delivery.partition else {
+    fn select_partition(&mut self, control: &Control, plan: CallPlan) -> bool {
+        let Some(partition) = plan.partition else {
             return true;
         };
         if let Some(locks) = &control.resources().partition_locks
@@ -334,8 +334,8 @@ impl Dispatcher {
         control: &Control,
         start: usize,
     ) -> Step {
-        let delivery = tracker.delivery(control.settings(), start);
-        while self.select_partition(control, delivery)
+        let plan = tracker.plan_call(control.settings(), start);
+        while self.select_partition(control, plan)
             && let Handler::Polled(lender) = self.handlers.active()
         {
             control.stats().start_call(clock::coarse_ms());
@@ -487,7 +487,7 @@ impl Dispatcher {
         call: CallRange,
     ) -> Step<usize> {
         let (settings, stats) = (control.settings(), control.stats());
-        let delivery = tracker.delivery(settings, call.start);
+        let plan = tracker.plan_call(settings, call.start);
         let done = call.done.unwrap_or(0);
         stats.add(LaneCounter::Handled, done as u64);
         if done > 0 {
@@ -501,16 +501,16 @@ impl Dispatcher {
             default @ (None | Some(Action::NeverSkip)) => classify(control, &failure).or(default),
             action => action,
         };
-        let is_poison = exceeds_max_deliveries(settings, delivery);
+        let is_poison = exceeds_max_deliveries(settings, plan);
         let failed = (batch.bytes(), call.failed_records(batch));
         let FailureDecision { finished, next } = decide(&FailedCall {
             policy: settings.on_error,
             action,
             delivered: call.delivered,
             done: call.done,
-            retried: self.attempts.retried || delivery.retries > 0,
+            retried: self.attempts.retried || plan.retries > 0,
             attempts: match settings.on_error {
-                OnError::Retry => delivery.retries,
+                OnError::Retry => plan.retries,
                 _ => policy_retries, // A scheduled retry was requested by the handler.
             },
             max_attempts: self.max_attempts(control, failed),
@@ -533,7 +533,7 @@ impl Dispatcher {
         let (messages, retry_after) = match next {
             NextAction::DeadLetter(messages) => (messages, None),
             NextAction::ScheduleRetry(messages, delay) => {
-                let nth = delivery.retries.saturating_add(1);
+                let nth = plan.retries.saturating_add(1);
                 let delay = delay.unwrap_or_else(|| retry_delay(control, nth));
                 (messages, Some(delay))
             }
@@ -551,7 +551,7 @@ impl Dispatcher {
                 return Ok(start);
             }
         };
-        let failures = FailureHistory {
+        let failures = FailureSummary {
             attempts: policy_retries,
             deliveries: calls - u32::from(is_poison),
             since,
@@ -705,9 +705,9 @@ pub(super) fn fetch_payloads(
 }
 
 #[inline]
-fn exceeds_max_deliveries(settings: &ConsumerSettings, delivery: Delivery) -> bool {
+fn exceeds_max_deliveries(settings: &ConsumerSettings, plan: CallPlan) -> bool {
     // Test the common case first to avoid loading the configuration.
-    delivery.unfinished > 0 && (1..=delivery.unfinished).contains(&settings.max_deliveries)
+    plan.unfinished > 0 && (1..=plan.unfinished).contains(&settings.max_deliveries)
 }
 
 fn classify(control: &Control, failure: &Failure) -> Option<Action> {
@@ -778,11 +778,11 @@ fn discard_result(batch: &FetchedBatch, control: &Control, result: HandlerResult
 
 /// Fails a message that reached `MaxDeliveries`, without calling the handler.
 #[cold]
-fn fail_poison_message(start: usize, delivery: Delivery) -> (HandlerResult, CallRange) {
+fn fail_poison_message(start: usize, plan: CallPlan) -> (HandlerResult, CallRange) {
     let description = format!(
         "the message was delivered {} times without a result and may be crashing the \
          process; it is not delivered again (MaxDeliveries)",
-        delivery.unfinished
+        plan.unfinished
     );
     let call = CallRange {
         start,

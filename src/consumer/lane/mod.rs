@@ -47,7 +47,7 @@ pub use self::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
     batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
-    dead_letter::{FailedMessage, FailureHistory, PendingDeadLetter, StoredDeadLetter},
+    dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
     dispatcher::Dispatcher,
     failure_log::SharedFailureLog,
     fetcher::{FetchResult, Fetcher},
@@ -61,6 +61,6 @@ pub(crate) use self::{
     run_loop::Lane,
     signals::{INTERRUPTS, LOST, PAUSE, RESET},
     spec::{LaneId, LaneSpec},
-    tracker::{Delivery, Tracker, poll_signals, retry},
+    tracker::{CallPlan, Tracker, poll_signals, retry},
 };
 pub use crate::metrics::gap::{Gap, GapCause};

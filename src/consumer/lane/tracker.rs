@@ -40,7 +40,7 @@ pub(crate) trait Tracker {
     fn uncount(&mut self, _: &mut LaneIo, _: &FetchedBatch, _: &Control) {}
 
     /// Describes the handler call that starts with the message at `index`.
-    fn delivery(&self, settings: &ConsumerSettings, index: usize) -> Delivery;
+    fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan;
 
     /// Records that a running batch handler has marked all messages up to `record` as done.
     fn mark_done(&mut self, record: &IndexEntry);
@@ -78,9 +78,9 @@ pub(crate) trait Tracker {
     }
 }
 
-/// The size limit of a handler call and the history of its first message.
+/// The size limit of a handler call and the delivery counts of its first message.
 #[derive(Clone, Copy)]
-pub(crate) struct Delivery {
+pub(crate) struct CallPlan {
     pub(crate) max_messages: usize,
     /// The partition that the messages were published to, if it can differ from the lane's.
     pub(crate) partition: Option<u32>,
@@ -92,7 +92,7 @@ pub(crate) struct Delivery {
     pub(crate) retries: u32,
 }
 
-impl Delivery {
+impl CallPlan {
     /// A first delivery, with no size limit.
     pub(crate) const FIRST: Self = Self {
         max_messages: usize::MAX,

@@ -13,7 +13,7 @@ pub(crate) struct ReadPosition {
 
 /// Earlier observations of a stream.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct StreamHistory {
+pub(crate) struct Observations {
     /// The stream's state at the previous check.
     pub(crate) previous: Option<StreamInfo>,
     /// Whether this lane reached the position by reading, as opposed to loading it.
@@ -46,7 +46,7 @@ pub(crate) enum GapCheck {
 pub(crate) fn check_gap(
     position: ReadPosition,
     now: &StreamInfo,
-    history: &StreamHistory,
+    observed: &Observations,
 ) -> GapCheck {
     let ReadPosition { id, ordinal } = position;
     let gap = |cause, lost, first, id, ordinal| GapCheck::Gap {
@@ -59,14 +59,14 @@ pub(crate) fn check_gap(
         },
     };
     // The stream extended at least to the read position.
-    let earlier = history
+    let earlier = observed
         .previous
         .map(|previous| previous.grown_to(id, ordinal.unwrap_or_default()));
     // If nothing was ever removed, the entries already read must still exist.
     let may_be_trimmed = now.removed > 0 || ordinal.is_none_or(|n| n == 0);
     let same_stream = match now.first {
         Some(first) if id < first && !may_be_trimmed => false,
-        _ => !history.position_lost && earlier.is_none_or(|earlier| now.is_same_stream(&earlier)),
+        _ => !observed.position_lost && earlier.is_none_or(|earlier| now.is_same_stream(&earlier)),
     };
     // Counters only decrease if the tail was lost or the stream was recreated.
     let rollback_cause = if now.added > 0 && same_stream {
@@ -100,8 +100,8 @@ pub(crate) fn check_gap(
             // The position is a start time later than all messages.
             _ if id.is_time_boundary() => GapCheck::NoGap(Some(now.added)),
             _ if now.added == 0 => beginning(),
-            None if !history.read_here => GapCheck::Ahead,
-            Some(n) if n < now.added && !history.read_here => GapCheck::Ahead,
+            None if !observed.read_here => GapCheck::Ahead,
+            Some(n) if n < now.added && !observed.read_here => GapCheck::Ahead,
             Some(n) if n < now.added => beginning(),
             _ if same_stream => tail(),
             _ => beginning(),
@@ -162,14 +162,14 @@ mod tests {
         }
     }
 
-    const STORED: StreamHistory = StreamHistory {
+    const STORED: Observations = Observations {
         previous: None,
         read_here: false,
         position_lost: false,
     };
 
-    fn read(previous: StreamInfo) -> StreamHistory {
-        StreamHistory {
+    fn read(previous: StreamInfo) -> Observations {
+        Observations {
             previous: Some(previous),
             read_here: true,
             position_lost: false,
@@ -191,10 +191,10 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_checks(rows: &[(ReadPosition, StreamInfo, StreamHistory, GapCheck)]) {
-        for (position, now, history, want) in rows {
-            let got = check_gap(*position, now, history);
-            assert_eq!(got, *want, "{position:?} in {now:?}, {history:?}");
+    fn assert_checks(rows: &[(ReadPosition, StreamInfo, Observations, GapCheck)]) {
+        for (position, now, observed, want) in rows {
+            let got = check_gap(*position, now, observed);
+            assert_eq!(got, *want, "{position:?} in {now:?}, {observed:?}");
         }
     }
 
@@ -367,7 +367,7 @@ mod tests {
             (
                 position(100, 100),
                 info(5, 7, 3, 3),
-                StreamHistory {
+                Observations {
                     previous: Some(hundred),
                     ..STORED
                 },
@@ -376,7 +376,7 @@ mod tests {
             (
                 position(100, 100),
                 info(81, 90, 90, 10),
-                StreamHistory {
+                Observations {
                     position_lost: true,
                     ..read(info(91, 100, 100, 10))
                 },
@@ -525,7 +525,7 @@ mod tests {
                 id: id(self.reader),
                 ordinal: self.counted,
             };
-            let history = StreamHistory {
+            let observed = Observations {
                 previous: self.previous,
                 read_here: true,
                 position_lost: false,
@@ -534,7 +534,7 @@ mod tests {
                 assert!(now.is_same_stream(&previous), "{now:?} {previous:?}");
             }
             self.previous = Some(now);
-            let at = match check_gap(position, &now, &history) {
+            let at = match check_gap(position, &now, &observed) {
                 GapCheck::NoGap(ordinal) => ReadPosition {
                     ordinal,
                     ..position
@@ -551,7 +551,7 @@ mod tests {
             self.reader = at.id.ms();
             self.counted = at.ordinal;
             assert_eq!(
-                check_gap(at, &now, &history),
+                check_gap(at, &now, &observed),
                 GapCheck::NoGap(at.ordinal),
                 "a gap must be reported only once"
             );

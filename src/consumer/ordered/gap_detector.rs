@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{
     committer::Committer,
-    gap_check::{GapCheck, ReadPosition, StreamHistory, check_gap},
+    gap_check::{GapCheck, Observations, ReadPosition, check_gap},
 };
 use crate::{
     commands::StreamInfo,
@@ -247,23 +247,25 @@ impl GapDetector {
             id: fetcher.cursor(),
             ordinal: committer.base(),
         };
-        let history = StreamHistory {
+        let observed = Observations {
             previous: self.last_info,
             read_here: self.validity == PositionValidity::Valid,
             position_lost: is_stored == Some(false),
         };
-        let gap = match check_gap(position, now, &history) {
+        let gap = match check_gap(position, now, &observed) {
             GapCheck::NoGap(ordinal) => {
                 let learned = committer.base().is_none() && ordinal.is_some();
                 let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
                 // A consumer that was reset to the start has seen the stream before.
-                if starts_late && history.previous.is_none() {
+                if starts_late && observed.previous.is_none() {
                     let spec = control.spec();
-                    let lane = (&*spec.topic, control.partition(), &*spec.consumer);
-                    control
-                        .env()
-                        .trims
-                        .report_trimmed_before_start(lane, now.removed);
+                    let trims = &control.env().trims;
+                    trims.report_trimmed_before_start(
+                        &spec.topic,
+                        control.partition(),
+                        &spec.consumer,
+                        now.removed,
+                    );
                 } else if starts_late {
                     log::info!(
                         "starting at the oldest remaining message; {} messages before it \

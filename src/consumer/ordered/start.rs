@@ -304,7 +304,7 @@ fn initial_position(
             let ordinal = removed_baseline(connection, key, env.timeout)?;
             if let Some(count @ 1..) = ordinal {
                 env.trims
-                    .report_trimmed_before_start((&env.topic, partition, &env.name), count);
+                    .report_trimmed_before_start(&env.topic, partition, &env.name, count);
             }
             CommittedPosition {
                 id: StreamId::MIN,

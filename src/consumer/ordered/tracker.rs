@@ -12,7 +12,7 @@ use super::{
 use crate::{
     config::{ConsumerSettings, Persist},
     consumer::lane::{
-        Control, Delivery, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent,
+        CallPlan, Control, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent,
         LaneIo, LaneSpec, Reader, Step, StoredDeadLetter, Tracker, poll_signals, retry,
     },
     consumer_env::ConsumerEnv,
@@ -343,15 +343,15 @@ impl Tracker for PositionTracker {
     }
 
     #[inline]
-    fn delivery(&self, settings: &ConsumerSettings, _: usize) -> Delivery {
-        let mut delivery = Delivery::FIRST;
+    fn plan_call(&self, settings: &ConsumerSettings, _: usize) -> CallPlan {
+        let mut plan = CallPlan::FIRST;
         if settings.persist == Persist::SyncMessage {
-            delivery.max_messages = 1; // Each message is committed before the next is delivered.
+            plan.max_messages = 1; // Each message is committed before the next is delivered.
         }
         if !self.poison.is_normal() {
-            delivery.unfinished = self.poison.prior_deliveries();
+            plan.unfinished = self.poison.prior_deliveries();
         }
-        delivery
+        plan
     }
 
     #[inline]
