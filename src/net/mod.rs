@@ -20,7 +20,7 @@ pub use self::handshake::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
 pub(crate) use self::transport::check_tls_options;
 pub(crate) use self::{
-    connection::{Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing},
+    connection::{Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket},
     pool::{IdleConnection, Pool, PooledConnection, SURPLUS_TIMEOUT},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     transport::{Interrupt, STOP},

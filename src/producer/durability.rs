@@ -107,14 +107,20 @@ impl DurableWait<'_> {
 
     /// Waits until the deadline. The connection remains usable only after [`ErrorKind::NotDurable`].
     pub(crate) fn run(&mut self, deadline: Deadline) -> Result<()> {
+        self.run_until(deadline, deadline)
+    }
+
+    /// Like [`Self::run`], but stops waiting for replicas and disks at `until`. Only a server that
+    /// does not reply can use the time until `deadline`.
+    pub(super) fn run_until(&mut self, until: Deadline, deadline: Deadline) -> Result<()> {
         let required = u64::from(self.settings.wait_for_replicas);
         loop {
-            let wait_ms = clock::ceil_ms(deadline.remaining()).clamp(1, MAX_WAIT_MS);
+            let wait_ms = clock::ceil_ms(until.remaining()).clamp(1, MAX_WAIT_MS);
             let [local, replicas] = self.query(required, wait_ms, deadline)?;
             if local > 0 && replicas >= required {
                 return Ok(());
             }
-            if deadline.remaining().is_zero() {
+            if until.remaining().is_zero() {
                 let ms = deadline.timeout().as_millis();
                 let message = if local == 0 {
                     format!("no fsync within {ms} ms; check the disk and `appendfsync`")

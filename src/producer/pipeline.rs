@@ -15,10 +15,11 @@ use super::{
     durability::not_durable,
     encoder::{Encoder, encode_fields},
     marker::Dedupe,
-    topic_connection::{TopicConnection, not_connected, release_if_large, requires_reconnect},
+    topic_connection::{TopicConnection, release_if_large, requires_reconnect},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
+    net::WriteSocket,
     resp::Reply,
     runtime::Deadline,
     scripts::EvalMode,
@@ -64,6 +65,8 @@ enum MessageKind {
     Deduplicated,
     /// The message is invalid and has no command.
     Rejected(Error),
+    /// The reply was read earlier, and the message only waits for durability.
+    Stored(PublishAck),
 }
 
 #[derive(Debug)]
@@ -72,8 +75,9 @@ struct UnconfirmedWrite {
     index: usize,
     ack: PublishAck,
     partition: u32,
-    /// See [`TopicConnection::generation`].
-    generation: u64,
+    socket: WriteSocket,
+    /// Whether the message was stored by an earlier call, and no barrier is written yet.
+    needs_barrier: bool,
 }
 
 impl Pipeline {
@@ -218,6 +222,10 @@ impl Pipeline {
                     results.push(Err(e.clone()));
                     continue;
                 }
+                MessageKind::Stored(ack) => {
+                    results.push(Ok((*ack).into()));
+                    continue;
+                }
             };
             let partition = *partition;
             let published = match c.read_reply(*deadline) {
@@ -227,12 +235,13 @@ impl Pipeline {
             match published {
                 Ok(ack) => {
                     context.trace.record_stored(partition, ack.id);
-                    if is_durable {
+                    if is_durable && let Ok(connection) = c.connection() {
                         self.unconfirmed.push(UnconfirmedWrite {
                             index: results.len(),
                             ack,
                             partition,
-                            generation: c.generation(),
+                            socket: connection.write_socket(),
+                            needs_barrier: ack.repeated,
                         });
                     }
                     results.push(Ok(ack.into()));
@@ -266,54 +275,108 @@ impl Pipeline {
 
     /// Waits until the stored messages are durable, and otherwise replaces their results with errors.
     /// Then closes the connection if a reply required that.
-    ///
-    /// Calls `on_stall` after each `PublishTimeoutMs` that passes before the deadline.
     #[inline]
     pub(super) fn confirm<R>(
         &mut self,
         c: &mut TopicConnection,
         deadline: Deadline,
         results: &mut [Result<R>],
-        on_stall: impl FnMut(&Error),
     ) {
-        if !self.unconfirmed.is_empty() {
-            let confirmed = self.wait_until_durable(c, deadline, on_stall);
-            for write in self.unconfirmed.drain(..) {
-                let cause = match &confirmed {
-                    Ok(()) if write.generation == c.generation() => continue,
-                    Ok(()) => &c.context().add_context(not_connected()),
-                    Err(e) => e,
-                };
-                results[write.index] = Err(not_durable(cause, &[write.ack.id], None));
-            }
+        if let Err(e) = self.try_confirm(c, deadline, deadline, results) {
+            self.settle(results, |_| Err(e.clone()));
         }
         if mem::take(&mut self.must_reconnect) {
             c.disconnect();
         }
     }
 
+    /// Like [`Self::confirm`], but fails with `NotDurable` if messages are still waiting at `until`.
+    /// Their results are unchanged, and the wait can be repeated.
+    #[inline]
+    pub(super) fn try_confirm<R>(
+        &mut self,
+        c: &mut TopicConnection,
+        until: Deadline,
+        deadline: Deadline,
+        results: &mut [Result<R>],
+    ) -> Result<()> {
+        if self.unconfirmed.is_empty() {
+            return Ok(());
+        }
+        self.write_barriers(c, deadline, results);
+        let waited = c.wait_until_durable(until, deadline);
+        // Each cluster node confirms its own messages.
+        self.settle(results, |write| {
+            let is_confirmed = c.connection()?.is_confirmed(write.socket, waited.is_ok());
+            match (
+                is_confirmed.map_err(|e| c.context().add_context(e))?,
+                &waited,
+            ) {
+                (false, Err(e)) if e.kind() != ErrorKind::NotDurable => Err(e.clone()),
+                (is_confirmed, _) => Ok(is_confirmed),
+            }
+        });
+        let waited = waited.inspect_err(|e| c.on_wait_error(e));
+        if self.unconfirmed.is_empty() {
+            Ok(())
+        } else {
+            waited
+        }
+    }
+
+    /// Makes the wait cover the messages that an earlier call has stored.
     #[cold]
-    fn wait_until_durable(
-        &self,
+    fn write_barriers<R>(
+        &mut self,
         c: &mut TopicConnection,
         deadline: Deadline,
-        mut on_stall: impl FnMut(&Error),
-    ) -> Result<()> {
-        let repeated = self.unconfirmed.iter().filter(|write| write.ack.repeated);
-        let mut repeated: Vec<_> = repeated.map(|write| write.partition).collect();
-        repeated.sort_unstable();
-        repeated.dedup();
-        if !c.context().target.is_in_cluster() {
-            repeated.truncate(1); // One barrier covers the whole server.
+        results: &mut [Result<R>],
+    ) {
+        // Outside a cluster, one barrier covers the whole server.
+        let is_in_cluster = c.context().target.is_in_cluster();
+        while let Some(&UnconfirmedWrite { partition, .. }) =
+            self.unconfirmed.iter().find(|w| w.needs_barrier)
+        {
+            let socket = c.write_barrier(partition, deadline);
+            self.settle(results, |write| {
+                if write.needs_barrier && (write.partition == partition || !is_in_cluster) {
+                    (write.socket, write.needs_barrier) = (socket.clone()?, false);
+                }
+                Ok(false)
+            });
         }
-        let step = c.context().timeout;
-        while deadline.remaining() > step {
-            match c.wait_until_durable(&repeated, Deadline::after(step)) {
-                Err(e) if e.kind() == ErrorKind::NotDurable => on_stall(&e),
-                done => return done,
-            }
+    }
+
+    /// Removes the writes for which `is_confirmed` returns `true` or fails. An error becomes their result.
+    #[cold]
+    fn settle<R>(
+        &mut self,
+        results: &mut [Result<R>],
+        mut is_confirmed: impl FnMut(&mut UnconfirmedWrite) -> Result<bool>,
+    ) {
+        self.unconfirmed.retain_mut(|write| {
+            let (index, id) = (write.index, write.ack.id);
+            let fail = |e: &Error| results[index] = Err(not_durable(e, &[id], None));
+            matches!(is_confirmed(write).inspect_err(fail), Ok(false))
+        });
+    }
+
+    /// Moves the messages that still wait for durability to a new pipeline, for [`Self::receive`] and
+    /// [`Self::confirm`]. Also returns the indexes of their results.
+    #[cold]
+    pub(super) fn split_unconfirmed(&mut self) -> (Self, Vec<usize>) {
+        let mut rest = Self {
+            unconfirmed: mem::take(&mut self.unconfirmed),
+            must_reconnect: mem::take(&mut self.must_reconnect),
+            ..Self::default()
+        };
+        let mut indexes = Vec::new();
+        for (i, write) in rest.unconfirmed.iter_mut().enumerate() {
+            indexes.push(mem::replace(&mut write.index, i));
+            let (partition, kind) = (write.partition, MessageKind::Stored(write.ack));
+            rest.messages.push(PipelinedMessage { partition, kind });
         }
-        c.wait_until_durable(&repeated, deadline)
+        (rest, indexes)
     }
 
     /// Runs a pipeline of one command, without the bookkeeping of a chunk. Does not wait for durability.

@@ -5,13 +5,15 @@ use std::{mem, sync::Arc, thread, time::Duration};
 use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing},
+    net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
     resp::Reply,
     runtime::{Deadline, clock},
 };
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+type Setup = fn(&mut Connection, &Arc<PublishContext>, &Arc<Interrupt>);
 
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]
@@ -24,9 +26,8 @@ pub(crate) struct TopicConnection {
     used_ms: u64,
     /// How long to busy-poll for a reply.
     spin: Duration,
-    setup: fn(&mut Connection, &Arc<PublishContext>),
+    setup: Setup,
     interrupt: Option<Arc<Interrupt>>,
-    generation: u64,
 }
 
 impl TopicConnection {
@@ -38,9 +39,8 @@ impl TopicConnection {
             connection: None,
             used_ms: 0,
             spin: Duration::ZERO,
-            setup: |_, _| {},
+            setup: |_, _, _| {},
             interrupt: None,
-            generation: 0,
         }
     }
 
@@ -49,7 +49,7 @@ impl TopicConnection {
     pub(super) fn background(
         context: Arc<PublishContext>,
         interrupt: Arc<Interrupt>,
-        setup: fn(&mut Connection, &Arc<PublishContext>),
+        setup: Setup,
     ) -> Self {
         Self {
             setup,
@@ -123,9 +123,9 @@ impl TopicConnection {
         &self.context
     }
 
-    /// Counts connects. A wait for durability covers only the writes of the current socket.
-    pub(super) fn generation(&self) -> u64 {
-        self.generation
+    pub(super) fn connection(&self) -> Result<&Connection> {
+        let connection = self.connection.as_ref();
+        connection.ok_or_else(|| self.context.add_context(not_connected()))
     }
 
     /// Closes the connection unless it is reusable after `e`.
@@ -138,20 +138,40 @@ impl TopicConnection {
     /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
     #[inline]
     pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
-        if self.context.topic.settings.is_durable() {
-            self.wait_until_durable(repeated_in.as_slice(), deadline)
-        } else {
-            Ok(())
+        if !self.context.topic.settings.is_durable() {
+            return Ok(());
         }
+        let result = repeated_in
+            .map_or(Ok(()), |p| self.write_barrier(p, deadline).map(drop))
+            .and_then(|()| self.wait_until_durable(deadline, deadline));
+        result.inspect_err(|e| self.on_wait_error(e))
     }
 
-    /// Like [`Self::confirm`], for a topic that is known to be durable.
+    /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.
     #[cold]
-    pub(super) fn wait_until_durable(
+    pub(super) fn write_barrier(
         &mut self,
-        repeated_in: &[u32],
+        partition: u32,
         deadline: Deadline,
-    ) -> Result<()> {
+    ) -> Result<WriteSocket> {
+        self.with_wait(|wait, encoder| {
+            wait.write_barrier(encoder.barrier_key(partition), deadline)?;
+            Ok(wait.connection.write_socket())
+        })
+    }
+
+    /// See [`DurableWait::run_until`]. Pass an error to [`Self::on_wait_error`].
+    #[cold]
+    pub(super) fn wait_until_durable(&mut self, until: Deadline, deadline: Deadline) -> Result<()> {
+        let result = self.with_wait(|wait, _| wait.run_until(until, deadline));
+        self.context.counts.count_wait(result.is_ok());
+        result
+    }
+
+    fn with_wait<T>(
+        &mut self,
+        f: impl FnOnce(&mut DurableWait<'_>, &Encoder) -> Result<T>,
+    ) -> Result<T> {
         let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
             return Err(self.context.add_context(not_connected()));
         };
@@ -159,22 +179,16 @@ impl TopicConnection {
             settings: &self.context.topic.settings,
             connection,
         };
-        let result = repeated_in
-            .iter()
-            .try_for_each(|&p| wait.write_barrier(encoder.barrier_key(p), deadline))
-            .and_then(|()| wait.run(deadline))
-            .map_err(|e| {
-                self.context
-                    .add_context(e.with_endpoint(connection.endpoint()))
-            });
-        self.context.counts.count_wait(result.is_ok());
-        if result
-            .as_ref()
-            .is_err_and(|e| e.kind() != ErrorKind::NotDurable)
-        {
-            self.disconnect();
-        }
-        result
+        f(&mut wait, encoder).map_err(|e| {
+            self.context
+                .add_context(e.with_endpoint(connection.endpoint()))
+        })
+    }
+
+    /// Closes the connection, unless the wait has only timed out.
+    pub(super) fn on_wait_error(&mut self, e: &Error) {
+        self.connection
+            .take_if(|_| e.kind() != ErrorKind::NotDurable);
     }
 
     /// Records the end of a call.
@@ -227,7 +241,6 @@ impl TopicConnection {
             c
         } else {
             let mut c = self.dial(deadline)?;
-            self.generation += 1;
             self.used_ms = clock::coarse_ms();
             if self.context.topic.settings.is_durable() {
                 let mut wait = DurableWait {
@@ -237,7 +250,9 @@ impl TopicConnection {
                 wait.check_supported(deadline)
                     .map_err(|e| self.context.add_context(e))?;
             }
-            (self.setup)(&mut c, &self.context);
+            if let Some(interrupt) = &self.interrupt {
+                (self.setup)(&mut c, &self.context, interrupt);
+            }
             c.set_spin(self.spin);
             self.connection.insert(c)
         };

@@ -287,12 +287,12 @@ impl TopicWriter {
             let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
             if let Err(e) = sent {
                 c.disconnect();
-                pipeline.confirm(c, deadline, results, |_| {});
+                pipeline.confirm(c, deadline, results);
                 let e = c.context().add_context(e).with_outcome(Outcome::NotApplied);
                 return results.extend(rest.iter().map(|_| Err(e.clone())));
             }
             if rest.is_empty() || pipeline.must_reconnect() {
-                pipeline.confirm(c, deadline, results, |_| {});
+                pipeline.confirm(c, deadline, results);
             }
             deadline = Deadline::after(c.context().timeout);
         }

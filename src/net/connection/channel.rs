@@ -33,6 +33,12 @@ pub(in crate::net) trait CommandRouter: Send + Sync {
     /// Excludes the nodes of earlier writes from the next `WAIT`.
     fn forget_writes(&mut self);
 
+    /// Returns the link of the last successful write.
+    fn last_written_link(&self) -> usize;
+
+    /// Returns whether `link` has writes that no `WAIT` has confirmed. Fails if none can confirm them.
+    fn needs_wait(&self, link: usize) -> Result<bool>;
+
     /// See [`Connection::attach`](super::Connection::attach).
     fn attach(&mut self, interrupt: &Arc<Interrupt>);
 

@@ -47,7 +47,10 @@ impl Duplex {
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
         self.check_open()?;
         match self.connection.socket.recv(buf, timeout) {
-            Ok(n) => Ok(Some(n)),
+            Ok(n) => {
+                self.connection.breaker.on_reply();
+                Ok(Some(n))
+            }
             Err(e) if matches!(e.kind(), TimedOut | Interrupted) => Ok(None),
             Err(e) => Err(self.fail(e, timeout)),
         }

@@ -56,6 +56,13 @@ const SEND_BUFFER_BYTES: usize = 4096;
 /// A larger send buffer is shrunk before the next request.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 
+/// Identifies the socket that made a write. Only a `WAIT` on that socket can confirm the write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteSocket {
+    connection: u64,
+    link: usize,
+}
+
 /// An authenticated connection with its database selected.
 ///
 /// Most code uses [`Self::call`], or [`Self::request`] and [`Self::exchange`] if it must not allocate.
@@ -130,6 +137,29 @@ impl Connection {
         }
     }
 
+    /// Returns the socket of the last write whose reply was read.
+    pub(crate) fn write_socket(&self) -> WriteSocket {
+        let router = self.channel.router.as_ref();
+        WriteSocket {
+            connection: self.id,
+            link: router.map_or(0, |router| router.last_written_link()),
+        }
+    }
+
+    /// Returns whether the last `WAIT` has confirmed the writes of `socket`, given whether it
+    /// succeeded as a whole. Fails if the socket was closed first.
+    pub(crate) fn is_confirmed(&self, socket: WriteSocket, succeeded: bool) -> Result<bool> {
+        match &self.channel.router {
+            _ if socket.connection != self.id => Err(Error::new(
+                ErrorKind::Io,
+                "call",
+                "the connection was closed",
+            )),
+            Some(router) if !succeeded => router.needs_wait(socket.link).map(|needs| !needs),
+            _ => Ok(succeeded),
+        }
+    }
+
     /// Lets `interrupt` abort this connection, including its links to other cluster nodes.
     pub(super) fn attach(&mut self, interrupt: &Arc<Interrupt>) {
         self.channel.node.attach(interrupt);
@@ -150,7 +180,7 @@ impl Connection {
         self.spin = spin;
     }
 
-    /// Calls `callback` with the server's address at least once per `interval` while `send` or `recv` is
+    /// Calls `callback` at least once per `interval` while `send` or `recv` is
     /// blocked. The wait ends with a timeout if it returns false.
     pub(crate) fn on_stall(&mut self, interval: Duration, callback: stall::Callback) {
         self.channel.node.on_stall(interval, callback);

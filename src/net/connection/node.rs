@@ -137,7 +137,8 @@ impl NodeConnection {
             None => self.socket.recv_by(buf, spin, timeout, by),
             Some(hook) => hook.recv(&self.socket, buf, by),
         };
-        got.map_err(|e| self.fail(e, by.timeout()).with_outcome(Outcome::Unknown))
+        got.inspect(|_| self.breaker.on_reply())
+            .map_err(|e| self.fail(e, by.timeout()).with_outcome(Outcome::Unknown))
     }
 
     /// Like [`Self::recv`], but returns `Ok(None)` after a timeout. A failure is left for the next read.
@@ -154,7 +155,7 @@ impl NodeConnection {
             Err(e) if e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none() => {
                 if !was_stalled {
                     self.breaker
-                        .on_timeout(format!("{} has stopped replying", self.address));
+                        .on_stall(format!("{} has stopped replying", self.address));
                 }
                 if self
                     .server
@@ -240,6 +241,10 @@ impl NodeConnection {
             io::ErrorKind::InvalidData => {
                 Error::new(ErrorKind::Protocol, "call", source.to_string())
             }
+            // The kernel has given up on this connection, which says nothing about new ones.
+            io::ErrorKind::TimedOut if source.raw_os_error().is_some() => Error::io("call", source)
+                .with_kind(ErrorKind::Io)
+                .with_message("connection lost because its packets were not acknowledged"),
             io::ErrorKind::TimedOut => {
                 let ms = clock::ceil_ms(timeout);
                 Error::io("call", source).with_message(format!("no reply within {ms} ms"))

@@ -1,6 +1,11 @@
 //! Long waits on a connection whose server is paused or slow.
 
-use std::{io, mem, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    io, mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use crate::{
     config::Address,
@@ -8,14 +13,14 @@ use crate::{
         handshake::server_bugs,
         transport::{CircuitBreaker, SendError, Socket, dial},
     },
-    runtime::Deadline,
+    runtime::{Deadline, clock},
 };
 
 /// Shorter than both the TCP user timeout and the circuit breaker's timeout penalty.
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 
-/// Returns false to stop waiting.
-pub(super) type Callback = Box<dyn Fn(&Address) -> bool + Send + Sync>;
+/// Receives the server's address and the start of the silence. Returns false to stop waiting.
+pub(super) type Callback = Box<dyn Fn(&Address, Instant) -> bool + Send + Sync>;
 
 pub(super) struct StallHook {
     interval: Duration,
@@ -48,9 +53,12 @@ impl StallHook {
         bytes: &[u8],
         timeout: Duration,
     ) -> Result<(), SendError> {
-        let mut written = 0;
-        let sent = self.retry(socket, Deadline::after(timeout), |wait| {
+        let (mut written, silent_since) = (0, Cell::new(None));
+        let sent = self.retry(socket, Deadline::after(timeout), &silent_since, |wait| {
             socket.send_all(&bytes[written..], wait).map_err(|e| {
+                if e.written > 0 {
+                    silent_since.set(None); // The connection is only slow.
+                }
                 written += e.written;
                 e.source
             })
@@ -60,7 +68,7 @@ impl StallHook {
 
     pub(super) fn recv(&self, socket: &Socket, buf: &mut [u8], by: Deadline) -> io::Result<usize> {
         let mut is_retry = false;
-        self.retry(socket, by, |wait| {
+        self.retry(socket, by, &Cell::new(None), |wait| {
             if mem::replace(&mut is_retry, true) && self.needs_wakeup {
                 // An empty line has no reply. Other servers do not get one, because a proxy might
                 // reject it. If the write fails, the read reports the broken connection.
@@ -74,17 +82,25 @@ impl StallHook {
         &self,
         socket: &Socket,
         by: Deadline,
+        silent_since: &Cell<Option<Instant>>,
         mut attempt: impl FnMut(Duration) -> io::Result<T>,
     ) -> io::Result<T> {
         // An OS error code means that the kernel has dropped the connection.
         let is_stall =
             |e: &io::Error| e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none();
         let (mut stalled, mut suspended) = (Duration::ZERO, false);
+        let since = || {
+            let now = clock::now();
+            let first = now.checked_sub(self.interval).unwrap_or(now);
+            let since = silent_since.get().unwrap_or(first);
+            silent_since.set(Some(since));
+            since
+        };
         loop {
             let result = attempt(by.io_timeout().min(self.interval));
             if !result.as_ref().is_err_and(is_stall)
                 || by.remaining().is_zero()
-                || !(self.callback)(&self.address)
+                || !(self.callback)(&self.address, since())
             {
                 if suspended {
                     socket.enable_user_timeout(true);
@@ -97,9 +113,9 @@ impl StallHook {
             stalled += self.interval;
             let ms = stalled.as_millis();
             self.breaker
-                .on_timeout(format!("{} has not replied for {ms} ms", self.address));
+                .on_stall(format!("{} has not replied for {ms} ms", self.address));
             // Linux also applies the user timeout to a live peer whose receive buffer is full, such as
-            // a stopped server.
+            // a stopped server. The callback must then detect a connection that is dead.
             if !suspended && stalled >= MAX_INTERVAL && dial::is_peer_alive(socket) {
                 socket.enable_user_timeout(false);
                 suspended = true;

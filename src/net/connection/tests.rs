@@ -255,6 +255,15 @@ fn error_reply_keeps_connection_and_names_command() {
 }
 
 #[test]
+fn connection_that_the_kernel_timed_out_is_lost_without_an_outage() {
+    let server = TestServer::start(&[]);
+    let target = server.target("");
+    let con = dial(&target).unwrap();
+    let e = (con.channel.node).fail(rustix::io::Errno::TIMEDOUT.into(), Duration::ZERO);
+    assert_eq!((e.kind(), target.outage()), (ErrorKind::Io, None), "{e}");
+}
+
+#[test]
 fn frozen_server_times_out_and_late_reply_is_discarded() {
     let server = TestServer::start(&[]);
     let target = server.target("");

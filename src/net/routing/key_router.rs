@@ -28,7 +28,7 @@ use crate::{
     },
     resp::{Cursor, Head, error_text},
     runtime::Deadline,
-    wire::slot_of,
+    wire::{decimal, slot_of},
 };
 
 /// The index of the link to the home node.
@@ -78,6 +78,8 @@ pub(super) struct KeyRouter {
     returned: usize,
     /// The last reply is read from this link without a copy.
     last: (usize, Follow),
+    /// The link of the last successful write.
+    written: usize,
     in_transaction: bool,
     /// `WAIT` can be repeated, so its links are kept until the next write.
     has_waited: bool,
@@ -108,6 +110,7 @@ impl KeyRouter {
             reply: Vec::new(),
             returned: 0,
             last: (HOME, Follow::Ask),
+            written: HOME,
             in_transaction: false,
             has_waited: false,
             has_returned_redirect: false,
@@ -280,6 +283,7 @@ impl KeyRouter {
             }
             if command.is_write && !self.reply.starts_with(b"-") {
                 self.links[link].record_write();
+                self.written = link;
             }
         } else {
             self.wait(home, command.bytes, by)?;
@@ -288,7 +292,8 @@ impl KeyRouter {
         Ok(())
     }
 
-    /// Runs `WAIT` or `WAITAOF` on every link with new writes. The reply has the lowest counts.
+    /// Runs `WAIT` or `WAITAOF` on every link with unconfirmed writes. The reply has the lowest counts.
+    /// The failure of a link is returned once no other link is waiting.
     fn wait(
         &mut self,
         home: &mut NodeConnection,
@@ -303,8 +308,7 @@ impl KeyRouter {
                 Err(e) => result = Err(self.fail(e, (link, Follow::All))),
             }
         }
-        result?;
-        if waiting.is_empty() {
+        if waiting.is_empty() && result.is_ok() {
             waiting.push(HOME);
         }
         for link in &waiting {
@@ -313,14 +317,28 @@ impl KeyRouter {
             link.push(&self.commands[command.clone()]);
             let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
         }
-        let (mut lowest, mut result) = (SmallVec::<[u8; 32]>::new(), Ok(()));
+        let required = required_counts(&self.commands[command]);
+        let (mut lowest, mut is_waiting) = (SmallVec::<[u8; 32]>::new(), false);
         for link in waiting {
-            result = result.and(self.read(home, link, Follow::All, by));
-            if lowest.is_empty() || counts(&self.reply) < counts(&lowest) {
+            if let Err(e) = self.read(home, link, Follow::All, by) {
+                result = result.and(Err(e));
+                continue;
+            }
+            let found = counts(&self.reply);
+            let is_confirmed = found.len() == required.len()
+                && found.iter().zip(&required).all(|(n, min)| n >= min);
+            if is_confirmed {
+                self.links[link].clear_writes();
+            }
+            // A reply that confirms the writes of its link must not hide one that does not.
+            if lowest.is_empty() || !is_confirmed && (!is_waiting || found < counts(&lowest)) {
                 lowest = self.reply[..].into();
             }
+            is_waiting |= !is_confirmed;
         }
-        result?;
+        if !is_waiting {
+            result?;
+        }
         self.reply.clear();
         self.reply.extend_from_slice(&lowest);
         Ok(())
@@ -349,6 +367,14 @@ impl CommandRouter for KeyRouter {
 
     fn forget_writes(&mut self) {
         self.links.iter_mut().for_each(Link::clear_writes);
+    }
+
+    fn last_written_link(&self) -> usize {
+        self.written
+    }
+
+    fn needs_wait(&self, link: usize) -> Result<bool> {
+        self.links[link].needs_wait()
     }
 
     fn attach(&mut self, interrupt: &Arc<Interrupt>) {
@@ -449,6 +475,7 @@ impl CommandRouter for KeyRouter {
             {
                 if command.is_write {
                     self.links[link].record_write();
+                    self.written = link;
                 }
                 self.last = (link, command.follow);
                 self.pending.clear();
@@ -479,6 +506,14 @@ fn parse_command<'a>(
         }
     }
     Some(cursor.at())
+}
+
+/// Returns the counts that a `WAIT` or `WAITAOF` command waits for: its arguments before the timeout.
+fn required_counts(command: &[u8]) -> SmallVec<[u64; 2]> {
+    let mut args = SmallVec::new();
+    parse_command(command, &mut args);
+    args.pop();
+    args.into_iter().filter_map(decimal::parse).collect()
 }
 
 /// Returns the integers in a reply. An error reply has none, so it sorts first.

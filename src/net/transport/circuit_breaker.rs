@@ -9,7 +9,7 @@ use std::{
     hash::BuildHasher,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
 };
@@ -23,7 +23,8 @@ use crate::{
 
 /// Minimum interval between attempts without a recent success. Jitter is added.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request timeout marks the server as down, unless a connection succeeds first.
+/// How long a request timeout marks the server as down, unless a connection succeeds or a reply
+/// arrives first.
 const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
 /// How long attempts are unrestricted after a success.
 const HEALTHY_WINDOW: Duration = Duration::from_secs(1);
@@ -132,6 +133,8 @@ pub(in crate::net) struct CircuitBreaker {
     attempts: AtomicU64,
     /// Number of times the server was seen to become a replica.
     demotions: AtomicU64,
+    /// Whether any reply ends `last_timeout`.
+    awaits_reply: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -180,6 +183,7 @@ impl CircuitBreaker {
             }),
             attempts: AtomicU64::new(0),
             demotions: AtomicU64::new(0),
+            awaits_reply: AtomicBool::new(false),
         }
     }
 
@@ -222,17 +226,36 @@ impl CircuitBreaker {
         self.state.lock().limiter.on_connection_lost();
     }
 
-    /// Like [`Self::on_connection_lost`], but also marks the server as down. Publishers have
-    /// no other way to detect a hung server.
+    /// Like [`Self::on_connection_lost`], but also marks the server as down until any connection
+    /// gets a reply. Publishers have no other way to detect a hung server.
     pub(in crate::net) fn on_timeout(&self, reason: String) {
+        self.on_stall(reason);
+        self.awaits_reply.store(true, Ordering::Relaxed);
+    }
+
+    /// Like [`Self::on_timeout`], for a request that keeps waiting. Other replies do not end the
+    /// outage, because a server that has paused writes still answers reads.
+    pub(in crate::net) fn on_stall(&self, reason: String) {
         let mut state = self.state.lock();
         state.limiter.on_connection_lost();
         state.last_timeout = Some((clock::now(), reason));
+        self.awaits_reply.store(false, Ordering::Relaxed);
     }
 
-    /// Records that a call reported to [`Self::on_timeout`] got a late reply.
+    /// Records that a connection has received data.
+    #[inline]
+    pub(in crate::net) fn on_reply(&self) {
+        if self.awaits_reply.load(Ordering::Relaxed) {
+            self.awaits_reply.store(false, Ordering::Relaxed);
+            self.state.lock().last_timeout = None;
+        }
+    }
+
+    /// Records that a request reported to [`Self::on_stall`] got its reply. That also ends an outage
+    /// that connection attempts found in the meantime.
     pub(in crate::net) fn on_late_reply(&self) {
-        self.state.lock().last_timeout = None;
+        let mut state = self.state.lock();
+        (state.last_timeout, state.limiter.down) = (None, None);
     }
 
     /// Whether the last dial succeeded and no connection was lost since.

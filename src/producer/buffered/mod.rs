@@ -10,6 +10,7 @@ mod queue;
 mod queued_message;
 mod receipt;
 mod sender;
+mod stall_check;
 
 use std::{
     fmt,

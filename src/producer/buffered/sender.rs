@@ -2,7 +2,12 @@
 //!
 //! The [`Pipeline`] determines the outcome of each message. This module decides whether and when to retry.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 
@@ -11,12 +16,13 @@ use super::{
     deferred::DeferredMessages,
     queue::SharedQueue,
     queued_message::{BoxedMessage, Undelivered},
+    stall_check::StallCheck,
 };
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind::Auth},
     metrics::PublishCounter,
-    net::{Connection, STOP},
+    net::{Connection, Interrupt, STOP, Target},
     producer::{
         context::PublishContext,
         encoder::Encoder,
@@ -32,6 +38,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The time for the remaining replies and redirects of a stalled chunk.
 const STALLED_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a chunk of a spread topic waits for replicas before the sender continues with the other nodes.
+const REPLICA_WAIT: Duration = Duration::from_millis(500);
+/// The same for `WaitForFsync`, which normally takes up to a second.
+const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -64,7 +75,8 @@ impl SendResult {
     }
 }
 
-/// A sent chunk that waits for a paused cluster node, while the sender continues on another connection.
+/// A sent chunk that waits for a cluster node or its replicas, while the sender continues on another
+/// connection.
 struct StalledChunk {
     connection: Connection,
     encoder: Arc<Encoder>,
@@ -72,7 +84,22 @@ struct StalledChunk {
     pipeline: Pipeline,
     /// The partitions whose later messages must wait, to stay in order.
     blocked: Vec<u32>,
+    /// One blocked partition of each node.
+    probed: Vec<u32>,
     deadline: Deadline,
+    sent: Instant,
+    check: StallCheck,
+}
+
+impl StalledChunk {
+    /// Returns whether replies are missing that can still arrive.
+    fn awaits_replies(&mut self, shared: &SharedQueue) -> bool {
+        let keys = self.probed.iter().map(|p| self.encoder.stream(*p));
+        self.connection.buffer_replies(Duration::ZERO).is_some()
+            && !self
+                .check
+                .is_dead(&shared.context, &shared.interrupt, self.sent, keys)
+    }
 }
 
 pub(super) struct BatchSender {
@@ -317,32 +344,51 @@ impl BatchSender {
         if !encoder.is_spread() || !self.pipeline.has_commands() {
             return self.receive(encoder, by, deadline);
         }
+        let sent = clock::now();
         if let Some(slots) = self.connection.buffer_replies(by.io_timeout()) {
-            return self.defer_chunk(encoder, &slots, deadline);
+            let target = &self.shared.context.target;
+            let nodes: Vec<_> = slots.iter().map(|slot| target.for_slot(*slot)).collect();
+            let messages = self.batch.drain(..self.pipeline.len()).collect();
+            let pipeline = mem::take(&mut self.pipeline);
+            return self.defer_chunk(encoder, pipeline, messages, &nodes, sent, deadline);
         }
         let by = Deadline::after(by.remaining().max(STALLED_READ_TIMEOUT));
-        self.receive(encoder, by, deadline);
+        let fsync = self.shared.context.topic.settings.wait_for_fsync;
+        let wait = if fsync { FSYNC_WAIT } else { REPLICA_WAIT };
+        self.receive_or_defer(encoder, by, wait, sent, deadline);
     }
 
-    /// Moves the sent chunk and its connection to `stalled`, and defers the partitions on the nodes of `slots`.
+    /// Moves a sent chunk and its connection to `stalled`, and defers the partitions on `nodes`.
     #[cold]
-    fn defer_chunk(&mut self, encoder: &Arc<Encoder>, slots: &[u16], deadline: Deadline) {
+    fn defer_chunk(
+        &mut self,
+        encoder: &Arc<Encoder>,
+        pipeline: Pipeline,
+        messages: Vec<BoxedMessage>,
+        nodes: &[Arc<Target>],
+        sent: Instant,
+        deadline: Deadline,
+    ) {
         let connection = self.connection.replace_connection(None);
-        let nodes: Vec<_> = slots
-            .iter()
-            .map(|slot| self.shared.context.target.for_slot(*slot))
-            .collect();
-        let is_blocked = |p: &u32| {
-            let target = encoder.target(*p);
-            nodes.iter().any(|node| node.same_node(&target))
+        let node_of = |p| {
+            let target = encoder.target(p);
+            nodes.iter().position(|node| node.same_node(&target))
         };
+        let (mut blocked, mut probed) = (Vec::new(), BTreeMap::new());
+        for (p, node) in (0..encoder.partitions()).filter_map(|p| Some((p, node_of(p)?))) {
+            blocked.push(p);
+            probed.insert(node, p);
+        }
         self.stalled.push(StalledChunk {
             connection: connection.expect("the chunk was just sent"),
             encoder: Arc::clone(encoder),
-            messages: self.batch.drain(..self.pipeline.len()).collect(),
-            pipeline: mem::take(&mut self.pipeline),
-            blocked: (0..encoder.partitions()).filter(is_blocked).collect(),
+            messages,
+            pipeline,
+            blocked,
+            probed: probed.into_values().collect(),
             deadline,
+            sent,
+            check: StallCheck::default(),
         });
         self.defer_blocked_partitions();
     }
@@ -350,9 +396,15 @@ impl BatchSender {
     /// Defers the partitions that wait for a stalled chunk, and reports the outage.
     fn defer_blocked_partitions(&mut self) {
         let context = &self.shared.context;
-        for StalledChunk { blocked, .. } in &self.stalled {
+        for StalledChunk {
+            blocked, pipeline, ..
+        } in &self.stalled
+        {
             for partition in blocked {
                 self.deferred.add_partition(*partition);
+            }
+            if !pipeline.has_commands() {
+                continue; // Each wait for durability reports its own error.
             }
             context
                 .counts
@@ -373,21 +425,19 @@ impl BatchSender {
     fn poll_stalled(&mut self) {
         for i in (0..self.stalled.len()).rev() {
             let may_wait = !self.is_stopped() && !self.stalled[i].deadline.remaining().is_zero();
-            if may_wait
-                && self.stalled[i]
-                    .connection
-                    .buffer_replies(Duration::ZERO)
-                    .is_some()
-            {
+            if may_wait && self.stalled[i].awaits_replies(&self.shared) {
                 continue;
             }
             let chunk = self.stalled.remove(i);
             self.batch.splice(0..0, chunk.messages);
             self.pipeline = chunk.pipeline;
             let current = self.connection.replace_connection(Some(chunk.connection));
-            self.receive(
+            let by = Deadline::after(STALLED_READ_TIMEOUT);
+            self.receive_or_defer(
                 &chunk.encoder,
-                Deadline::after(STALLED_READ_TIMEOUT),
+                by,
+                Duration::ZERO,
+                chunk.sent,
                 chunk.deadline,
             );
             self.connection.replace_connection(current);
@@ -398,21 +448,64 @@ impl BatchSender {
 
     /// Reads the replies to the sent chunk until `by`, and waits for durability until `deadline`.
     fn receive(&mut self, encoder: &Encoder, mut by: Deadline, deadline: Deadline) {
-        let (c, context) = (&mut self.connection, &self.shared.context);
         // The replies contain the error.
-        let _ = self
-            .pipeline
-            .receive(c, encoder, &mut by, &mut self.replies);
-        self.pipeline.confirm(c, deadline, &mut self.replies, |e| {
-            context.counts.record_error(e);
-            log::warn_throttled!(
-                self.retry_log,
-                "buffered messages are not durable yet, waiting up to RetryForMs: {e} \
-                 (event=publish_stalled topic={}){suppressed}",
-                context.topic.name
-            );
-        });
+        let _ = (self.pipeline).receive(&mut self.connection, encoder, &mut by, &mut self.replies);
+        while let Err(e) = self.try_confirm(self.shared.context.timeout, deadline) {
+            self.report_unconfirmed(&e);
+        }
         self.classify();
+    }
+
+    /// Like [`Self::receive`], but defers the messages that are not durable after `wait`.
+    fn receive_or_defer(
+        &mut self,
+        encoder: &Arc<Encoder>,
+        mut by: Deadline,
+        wait: Duration,
+        sent: Instant,
+        deadline: Deadline,
+    ) {
+        let _ = (self.pipeline).receive(&mut self.connection, encoder, &mut by, &mut self.replies);
+        let confirmed = self.try_confirm(wait, deadline);
+        self.classify();
+        let Err(e) = confirmed else { return };
+        if sent.elapsed() >= self.shared.context.timeout {
+            self.report_unconfirmed(&e);
+        }
+        let (pipeline, indexes) = self.pipeline.split_unconfirmed();
+        let mut messages = Vec::new();
+        for i in indexes.into_iter().rev() {
+            self.results.remove(i);
+            messages.push(self.batch.remove(i));
+        }
+        messages.reverse();
+        let partitions: BTreeSet<_> = pipeline.partitions().collect();
+        let nodes: Vec<_> = partitions.iter().map(|p| encoder.target(*p)).collect();
+        self.defer_chunk(encoder, pipeline, messages, &nodes, sent, deadline);
+    }
+
+    /// Waits for durability for up to `wait`. Fails if messages can continue to wait after that.
+    fn try_confirm(&mut self, wait: Duration, deadline: Deadline) -> Result<()> {
+        let timeout = self.shared.context.timeout.max(wait);
+        let is_last = deadline.remaining() <= wait || self.is_stopped();
+        let (c, replies) = (&mut self.connection, &mut self.replies);
+        if !is_last && self.shared.context.topic.settings.is_durable() {
+            let [until, by] = [wait, timeout].map(Deadline::after);
+            self.pipeline.try_confirm(c, until, by, replies)?;
+        }
+        self.pipeline.confirm(c, deadline, replies);
+        Ok(())
+    }
+
+    #[cold]
+    fn report_unconfirmed(&mut self, e: &Error) {
+        self.shared.context.counts.record_error(e);
+        log::warn_throttled!(
+            self.retry_log,
+            "buffered messages are not durable yet, waiting up to RetryForMs: {e} \
+             (event=publish_stalled topic={}){suppressed}",
+            self.shared.context.topic.name
+        );
     }
 
     /// Decides which messages of the chunk may be retried, and defers the partitions of failed nodes.
@@ -566,15 +659,25 @@ fn preserve_order(
     }
 }
 
-/// Logs and records overdue replies. Stops waiting for them after a failover.
-fn report_stalls(connection: &mut Connection, context: &Arc<PublishContext>) {
-    let (interval, context) = (context.timeout, Arc::clone(context));
-    let throttle = Mutex::new(LogThrottle::default());
-    let report = move |endpoint: &Address| {
-        if !context.target.is_served_by(endpoint) {
+/// Logs and records overdue replies. Stops waiting for them after a failover, or if the connection is dead.
+fn report_stalls(
+    connection: &mut Connection,
+    context: &Arc<PublishContext>,
+    interrupt: &Arc<Interrupt>,
+) {
+    let (interval, context, interrupt) =
+        (context.timeout, Arc::clone(context), Arc::clone(interrupt));
+    let (throttle, check) = (
+        Mutex::new(LogThrottle::default()),
+        Mutex::new(StallCheck::default()),
+    );
+    let report = move |endpoint: &Address, since| {
+        let keys = [context.topic.keys.topic_meta(&context.topic.name)].into_iter();
+        if !context.target.is_served_by(endpoint)
+            || check.lock().is_dead(&context, &interrupt, since, keys)
+        {
             return false;
         }
-
         context
             .counts
             .record_failure(format_args!("no reply from {endpoint}"));

@@ -8,10 +8,10 @@ use std::{
 };
 
 use streamlane::{
-    config::ProducerSettings,
+    config::{ProducerSettings, TopicSettings},
     health::{Rule, Status},
     producer::Record,
-    testing::PrivateServer,
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
@@ -98,14 +98,52 @@ fn buffered_messages_outlast_a_stall() {
 }
 
 #[test]
-fn buffered_messages_outlast_the_tcp_user_timeout() {
-    outlast(
-        "zero-window",
-        true,
-        true,
-        [2, 500_000],
-        Duration::from_secs(35),
-    );
+fn buffered_publisher_waits_for_a_stalled_server_but_not_for_a_dead_connection() {
+    thread::scope(|s| {
+        // Both outlast the TCP user timeout.
+        s.spawn(|| outlast("zero-window", true, true, [2, 500_000], 35 * SECOND));
+        s.spawn(|| outlast("long-pause", true, false, [2, 500_000], 25 * SECOND));
+        s.spawn(|| leave_dead_connection(&server(), false));
+        s.spawn(|| leave_dead_connection(&cluster::single_node_cluster(), true));
+    });
+}
+
+/// Drops the requests of open connections only, with the default timeouts.
+fn leave_dead_connection(server: &PrivateServer, is_spread: bool) {
+    let relay = Relay::to(server).unwrap();
+    let port = relay.addr().port();
+    run(server, &format!("CONFIG SET cluster-announce-port {port}"));
+    run(server, "CONFIG SET cluster-announce-ip 127.0.0.1");
+    let topic = TopicSettings::default().co_locate_partitions(!is_spread);
+    let settings = Settings::default().connection_string(relay.url());
+    let streams = Streams::open(settings.with_topic("dropped", topic)).unwrap();
+    let buffered = streams.buffered("dropped").unwrap();
+    let send = || {
+        let mut receipt = buffered.enqueue_tracked(&Record::new("T", "x")).unwrap();
+        let result = receipt.wait(25 * SECOND);
+        result.unwrap_or_else(|| panic!("still waiting, spread: {is_spread}"))
+    };
+    send().unwrap();
+    relay.fault_existing(Direction::Requests, Fault::Swallow);
+    assert_eq!(send().unwrap_err().outcome(), Outcome::Unknown);
+    send().unwrap();
+}
+
+#[test]
+fn a_dead_connection_is_no_outage_while_others_get_replies() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), "t", 1).topic_refresh(HOUR);
+    let streams = Streams::open(settings.publish_timeout(2 * SECOND)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    let [mut dead, mut working] = [(); 2].map(|()| publisher.dedicated());
+    dead.publish("k", "T", "x").unwrap();
+    relay.fault_existing(Direction::Requests, Fault::Swallow);
+    working.publish("k", "T", "x").unwrap();
+    dead.publish("k", "T", "x").unwrap_err();
+    working.publish("k", "T", "x").unwrap();
+    let health = streams.health();
+    assert_ne!(health.status, Status::Unhealthy, "{health}");
 }
 
 #[test]

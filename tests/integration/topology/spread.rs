@@ -5,7 +5,7 @@ use streamlane::{
     admin::reset::{PendingPolicy, ResetTo},
     config::{Delivery, Persist, TopicSettings},
     health::Status,
-    producer::Record,
+    producer::{Publish, Record},
     testing::{PrivateCluster, PrivateServer, eventually},
 };
 
@@ -359,15 +359,38 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
         .position(|n| n.port() == node.port())
         .unwrap();
     cluster.nodes()[2 + primary].kill();
-    let result = publisher
+    for (result, p) in publisher
         .publish_batch(&to_each_partition("x"))
-        .remove(down[0] as usize);
-    assert_publish_fails(result, ErrorKind::NotDurable, Outcome::Unknown);
-    publisher
-        .message("T", "x")
-        .partition(up[0])
-        .publish()
-        .unwrap();
+        .into_iter()
+        .zip(0..)
+    {
+        if down.contains(&p) {
+            assert_publish_fails(result, ErrorKind::NotDurable, Outcome::Unknown);
+        } else {
+            result.unwrap();
+        }
+    }
+    let to = |p| Record::new("T", "x").partition(p);
+    publisher.send(&to(up[0])).unwrap();
+
+    // The retry of a duplicate writes to its node again, which must not end the wait for the other node.
+    let duplicate = to(up[0]).dedupe("id", HOUR);
+    publisher.send(&duplicate).unwrap();
+    let mut results = publisher.publish_batch(&[duplicate, to(down[0])]);
+    assert_publish_fails(results.remove(1), ErrorKind::NotDurable, Outcome::Unknown);
+    results.remove(0).unwrap();
+
+    let buffered = streams.buffered("orders").unwrap();
+    let mut waiting = Vec::new();
+    for _ in 0..3 {
+        let [a, mut b] = [down[0], up[0]].map(|p| buffered.enqueue_tracked(&to(p)).unwrap());
+        b.wait(WAIT_TIMEOUT).unwrap().unwrap();
+        waiting.push(a);
+    }
+    assert!(waiting[0].wait(3 * SECOND).is_none());
+    cluster.nodes()[2 + primary].restart().unwrap();
+    let ids = waiting.iter_mut().map(|r| r.wait(LONG).unwrap().unwrap());
+    assert!(ids.is_sorted());
 }
 
 #[test]
