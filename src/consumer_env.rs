@@ -7,6 +7,7 @@ use crate::{
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
+    topic::CommitMode,
     wire::{ConsumerKeys, InstanceId, Keys, LeaseHolder},
 };
 
@@ -108,6 +109,11 @@ impl ConsumerEnv {
     /// In a work queue, every instance reads every partition, and the lease only records membership.
     pub(crate) fn is_work_queue(&self) -> bool {
         self.settings.delivery == Delivery::WorkQueue
+    }
+
+    pub(crate) fn commit_mode(&self) -> CommitMode {
+        let settings = &self.settings;
+        CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete)
     }
 
     pub(crate) fn stream_key(&self, partition: u32) -> String {

@@ -22,7 +22,7 @@ use crate::{
     position::PositionTable,
     runtime::{Deadline, log},
     topic::{
-        ClientRole, CommitMode, Topic, TopicRef, count_streams, ensure_topic, register_consumer,
+        ClientRole, Topic, TopicRef, count_streams, ensure_topic, register_consumer,
         warn_of_stream_with_topic_name,
     },
     wire::{LeaseHolder, check_consumer, check_topic},
@@ -145,8 +145,7 @@ fn join_topic(
     partitions.note_consumer();
     partitions.limits.refresh(c, count, deadline())?;
     partitions.register(c, deadline())?;
-    let commit_mode =
-        CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete);
+    let commit_mode = env.commit_mode();
     if commit_mode.is_group() && env.topic_settings.has_existing_streams() {
         check_shared_group(c, settings, &env.name, &streams, env.timeout)?;
     }

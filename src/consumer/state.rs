@@ -15,11 +15,12 @@ use crate::{
     assignment::{Assignor, Ownership},
     consumer_env::ConsumerEnv,
     context::ConsumerStatus,
+    error::{Error, ErrorKind},
     health::{PartitionStatus, SampleTarget, Thresholds},
     metrics::{ConsumerSnapshot, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
     position::{Position, PositionTable},
-    runtime::log,
+    runtime::{Escaped, log},
     topic::Topic,
 };
 
@@ -104,7 +105,8 @@ impl ConsumerState {
             && let LaneId::Partition(partition) = spec.id
             && self.table.uncommitted(partition).is_some()
         {
-            status.commit_error = self.env.counters.commit_error();
+            let error = self.env.counters.commit_error();
+            status.commit_error = error.map(|e| Escaped(e).to_string());
         }
         lane.lag.fill_status(stats, &mut status);
         if status.state == LaneState::Running {
@@ -123,6 +125,16 @@ impl ConsumerStatus for ConsumerState {
     fn is_started(&self) -> bool {
         let failed = |lane: &Arc<LaneHandle>| !lane.spec.stats.reason().is_empty();
         self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
+    }
+
+    fn env_if_running(&self) -> Option<Arc<ConsumerEnv>> {
+        self.lanes.resources().map(|_| Arc::clone(&self.env))
+    }
+
+    fn commit_timeout(&self) -> Option<Error> {
+        let e = self.env.counters.commit_error()?;
+        let has_uncommitted = || (0..self.table.len()).any(|p| self.table.uncommitted(p).is_some());
+        (e.kind() == ErrorKind::Timeout && self.is_started() && has_uncommitted()).then_some(e)
     }
 
     fn ownership(&self) -> Ownership {

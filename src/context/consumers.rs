@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::{
     assignment::Ownership,
+    consumer_env::ConsumerEnv,
     error::{Error, Result},
     health::{HealthContext, PartitionStatus, SampleTarget, ThreadStatus},
     metrics::ConsumerSnapshot,
@@ -44,6 +45,10 @@ pub(crate) trait ConsumerStatus {
     /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
     /// as started.
     fn is_started(&self) -> bool;
+    /// Returns the consumer's description, or `None` once it is stopping.
+    fn env_if_running(&self) -> Option<Arc<ConsumerEnv>>;
+    /// Returns the error if positions are uncommitted because the last commit timed out.
+    fn commit_timeout(&self) -> Option<Error>;
     /// Returns the partition owners as of the last lease renewal.
     fn ownership(&self) -> Ownership;
     fn partitions(&self) -> Vec<PartitionStatus>;

@@ -10,6 +10,7 @@ mod consumers;
 mod counters;
 mod durability_check;
 mod isolation;
+mod registrations;
 mod topic_watcher;
 
 use std::{

@@ -9,7 +9,9 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{consumers::ConsumerSet, counters::TopicCounters};
+use super::{
+    consumers::ConsumerSet, counters::TopicCounters, registrations::restore_registrations,
+};
 use crate::{
     background::{Round, RoundErrors, Service},
     commands::{self, run_each},
@@ -58,6 +60,7 @@ impl Service for TopicWatcher {
     }
 
     fn run_round(&mut self, round: &mut Round, _: bool) {
+        restore_registrations(round, &self.consumers);
         self.refresh_topics(round);
         self.notify_consumers(round);
         self.remove_deleted(round);
@@ -70,7 +73,7 @@ impl Service for TopicWatcher {
     fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
         log::warn_throttled!(
             failures,
-            "partition count refresh failed, retrying: {e} (event=topic_refresh_failed){suppressed}"
+            "topic refresh failed, retrying: {e} (event=topic_refresh_failed){suppressed}"
         );
     }
 }

@@ -48,8 +48,8 @@ rules! {
     ///
     #[doc = include_str!("../docs/health.md")]
     pub enum Rule {
-        /// Redis is unreachable, or a request timed out in the last 15 s and no connection has
-        /// succeeded since.
+        /// Redis is unreachable, the last commit of positions timed out, or a request timed out in the last 15 s and the
+        /// server has not replied since.
         ConnectionDown: Unhealthy,
         /// Several servers in the connection string are primaries.
         MultiplePrimaries: Unhealthy,

@@ -30,7 +30,7 @@ type SharedMultiplexer = Arc<Multiplexer<XaddTransport>>;
 pub(crate) struct PublisherConnections {
     client_name: String,
     /// By cluster node. The only key outside a cluster is `None`.
-    nodes: Mutex<Vec<(Option<Address>, Weak<NodeConnection>)>>,
+    nodes: Mutex<Vec<(Option<Address>, Weak<MultiplexedNode>)>>,
     /// For sockets that were checked for no wait command, for `WAIT` and for `WAITAOF`.
     pools: [Arc<Pool>; 3],
 }
@@ -53,7 +53,7 @@ impl PublisherConnections {
         &self.pools[usize::from(settings.is_durable()) + usize::from(settings.wait_for_fsync)]
     }
 
-    fn node(&self, address: Option<Address>) -> Arc<NodeConnection> {
+    fn node(&self, address: Option<Address>) -> Arc<MultiplexedNode> {
         let mut nodes = self.nodes.lock();
         nodes.retain(|(_, node)| node.strong_count() > 0);
         let known = nodes.iter().find(|(known, _)| *known == address);
@@ -70,7 +70,7 @@ impl PublisherConnections {
     #[cold]
     pub(super) fn connect(
         &self,
-        node: &NodeConnection,
+        node: &MultiplexedNode,
         context: &PublishContext,
         target: &Target,
         deadline: Deadline,
@@ -98,13 +98,13 @@ impl PublisherConnections {
 
 /// The multiplexed connection to one server.
 #[derive(Default)]
-pub(super) struct NodeConnection {
+pub(super) struct MultiplexedNode {
     current: Mutex<Option<SharedMultiplexer>>,
     /// Serializes connection attempts.
     connecting: Mutex<()>,
 }
 
-impl NodeConnection {
+impl MultiplexedNode {
     #[inline]
     pub(super) fn multiplexer(&self) -> Option<SharedMultiplexer> {
         let multiplexer = self.current.lock().clone();
@@ -123,7 +123,7 @@ pub(super) struct TopicRoutes {
     encoder: Arc<Encoder>,
     /// The generation of the slot map that `nodes` was built from.
     generation: u64,
-    nodes: Vec<Arc<NodeConnection>>,
+    nodes: Vec<Arc<MultiplexedNode>>,
 }
 
 impl TopicRoutes {
@@ -147,7 +147,7 @@ impl TopicRoutes {
         &self.encoder
     }
 
-    pub(super) fn node(&self, partition: u32) -> &NodeConnection {
+    pub(super) fn node(&self, partition: u32) -> &MultiplexedNode {
         &self.nodes[partition as usize]
     }
 }

@@ -60,11 +60,11 @@ pub struct Publisher {
 struct PublisherShared {
     context: Arc<PublishContext>,
     /// Messages of at least this size are not multiplexed.
-    min_exclusive_bytes: usize,
+    min_writer_bytes: usize,
     connections: Arc<PublisherConnections>,
     /// `None` until the topic is known to exist.
     routes: Mutex<Option<Arc<TopicRoutes>>>,
-    /// Creates the topic and checks its length, without waiting for a batch.
+    /// Creates the topic, without waiting for a batch.
     setup: Mutex<TopicWriter>,
     /// For requests that are not multiplexed.
     writers: Box<[OnceLock<Mutex<TopicWriter>>]>,
@@ -102,19 +102,19 @@ impl Drop for PooledWriter<'_> {
 const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 
 /// The limit for a topic whose calls can block on `WAIT` or on one cluster slot. Other topics use one.
-const MAX_EXCLUSIVE_CONNECTIONS: usize = 64;
+const MAX_WRITERS: usize = 64;
 
 impl Publisher {
     pub(crate) fn new(context: PublishContext, connections: Arc<PublisherConnections>) -> Self {
         let context = Arc::new(context);
         let is_durable = context.topic.settings.is_durable();
         let max_writers = if is_durable || context.target.is_in_cluster() {
-            MAX_EXCLUSIVE_CONNECTIONS
+            MAX_WRITERS
         } else {
             1
         };
         // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
-        let min_exclusive_bytes = if is_durable {
+        let min_writer_bytes = if is_durable {
             0
         } else {
             MAX_MULTIPLEXED_BYTES.min(context.topic.settings.max_inline()) + 1
@@ -123,7 +123,7 @@ impl Publisher {
             shared: Arc::new(PublisherShared {
                 writers: (0..max_writers).map(|_| OnceLock::new()).collect(),
                 next_writer: AtomicUsize::new(0),
-                min_exclusive_bytes,
+                min_writer_bytes,
                 routes: Mutex::default(),
                 setup: Mutex::new(TopicWriter::new(TopicConnection::pooled(
                     Arc::clone(&context),
@@ -264,7 +264,7 @@ impl PublishTarget for &Publisher {
     fn send(self, message: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.context.timeout);
-        if message.size() >= shared.min_exclusive_bytes || message.dedupe.is_some() {
+        if message.size() >= shared.min_writer_bytes || message.dedupe.is_some() {
             let writer = shared.writer(deadline);
             let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
             return writer.publish(message, deadline);

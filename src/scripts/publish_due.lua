@@ -60,6 +60,8 @@ local function dead_letter(id, item, reason)
   remove(id)
   report(id, reason .. '; dead-lettered')
 end
+-- Fail now if ZREM is denied, because every retry would publish the same item again.
+if not redis.acl_check_cmd('ZREM', KEYS[1], '') then redis.call('ZREM', KEYS[1], '') end
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0, ARGV[1])) do
   if bytes >= 1048576 then break end
   local item = redis.call('HGET', KEYS[2], id)

@@ -74,11 +74,20 @@ impl Streams {
             Some(TopologyProblem::SentinelsDown(error)) => (None, Some(error)),
             None => (None, None),
         };
+        // A server that pauses writes accepts connections, and each of them ends its outage.
+        let commit_timeout = || {
+            Some(
+                statuses()
+                    .find_map(ConsumerStatus::commit_timeout)?
+                    .to_string(),
+            )
+        };
+        let outage = targets.iter().find_map(|target| target.outage());
         let context = HealthContext {
             primary_conflict,
             sentinel_error,
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
-            connection_error: targets.iter().find_map(|target| target.outage()),
+            connection_error: outage.or_else(commit_timeout),
             publish_failures,
             lost_tails: (self.context.topics.all().iter())
                 .filter_map(|topic| Some((topic.name.clone(), topic.tails.recent_loss()?)))

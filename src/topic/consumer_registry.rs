@@ -1,7 +1,7 @@
 //! The registry of a topic's consumers and their commit modes.
 //!
-//! Consumers register at startup. This prevents one name from being used with incompatible modes,
-//! and lets trimming find the consumers it must wait for.
+//! Consumers register at startup, and again if their entry is lost. This prevents one name from being used with
+//! incompatible modes, and lets trimming find the consumers it must wait for.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +10,6 @@ use crate::{
     config::{AckDelete, Delivery, Persist},
     error::{Error, ErrorKind, Result},
     net::Connection,
-    runtime::log,
     scripts::REGISTER_CONSUMER,
     wire::Keys,
 };
@@ -74,8 +73,7 @@ impl CommitMode {
 /// # Errors
 ///
 /// Returns a configuration error if the name is registered with an incompatible mode, or if one
-/// consumer would delete messages that another needs. A permanent server rejection is an error only
-/// for queue consumers.
+/// consumer would delete messages that another needs.
 pub(super) fn register(
     connection: &mut Connection,
     keys: &Keys,
@@ -85,20 +83,12 @@ pub(super) fn register(
 ) -> Result<()> {
     let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
     let args = (consumer, mode.texts().0);
-    let reply = REGISTER_CONSUMER.invoke::<String>(connection, (&key, &positions), args, timeout);
-    let reply = match reply {
-        // Ordered consumers delete nothing, so they may run unregistered.
-        Err(e) if e.is_permanent_rejection() && !mode.is_group() => {
-            log::debug!("cannot register the consumer: {e} (topic={topic} consumer={consumer})");
-            return Ok(());
-        }
-        Err(e) => {
-            return Err(e
-                .with_operation("register consumer")
-                .with_key(key.as_bytes()));
-        }
-        Ok(reply) => reply,
-    };
+    let reply: String = REGISTER_CONSUMER
+        .invoke(connection, (&key, &positions), args, timeout)
+        .map_err(|e| {
+            e.with_operation("register consumer")
+                .with_key(key.as_bytes())
+        })?;
     let description = match reply.split_at_checked(1) {
         None => return Ok(()),
         Some(("m", existing)) => format!(

@@ -71,7 +71,7 @@ key_table! {
         "A partition's stream when `CoLocatePartitions` is false.";
     Consumers: "c:{T}", "hash", Persistent, Topic,
         "The topic's consumers and how each tracks its progress. Written by consumers at \
-         startup.";
+         startup, and again if their entry is missing.";
     Positions: "p:{T}:C", "hash", Persistent, Consumer,
         "Committed positions and reset markers, by partition. Written by partition \
          owners.";

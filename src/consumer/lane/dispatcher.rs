@@ -229,7 +229,8 @@ impl Dispatcher {
             if result.is_err() || start >= total || times_each_call {
                 self.timer.stop(stats, start);
             }
-            drop((permit, guard));
+            drop(permit);
+            drop(guard);
 
             if control.has_signal(RESET | LOST) {
                 discard_result(batch, control, result, call);

@@ -22,6 +22,9 @@ use crate::{
 /// Requests an immediate commit of all positions.
 pub(crate) const FLUSH: u32 = 1 << 1;
 
+/// After a failed commit, a longer `PersistIntervalMs` would delay the recovery of health.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Periodically commits the in-memory positions to Redis.
 pub(crate) struct Flusher {
     env: Arc<ConsumerEnv>,
@@ -94,8 +97,15 @@ impl Flusher {
             let _ = self.connection.get_or_connect(self.timeout);
         }
         self.next_group.get_or_insert(0);
-        let pause =
-            (self.env.settings.persist_interval / groups as u32).max(Duration::from_millis(1));
+        let mut interval = self.env.settings.persist_interval;
+        if self.outage.is_failing() {
+            if (0..self.table.len()).any(|p| self.table.uncommitted(p).is_some()) {
+                interval = interval.min(MAX_RETRY_INTERVAL);
+            } else {
+                self.env.counters.clear_commit_error(); // The error does not apply to later positions.
+            }
+        }
+        let pause = (interval / groups as u32).max(Duration::from_millis(1));
         NextStep::at(clock::now() + pause, FLUSH | wake_on)
     }
 
@@ -300,7 +310,7 @@ impl Flusher {
 
     /// Logs a failed commit. The positions stay in the table for the next flush.
     fn log_failure(&mut self, e: &Error) {
-        self.env.counters.record_commit_error(e.to_string());
+        self.env.counters.record_commit_error(e);
         log::warn_throttled!(
             self.outage,
             "position commit failed, retrying: {e} (event=commit_failed {self} count={}){suppressed}",

@@ -22,7 +22,10 @@ pub(crate) use self::{
     errors::{ErrorAction, ErrorCount},
     histogram::{DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
-use crate::runtime::{Escaped, LogThrottle, clock};
+use crate::{
+    error::Error,
+    runtime::{Escaped, LogThrottle, clock},
+};
 
 /// The state of a lane, the thread that reads one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -73,14 +76,14 @@ pub(crate) struct ConsumerCounters {
     /// Failed position commits.
     flush_failures: AtomicU64,
     /// The error of the last background commit of positions, if it failed.
-    commit_error: Mutex<Option<String>>,
+    commit_error: Mutex<Option<Error>>,
     /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
 }
 
 impl ConsumerCounters {
-    pub(crate) fn record_commit_error(&self, error: String) {
-        *self.commit_error.lock() = Some(Escaped(error).to_string());
+    pub(crate) fn record_commit_error(&self, error: &Error) {
+        *self.commit_error.lock() = Some(error.clone());
         self.flush_failures.fetch_add(1, Relaxed);
     }
 
@@ -88,7 +91,7 @@ impl ConsumerCounters {
         *self.commit_error.lock() = None;
     }
 
-    pub(crate) fn commit_error(&self) -> Option<String> {
+    pub(crate) fn commit_error(&self) -> Option<Error> {
         self.commit_error.lock().clone()
     }
 

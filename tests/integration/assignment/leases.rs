@@ -609,8 +609,8 @@ fn start_without_script_permission_lists_required_acl() {
         .start()
         .unwrap_err();
     for word in [
-        "renew leases",
-        "re:o:{ungranted}:c",
+        "register consumer",
+        "re:c:{ungranted}",
         "ACL SETUSER",
         "+evalsha",
     ] {

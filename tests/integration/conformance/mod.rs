@@ -125,6 +125,9 @@ promises! {
     outages::consumer_recovers_from_a_demoted_server except NEEDS_SERVER;
     outages::consumer_recovers_from_denied_reads except NEEDS_SERVER;
     outages::consumer_recovers_from_paused_writes except NEEDS_SERVER;
+    outages::paused_writes_stay_unhealthy except NEEDS_SERVER;
+    outages::start_fails_without_registration except NEEDS_SERVER;
+    outages::lost_registration_is_restored except NEEDS_SERVER;
     outages::closed_connections_repeat_no_message except NEEDS_SERVER;
     outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER;
     outages::cut_off_reads_are_not_deliveries except NEEDS_SERVER;

@@ -1,11 +1,11 @@
 //! Server faults, which must be reported, must not trigger the error policy and must not count as deliveries.
 
-use std::{collections::BTreeSet, thread};
+use std::{collections::BTreeSet, thread, time::Instant};
 
 use streamlane::{
     config::StartFrom,
     consumer::LaneState,
-    health::{Rule, Status},
+    health::{PartitionStatus, Rule, Status},
     *,
 };
 
@@ -69,6 +69,59 @@ pub fn consumer_recovers_from_denied_reads(mode: Mode) {
 
 pub fn consumer_recovers_from_paused_writes(mode: Mode) {
     check_recovery(mode, "CLIENT PAUSE 60000 WRITE", "CLIENT UNPAUSE");
+}
+
+/// The server still accepts connections, which must not count as a recovery.
+pub fn paused_writes_stay_unhealthy(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().connect_timeout(SECOND);
+    let instance = case.start(|b| b.lease_ttl(HOUR).read_slack(SECOND));
+    case.publish(0, &["hold"]);
+    case.gate.wait_for(0);
+    case.redis("CLIENT PAUSE 60000 WRITE");
+    case.gate.release(1);
+    wait_until("a commit to time out", || {
+        let failed = |p: &PartitionStatus| p.commit_error.is_some() || !p.reason.is_empty();
+        instance.streams.partitions().iter().any(failed)
+    });
+    let until = Instant::now() + 3 * SECOND;
+    while Instant::now() < until {
+        assert_eq!(instance.streams.health().rule, Rule::ConnectionDown);
+        thread::sleep(SHORT);
+    }
+    case.redis("CLIENT UNPAUSE");
+    instance.wait_for_rule(Rule::Healthy);
+}
+
+/// Retention cannot protect the messages of an unregistered consumer.
+pub fn start_fails_without_registration(mode: Mode) {
+    let case = Case::new(mode, 1);
+    set_wrong_type(&case.server, &format!("re:c:{{{}}}", case.topic));
+    let Err(e) = case.start_as("a", |b| b, case.handler()) else {
+        panic!("the consumer started");
+    };
+    assert!(e.to_string().contains("register consumer"), "{e}");
+}
+
+pub fn lost_registration_is_restored(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().topic_refresh(SHORT);
+    let key = format!("re:c:{{{}}}", case.topic);
+    let registered = || command_text(&case.server, &["HGET", &key, "c"]);
+    let instance = case.start(|b| b);
+    let commit_mode = registered();
+    assert_ne!(commit_mode, "");
+    for fault in [&format!("DEL {key}"), "FLUSHALL"] {
+        case.redis(fault);
+        wait_until("the registration", || registered() == commit_mode);
+    }
+    // The publisher keeps the topic in use.
+    let _publisher = instance.streams.publisher(&case.topic).unwrap();
+    instance.with(Consumer::stop);
+    thread::sleep(5 * SHORT);
+    case.redis(&format!("DEL {key}"));
+    thread::sleep(5 * SHORT);
+    assert_eq!(registered(), "", "a stopped consumer can be deleted");
 }
 
 pub fn closed_connections_repeat_no_message(mode: Mode) {

@@ -885,6 +885,24 @@ fn scheduler_logs_required_acl_permissions() {
 }
 
 #[test]
+fn item_that_cannot_be_removed_is_not_published() {
+    let server = server();
+    let streams = open(&server.url(), "no-zrem", 1);
+    let publisher = streams.publisher("no-zrem").unwrap();
+    let message = publisher.message("T", "B");
+    message.deliver_after(HOUR).publish().unwrap();
+    command_text(&server, &["ACL", "SETUSER", "default", "-zrem"]);
+    let queue = "re:dl:{no-zrem}";
+    let id = run_command(&server, &["ZRANGE", queue, "0", "0"]).items()[0].text();
+    command_text(&server, &["ZADD", queue, "1", &id]);
+    wait_until("the error", || {
+        !logged(&["event=delayed_publish_failed topic=no-zrem)", "+zrem"]).is_empty()
+    });
+    // Otherwise each retry would publish it again.
+    assert_eq!(stream_len(&server, "no-zrem", 0), 0);
+}
+
+#[test]
 fn items_handled_before_a_general_error_are_reported() {
     let server = server();
     let streams = open(&server.url(), "partial", 1);
