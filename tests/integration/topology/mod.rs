@@ -4,6 +4,7 @@ mod cluster;
 mod cluster_faults;
 mod failover;
 mod lost_history;
+mod planned_failover;
 mod primary_switch;
 #[cfg(feature = "tls")]
 mod random_faults;

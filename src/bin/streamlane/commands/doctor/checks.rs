@@ -90,7 +90,19 @@ fn role(facts: &ServerFacts) -> Finding {
             .with_fix("connect to the primary, or to a hostname that follows failovers"),
         Some("master") => {
             let n = facts.number("connected_slaves").unwrap_or(0);
-            CheckStatus::Ok.finding("role", format!("a primary with {n} replica(s){part}"))
+            let layout = format!("a primary with {n} replica(s){part}");
+            // `CLUSTER FAILOVER` pauses writes itself.
+            if n < 2 || !part.is_empty() {
+                return CheckStatus::Ok.finding("role", layout);
+            }
+            let message = format!(
+                "{layout}: SENTINEL FAILOVER or a manual promotion loses acknowledged messages if \
+                 WaitForReplicas is below {n}"
+            );
+            CheckStatus::Warn.finding("role", message).with_fix(format!(
+                "run CLIENT PAUSE 60000 WRITE on the primary first (see the failover guide), or set \
+                 WaitForReplicas to {n}"
+            ))
         }
         _ => CheckStatus::Unknown.finding("role", "the server does not report its role"),
     }

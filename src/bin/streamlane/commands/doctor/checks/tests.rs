@@ -127,8 +127,14 @@ fn checks_role_and_connection_limits() {
     for (info, expected) in [
         (&[("role", "master")][..], Fine),
         (&[("role", "slave")], Error),
+        (&[("role", "master"), ("connected_slaves", "1")], Fine),
+        (&[("role", "master"), ("connected_slaves", "2")], Warn),
         (
-            &[("role", "master"), ("cluster_enabled", "1")],
+            &[
+                ("role", "master"),
+                ("cluster_enabled", "1"),
+                ("connected_slaves", "2"),
+            ],
             CheckStatus::Ok,
         ),
         (&[], Unknown),
