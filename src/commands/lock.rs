@@ -33,6 +33,9 @@ mod tests {
         let c = &mut target.connect("test", None, minute).unwrap();
         let holds = |c: &mut _, token| acquire("lock", token, minute).run(c, minute).unwrap();
         assert_eq!(["a", "a", "b"].map(|t| holds(c, t)), [true, true, false]);
+        // As if the server's clock was set back by an hour.
+        server.command(&["PEXPIRE", "lock", "3660000"]).unwrap();
+        assert!(!holds(c, "b"));
         let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();
         assert!((1..=60_000).contains(&ttl), "{ttl}");
         for token in ["b", "a"] {

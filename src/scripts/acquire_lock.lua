@@ -7,6 +7,8 @@ local holder = redis.call('GET', KEYS[1])
 if holder == ARGV[1] then
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
 elseif holder then
+  -- The lock outlasts its TTL if the server's clock was set back.
+  redis.call('PEXPIRE', KEYS[1], ARGV[2], 'LT')
   return 0
 else
   redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])

@@ -64,7 +64,8 @@ scripts! {
     PUBLISH_DUE_DESPITE_OOM = "publish_due", "allow-oom", ["clock"];
 
     // Partition leases
-    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline"];
+    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry"];
+    SHORTEN_EXPIRIES = "shorten_expiries", "allow-oom", ["clock", "deadline", "map", "expiry"];
     RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"];
     LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"];
 
@@ -143,7 +144,7 @@ mod tests {
     /// Lua resolves names at run time, so loading a script does not detect a missing prelude.
     #[test]
     fn every_script_defines_the_functions_it_calls() {
-        let built_in = "function ipairs pcall select tonumber tostring type unpack";
+        let built_in = "function ipairs pairs pcall select tonumber tostring type unpack";
         let callbacks = ["f", "on_added"];
         let is_name = |c: char| c.is_alphanumeric() || c == '_' || c == '.';
         for (file, script) in ALL {

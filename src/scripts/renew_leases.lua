@@ -7,14 +7,15 @@
 --
 -- Foreign members (other RedisEvents implementations, whose token has no incarnation) take up to
 -- ceil(partitions / members). While one is alive, no member gives up partitions below that share.
+-- Once they have left a partition unassigned, the `foreign-full` field ends further offers.
 --
 -- KEYS: 1 ownership hash, 2 expiry set.
 -- ARGV (lists are separated by spaces):
---    1 lease token
+--    1 expiry mode, see prelude/lease.lua
 --    2 TTL in ms
 --    3 partition count
 --    4 presence field
---    5 expiry mode, see prelude/lease.lua
+--    5 lease token
 --    6 `first` for the first renewal, `again` if the previous one is still valid, else `back`
 --    7 maximum number of partitions
 --    8 `1` if acquiring and releasing are allowed, else `0`
@@ -22,7 +23,7 @@
 --   10 partitions to acquire and keep regardless of the plan
 --   11 excluded partitions
 --   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
---   13 process field (see assignment/leased/local_members.rs), or empty
+--   13 process field (see `LeaseHolder::process_field`)
 --   14 deadline, see prelude/deadline.lua
 -- Reply: {'superseded', token} if a newer process holds the presence field. Otherwise:
 --    1 held partitions
@@ -30,9 +31,8 @@
 --    3 restored partitions, preceded by `p` if the presence field was restored
 --    4 ms until another member's field next expires (or -1), HLEN, and the server time
 --    5 the fields and values of the ownership hash
-local owners_key, expiries_key = KEYS[1], KEYS[2]
-local token, ttl, partitions, presence = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
-local has_field_ttl, phase, max = ARGV[5] == 'f', ARGV[6], math.min(tonumber(ARGV[7]), partitions)
+local partitions, presence, token = tonumber(ARGV[3]), ARGV[4], ARGV[5]
+local phase, max = ARGV[6], math.min(tonumber(ARGV[7]), partitions)
 local may_acquire, process_field = ARGV[8] == '1', ARGV[13]
 local function parse_set(text)
   local set = {}
@@ -48,22 +48,21 @@ if not has_field_ttl then
     redis.call('ZREM', expiries_key, name)
   end
 end
-local function extend(...)
-  local names, scores = {...}, {}
-  if has_field_ttl then return redis.call('HPEXPIRE', owners_key, ttl, 'FIELDS', #names, ...) end
-  for i, name in ipairs(names) do scores[2 * i - 1], scores[2 * i] = now + ttl, name end
-  redis.call('ZADD', expiries_key, unpack(scores))
-end
-local function remaining(name)
-  if has_field_ttl then return redis.call('HPTTL', owners_key, 'FIELDS', 1, name)[1] end
-  local score = redis.call('ZSCORE', expiries_key, name)
-  return score and score - now or -1
-end
+local function extend(...) expire_in(ttl, ...) end
 
-local before, stored = {}, redis.call('HGETALL', owners_key)
-for i = 1, #stored, 2 do before[stored[i]] = stored[i + 1] end
+local before = to_map(redis.call('HGETALL', owners_key))
+shorten_expiries(before)
 local presence_token = before[presence]
-if presence_token and presence_token ~= token and phase ~= 'first' then
+-- A failover can restore the entries of an earlier process with this instance ID.
+local function is_predecessor(other)
+  local pattern = '^process:%x+,%d+,(%d+)'
+  for name, value in pairs(before) do
+    local started = value == other and string.match(name, pattern)
+    if started then return tonumber(started) < tonumber(string.match(process_field, pattern)) end
+  end
+end
+local replaces = phase == 'first' or presence_token and presence_token ~= token and is_predecessor(presence_token)
+if presence_token and presence_token ~= token and not replaces then
   -- Only add missing expiries, in case the newer process has died.
   for _, name in ipairs(redis.call('HKEYS', owners_key)) do
     if remaining(name) < 0 then extend(name) end
@@ -72,21 +71,18 @@ if presence_token and presence_token ~= token and phase ~= 'first' then
 end
 if has_field_ttl then redis.call('DEL', expiries_key) end
 if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
-if process_field == '' then
-  extend(presence)
-else
-  if not before[process_field] then redis.call('HSETNX', owners_key, process_field, token) end
-  extend(presence, process_field)
-end
+if not before[process_field] then redis.call('HSETNX', owners_key, process_field, token) end
+extend(presence, process_field)
 -- Free the leases of an earlier process with this instance ID, which fences its commits. A foreign
 -- member keeps its leases, because its commits are not fenced.
-if phase == 'first' then
+if replaces then
   local instance = string.sub(presence, 3) .. '|'
   for p = 0, partitions - 1 do
     local owner = redis.call('HGET', owners_key, p)
     if owner and owner ~= token and string.sub(owner, 1, #instance) == instance and is_native(owner) then
       redis.call('HDEL', owners_key, p)
       redis.call('ZREM', expiries_key, p)
+      before[tostring(p)] = nil
     end
   end
 end
@@ -108,7 +104,7 @@ local limits_field = 'takes:' .. string.sub(presence, 3)
 if max < partitions or excluded ~= '' then
   redis.call('HSET', owners_key, limits_field, max .. ' ' .. excluded)
   extend(limits_field)
-elseif (phase == 'first' or before[limits_field]) and redis.call('HDEL', owners_key, limits_field) == 1 then
+elseif (replaces or before[limits_field]) and redis.call('HDEL', owners_key, limits_field) == 1 then
   redis.call('ZREM', expiries_key, limits_field)
 end
 
@@ -118,7 +114,7 @@ local all = redis.call('HGETALL', owners_key)
 for i = 1, #all, 2 do
   local name, value = all[i], all[i + 1]
   fields[name] = value
-  if value ~= token and name ~= limits_field then
+  if value ~= token and name ~= limits_field and name ~= 'foreign-full' then
     local ttl_left = remaining(name)
     if ttl_left < 0 then
       extend(name)
@@ -141,6 +137,22 @@ for _, member in ipairs(members) do
   elseif fields['takes:' .. member.id] then
     local limit, rest = string.match(fields['takes:' .. member.id], '^(%d+)(.*)')
     member.max, member.excluded = tonumber(limit or partitions), parse_set(rest or '')
+  end
+end
+
+-- The value of `foreign-full` names the partition count and members, so a change allows a new offer.
+local is_foreign_full = false
+if has_foreign or fields['foreign-full'] then
+  local layout = {partitions}
+  for _, member in ipairs(members) do layout[#layout + 1] = member.value end
+  layout = redis.sha1hex(table.concat(layout, ' '))
+  is_foreign_full = fields['foreign-full'] == layout
+  for p in pairs(adopted) do is_foreign_full = is_foreign_full or has_foreign and not fields[tostring(p)] end
+  if is_foreign_full then
+    redis.call('HSET', owners_key, 'foreign-full', layout)
+    extend('foreign-full')
+  elseif redis.call('HDEL', owners_key, 'foreign-full') == 1 then
+    redis.call('ZREM', expiries_key, 'foreign-full')
   end
 end
 
@@ -173,6 +185,9 @@ end
 for p = 0, partitions - 1 do
   local member = by_token[fields[tostring(p)]]
   if member then assign(p, member) end
+end
+for _, member in ipairs(members) do
+  if is_foreign_full and not member.is_native then member.max = math.min(member.max, member.load) end
 end
 for p = 0, partitions - 1 do
   if not fields[tostring(p)] then

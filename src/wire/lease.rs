@@ -66,6 +66,12 @@ impl LeaseHolder {
     pub(crate) fn presence(&self) -> String {
         presence_of(self.instance())
     }
+
+    /// Returns `process:<incarnation>,<TTL>`, the name of the field that shows other members how long
+    /// this member's entries last. A leased member appends its start time and process.
+    pub(crate) fn process_field(&self, ttl_ms: u64) -> String {
+        format!("{PROCESS}{},{ttl_ms}", self.incarnation())
+    }
 }
 
 /// Returns the name of an instance's heartbeat field.

@@ -188,3 +188,29 @@ pub fn last_ids(server: &PrivateServer, topic: &str) -> Vec<Option<StreamId>> {
     };
     (0..8).map(last).collect()
 }
+
+/// Returns the keys of the ownership hash and the expiry set.
+pub fn lease_keys(topic: &str) -> [String; 2] {
+    ["o", "e"].map(|kind| format!("re:{kind}:{{{topic}}}:c"))
+}
+
+/// Returns a function that restores the current leases and closes all connections, like a failover
+/// to a replica that has received no later writes.
+pub fn save_leases(server: &PrivateServer, topic: &str) -> impl FnOnce() {
+    let [owners, expiries] = lease_keys(topic);
+    run_command(server, &["COPY", &owners, "owners"]);
+    run_command(server, &["COPY", &expiries, "expiries"]);
+    move || {
+        let mut client = server.client().unwrap();
+        for command in [
+            "MULTI",
+            &format!("COPY owners {owners} REPLACE"),
+            &format!("COPY expiries {expiries} REPLACE"),
+            "CLIENT KILL TYPE normal",
+            "EXEC",
+        ] {
+            let words: Vec<_> = command.split(' ').collect();
+            client.command(&words).unwrap();
+        }
+    }
+}

@@ -1,14 +1,15 @@
 //! Detects members on this host whose process has exited, so that their leases need not expire.
 //!
-//! Each member stores its token in the field `process:<incarnation>:<scope>:<PID>:<start time>` of
-//! the ownership hash, or in `process:<incarnation>` if it cannot identify its process. A restart
-//! under the same name therefore changes the length of the hash, which the older process polls.
+//! Each member stores its token in a field of the ownership hash, which is named
+//! `process:<incarnation>,<TTL>,<server time at start>`. If it can identify its process, it appends
+//! `:<scope>:<PID>:<start time>`. A restart under the same name therefore changes the length of the
+//! hash, which the older process polls.
 
 use std::collections::VecDeque;
 
 use crate::{
     runtime::os,
-    wire::{LeaseHolder, PROCESS, hash_of},
+    wire::{LeaseHolder, hash_of},
 };
 
 /// The number of released members to remember.
@@ -24,31 +25,32 @@ pub(super) struct LocalMember {
     start_time: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct LocalMembers {
+    /// Empty before the first connection.
     own_field: String,
     /// The hash of [`os::pid_scope`].
     scope: Option<String>,
     members: Vec<LocalMember>,
     /// Clones of a VM snapshot share a scope, so a member that seems to have exited may renew
-    /// again. It is released only once.
+    /// again. It is released only once per connection.
     released: VecDeque<LeaseHolder>,
 }
 
 impl LocalMembers {
-    pub(super) fn new(token: &LeaseHolder) -> Self {
-        let (pid, incarnation) = (std::process::id(), token.incarnation());
-        let scope = os::pid_scope().map(|scope| format!("{:016x}", hash_of(scope.as_bytes())));
-        let own_field = match (&scope, os::start_time(pid)) {
-            (Some(scope), Some(start)) => format!("{PROCESS}{incarnation}:{scope}:{pid}:{start}"),
-            _ => format!("{PROCESS}{incarnation}"),
-        };
-        Self {
-            own_field,
-            scope,
-            members: Vec::new(),
-            released: VecDeque::new(),
+    /// Call this for each new connection. `server_ms` is the server's time.
+    pub(super) fn on_connect(&mut self, token: &LeaseHolder, ttl_ms: u64, server_ms: u64) {
+        // A failover may have restored the leases that were released.
+        self.released.clear();
+        if !self.own_field.is_empty() {
+            return;
         }
+        let (pid, name) = (std::process::id(), token.process_field(ttl_ms));
+        self.scope = os::pid_scope().map(|scope| format!("{:016x}", hash_of(scope.as_bytes())));
+        self.own_field = match (&self.scope, os::start_time(pid)) {
+            (Some(scope), Some(start)) => format!("{name},{server_ms}:{scope}:{pid}:{start}"),
+            _ => format!("{name},{server_ms}"),
+        };
     }
 
     /// Returns the name of this member's process field.
@@ -95,7 +97,12 @@ mod tests {
     #[test]
     fn member_has_exited_only_if_its_process_is_gone_from_this_scope() {
         let (me, other) = (LeaseHolder::read(b"a#1"), LeaseHolder::read(b"b#2"));
-        let (scope, pid) = (LocalMembers::new(&me).scope.unwrap(), std::process::id());
+        let connected = || {
+            let mut members = LocalMembers::default();
+            members.on_connect(&me, 1, 1);
+            members
+        };
+        let (scope, pid) = (connected().scope.unwrap(), std::process::id());
         let (start, unused) = (os::start_time(pid).unwrap(), i32::MAX);
         for (case, process, has_exited) in [
             ("running", format!(":{scope}:{pid}:{start}"), false),
@@ -106,7 +113,7 @@ mod tests {
             ("unidentified", String::new(), false),
         ] {
             let fields = [(format!("process:2{process}"), other.clone())];
-            let mut members = LocalMembers::new(&me);
+            let mut members = connected();
             members.update(&fields);
             assert_eq!(members.find_exited().is_some(), has_exited, "{case}");
             members.mark_released(other.clone());

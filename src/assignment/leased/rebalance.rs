@@ -71,9 +71,8 @@ const ADOPTION_INTERVALS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 10;
 
 /// How long an unassigned partition is left for a foreign member. `RedisEvents` acquires partitions only
-/// when it renews, by default every 10 s. The time doubles after each unaccepted offer, up to a limit.
+/// when it renews, by default every 10 s.
 const FOREIGN_OFFER: Duration = Duration::from_secs(15);
-const MAX_OFFER_DOUBLINGS: u32 = 2;
 
 /// The renewal interval while any partition is unassigned.
 const UNOWNED_INTERVAL: Duration = Duration::from_secs(1);
@@ -136,7 +135,7 @@ impl Rebalancer {
         let kept = self
             .adopted
             .iter()
-            .filter(|(_, kept)| kept.is_active(now, self.offer_time(0, timing)))
+            .filter(|(_, kept)| kept.is_active(now, self.offer_time(timing)))
             .map(|(p, _)| *p);
         let others_are_waiting = self
             .deleted
@@ -145,22 +144,17 @@ impl Rebalancer {
         let overdue = self
             .free_since
             .iter()
-            .filter(|(p, then)| {
-                let unaccepted = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
-                !others_are_waiting && since(then) >= self.offer_time(unaccepted, timing)
-            })
+            .filter(|(_, then)| !others_are_waiting && since(then) >= self.offer_time(timing))
             .map(|(p, _)| *p);
         kept.chain(overdue).collect()
     }
 
-    /// How long other members get to acquire an unassigned partition, after `unaccepted` earlier offers.
-    fn offer_time(&self, unaccepted: u32, timing: LeaseTiming) -> Duration {
+    /// How long other members get to acquire an unassigned partition.
+    fn offer_time(&self, timing: LeaseTiming) -> Duration {
         if !self.members.iter().any(LeaseHolder::is_foreign) {
             return timing.renew;
         }
-        timing
-            .renew
-            .max(FOREIGN_OFFER * (1 << unaccepted.min(MAX_OFFER_DOUBLINGS)))
+        timing.renew.max(FOREIGN_OFFER)
     }
 
     /// Returns `true` if free partitions may be acquired.
@@ -406,25 +400,11 @@ mod tests {
             ttl: 3 * second,
         };
         let (start, mut rebalancer) = (clock::now(), Rebalancer::default());
-        let is_offered: Vec<bool> = (0..1300)
-            .map(|n| {
-                let now = start + n * second;
-                let held: Vec<u32> = rebalancer
-                    .adoptable(now, timing)
-                    .into_iter()
-                    .chain([0])
-                    .collect();
-                let mut view = view(&held, &[], &["me"]);
-                view.members.insert(LeaseHolder::read(b"foreign"));
-                rebalancer.on_renewed(&view, 2, now, timing);
-                held.len() == 1
-            })
-            .collect();
-        let offers = is_offered.chunk_by(PartialEq::eq).filter(|run| run[0]);
-        assert_eq!(
-            offers.map(<[bool]>::len).collect::<Vec<_>>(),
-            [15, 30, 60, 60]
-        );
+        let mut view = view(&[0], &[], &["me"]);
+        view.members.insert(LeaseHolder::read(b"foreign"));
+        rebalancer.on_renewed(&view, 2, start, timing);
+        let adoptable = [14, 15].map(|n| rebalancer.adoptable(start + n * second, timing));
+        assert_eq!(adoptable, [set(&[]), set(&[1])]);
     }
 
     #[test]

@@ -89,7 +89,7 @@ pub(crate) fn spawn(lease: &Arc<Lease>, callbacks: AssignmentCallbacks) -> Resul
         lanes: Arc::clone(&callbacks.lanes),
         rebalancer: Rebalancer::default(),
         takeover_delay: TakeoverDelay::default(),
-        local_members: LocalMembers::new(lease.token()),
+        local_members: LocalMembers::default(),
         connection: context
             .tasks
             .connection(&context.env.target, mailbox.interrupt()),
@@ -560,6 +560,9 @@ impl Renewer {
             .time(connection, timeout)
             .map_err(|e| e.with_operation("renew leases"))?;
         self.server = ServerClock { ms, requested_ms };
+        let ttl_ms = clock::ceil_ms(context.ttl());
+        self.local_members
+            .on_connect(self.lease.token(), ttl_ms, ms);
         self.lease.set_has_field_ttl(has_field_ttl);
         self.probed = Some(id);
         Ok(())
@@ -594,11 +597,11 @@ impl Renewer {
             .takeover_delay
             .deferred(n, now, context.env.settings.shutdown_timeout);
         let args = (
-            me.as_str(),
+            lease.expiry_mode(),
             clock::ceil_ms(context.ttl()),
             n,
             me.presence(),
-            lease.expiry_mode(),
+            me.as_str(),
             phase,
             context.env.settings.max_partitions.unwrap_or(n),
             may_acquire,

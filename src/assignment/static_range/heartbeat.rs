@@ -78,6 +78,7 @@ impl StaticAssignor {
             lanes: Arc::clone(&callbacks.lanes),
             store: OwnerStore::new(context, &self.token, mailbox.interrupt()),
             first: true,
+            last_connection: None,
             state: StaticState::default(),
             entries: OwnerEntries::default(),
             resolver: ConflictResolver::new(
@@ -104,6 +105,8 @@ struct Heartbeat {
     store: OwnerStore,
     /// Set until the first heartbeat.
     first: bool,
+    /// The connection of the last successful heartbeat.
+    last_connection: Option<u64>,
     state: StaticState,
     /// The ownership hash after the last heartbeat.
     entries: OwnerEntries,
@@ -230,6 +233,10 @@ impl Heartbeat {
     fn heartbeat(&mut self, partitions: u32) -> Result<()> {
         self.release()?;
         let [before, after] = self.store.heartbeat(self.state.held())?;
+        let connection = self.store.connection_id();
+        if std::mem::replace(&mut self.last_connection, connection) != connection {
+            self.state.forget_writes();
+        }
         let me = &self.assignor.token;
         let findings = self.state.on_heartbeat(&before, &after, me, partitions);
         self.entries = after;

@@ -8,7 +8,7 @@ use crate::{
     error::Result,
     net::{Connection, Interrupt, PooledConnection},
     runtime::clock,
-    scripts::RELEASE_LEASES,
+    scripts::{RELEASE_LEASES, SHORTEN_EXPIRIES},
     wire::LeaseHolder,
 };
 
@@ -47,15 +47,23 @@ impl OwnerStore {
         &mut self.connection
     }
 
+    /// Identifies the connection of the last request.
+    pub(super) fn connection_id(&self) -> Option<u64> {
+        self.probed
+    }
+
     /// Writes this instance's partitions and presence with a fresh TTL. Returns the hash from
     /// before and after the write.
     ///
-    /// Blocks for one round trip, or four without hash field expiry.
+    /// Blocks for two round trips, or four without hash field expiry.
     pub(super) fn heartbeat(&mut self, held: &BTreeSet<u32>) -> Result<[OwnerEntries; 2]> {
         let fields = self.fields(held, true);
         self.run("register ownership", |store, c| {
             let (context, me) = (&store.context, store.me.as_str());
             let (key, ttl) = (&context.env.keys.ownership, clock::ceil_ms(context.ttl()));
+            let mode = if store.has_field_ttl { "f" } else { "s" };
+            let (keys, args) = ((key, &context.env.keys.expiries), (mode, ttl, NO_DEADLINE));
+            let now: u64 = SHORTEN_EXPIRIES.invoke(c, keys, args, context.timeout())?;
             let read = || commands::hgetall(key).map(|all| Some(OwnerEntries::parse(all)));
             let pairs: Vec<_> = fields.iter().map(|field| (field, me)).collect();
             let write = commands::hset(key, pairs).map(|()| None);
@@ -63,7 +71,6 @@ impl OwnerStore {
                 let expire = commands::hpexpire(key, ttl, &fields).map(|()| None);
                 ([read(), write, expire, read()], 1, 2)
             } else {
-                let now = commands::time().run(c, context.timeout())?;
                 remove_expired(c, context, now).inspect_err(|_| {
                     // Other tasks must not inherit an open transaction or a watched key.
                     let _ = (commands::discard(), commands::unwatch()).run(c, context.timeout());
@@ -97,7 +104,9 @@ impl OwnerStore {
 
     fn fields(&self, partitions: &BTreeSet<u32>, presence: bool) -> Vec<String> {
         let fields = partitions.iter().map(u32::to_string);
-        fields.chain(presence.then(|| self.me.presence())).collect()
+        let ttl_ms = clock::ceil_ms(self.context.ttl());
+        let own = presence.then(|| [self.me.presence(), self.me.process_field(ttl_ms)]);
+        fields.chain(own.into_iter().flatten()).collect()
     }
 
     /// Calls `f` with a connection whose server has been probed.
@@ -193,8 +202,8 @@ mod tests {
         assert!(eventually(Duration::from_secs(20), gone));
         assert_eq!(
             fields(&server).len(),
-            3,
-            "expected two partitions and one presence field"
+            4,
+            "expected two partitions, a presence field and a process field"
         );
         let [before, _] = first.heartbeat(&BTreeSet::new()).unwrap();
         assert_eq!(before.members, [b].into(), "renewed entries must remain");
@@ -210,14 +219,16 @@ mod tests {
         own.heartbeat(&[0, 1, 2].into()).unwrap();
         theirs.heartbeat(&[1].into()).unwrap();
         own.release(&[2].into(), false).unwrap();
-        let presence = [a.presence(), b.presence()];
+        let presence = [&a, &b]
+            .map(|m| [m.presence(), m.process_field(600_000)])
+            .concat();
         let all = |partitions: &[&str], of: &[String]| -> BTreeSet<String> {
             let partitions = partitions.iter().map(|c| (*c).to_owned());
             partitions.chain(of.iter().cloned()).collect()
         };
         assert_eq!(fields(&server), all(&["0", "1"], &presence));
         own.release(&[0, 1].into(), true).unwrap();
-        assert_eq!(fields(&server), all(&["1"], &presence[1..]));
+        assert_eq!(fields(&server), all(&["1"], &presence[2..]));
         theirs.release(&[1].into(), true).unwrap();
         assert_eq!(fields(&server), BTreeSet::new());
         let left = server.command(&["ZCARD", "re:e:{t}:c"]).unwrap();

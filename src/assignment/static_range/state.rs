@@ -92,6 +92,11 @@ impl StaticState {
         findings
     }
 
+    /// Call this after reconnecting, because a failover can restore the entries of a previous process.
+    pub(super) fn forget_writes(&mut self) {
+        self.written.clear();
+    }
+
     pub(super) fn held(&self) -> &BTreeSet<u32> {
         &self.held
     }

@@ -9,7 +9,7 @@ use streamlane::{
     *,
 };
 
-use crate::support::{process::Process, *};
+use crate::support::{leases::save_leases, process::Process, *};
 
 /// The URL, topic and delivery mode of the child process.
 const JOB: &str = "STREAMLANE_RESTART_JOB";
@@ -58,6 +58,7 @@ fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }
     let topic = &*unique_topic();
     let (server, seen) = (server(), Seen::default());
     start_child(&server, topic, delivery, "").kill();
+    let roll_back = save_leases(&server, topic);
     let streams = open(&server.url(), topic, 2);
     let consumer = recording(builder(&streams, topic, delivery), &seen)
         .start()
@@ -68,6 +69,12 @@ fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }
         "{ownership}"
     );
     assert_eq!(seen.wait_for(1), ["in flight"]);
+    roll_back();
+    publish_to(&open(&server.url(), topic, 2), topic, 1, &["next"]);
+    wait_until("the second takeover", || {
+        let releases = logged(&[&format!("event=dead_process_released topic={topic} ")]);
+        releases.len() == 2 && seen.all().contains(&"next".to_owned())
+    });
     consumer.stop();
     let leases = format!("re:o:{{{topic}}}:c");
     assert_eq!(command_int(&server, &["EXISTS", &leases]), 0);

@@ -5,4 +5,5 @@ mod lease_faults;
 mod lease_lifecycle;
 mod lease_release;
 mod leases;
+mod rollback;
 mod static_assignment;

@@ -76,7 +76,8 @@ impl Member {
 fn ownership_fields(server: &PrivateServer, topic: &str) -> BTreeSet<String> {
     let key = format!("re:o:{{{topic}}}:c");
     let all = server.command(&["HKEYS", &key]).unwrap();
-    all.items().iter().map(testing::Reply::text).collect()
+    let names = all.items().iter().map(testing::Reply::text);
+    names.filter(|name| !name.starts_with("process:")).collect()
 }
 
 fn errors(topic: &str) -> Vec<String> {

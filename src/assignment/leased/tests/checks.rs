@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::world::{DUMP, Field, MemberProfile, N, SLACK, World};
+use super::{
+    plan::FOREIGN_FULL,
+    world::{DUMP, Field, MemberProfile, N, SLACK, World},
+};
 use crate::{
     assignment::leased::rebalance::RenewalView,
     wire::{LeaseHolder, PRESENCE},
@@ -55,7 +58,7 @@ impl World {
         let others = self
             .fields
             .iter()
-            .filter(|(name, f)| f.value != me && **name != takes);
+            .filter(|(name, f)| f.value != me && **name != takes && *name != FOREIGN_FULL);
         let end = others.filter_map(|(_, field)| field.expiry).min();
         assert_eq!(view.next_expiry.is_some(), end.is_some());
         if let (Some(left), Some(end)) = (view.next_expiry, end) {

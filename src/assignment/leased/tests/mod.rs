@@ -63,11 +63,11 @@ fn script_after_deadline_has_no_effect() {
     };
     let now = crate::runtime::clock::unix_ms(crate::runtime::clock::wall());
     let renewal = [
-        "x|a#0badcafe",
+        "s",
         "60000",
         "4",
         "i:x",
-        "s",
+        "x|a#0badcafe",
         "first",
         "4",
         "1",
@@ -75,12 +75,12 @@ fn script_after_deadline_has_no_effect() {
         "",
         "",
         "",
-        "",
+        "process:0badcafe,60000,1",
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in [
-        (&RENEW_LEASES, &renewal[..], 0, 5),
-        (&RELEASE_LEASES, &release[..], 5, 2),
+        (&RENEW_LEASES, &renewal[..], 0, 6),
+        (&RELEASE_LEASES, &release[..], 6, 3),
     ] {
         let late = run(script, args, now - 60_000).unwrap_err();
         assert!(late.to_string().contains("LATE"), "{late}");

@@ -8,6 +8,8 @@ use std::{
 use super::world::{Field, Fields, N};
 use crate::wire::{LeaseHolder, PRESENCE};
 
+pub(super) const FOREIGN_FULL: &str = "foreign-full";
+
 /// A live member in the plan.
 pub(super) struct PlannedMember<'a> {
     pub(super) value: &'a str,
@@ -66,6 +68,11 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
         let value = &fields[&p.to_string()].value;
         if let Some(owner) = members.iter().position(|m| m.value == value) {
             give(&mut members, p, owner);
+        }
+    }
+    for member in &mut members {
+        if fields.contains_key(FOREIGN_FULL) && !is_ours(member.value) {
+            member.max = member.max.min(member.load);
         }
     }
     for p in free {

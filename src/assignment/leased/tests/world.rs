@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::plan::plan;
+use super::plan::{FOREIGN_FULL, plan};
 use crate::{
     assignment::leased::{
         rebalance::{LeaseTiming, Rebalancer},
@@ -57,6 +57,8 @@ pub(super) struct Member {
     pub(super) profile: MemberProfile,
     pub(super) rebalancer: Rebalancer,
     pub(super) first: bool,
+    /// The name of the process field. Its start time is the member's index.
+    process: String,
     /// When the member considers its leases expired.
     pub(super) until: Instant,
     pub(super) alive: bool,
@@ -209,7 +211,9 @@ impl World {
         } else {
             LeaseHolder::new(id, &pod)
         };
+        let process = token.process_field(clock::ceil_ms(TIMING.ttl));
         self.members.push(Member {
+            process: format!("{process},{}", self.members.len()),
             token,
             profile,
             rebalancer: Rebalancer::default(),
@@ -279,11 +283,11 @@ impl World {
         let adopted = m.rebalancer.adoptable(now, TIMING);
         let may_acquire = m.rebalancer.may_acquire(now, TIMING);
         let args = [
-            m.value(),
+            self.mode().to_owned(),
             TIMING.ttl.as_millis().to_string(),
             N.to_string(),
-            m.token.presence(),
-            self.mode().to_owned(),
+            self.members[i].token.presence(),
+            self.members[i].value(),
             state.to_owned(),
             self.members[i].profile.max.to_string(),
             u8::from(may_acquire).to_string(),
@@ -291,14 +295,16 @@ impl World {
             numbers(&adopted),
             numbers(&self.members[i].profile.excluded),
             String::new(),
-            String::new(),
+            self.members[i].process.clone(),
         ];
         let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
 
-        let (me, presence) = (&args[0], &args[3]);
+        let (me, presence) = (&args[4], &args[3]);
         let live = self.value(presence).filter(|value| value != me);
-        if let Some(later) = live.filter(|_| state != "first") {
+        let is_predecessor = |m: &Member| live.is_some() && self.value(&m.process) == live;
+        let replaces = state == "first" || self.members[..i].iter().any(is_predecessor);
+        if let Some(later) = live.filter(|_| !replaces) {
             let matches_successor = matches!(&renewal, Renewal::Superseded(matches_successor) if matches_successor.as_str() == later);
             assert!(matches_successor, "{renewal:?} instead of {later}");
             let m = &mut self.members[i];
@@ -313,7 +319,7 @@ impl World {
         let Renewal::Renewed(view) = renewal else {
             panic!("{renewal:?} without a newer process");
         };
-        if state == "first" {
+        if replaces {
             self.fence_earlier_processes(&LeaseHolder::read(me.as_bytes()));
         }
         let before = view.held.intersection(&self.owned_by(me)).count();
@@ -369,7 +375,8 @@ impl World {
     ) -> Expected {
         let m = &self.members[i];
         let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
-        let profile = m.profile.clone();
+        let (profile, process) = (m.profile.clone(), m.process.clone());
+        self.extend(process, &me);
         let presence_gone = again && !self.fields.contains_key(&presence);
         self.extend(presence, &me);
         let mut restored = valid.clone();
@@ -389,6 +396,7 @@ impl World {
             field.expiry.get_or_insert(expiry);
         }
 
+        self.update_foreign_full(adopted);
         let plan = plan(&self.fields, &me, adopted);
         let mut held = self.owned_by(&me);
         let mut acquired: BTreeSet<u32> = (0..N).collect();
@@ -405,6 +413,23 @@ impl World {
             restored,
             presence_gone,
             acquired,
+        }
+    }
+
+    /// Sets the field when a partition is adopted, and keeps it while the members stay the same.
+    fn update_foreign_full(&mut self, adopted: &BTreeSet<u32>) {
+        let present = self.fields.iter().filter(|f| f.0.starts_with(PRESENCE));
+        let members: BTreeSet<_> = present.map(|f| f.1.value.as_str()).collect();
+        let has_foreign = members
+            .iter()
+            .any(|m| LeaseHolder::read(m.as_bytes()).is_foreign());
+        let layout = format!("{N} {}", Vec::from_iter(members).join(" "));
+        let layout = hex::encode(sha1_smol::Sha1::from(layout).digest().bytes());
+        let adopts = has_foreign && adopted.iter().any(|p| self.owner(*p).is_none());
+        if adopts || self.value(FOREIGN_FULL) == Some(&layout) {
+            self.extend(FOREIGN_FULL.to_owned(), &layout);
+        } else {
+            self.fields.remove(FOREIGN_FULL);
         }
     }
 
@@ -446,7 +471,7 @@ impl World {
         m.rebalancer.clear();
         let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
         let mut names: BTreeSet<String> = (0..N).map(|p| p.to_string()).collect();
-        names.insert(presence.clone());
+        names.extend([presence.clone(), m.process.clone()]);
         if self.value(&presence) == Some(&me) {
             self.fields.remove(&takes);
         }
