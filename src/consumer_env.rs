@@ -3,7 +3,10 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    config::{ConsumerSettings, Delivery, OnError, Persist, ReadMode, Settings, TopicSettings},
+    config::{
+        ConsumerSettings, Defaults, Delivery, OnError, Persist, ReadMode, Section as _, Settings,
+        TopicSettings,
+    },
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
@@ -22,6 +25,10 @@ pub(crate) struct ConsumerEnv {
     pub(crate) member: String,
     /// Every field has its effective value, including the defaults that depend on other settings.
     pub(crate) settings: ConsumerSettings,
+    /// Whether `OnError` was left unset.
+    pub(crate) has_default_policy: bool,
+    /// Whether a retryable error of this library blocks a message, regardless of the policy.
+    pub(crate) blocks_on_retryable_errors: bool,
     pub(crate) topic_settings: TopicSettings,
     pub(crate) filter: Filter,
     /// The time limit for connecting, and for one request of a background task.
@@ -47,7 +54,8 @@ impl ConsumerEnv {
         trims: Arc<TrimCounters>,
     ) -> Self {
         let is_queue = settings.delivery.is_queue();
-        settings.on_error = settings.effective_on_error();
+        let has_default_policy = !settings.is_set("OnError");
+        settings.resolve_error_policy(client.defaults);
         settings.lease_ttl = settings.effective_lease_ttl();
         settings.lease_renew = settings.effective_lease_renew();
         settings.max_deliveries = match settings.max_deliveries {
@@ -71,6 +79,8 @@ impl ConsumerEnv {
             },
             filter: Filter::new(&settings.filter).with_fields(topic, fields),
             settings,
+            has_default_policy,
+            blocks_on_retryable_errors: client.defaults == Defaults::Lossless,
             topic_settings,
             timeout: client.connect_timeout,
             max_entry_bytes: client.max_message_bytes as usize,

@@ -38,7 +38,7 @@
 //!
 //! Before you go to production:
 //!
-//! - Choose an [error policy](guide::error_handling). By default, a failed message is skipped.
+//! - Choose an [error policy](guide::error_handling). By default, a failed message is dead-lettered.
 //! - Set the topic's [retention](guide::retention). By default, a partition keeps about 10,000
 //!   messages and deletes older ones even if they are unread.
 //! - Install a logger for the `log` crate, so that you see [warnings](guide::log_events).

@@ -1,7 +1,19 @@
-//! RedisEvents settings that this crate does not implement. Recognizing them lets services share a
-//! settings file without silently ignoring keys.
+//! The defaults of RedisEvents, and its settings that this crate does not implement. Recognizing them lets
+//! services share a settings file without silently ignoring keys.
 
 use super::section::SectionKind;
+
+choices! {
+    /// A set of defaults. Settings that are set explicitly take precedence.
+    pub enum Defaults {
+        /// No message is discarded unless a setting chooses that.
+        Lossless,
+        /// The behaviour of `RedisEvents`, which can lose messages. A failed message is skipped
+        /// ([`OnError::BestEffort`](super::OnError::BestEffort)), even after a retryable error of this library, and
+        /// `MaxDeliveries` is 0. A `LeasedQueue`, which `RedisEvents` does not have, still retries.
+        RedisEvents,
+    }
+}
 
 /// The obsolete spelling of `Delivery`. It is bound after all other keys of its source.
 pub(super) const USE_CONSUMER_GROUP: &str = "UseConsumerGroup";

@@ -7,6 +7,7 @@ use super::{
         FLAG, Integer, Opt, STRING, SettingCodec, StringList, TIMESTAMP, choice, micros, millis,
         seconds,
     },
+    compat::Defaults,
     section::Section as _,
 };
 
@@ -97,11 +98,12 @@ section! {
         /// topic is trimmed. `Immediate` deletes them on acknowledgement; use it only if the topic
         /// has no other consumers. `AllGroups` deletes them once every consumer has processed them.
         ack_delete: AckDelete = AckDelete::None, "AckDelete", choice::<AckDelete>();
-        /// The policy for ordinary handler errors. `BestEffort` skips the message. `StopPartition`
-        /// stops its partition. `Fail` stops the consumer. `DeadLetter` (or `Park`)
-        /// retries the message in order, then dead-letters it. `Retry` (queue modes only) retries
-        /// it later, out of order, then dead-letters it. For a `LeasedQueue`, the default is `Retry`.
-        on_error: OnError = OnError::BestEffort, "OnError", choice::<OnError>();
+        /// The policy for ordinary handler errors. `DeadLetter` (or `Park`) retries the message in
+        /// order, then dead-letters it. `Retry` (queue modes only) retries it later, out of order,
+        /// then dead-letters it. `BestEffort` skips it. `StopPartition` stops its partition. `Fail`
+        /// stops the consumer. Unset: an ordered consumer dead-letters without retrying, and the
+        /// queue modes use `Retry`.
+        on_error: OnError = OnError::DeadLetter, "OnError", choice::<OnError>();
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `OnError` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
@@ -109,6 +111,7 @@ section! {
         max_deliveries: u32 = 20, "MaxDeliveries", Integer("deliveries", 0, 1_000_000);
         /// Number of retries under `DeadLetter` before a message is dead-lettered. With 0, the first
         /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
+        /// The default is 0 unless `OnError` is set.
         dead_letter_attempts: u32 = 5, "Park:Attempts", Integer("attempts", 0, 1_000_000);
         /// Initial backoff under `DeadLetter`. It doubles with each retry.
         dead_letter_backoff_base: Duration = Duration::from_millis(100), "Park:BackoffBaseMs",
@@ -129,10 +132,17 @@ section! {
             millis(0, 86_400_000);
         /// Maximum random increase of each backoff under `Retry`.
         retry_jitter: u32 = 25, "Retry:JitterPercent", Integer("percent", 0, 100);
-        /// Approximate maximum number of dead letters. The oldest are deleted when a new one is
-        /// added.
+        /// Queue modes only. While this many retries are waiting, the consumer reads no new messages
+        /// and its partitions are blocked. Messages that were already read can exceed the limit.
+        retry_max_waiting: u64 = 100_000, "Retry:MaxWaiting", Integer("messages", 1, 1_000_000_000);
+        /// Maximum number of dead letters. At the limit, a failed message blocks its partition until
+        /// dead letters are deleted, unless `DeadLetters:Evict` is set. Health is Degraded from half
+        /// of the limit.
         dead_letters_max_len: u64 = 100_000, "DeadLetters:MaxLen",
             Integer("messages", 1, 1_000_000_000);
+        /// Whether the oldest dead letters are permanently deleted to make room for new ones.
+        /// `DeadLetters:MaxLen` is then approximate.
+        dead_letters_evict: bool = false, "DeadLetters:Evict", FLAG;
         /// Approximate maximum age of dead letters. Older ones are deleted when a new one is added,
         /// and at least once a minute while the consumer runs. 0 means no age limit.
         dead_letters_max_age: Duration = Duration::ZERO, "DeadLetters:MaxAgeSeconds",
@@ -236,11 +246,24 @@ impl ConsumerSettings {
     }
 
     /// Returns `OnError`, or the default of the delivery mode.
-    pub(crate) fn effective_on_error(&self) -> OnError {
-        match self.delivery {
-            Delivery::LeasedQueue if !self.is_set("OnError") => OnError::Retry,
-            _ => self.on_error,
+    pub(crate) fn effective_on_error(&self, defaults: Defaults) -> OnError {
+        match (self.delivery, defaults) {
+            _ if self.is_set("OnError") => self.on_error,
+            (Delivery::Ordered | Delivery::WorkQueue, Defaults::RedisEvents) => OnError::BestEffort,
+            (Delivery::Ordered, Defaults::Lossless) => OnError::DeadLetter,
+            _ => OnError::Retry,
         }
+    }
+
+    /// Fills in the defaults of error handling that depend on other settings.
+    pub(crate) fn resolve_error_policy(&mut self, defaults: Defaults) {
+        if !self.is_set("OnError") && !self.is_set("Park:Attempts") {
+            self.dead_letter_attempts = 0;
+        }
+        if defaults == Defaults::RedisEvents && !self.is_set("MaxDeliveries") {
+            self.max_deliveries = 0;
+        }
+        self.on_error = self.effective_on_error(defaults);
     }
 
     /// Returns the effective lease renewal interval.
@@ -325,8 +348,7 @@ choices! {
         /// Every instance reads every partition. Each message goes to one instance and is
         /// acknowledged individually. Order is not preserved.
         WorkQueue,
-        /// Each partition has one owner, which acknowledges messages individually. The default
-        /// error policy is [`OnError::Retry`].
+        /// Each partition has one owner, which acknowledges messages individually.
         LeasedQueue,
     }
 }
@@ -422,8 +444,12 @@ choices! {
 
 choices! {
     /// The policy for ordinary handler errors.
+    ///
+    /// By default, an ordered consumer dead-letters a failed message without retrying, and a queue uses
+    /// [`Retry`](Self::Retry). No policy applies to a [retryable](crate::Error::is_retryable) error of this library,
+    /// which blocks the message instead. See [error handling](crate::guide::error_handling).
     pub enum OnError {
-        /// The message is logged and skipped.
+        /// The message is logged and skipped, and is therefore lost to this consumer.
         BestEffort,
         /// The partition stops at the failed message. Other partitions continue.
         StopPartition,

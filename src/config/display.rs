@@ -26,7 +26,7 @@ impl Settings {
         for (i, entry) in self.consumers.iter().enumerate() {
             let mut entry = entry.clone();
             entry.consumer = Some(self.name_of(&entry));
-            entry.on_error = entry.effective_on_error();
+            entry.resolve_error_policy(self.defaults);
             let _ = write!(line, "; Consumers[{i}]: {}", values(&entry));
         }
         for (i, entry) in self.producers.iter().enumerate() {

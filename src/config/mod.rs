@@ -38,6 +38,7 @@ pub(crate) use self::display::settings_table;
 pub(crate) use self::tls::TlsOptions;
 pub use self::{
     acl::AclRole,
+    compat::Defaults,
     consumer::{
         AckDelete, ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead,
         ReadMode, StartFrom,

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
-    codec::{ADDRESS, FLAG, Integer, Opt, PASSWORD, PEM, PREFIX, STRING, SettingCodec, millis},
+    codec::{
+        ADDRESS, FLAG, Integer, Opt, PASSWORD, PEM, PREFIX, STRING, SettingCodec, choice, millis,
+    },
+    compat::Defaults,
     consumer::ConsumerSettings,
     credentials::{Credentials, CredentialsProvider},
     producer::ProducerSettings,
@@ -75,6 +78,9 @@ section! {
         /// share topics.
         key_prefix: String = DEFAULT_PREFIX.into(), "KeyPrefix", PREFIX,
             set(text: impl Into<String>) text.into();
+        /// The defaults for failed messages. `Lossless` dead-letters them. `RedisEvents` skips them,
+        /// as that library does.
+        defaults: Defaults = Defaults::Lossless, "Defaults", choice::<Defaults>();
         /// Whether topics may set `Trim` to `None` and grow without limit.
         allow_untrimmed: bool = false, "AllowUntrimmed", FLAG;
         /// Timeout for connecting to one server, including the handshake. If unset, the connection

@@ -45,7 +45,7 @@ impl Settings {
         others.consumers.clear();
         validate(&others, true, &mut problems);
         let path = format!("consumer {}/{}", consumer.topic, self.name_of(consumer));
-        check_consumer(path, consumer, &mut problems);
+        check_consumer(self, path, consumer, &mut problems);
         check_filter(self, consumer, &mut problems);
         problems.into_result()
     }
@@ -60,7 +60,7 @@ pub(super) fn validate(s: &Settings, environment_known: bool, problems: &mut Pro
         check_topic(s, name, topic, environment_known, problems);
     }
     for (i, consumer) in s.consumers.iter().enumerate() {
-        check_consumer(format!("Streams:Consumers[{i}]"), consumer, problems);
+        check_consumer(s, format!("Streams:Consumers[{i}]"), consumer, problems);
         check_filter(s, consumer, problems);
     }
     for (i, producer) in s.producers.iter().enumerate() {
@@ -263,7 +263,7 @@ fn retention_warning(name: &str, topic: &TopicSettings) -> Option<String> {
     Some(format!("Streams:Topics:{}:{reason}", printable(name)))
 }
 
-fn check_consumer(path: String, c: &ConsumerSettings, problems: &mut Problems) {
+fn check_consumer(s: &Settings, path: String, c: &ConsumerSettings, problems: &mut Problems) {
     let v = &mut Validator::new(c, path, problems);
     let c = &mut c.clone();
     c.clear_ignored();
@@ -272,8 +272,9 @@ fn check_consumer(path: String, c: &ConsumerSettings, problems: &mut Problems) {
     check_start(c, v);
     check_persist(c, v);
     check_instances(c, v);
-    check_dead_lettering(c, v);
-    check_delivery(c, v);
+    let policy = c.effective_on_error(s.defaults);
+    check_dead_lettering(c, policy, v);
+    check_delivery(c, policy, v);
     for (key, mode) in [
         ("MaxIdleDelayMs", ReadMode::Poll),
         ("BlockMs", ReadMode::Block),
@@ -390,14 +391,18 @@ fn check_instances(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>
     }
 }
 
-fn check_dead_lettering(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+fn check_dead_lettering(
+    c: &ConsumerSettings,
+    policy: OnError,
+    v: &mut Validator<'_, ConsumerSettings>,
+) {
     const DEAD_LETTER_KEYS: [&str; 4] = [
         "Park:Attempts",
         "Park:BackoffBaseMs",
         "Park:BackoffMaxMs",
         "Park:JitterPercent",
     ];
-    if c.on_error != OnError::DeadLetter {
+    if policy != OnError::DeadLetter {
         let text = "unless OnError is DeadLetter; remove it or set OnError to DeadLetter";
         v.no_effect(&DEAD_LETTER_KEYS, "OnError", text);
     } else if c.dead_letter_backoff_max < c.dead_letter_backoff_base {
@@ -413,7 +418,7 @@ fn check_dead_lettering(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSett
 }
 
 /// Rejects settings that do not apply to the delivery mode.
-fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+fn check_delivery(c: &ConsumerSettings, policy: OnError, v: &mut Validator<'_, ConsumerSettings>) {
     const ORDERED: [&str; 3] = ["Persist", "Backpressure:Enabled", "Backpressure:Capacity"];
     const RETRY: [&str; 4] = [
         "Retry:Attempts",
@@ -421,7 +426,8 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
         "Retry:BackoffMaxMs",
         "Retry:JitterPercent",
     ];
-    const QUEUES: [&str; 5] = [
+    const QUEUES: [&str; 6] = [
+        "Retry:MaxWaiting",
         "Claim:IdleMs",
         "Claim:IntervalMs",
         "AckDelete",
@@ -457,7 +463,7 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
              DeadLetter, or Delivery WorkQueue",
         );
     }
-    if c.effective_on_error() != OnError::Retry {
+    if policy != OnError::Retry {
         let text = "unless OnError is Retry; remove it or change OnError";
         v.no_effect(&RETRY, "OnError", text);
     }

@@ -78,6 +78,9 @@ impl ConsumerState {
             handled: stats.get(LaneCounter::Handled),
             skipped: stats.get(LaneCounter::Skipped),
             dead_lettered: stats.get(LaneCounter::DeadLettered),
+            dead_letters: lane.lag.dead_letters(),
+            dead_letters_full: reported.state() == LaneState::Blocked
+                && self.env.counters.are_dead_letters_full(),
             dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
             retried: stats.get(LaneCounter::Retried),
             late: stats.get(LaneCounter::LateAcks),

@@ -8,6 +8,7 @@ use super::report::{BoxError, ErrorReport, boxed};
 use crate::{
     error::{Error, ErrorKind},
     message::Message,
+    runtime::unwind,
     wire::DecodeError,
 };
 
@@ -18,8 +19,8 @@ pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Action {
-    /// Apply the consumer's [`OnError`](crate::config::OnError) policy. By default the message is logged,
-    /// counted and skipped.
+    /// Apply the consumer's [`OnError`](crate::config::OnError) policy, even to a retryable error of this library.
+    /// Only `BestEffort` skips the message. The default policy dead-letters it.
     Skip,
     /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds. Only
     /// this partition is blocked.
@@ -35,15 +36,16 @@ pub enum Action {
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
-    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) if the policy would skip the message.
+    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) under `BestEffort` and if no policy is set.
     NeverSkip,
 }
 
 /// A handler error with an optional [`Action`].
 ///
 /// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
-/// it. Such a failure uses [`Action::Skip`] unless the consumer's `classify` hook chooses another
-/// action. Use [`OrAction`] to set one explicitly.
+/// it. The consumer's `classify` hook can choose the action of such a failure. Otherwise a
+/// [retryable](Error::is_retryable) error of this library blocks the message, and the error policy applies to all
+/// others. Use [`OrAction`] to set an action explicitly.
 #[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,
@@ -134,6 +136,14 @@ impl Failure {
             source: error.into(),
             ..self
         }
+    }
+
+    /// Returns the outermost error of this library, if it is retryable. An unexpected reply is excluded, because the
+    /// data that one message refers to can cause it every time.
+    pub(crate) fn retryable_error(&self) -> Option<&Error> {
+        // `source` is user code.
+        let error = unwind::catch(|| self.downcast_ref::<Error>()).ok()?;
+        error.filter(|e| e.is_retryable() && e.kind() != ErrorKind::Protocol)
     }
 
     pub(crate) fn into_error(self) -> BoxError {

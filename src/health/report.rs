@@ -62,6 +62,8 @@ rules! {
         Superseded: Unhealthy,
         /// This instance's leases expired. It delivers no messages until it reacquires them.
         LeaseExpired: Unhealthy,
+        /// A partition is blocked because its consumer has `DeadLetters:MaxLen` dead letters.
+        DeadLettersFull: Unhealthy,
         /// A partition has been blocked for longer than `UnhealthyBlockSeconds`.
         BlockedTooLong: Unhealthy,
         /// A partition with a backlog has been stopped by an ownership conflict for longer than
@@ -79,7 +81,7 @@ rules! {
         Starting: Degraded,
         /// A consumer failed to start in the last 10 minutes and has not started since.
         StartFailed: Degraded,
-        /// A partition is blocked by a failing message that must not be skipped.
+        /// A partition is blocked by a failing message that must not be skipped, or by too many waiting retries.
         Blocked: Degraded,
         /// A partition was stopped by the error policy or an ownership conflict.
         Stopped: Degraded,
@@ -108,6 +110,8 @@ rules! {
         /// This instance dead-lettered at least `DegradedDeadLetters` messages of a partition
         /// within 10 minutes.
         DeadLetters: Degraded,
+        /// A consumer's dead letters have reached half of `DeadLetters:MaxLen`.
+        DeadLettersHalfFull: Degraded,
         /// The latest publish to a topic failed within the last 10 minutes, or publishes keep failing between
         /// successes. Invalid messages and a full buffer do not count.
         PublishFailing: Degraded,

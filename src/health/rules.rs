@@ -20,11 +20,12 @@ const EVENT_WINDOW: Duration = Duration::from_mins(10);
 type Applies = fn(&PartitionStatus) -> bool;
 
 /// The per-partition rules, in priority order.
-const PARTITION_RULES: [(Rule, Applies); 17] = [
+const PARTITION_RULES: [(Rule, Applies); 19] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
     (Rule::LeaseExpired, |p| p.state == LaneState::LeaseExpired),
+    (Rule::DeadLettersFull, |p| p.dead_letters_full),
     (Rule::BlockedTooLong, blocked_too_long),
     (Rule::StoppedTooLong, stopped_too_long),
     (Rule::BehindTail, |p| {
@@ -62,6 +63,10 @@ const PARTITION_RULES: [(Rule, Applies); 17] = [
     (Rule::DeadLetters, |p| {
         let limit = p.thresholds.degraded_dead_letters;
         limit > 0 && p.recent_dead_letters >= limit
+    }),
+    (Rule::DeadLettersHalfFull, |p| {
+        let limit = p.thresholds.degraded_stored_dead_letters;
+        limit > 0 && p.dead_letters >= Some(limit)
     }),
 ];
 
@@ -275,7 +280,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             p.position.id,
             p.tail.unwrap_or_default(),
         ),
-        Rule::Blocked => in_state("has been blocked"),
+        Rule::Blocked | Rule::DeadLettersFull => in_state("has been blocked"),
         Rule::Stopped => in_state("has been stopped"),
         Rule::Stalled => format!(
             "{p}: the handler has not returned for {}; StalledSeconds is {}",
@@ -324,6 +329,12 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         Rule::DeadLetters => format!(
             "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
             p.recent_dead_letters, p.thresholds.degraded_dead_letters
+        ),
+        Rule::DeadLettersHalfFull => format!(
+            "{}/{} has {} dead letters and blocks at DeadLetters:MaxLen; replay and delete them",
+            p.topic,
+            p.consumer,
+            p.dead_letters.unwrap_or_default()
         ),
         _ => p.to_string(), // not a per-partition rule
     }

@@ -79,7 +79,11 @@ pub struct PartitionStatus {
     pub dead_lettered: u64,
     /// Messages dead-lettered in about the last 10 minutes.
     pub recent_dead_letters: u64,
-    /// Old dead letters that were permanently trimmed to stay within `DeadLetters:MaxLen`.
+    /// The consumer's stored dead letters, as of the last sample. Set on only one of its partitions.
+    pub dead_letters: Option<u64>,
+    /// Whether the lane is blocked while the consumer's dead-letter stream is full.
+    pub dead_letters_full: bool,
+    /// Old dead letters that were permanently deleted under `DeadLetters:Evict`.
     pub dead_letters_trimmed: u64,
     /// Queue modes: messages scheduled for retry since start.
     pub retried: u64,
@@ -174,6 +178,9 @@ pub struct Thresholds {
     /// The number of dead letters within about 10 minutes that degrades the partition
     /// (`DegradedDeadLetters`). Zero disables the rule.
     pub degraded_dead_letters: u64,
+    /// The number of stored dead letters that degrades the consumer: half of `DeadLetters:MaxLen`.
+    /// Zero under `DeadLetters:Evict`, which disables the rule.
+    pub degraded_stored_dead_letters: u64,
 }
 
 impl Thresholds {
@@ -198,6 +205,11 @@ impl Thresholds {
             degraded_pending: pending,
             degraded_deliveries: settings.degraded_deliveries.into(),
             degraded_dead_letters: settings.degraded_dead_letters.into(),
+            degraded_stored_dead_letters: if settings.dead_letters_evict {
+                0
+            } else {
+                settings.dead_letters_max_len.div_ceil(2)
+            },
         }
     }
 }

@@ -26,6 +26,7 @@ if not is_recorded or #redis.call('XRANGE', dead_letters_key, dead_letter, dead_
   dead_letter = append_dead_letter(dead_letters_key, 7, function(new_id)
     redis.call('HSET', records_key, 'p' .. partition, id .. ' ' .. new_id)
   end)
+  if type(dead_letter) == 'table' then return dead_letter end
 end
 if value ~= '' then
   redis.call('HSET', positions_key, partition, value)

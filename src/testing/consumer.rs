@@ -107,6 +107,7 @@ impl TestConsumer {
         offline.topics.clone_from(&settings.topics);
         offline.environment.clone_from(&settings.environment);
         offline.key_prefix.clone_from(&settings.key_prefix);
+        offline.defaults = settings.defaults;
         offline.allow_untrimmed = settings.allow_untrimmed;
         offline.max_message_bytes = settings.max_message_bytes;
         let context = Arc::new(Context::new(offline)?);

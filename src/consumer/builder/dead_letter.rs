@@ -36,6 +36,10 @@ impl<H> ConsumerBuilder<H> {
         /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
         /// means no limit. Default: 20.
         pub fn max_deliveries(max: u32);
+
+        /// Sets whether a full dead-letter stream permanently deletes its oldest entries instead of
+        /// blocking the partition. Default: false.
+        pub fn dead_letters_evict(evict: bool);
     }
 
     /// Sets a custom backoff function, which maps the retry number (from 1) to the delay before
@@ -50,8 +54,11 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
-    /// Sets the approximate maximum number of dead letters and their maximum age. The oldest are
-    /// deleted first. Default: 100,000 and zero (no age limit).
+    /// Sets the maximum number of dead letters and their approximate maximum age. Default: 100,000 and
+    /// zero (no age limit).
+    ///
+    /// At the maximum number, a failed message blocks its partition until dead letters are deleted.
+    /// See [`dead_letters_evict`](Self::dead_letters_evict).
     pub fn dead_letter_retention(self, max: u64, age: Duration) -> Self {
         self.with(move |s| s.dead_letters_max_len(max).dead_letters_max_age(age))
     }

@@ -349,8 +349,8 @@ impl<H> ConsumerBuilder<H> {
         /// consumer checks for resets. Default: 1 s.
         pub fn persist_interval(interval: Duration);
 
-        /// Sets the policy for handler errors that do not request an action. Default:
-        /// [`OnError::BestEffort`], or [`OnError::Retry`] for a `LeasedQueue`.
+        /// Sets the policy for handler errors that do not request an action. By default, an ordered
+        /// consumer dead-letters the message without retrying, and a queue uses [`OnError::Retry`].
         pub fn on_error(policy: OnError);
 
         /// Sets where to start reading. Default: [`StartFrom::Stored`].
@@ -435,8 +435,9 @@ impl<H> ConsumerBuilder<H> {
 
     /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
     ///
-    /// It runs on the lane's thread after a failure. If it returns `None` or panics, the error
-    /// policy applies.
+    /// It runs on the lane's thread after a failure. If it returns `None` or panics, a
+    /// [retryable](Error::is_retryable) error of this library blocks the message, and the error policy applies to
+    /// all others. Return [`Action::Skip`] to apply the policy to both.
     ///
     /// # Examples
     ///
@@ -457,7 +458,7 @@ impl<H> ConsumerBuilder<H> {
     /// let consumer = streams
     ///     .consumer("orders")
     ///     .classify(|e| e.is::<LedgerError>().then_some(Action::Block))
-    ///     .handler_fn(post) // never skipped while the ledger is down
+    ///     .handler_fn(post) // waits while the ledger is down
     ///     .start()?;
     /// # drop(consumer); Ok(()) }
     /// ```

@@ -15,6 +15,10 @@ impl<H> ConsumerBuilder<H> {
         /// Sets the maximum random increase of each retry delay, in percent. Default: 25.
         pub fn retry_jitter(percent: u32);
 
+        /// Sets the number of waiting retries at which the consumer stops reading new messages (queue
+        /// modes). Default: 100,000.
+        pub fn retry_max_waiting(retries: u64);
+
         /// Sets how long a pending message must be idle before another member claims it (queue modes).
         /// A message is not idle while its handler runs. Default: 5 min.
         pub fn claim_idle(idle: Duration);

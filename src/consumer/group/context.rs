@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -41,6 +41,8 @@ pub(crate) struct GroupContext {
     deletes_on_ack: AtomicBool,
     /// Set if a stream is outside the topic's slot in a cluster.
     crosses_slots: AtomicBool,
+    /// The number of retries that this instance has scheduled.
+    pub(super) scheduled_retries: AtomicU64,
     /// The latest checkpoint of each lane.
     checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
     /// The number of lost messages already reported for each lane.
@@ -79,6 +81,7 @@ impl GroupContext {
             lanes: GroupLanes::default(),
             deletes_on_ack: AtomicBool::default(),
             crosses_slots: AtomicBool::default(),
+            scheduled_retries: AtomicU64::default(),
             checkpoints: Mutex::default(),
             reported_losses: Mutex::default(),
         }

@@ -3,7 +3,7 @@
 use std::{
     cell::RefCell,
     rc::Rc,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -56,6 +56,8 @@ pub(crate) struct GroupReader {
     has_claimed: bool,
     retry_move_throttle: LogThrottle,
     retry_router: RetryRouter,
+    /// The instance's number of scheduled retries when the waiting ones were last found to be below the limit.
+    checked_retries: u64,
     read_limit: Arc<ReadLimit>,
     batch_started: Instant,
     /// Set for a lane whose messages are processed by workers.
@@ -86,6 +88,7 @@ impl GroupReader {
                 has_claimed: false,
                 retry_move_throttle: LogThrottle::default(),
                 retry_router: RetryRouter::default(),
+                checked_retries: 0,
                 read_limit,
                 batch_started: clock::now(),
             })
@@ -96,6 +99,35 @@ impl GroupReader {
         if let Some(pool) = &mut self.pool {
             pool.release_reservation();
         }
+    }
+
+    /// Blocks while too many retries are waiting. If they cannot be counted, the next read reports the outage.
+    #[cold]
+    fn wait_for_retries(&mut self, io: &mut LaneIo, control: &Control, scheduled: u64) -> Step {
+        let (limit, timeout) = (control.settings().retry_max_waiting, control.env().timeout);
+        while io.is_connected() && !io.is_outstanding() {
+            let connection = io.connection("count retries");
+            match connection.and_then(|c| self.group.count_retries(c, timeout)) {
+                Ok(waiting) if waiting >= limit => {
+                    let reason =
+                        format!("{waiting} retries are waiting; Retry:MaxWaiting is {limit}");
+                    control.stats().set_state(LaneState::Blocked, &reason);
+                    self.tracker.acks.try_flush(io, control);
+                    control.sleep(MIN_RETRY_CHECK_INTERVAL);
+                    poll_signals(&mut self.tracker, io, control)?;
+                }
+                Ok(_) => {
+                    self.checked_retries = scheduled;
+                    break;
+                }
+                Err(e) => {
+                    log::debug!("cannot count retries: {e} ({control})");
+                    io.disconnect_if_broken(&e);
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reads this member's pending entries if there may be any, otherwise new ones.
@@ -370,6 +402,10 @@ impl Reader for GroupReader {
         // No other member can read a leased partition.
         if takes_batches || self.group.lease.is_some() {
             self.read_limit.disable();
+        }
+        let scheduled = self.group.scheduled_retries.load(Relaxed);
+        if scheduled != self.checked_retries && self.lane != LaneId::Retry {
+            self.wait_for_retries(io, control, scheduled)?;
         }
         // A starting or failing lane reads at once, because only a read can update its state.
         while let Some(pool) = &mut self.pool

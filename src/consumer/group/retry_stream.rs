@@ -21,11 +21,8 @@ pub(super) fn move_due_retries(
     throttle: &mut LogThrottle,
 ) -> Result<Option<Duration>> {
     let keys = &control.env().keys;
-    let max = control.settings().dead_letters_max_len.to_string();
-    // The constant part of the dead letter for a corrupt item.
+    // The constant part of the dead letter for a corrupt item. It may exceed the length limit.
     let letter = [
-        ["MAXLEN", "~"],
-        [&max, "*"],
         ["!", DEAD_LETTER_FIELDS],
         ["!topic", &control.spec().topic],
         ["!partition", "0"],
@@ -36,7 +33,11 @@ pub(super) fn move_due_retries(
         ["!consumer", &control.spec().consumer],
         ["!reason", DeadLetterReason::Malformed.as_str()],
     ];
-    let letter: Vec<&[u8]> = letter.as_flattened().iter().map(|t| t.as_bytes()).collect();
+    let letter: Vec<&[u8]> = ["*"]
+        .iter()
+        .chain(letter.as_flattened())
+        .map(|t| t.as_bytes())
+        .collect();
     let due = DelayQueue {
         queue: keys.retry_queue.as_bytes(),
         items: keys.retry_items.as_bytes(),

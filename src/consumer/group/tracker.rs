@@ -1,6 +1,10 @@
 //! Commits the messages of a queue, by acknowledging them in its consumer group.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use super::{
     acks::AckBuffer,
@@ -212,9 +216,10 @@ impl Tracker for AckTracker {
                 } else {
                     self.acks.count(control, 1);
                 }
-                control
-                    .stats()
-                    .add(LaneCounter::Retried, message.retry_after.is_some().into());
+                if message.retry_after.is_some() {
+                    control.stats().add(LaneCounter::Retried, 1);
+                    self.group.scheduled_retries.fetch_add(1, Relaxed);
+                }
                 return Ok(stored);
             }
             RejectResult::NotOwner if maybe_applied => log::info!(

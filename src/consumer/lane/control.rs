@@ -360,7 +360,12 @@ impl Control {
             io.disconnect();
             return;
         }
+        let is_full = e.server_code() == Some("DEADLETTERSFULL");
+        if is_full {
+            self.env.counters.record_dead_letters_full();
+        }
         let state = state.unwrap_or(match e.kind() {
+            _ if is_full => LaneState::Blocked,
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => LaneState::Disconnected,
             _ => LaneState::Refused,
         });

@@ -133,6 +133,7 @@ impl<'a> FailedMessage<'a> {
             fields: &self.fields,
             ago: [failures.since, failures.until].map(|t| clock::now().duration_since(t)),
             retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
+            evicts: settings.dead_letters_evict,
         }
     }
 }
@@ -145,6 +146,8 @@ pub(crate) struct PendingDeadLetter<'a> {
     pub(crate) ago: [Duration; 2],
     /// Maximum number and age of dead letters. A zero age means no age limit.
     pub(crate) retention: (u64, Duration),
+    /// Whether a full stream deletes its oldest dead letters instead of rejecting this one.
+    pub(crate) evicts: bool,
 }
 
 impl PendingDeadLetter<'_> {
@@ -152,6 +155,7 @@ impl PendingDeadLetter<'_> {
     pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
         let (max_len, max_age) = self.retention;
         let mut args = vec![self.metadata.last.to_string(), max_len.to_string()];
+        args.push(u8::from(self.evicts).to_string());
         args.extend([max_age, self.ago[0], self.ago[1]].map(|d| d.as_millis().to_string()));
         args.push(self.metadata.metadata_count().to_string());
         for (name, value) in self.metadata.pairs() {

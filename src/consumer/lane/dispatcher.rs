@@ -13,7 +13,7 @@ use std::{
 use super::{
     backoff::retry_delay,
     batch::FetchedBatch,
-    control::{Control, Interruption, LaneExit, Step},
+    control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
     dead_letter::{FailedMessage, FailureSummary, payload_reference},
     failure_log::{Ids, SharedFailureLog},
     handler_timer::HandlerTimer,
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     config::{ConsumerSettings, OnError, Persist},
     context::{Isolation, IsolationGuard},
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, Outcome},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
     message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
     metrics::{DURATION_BOUNDS, ErrorAction, LaneCounter, LaneState},
@@ -54,6 +54,8 @@ struct RetryState {
     /// The time of the first failure.
     failed_since: Option<Instant>,
     backoff: BlockBackoff,
+    /// Whether a blocked message is retried at a fixed interval, to resume soon after back pressure ends.
+    skips_backoff: bool,
     blocked_since: Option<Instant>,
 }
 
@@ -498,10 +500,7 @@ impl Dispatcher {
         }
         let since = *self.attempts.failed_since.get_or_insert_with(clock::now);
         let (calls, policy_retries) = (self.attempts.calls, self.attempts.policy_retries);
-        let action = match failure.action() {
-            default @ (None | Some(Action::NeverSkip)) => classify(control, &failure).or(default),
-            action => action,
-        };
+        let action = self.choose_action(control, &failure);
         let is_poison = exceeds_max_deliveries(settings, plan);
         let failed = (batch.bytes(), call.failed_records(batch));
         let FailureDecision { finished, next } = decide(&FailedCall {
@@ -582,6 +581,24 @@ impl Dispatcher {
         Ok(start + messages)
     }
 
+    /// Returns the action for a failure, or `None` if the error policy decides.
+    fn choose_action(&mut self, control: &Control, failure: &Failure) -> Option<Action> {
+        let env = control.env();
+        let action = match failure.action() {
+            default @ (None | Some(Action::NeverSkip)) => classify(control, failure).or(default),
+            action => action,
+        };
+        let retryable = failure.retryable_error().filter(|_| {
+            env.blocks_on_retryable_errors && matches!(action, None | Some(Action::NeverSkip))
+        });
+        // After an unknown outcome, each attempt may store a duplicate.
+        self.attempts.skips_backoff = retryable.is_some_and(|e| e.outcome() == Outcome::NotApplied);
+        if retryable.is_some() || action == Some(Action::NeverSkip) && env.has_default_policy {
+            return Some(Action::Block);
+        }
+        action
+    }
+
     /// Applies an action that stores nothing in Redis. Returns the delay if message `id` is to be retried.
     fn apply_in_place(
         &mut self,
@@ -611,6 +628,9 @@ impl Dispatcher {
                 attempts.blocked_since.get_or_insert_with(clock::now);
                 let reason = format!("message {id}: {}", unwind::safe_to_string(&failure));
                 control.stats().set_state(LaneState::Blocked, &reason);
+                if attempts.skips_backoff {
+                    return Ok(Some(RETRY_DELAY));
+                }
                 Ok(Some(attempts.backoff.next_delay()))
             }
             NextAction::StopPartition => {

@@ -59,7 +59,7 @@ fn main() -> support::Result {
     let started = Instant::now();
     while board.prices != [LAST_PRICE; SYMBOLS.len()] && started.elapsed() < TIMEOUT {
         if let Some(batch) = consumer.poll(FRAME)? {
-            // The default error policy logs and skips an invalid tick.
+            // The default error policy dead-letters an invalid tick.
             batch.each(|tick| board.update(tick));
         }
     }

@@ -36,8 +36,9 @@ pub enum LaneState {
     Starting,
     /// The lane is processing messages or waiting for new ones.
     Running,
-    /// The lane keeps retrying one message, because the handler blocked on it or its position
-    /// cannot be committed.
+    /// The lane keeps retrying one message, because the handler blocked on it, its position
+    /// cannot be committed or the dead-letter stream is full. Also the state of a queue's lanes while
+    /// too many retries are waiting (`Retry:MaxWaiting`).
     Blocked,
     /// The server is unreachable. The lane keeps retrying.
     Disconnected,
@@ -77,6 +78,8 @@ pub(crate) struct ConsumerCounters {
     flush_failures: AtomicU64,
     /// The error of the last background commit of positions, if it failed.
     commit_error: Mutex<Option<Error>>,
+    /// When a full stream last rejected a dead letter, on the coarse clock. 0 if it never has.
+    dead_letters_full_ms: AtomicU64,
     /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
 }
@@ -85,6 +88,17 @@ impl ConsumerCounters {
     pub(crate) fn record_commit_error(&self, error: &Error) {
         *self.commit_error.lock() = Some(error.clone());
         self.flush_failures.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn record_dead_letters_full(&self) {
+        self.dead_letters_full_ms.store(clock::coarse_ms(), Relaxed);
+    }
+
+    /// Returns `true` if a dead letter was rejected recently. A blocked lane retries about once per second.
+    pub(crate) fn are_dead_letters_full(&self) -> bool {
+        const WINDOW_MS: u64 = 5000;
+        let at = self.dead_letters_full_ms.load(Relaxed);
+        at != 0 && clock::coarse_ms() < at + WINDOW_MS
     }
 
     pub(crate) fn clear_commit_error(&self) {

@@ -6,7 +6,7 @@ use streamlane::{
     admin::dead_letters::{DeadLetterReason, ReplayTo},
     config::OnError,
     consumer::LaneState,
-    health::Rule,
+    health::{Rule, Status},
     producer::Record,
     testing::{Direction, Disposition::*, Fault, Relay},
     *,
@@ -103,11 +103,35 @@ pub fn dead_letters_degrade_health_and_their_log_is_throttled(mode: Mode) {
     case.only_line(&["WARN", "event=dead_letters_suppressed", "count=19)"]);
 }
 
+pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
+    case.redis("CONFIG SET stream-node-max-entries 1");
+    let mut ids = case.publish(0, &["dead"; 2]);
+    let instance = case.start(|b| b.dead_letter_retention(4, HOUR));
+    instance.wait_for_rule(Rule::DeadLettersHalfFull);
+    ids.extend(case.publish(0, &["dead"; 3]));
+    let lane = instance.wait_for_state(LaneState::Blocked);
+    assert_contains(&lane.reason, &["DeadLetters:MaxLen", "delete"]);
+    instance.wait_for_rule(Rule::DeadLettersFull);
+    assert_eq!(instance.streams.health().status, Status::Unhealthy);
+    let first = case.dead_letters();
+    assert_eq!(first.len(), 4);
+
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    admin.delete_all().unwrap();
+    instance.wait_for_rule(Rule::Healthy);
+    instance.finish();
+    let stored = first.into_iter().chain(case.dead_letters());
+    assert_eq!(sorted(stored.map(|l| l.first_id).collect()), ids);
+    assert_eq!(case.calls.len(), 5);
+}
+
 pub fn evicted_dead_letters_are_reported(mode: Mode) {
     let case = Case::new(mode, 1);
     case.redis("CONFIG SET stream-node-max-entries 5");
     case.publish(0, &["dead"; 30]);
-    let instance = case.start(|b| b.dead_letter_retention(10, HOUR));
+    let instance = case.start(|b| b.dead_letter_retention(10, HOUR).dead_letters_evict(true));
     // A worker that exits resets the shared log throttle.
     wait_until("the dead letters", || {
         instance.total(|p| p.dead_lettered) == 30

@@ -66,7 +66,13 @@ promises! {
     policies::failure_logs_are_throttled;
     policies::message_is_dead_lettered_after_its_retries;
     policies::successful_retry_creates_no_dead_letter;
-    policies::each_mode_has_its_default_policy;
+    policies::default_policy_dead_letters_and_only_queues_retry;
+    policies::default_policy_blocks_a_message_that_must_not_be_skipped;
+    policies::retryable_library_error_blocks_and_uses_no_attempt;
+    policies::library_error_follows_the_policy_if_it_is_permanent_or_classified;
+    policies::redis_events_defaults_skip_every_ordinary_error;
+    policies::redis_events_defaults_block_under_every_policy;
+    policies::queue_reads_no_new_jobs_while_too_many_retries_wait except NEEDS_SERVER, NO_SCHEDULED_RETRIES, RETRIES_CONTINUE;
     policies::requested_dead_letter_overrides_the_policy;
     policies::retry_after_retries_once_then_applies_the_policy;
     policies::retry_after_replaces_the_backoff;
@@ -92,6 +98,7 @@ promises! {
     dead_letters::dead_letter_has_the_message_and_its_history except NEEDS_SERVER;
     dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
+    dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
     dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
     dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER;
@@ -145,6 +152,10 @@ exceptions! {
         "Instances with the same topic and consumer name divide the partitions between them.";
     NO_OWNERS: |m| m.delivery == WorkQueue, "docs/polling.md",
         "not in a `WorkQueue`, which has no assignments";
+    NO_SCHEDULED_RETRIES: |m| !m.is_queue(), "docs/error-handling.md",
+        "Only for [work queues].";
+    RETRIES_CONTINUE: |m| m.is_retry, "docs/work-queues.md",
+        "are reported as blocked. Retries continue.";
     NO_POOL: |m| !m.has_pool, "docs/work-queues.md",
         "Without a pool, an instance runs one handler call at a time per partition";
     POOL_CONTINUES: |m| m.has_pool, "docs/work-queues.md",

@@ -4,7 +4,7 @@ use std::{sync::Mutex, thread, time::Duration};
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
-    config::{Delivery, OnError},
+    config::{Defaults, Delivery, OnError},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,
     health::{Rule, Status},
@@ -74,17 +74,141 @@ pub fn successful_retry_creates_no_dead_letter(mode: Mode) {
     }
 }
 
-pub fn each_mode_has_its_default_policy(mode: Mode) {
+/// Shortens the delays, but selects no policy.
+fn default_policy(builder: ConsumerBuilder) -> ConsumerBuilder {
+    builder.retry_backoff(|_| ms(1)).batch_size(1)
+}
+
+pub fn default_policy_dead_letters_and_only_queues_retry(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let body = if mode.is_polled { "fail" } else { "panic" };
+    case.publish(0, &["a", "fail", body, "b"]);
+    let expected = [Processed, DeadLettered, DeadLettered, Processed];
+    let calls = if mode.is_queue() { 6 } else { 1 };
+    assert_eq!(case.expect(default_policy, &expected), 2 * calls);
+}
+
+pub fn default_policy_blocks_a_message_that_must_not_be_skipped(mode: Mode) {
+    let never_skip = |b: ConsumerBuilder| b.classify(|_| Some(Action::NeverSkip));
     let case = Case::new(mode, 1);
     case.publish(0, &["fail"]);
-    if mode.delivery == Delivery::LeasedQueue {
-        assert_eq!(
-            case.expect(|b| b.retry_backoff(|_| ms(1)), &[DeadLettered]),
-            6
-        );
-    } else {
-        assert_eq!(case.expect(|b| b, &[Skipped]), 1);
+    case.expect(|b| never_skip(default_policy(b)), &[Blocked]);
+    for policy in retrying_policies(mode) {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["fail"]);
+        case.expect(|b| never_skip(retrying(policy, 0)(b)), &[DeadLettered]);
     }
+}
+
+/// Returns the error of a publish to a server that is out of memory.
+fn out_of_memory(case: &Case) -> Error {
+    let publisher = case.streams.publisher(&case.topic).unwrap();
+    case.redis("CONFIG SET maxmemory 1");
+    let e = publisher.publish("k", "T", "x").unwrap_err();
+    case.redis("CONFIG SET maxmemory 0");
+    e
+}
+
+pub fn retryable_library_error_blocks_and_uses_no_attempt(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let e = out_of_memory(&case);
+    case.publish(0, &["a"]);
+    let handler = move |m: &Message<'_>| match m.attempt() {
+        1 => Err(e.clone())?,
+        2 => Err(anyhow::Error::new(e.clone()).context("cannot ship"))?,
+        3 => Err(Box::<dyn std::error::Error + Send + Sync>::from(e.clone()))?,
+        4 => Err(event_sourcing::StoreError::from(e.clone()))?,
+        5 => Err(LedgerDown)?,
+        _ => Ok(()),
+    };
+    let policy = retrying_policies(mode).last().unwrap();
+    if mode.is_double {
+        case.consume(retrying(policy, 1), handler);
+        case.assert_retry_delays("a", &[SECOND, SECOND, SECOND, SECOND, ms(1)]);
+    } else {
+        let instance = case.start_as("a", retrying(policy, 1), handler).unwrap();
+        assert_contains(
+            &instance.wait_for_state(LaneState::Blocked).reason,
+            &["OOM"],
+        );
+        instance.wait_for_rule(Rule::Blocked);
+        instance.finish();
+    }
+    assert_eq!(case.attempts("a"), [1, 2, 3, 4, 5, 6]);
+    assert_eq!(case.processed.len(), 1);
+}
+
+pub fn library_error_follows_the_policy_if_it_is_permanent_or_classified(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let full = out_of_memory(&case);
+    let invalid = case.streams.publisher("").unwrap_err();
+    case.publish(0, &["full", "invalid"]);
+    let classify = |f: &Failure| f.to_string().contains("OOM").then_some(Action::Skip);
+    let handler = move |m: &Message<'_>| match m.body() {
+        b"full" => Err(full.clone())?,
+        _ => Err(invalid.clone())?,
+    };
+    let configure = |b| default_policy(b).classify(classify);
+    assert_eq!(case.consume(configure, handler), 2);
+}
+
+pub fn redis_events_defaults_skip_every_ordinary_error(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    case.settings = case.settings.clone().defaults(Defaults::RedisEvents);
+    let e = out_of_memory(&case);
+    case.publish(0, &["fail", "full", "a"]);
+    let obey = case.handler();
+    let handler = move |m: &Message<'_>| match m.body() {
+        b"full" => Err(e.clone())?,
+        _ => obey(m),
+    };
+    let dead_letters = case.consume(default_policy, handler);
+    // RedisEvents has no leased queues.
+    if mode.delivery == Delivery::LeasedQueue {
+        assert_eq!((dead_letters, case.calls.len()), (2, 13));
+    } else {
+        assert_eq!(dead_letters, 0);
+        assert_eq!(bodies(&case.calls.all()), ["a", "fail", "full"]);
+        case.only_line(&["ERROR", "event=message_skipped"]);
+    }
+    assert_eq!(bodies(&case.processed.all()), ["a"]);
+}
+
+pub fn redis_events_defaults_block_under_every_policy(mode: Mode) {
+    for policy in [None, Some(OnError::StopPartition), Some(OnError::Fail)] {
+        let mut case = Case::new(mode, 1);
+        case.settings = case.settings.clone().defaults(Defaults::RedisEvents);
+        // The test consumer does not wait, so it can show the whole backoff.
+        let delays = [1, 2, 4, 8, 16, 30, 30].map(Duration::from_secs);
+        let failures = if mode.is_double { delays.len() } else { 1 };
+        let body = format!("block {failures}");
+        case.publish(0, &[&body]);
+        let configure = |b| policy.into_iter().fold(b, ConsumerBuilder::on_error);
+        case.expect(configure, &[Processed]);
+        case.assert_retry_delays(&body, &delays[..failures]);
+    }
+}
+
+pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["fail 1"; 20]);
+    let limited = |b: ConsumerBuilder| b.retry_max_waiting(3).batch_size(1);
+    let instance = case.start(|b| limited(b).retry_delays(HOUR, HOUR));
+    let lane = instance.wait_for_state(LaneState::Blocked);
+    assert_contains(&lane.reason, &["retries are waiting", "Retry:MaxWaiting"]);
+    instance.wait_for_rule(Rule::Blocked);
+    thread::sleep(3 * SHORT);
+    let in_flight = if mode.has_pool { WORKERS + 1 } else { 0 };
+    let calls = case.calls.len() as u32;
+    assert!((3..=3 + in_flight).contains(&calls), "{calls}");
+
+    let key = format!("re:r:{{{}}}:c", case.topic);
+    wait_until("all jobs", || {
+        case.redis(&format!("ZUNIONSTORE {key} 1 {key} WEIGHTS 0")); // Makes the retries due.
+        case.processed.len() == 20
+    });
+    instance.wait_for_rule(Rule::Healthy);
+    instance.finish();
 }
 
 pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
@@ -429,10 +553,7 @@ pub fn undecodable_body_fails_without_a_call(mode: Mode) {
         record.push(n);
         Ok(())
     };
-    assert_eq!(
-        case.run(|b| retrying(OnError::DeadLetter, 1)(b).json_handler(handler)),
-        1
-    );
+    assert_eq!(case.run(|b| default_policy(b).json_handler(handler)), 1);
     assert_eq!(sorted(seen.all()), [1, 3]);
 }
 

@@ -279,6 +279,7 @@ fn dead_letter(
         fields: &[("b", "body"), ("t", "T"), ("b", "again")].map(|(n, v)| (n.into(), v.into())),
         ago: [Duration::from_secs(2), Duration::from_secs(1)],
         retention: (1000, Duration::ZERO),
+        evicts: false,
     };
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     let (commit_result, written) = store
@@ -436,6 +437,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
 
         ago: [Duration::ZERO; 2],
         retention: (1000, Duration::ZERO),
+        evicts: false,
     };
     let rejected = fixture
         .store

@@ -627,6 +627,25 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Healthy,
             Rule::Healthy,
         ),
+        // Stored dead letters: 50,000 or more.
+        (
+            vec![with(Running, |p| p.dead_letters = Some(49_999))],
+            one(),
+            Healthy,
+            Rule::Healthy,
+        ),
+        (
+            vec![with(Running, |p| p.dead_letters = Some(50_000))],
+            one(),
+            Degraded,
+            Rule::DeadLettersHalfFull,
+        ),
+        (
+            vec![with(Blocked, |p| p.dead_letters_full = true)],
+            one(),
+            Unhealthy,
+            Rule::DeadLettersFull,
+        ),
         // Idle consumer: more than 60 s in all partitions.
         (
             vec![idle_partition(0, 60_000)],
