@@ -34,8 +34,8 @@ roles! {
          xgroup|destroy xinfo|stream xlen xrange zadd";
     OrderedConsumer, "Ordered consumer":
         "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget \
-         hset hsetnx info ping pttl strlen time xadd xgroup|create xgroup|destroy xinfo|stream xlen \
-         xrange xread xrevrange xtrim zadd zmscore zrangebyscore zrem zscore";
+         hset hsetnx info ping pttl strlen time xadd xdel xgroup|create xgroup|destroy xinfo|stream \
+         xlen xrange xread xrevrange xtrim zadd zmscore zrangebyscore zrem zscore";
     QueueConsumer, "Queue consumer":
         "client|list client|setname del eval evalsha exists get getrange hdel hexists hget hgetall \
          hkeys hlen hmget hset hsetnx info pexpire ping set strlen time wait xack xadd xautoclaim xclaim \

@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use super::{lane::LaneId, lane_set::LaneHandle, state::ConsumerState};
+use super::{
+    lane::LaneId, lane_set::LaneHandle, ordered::ReplayScan, progress, state::ConsumerState,
+};
 use crate::{
     assignment::{LeaseState, Member, Ownership},
     commands::{self, has_reached, last_id},
@@ -286,8 +288,34 @@ impl Drain<'_> {
         })
     }
 
+    /// Describes a lane of an ordered consumer for which a replayed dead letter is waiting, if there is one.
+    fn waiting_replay(&mut self) -> Result<Option<String>> {
+        let (state, env) = (self.state, &self.state.env);
+        let progress::Progress::Positions(positions) = &state.progress else {
+            return Ok(None);
+        };
+        if self.query(|c, timeout| commands::xlen(&env.keys.retries).run(c, timeout))? == 0 {
+            return Ok(None);
+        }
+        positions.replays.raise();
+        for lane in state.lanes.all() {
+            if self.query(|c, _| ReplayScan::exists(c, env, lane.spec.id.number()))? {
+                let description =
+                    format!("a replayed message is waiting: {}", self.describe(&lane));
+                if lane.state() == LaneState::Stopped && state.lanes.is_active(&lane) {
+                    return Err(Error::new(ErrorKind::Stopped, "drain", description));
+                }
+                return Ok(Some(description));
+            }
+        }
+        Ok(None)
+    }
+
     /// Describes the work outside the `drained` partitions that no other instance is doing, if there is any.
     fn outstanding_work(&mut self) -> Result<Option<String>> {
+        if let Some(description) = self.waiting_replay()? {
+            return Ok(Some(description));
+        }
         let state = self.state;
         let is_leased = state.assignor.lease().is_some();
         if !is_leased && self.grown_to.is_none() {

@@ -635,6 +635,17 @@ impl RunningConsumer for Supervisor {
         Ok(())
     }
 
+    fn replay_stream(&self) -> Option<&str> {
+        let ConsumerState { env, lanes, .. } = &self.state;
+        (env.group().is_none() && lanes.resources().is_some()).then_some(&env.keys.retries)
+    }
+
+    fn on_replays_found(&self) {
+        if let Progress::Positions(positions) = &self.state.progress {
+            positions.replays.raise();
+        }
+    }
+
     fn signal_stop(&self) {
         if self.state.env.target.process().is_forked() {
             return;

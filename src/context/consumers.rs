@@ -31,6 +31,10 @@ pub(crate) trait RunningConsumer: Send + Sync {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<()>;
+    /// Returns the key of the stream to poll for replayed dead letters. `None` for a queue, which reads it itself.
+    fn replay_stream(&self) -> Option<&str>;
+    /// Makes the lanes deliver the entries of that stream. Does not block.
+    fn on_replays_found(&self);
     /// Signals all threads to stop. Does not block.
     fn signal_stop(&self);
     /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called

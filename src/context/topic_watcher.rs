@@ -30,11 +30,11 @@ const MAX_PIPELINED_PROBES: usize = 4;
 /// How long a surplus publisher connection stays unused before it is closed.
 const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
 
-/// Detects new partitions, changed limits, lost messages and deleted topics.
+/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics.
 pub(super) struct TopicWatcher {
     pub(super) topics: TopicStates<WatchState>,
     pub(super) interval: Duration,
-    /// The consumers to notify of new partitions.
+    /// The consumers to notify of new partitions and replays.
     pub(super) consumers: Arc<ConsumerSet>,
     pub(super) counters: TopicCounters,
     /// Their surplus connections are closed in each round.
@@ -63,6 +63,7 @@ impl Service for TopicWatcher {
         restore_registrations(round, &self.consumers);
         self.refresh_topics(round);
         self.notify_consumers(round);
+        self.find_replays(round);
         self.remove_deleted(round);
         let publisher_pools = self.publisher_pools.lock().clone();
         for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
@@ -110,6 +111,27 @@ impl TopicWatcher {
             |c, consumers, errors| {
                 for consumer in consumers {
                     errors.check(Arc::clone(consumer).add_partitions(c, timeout))?;
+                }
+                Ok(())
+            },
+        );
+    }
+
+    /// Notifies the ordered consumers for which replayed dead letters are waiting.
+    fn find_replays(&self, round: &mut Round) {
+        let (consumers, timeout) = (self.consumers.all(), round.timeout());
+        let streams = consumers
+            .iter()
+            .filter_map(|c| Some((c, c.replay_stream()?)));
+        round.for_each_server(
+            &mut streams.collect::<Vec<_>>(),
+            |(consumer, _)| consumer.status().target(),
+            |c, streams, errors| {
+                let lengths = run_each(c, streams.iter().map(|s| commands::xlen(s.1)), timeout)?;
+                for ((consumer, key), length) in streams.iter().zip(lengths) {
+                    if errors.check(length.map_err(|e| e.with_key(key)))? > Some(0) {
+                        consumer.on_replays_found();
+                    }
                 }
                 Ok(())
             },

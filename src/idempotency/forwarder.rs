@@ -110,13 +110,18 @@ impl<'a> SourcePosition<'a> {
     ///
     /// The name is `<topic>:<partition>/<consumer>`, so each consumer is a separate source. The
     /// position is the message ID, and the dedupe ID is `<name>:<id>`.
+    ///
+    /// A [replayed](Message::replay_id) dead letter has the same dedupe ID as the original. Its position is the
+    /// replay ID, in a separate source named `replays/<name>`.
     pub fn from_message(message: &Message<'_>) -> SourcePosition<'static> {
         let (topic, partition) = (message.topic(), message.partition());
         let name = format!("{topic}:{partition}/{}", message.consumer());
-        SourcePosition {
-            in_order: message.is_in_order(),
-            ..SourcePosition::in_order(name, message.id())
+        let mut source = SourcePosition::in_order(name, message.id());
+        source.in_order = message.is_in_order();
+        if let Some(id) = message.replay_id() {
+            (source.name, source.position) = (format!("replays/{}", source.name).into(), id);
         }
+        source
     }
 
     /// Creates a position in a custom source whose order the caller guarantees.

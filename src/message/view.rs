@@ -36,6 +36,7 @@ pub(crate) struct MessageContext {
     pub(crate) was_cancelled: AtomicBool,
     /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
+    pub(crate) replay_id: Option<StreamId>,
 }
 
 impl Clone for MessageContext {
@@ -411,6 +412,15 @@ impl<'a> Message<'a> {
     /// Returns the topic name.
     pub fn topic(&self) -> &'a str {
         &self.context.topic
+    }
+
+    /// Returns the ID of the replay, if this is a dead letter that was replayed to an ordered consumer.
+    ///
+    /// Such a message keeps its original [`id`](Self::id), and arrives after newer messages. Replay IDs increase
+    /// within a partition and stay the same in a redelivery, but cannot be compared with message IDs. A handler
+    /// that detects duplicates by the highest ID it has seen needs a separate value for replays.
+    pub fn replay_id(&self) -> Option<StreamId> {
+        self.context.replay_id
     }
 
     /// Returns whether the partition is delivered in publish order.

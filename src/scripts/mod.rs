@@ -74,6 +74,7 @@ scripts! {
     SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
     STORE_DELIVERY_COUNT = "store_delivery_count", "allow-oom", ["clock", "lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"];
+    UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "dead_letter"];
     APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"];
 
     // Consumer groups

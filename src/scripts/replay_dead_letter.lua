@@ -1,7 +1,8 @@
 -- Republishes a dead letter and records the replay.
 --
 -- KEYS: 1 dead-letter stream, 2 dead-letter metadata, 3 target stream, 4 external payload (optional).
--- ARGV: dead-letter ID; with a payload, its TTL in ms and the body; the new ID for `entry_id`;
+-- ARGV: dead-letter ID; with a payload, its TTL in ms and the body; the new ID for `entry_id`, or
+--   `create` to also create the target stream;
 --   the message fields.
 -- Reply: `d<new ID>`, `a<record>` if already replayed, `g` if the dead letter is missing, or `n` if
 --   the target stream is missing.
@@ -17,7 +18,9 @@ if payload then
 end
 -- Without KEYS[3], the caller publishes: ARGV[2] is the new ID, or is missing to only run the checks.
 local new_id = ARGV[2]
-if stream then
+if stream and ARGV[first] == 'create' then
+  new_id = redis.pcall('XADD', stream, '*', unpack(ARGV, first + 1))
+elseif stream then
   new_id = redis.pcall('XADD', stream, 'NOMKSTREAM', entry_id(stream, ARGV[first]), unpack(ARGV, first + 1))
 end
 local failed = type(new_id) == 'table'

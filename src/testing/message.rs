@@ -207,6 +207,7 @@ impl TestBatch {
             attempt: first.attempt.into(),
             was_cancelled: false.into(),
             in_order: true,
+            replay_id: None,
         };
         Self {
             reply,

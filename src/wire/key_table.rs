@@ -90,7 +90,7 @@ key_table! {
         "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
          Valkey before 9). Written with the leases.";
     Retries: "rt:{T}:C", "stream", Persistent, Consumer,
-        "A queue's due retries and replayed messages. Written by its instances and by \
+        "Replayed messages, and a queue's due retries. Written by its instances and by \
          `DeadLetters::replay`.";
     RetryQueue: "r:{T}:C", "zset", Persistent, Consumer,
         "IDs of a queue's scheduled retries, scored by due time (server clock, \
@@ -101,7 +101,7 @@ key_table! {
         "Dead letters, including their bodies. Written by the consumer and limited by \
          the `DeadLetters` settings.";
     DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
-        "Replay records, and the last dead letter of each partition.";
+        "Replay records, and each partition's last dead letter and current replay.";
     Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,
         "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
          with the entry that references it.";

@@ -474,7 +474,7 @@ return {n, missing}";
             });
         let consumer = consumer.start().unwrap();
         let admin = streams.admin().dead_letters(TOPIC, CONSUMER);
-        let done = admin.replay_all(ReplayTo::ThisConsumer, 100_000).unwrap();
+        let done = admin.replay_all(100_000).unwrap();
         assert_eq!(done.replayed, letters.len() as u64);
         let there = || seen.lock().len() >= letters.len();
         assert!(

@@ -39,14 +39,14 @@ const MAX_COUNT: usize = 500;
 impl Admin {
     /// Returns a handle to the dead letters of a consumer, initially unfiltered.
     ///
-    /// A message becomes a dead letter when it fails permanently under
-    /// [`OnError::DeadLetter`](crate::config::OnError::DeadLetter), or when the handler returns
+    /// A message becomes a dead letter when it fails permanently under the default
+    /// [error policy](crate::config::OnError), `DeadLetter` or `Retry`, or when the handler returns
     /// [`Action::DeadLetter`](crate::handler::Action::DeadLetter).
     ///
     /// ```no_run
     /// use std::time::Duration;
     /// use streamlane::Streams;
-    /// use streamlane::admin::dead_letters::{DeadLetterReason, ReplayTo};
+    /// use streamlane::admin::dead_letters::DeadLetterReason;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -55,9 +55,9 @@ impl Admin {
     /// for letter in &page.entries {
     ///     println!("{letter}");
     /// }
-    /// // After fixing the cause, republish the messages to every consumer of the topic.
+    /// // After fixing the cause, redeliver the messages to this consumer.
     /// let fixed = letters.reason(DeadLetterReason::Retries).message_type("OrderPlaced");
-    /// let replayed = fixed.replay_all(ReplayTo::AllConsumers, 50)?; // 50 per second
+    /// let replayed = fixed.replay_all(50)?; // 50 per second
     /// println!("{replayed:?}");
     /// # Ok(()) }
     /// ```
@@ -70,6 +70,7 @@ impl Admin {
         DeadLetters {
             operation: operation.per_round_trip(),
             filter: DeadLetterFilter::default(),
+            replay_to: ReplayTo::default(),
             allow_missing_payload: false,
             scan: Arc::default(),
         }
@@ -85,6 +86,7 @@ impl Admin {
 pub struct DeadLetters {
     operation: Operation,
     filter: DeadLetterFilter,
+    replay_to: ReplayTo,
     allow_missing_payload: bool,
     scan: Arc<ScanCache>,
 }
@@ -419,11 +421,12 @@ impl DeadLetters {
         })
     }
 
-    /// Republishes the message of a dead letter to the consumers selected by `to`.
+    /// Redelivers the message of a dead letter to the consumer that failed, or to those that
+    /// [`replay_to`](Self::replay_to) selects.
     ///
     /// One script appends the message with its original fields and marks the dead letter as
     /// replayed, so retrying after a lost reply does not replay it twice. The dead letter remains
-    /// until it is deleted. Blocks for a few round trips. With `CoLocatePartitions: false` these are two
+    /// until it is deleted. Blocks for a few round trips. With `CoLocatePartitions: false`, a replay to the topic takes two
     /// steps, and a dedupe marker protects the retry for 24 hours.
     ///
     /// A message replayed to the topic is ordered after newer messages with the same key, and
@@ -439,13 +442,13 @@ impl DeadLetters {
     /// has reached half of `MaxLen`, because publishers could then trim unread messages. If the
     /// stream is that long, the call needs `SCAN` to find RedisEvents consumers. This handle reuses
     /// the result of the scan for one minute.
-    pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
+    pub fn replay(&self, id: StreamId) -> Result<ReplayResult> {
         let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);
         };
 
         self.operation.run("replay a dead letter", |client| {
-            self.replay_counted(client, &letter, to, &mut ReplayBudget::default())
+            self.replay_counted(client, &letter, &mut ReplayBudget::default())
         })
     }
 
@@ -458,7 +461,7 @@ impl DeadLetters {
     ///
     /// Fails if `per_second` is 0, and otherwise like [`replay`](Self::replay). A retry skips the
     /// dead letters that were already replayed.
-    pub fn replay_all(&self, to: ReplayTo, per_second: u32) -> Result<ReplaySummary> {
+    pub fn replay_all(&self, per_second: u32) -> Result<ReplaySummary> {
         if per_second == 0 {
             let message = "the replay rate must be at least 1 per second";
             return Err(Error::new(
@@ -485,7 +488,7 @@ impl DeadLetters {
                     done.already_replayed += 1;
                     continue;
                 }
-                match self.replay_counted(client, &letter, to, &mut budget)? {
+                match self.replay_counted(client, &letter, &mut budget)? {
                     ReplayResult::Replayed(_) => {
                         done.replayed += 1;
                         due = clock::now().max(due) + interval;

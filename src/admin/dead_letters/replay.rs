@@ -27,16 +27,19 @@ const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 const MAX_UNCHECKED_REPLAYS: u64 = 1000;
 
 /// The recipients of a replayed dead letter.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum ReplayTo {
+    /// Redeliver only to the consumer that failed. The message keeps its ID, and its attempt count is reset.
+    ///
+    /// In an ordered consumer, the owner of the partition delivers it between two batches, within about
+    /// `TopicRefreshMs` plus `BlockMs` (6 s). See [`Message::replay_id`](crate::Message::replay_id).
+    #[default]
+    ThisConsumer,
     /// Publish a new message to the original partition. Every consumer receives it, including those
     /// that already processed the original. Fails on an [existing stream](crate::guide::existing_streams) whose IDs are not
     /// times, because the new ID could collide with the owner's next one.
     AllConsumers,
-    /// Redeliver only to the consumer that failed, which must be a [work queue](crate::config::Delivery).
-    /// The message keeps its ID, and its attempt count is reset.
-    ThisConsumer,
 }
 
 /// The result of replaying one dead letter.
@@ -101,6 +104,12 @@ impl ReplayBudget {
 }
 
 impl DeadLetters {
+    /// Sets the recipients of replays. Default: [`ReplayTo::ThisConsumer`].
+    pub fn replay_to(mut self, to: ReplayTo) -> Self {
+        self.replay_to = to;
+        self
+    }
+
     /// Also replays messages whose external payload was lost. By default they are skipped.
     ///
     /// They are published with an empty body, and the `streamlane-payload-missing` header holds the
@@ -120,11 +129,10 @@ impl DeadLetters {
         &self,
         client: &mut TopicClient<'_>,
         letter: &DeadLetter,
-        to: ReplayTo,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
         let since = clock::now();
-        let done = self.replay_one(client, letter, to, budget);
+        let done = self.replay_one(client, letter, budget);
         match done {
             Ok(ReplayResult::Replayed(_)) => {
                 let took = since.elapsed().as_nanos() as u64;
@@ -180,13 +188,12 @@ impl DeadLetters {
         &self,
         client: &mut TopicClient<'_>,
         letter: &DeadLetter,
-        to: ReplayTo,
         budget: &mut ReplayBudget,
     ) -> Result<ReplayResult> {
         if letter.lost_body().is_some() && !self.allow_missing_payload {
             return Ok(ReplayResult::PayloadMissing);
         }
-        let keys = client.keys;
+        let (keys, to) = (client.keys, self.replay_to);
         let existing = letter
             .existing
             .as_ref()
@@ -217,7 +224,11 @@ impl DeadLetters {
         if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
             budget.reserve(client, letter.partition, &stream, &self.scan)?;
         }
-        let mut new_id = "*";
+        let mut new_id = if to == ReplayTo::ThisConsumer {
+            "create"
+        } else {
+            "*"
+        };
         if to == ReplayTo::AllConsumers && letter.existing.is_some() {
             let info = client.stream_info(&stream)?;
             require_time_ids(keys, stream.as_bytes(), &info)?;
@@ -226,7 +237,11 @@ impl DeadLetters {
             }
         }
         let tag = if is_spread { &stream } else { client.topic };
-        let payload = externalize_body(client, tag, letter, &mut fields);
+        // A lane of a spread topic fetches payloads only from the slot of its partition.
+        let payload = match to {
+            ReplayTo::ThisConsumer if !client.is_co_located()? => None,
+            _ => externalize_body(client, tag, letter, &mut fields),
+        };
         let (letters, records) = self.keys();
         let script_keys = (&letters, records, &stream, payload.as_ref().map(|p| &p.key));
         let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
@@ -252,13 +267,7 @@ impl DeadLetters {
             Some((b'a', record)) => ReplayRecord::parse(record).map(ReplayResult::AlreadyReplayed),
             Some((b'g', _)) => Some(ReplayResult::NotFound),
             Some((b'n', _)) => {
-                let message = match to {
-                    ReplayTo::AllConsumers => "the partition has no stream under this key",
-                    ReplayTo::ThisConsumer => {
-                        "the consumer is not a work queue and has no retry stream; \
-                         replay to all consumers instead (--to everyone)"
-                    }
-                };
+                let message = "the partition has no stream under this key";
                 return Err(Error::config(message).with_key(&*stream));
             }
             _ => None,

@@ -135,6 +135,7 @@ impl Dispatcher {
                 fence: Arc::clone(&resources.fence),
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
+                replay_id: None,
                 in_order: control.env().group().is_none(),
             },
             timer: HandlerTimer::default(),
@@ -148,6 +149,11 @@ impl Dispatcher {
     /// Returns `true` if one handler call can cover several messages.
     pub(crate) fn takes_batches(&mut self) -> bool {
         !matches!(self.handlers.active(), Handler::Messages(_))
+    }
+
+    /// Sets the [`Message::replay_id`] of the following calls.
+    pub(crate) fn set_replay_id(&mut self, id: Option<StreamId>) {
+        self.context.replay_id = id;
     }
 
     /// Blocks a polled lane until the application starts polling. A long wait is reported as a stalled handler.

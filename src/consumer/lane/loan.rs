@@ -210,6 +210,7 @@ impl Lender {
             loan.context = context.clone();
         }
         loan.context.start_call(context.attempt.load(Relaxed));
+        loan.context.replay_id = context.replay_id;
         records.clone_into(&mut loan.records);
         loan.processed = 0;
         std::mem::swap(arena, &mut loan.arena);

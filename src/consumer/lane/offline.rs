@@ -12,7 +12,7 @@ use super::{
     spec::{LaneId, LaneSpec},
     tracker::Tracker,
 };
-use crate::{message::IndexEntry, net::STOP, wire::StreamId};
+use crate::{message::IndexEntry, net::STOP};
 
 /// A dispatcher and a batch, which run on the caller's thread.
 pub(crate) struct OfflineLane {
@@ -48,11 +48,7 @@ impl OfflineLane {
 
     /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
     pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
-        self.batch.copy_reply(reply);
-        (self.batch.index)
-            .advance(reply, key, StreamId::MIN, &self.control.env().filter)
-            .expect("the caller encodes a valid reply");
-        self.batch.finish_reply();
+        (self.batch).load_reply(key, reply, &self.control.env().filter);
         self.batch.records()
     }
 

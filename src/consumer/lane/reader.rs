@@ -3,6 +3,7 @@
 use super::{
     batch::FetchedBatch,
     control::{Control, Step},
+    dispatcher::Dispatcher,
     fetcher::Fetcher,
     io::LaneIo,
     tracker::Tracker,
@@ -25,6 +26,22 @@ pub(crate) trait Reader {
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Result<Fetched>;
+
+    /// Returns `true` if [`deliver_replay`](Self::deliver_replay) should replace the next read.
+    fn has_replays(&self) -> bool {
+        false
+    }
+
+    /// Searches for a replayed dead letter of this lane, and delivers it. No read may be outstanding.
+    fn deliver_replay(
+        &mut self,
+        _: &mut Dispatcher,
+        _: &mut LaneIo,
+        _: &mut FetchedBatch,
+        _: &Control,
+    ) -> Step {
+        Ok(())
+    }
 
     /// Passes the batch to the worker pool. Returns `false` if the lane must deliver it itself.
     fn offer_to_workers(&mut self, _: &mut LaneIo, _: &FetchedBatch, _: &Control) -> Step<bool> {

@@ -142,6 +142,10 @@ impl<R: Reader> Lane<R> {
             self.poll_signals()?;
         }
         let (reader, fetcher, control) = (&mut self.reader, &mut self.fetcher, &mut self.control);
+        if reader.has_replays() && !fetcher.io.is_outstanding() {
+            let (dispatcher, batch) = (&mut self.dispatcher, &mut self.batch);
+            return reader.deliver_replay(dispatcher, &mut fetcher.io, batch, control);
+        }
         reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
         let requested_ms = clock::coarse_ms();
         match reader.fetch(fetcher, &mut self.batch, control) {

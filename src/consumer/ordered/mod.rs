@@ -6,6 +6,7 @@
 //! - `start`: the first position of a partition. `resets` passes an operator's reset to the lane.
 //! - `gap_detector`: queries the stream for lost entries. `gap_check` interprets the replies.
 //! - `poison_detector`: finds messages that crash the process.
+//! - `replays`: delivers replayed dead letters.
 
 mod checkpoint;
 mod committer;
@@ -13,6 +14,7 @@ mod flusher;
 mod gap_check;
 mod gap_detector;
 mod poison_detector;
+mod replays;
 mod resets;
 mod start;
 mod store;
@@ -20,6 +22,7 @@ mod tracker;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
+    replays::ReplayScan,
     start::Positions,
     store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
     tracker::PositionTracker,

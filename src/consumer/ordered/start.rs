@@ -9,6 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
+    replays::ReplaySignal,
     resets::Resets,
     store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore},
 };
@@ -34,6 +35,7 @@ const APPLIED: &str = "startFrom";
 pub(crate) struct Positions {
     pub(super) store: PositionStore,
     pub(crate) resets: Arc<Resets>,
+    pub(crate) replays: ReplaySignal,
     /// The start position of each partition.
     starts: Mutex<Vec<CommittedPosition>>,
 }
@@ -52,6 +54,7 @@ impl Positions {
             starts: Mutex::new(resolve(connection, env, streams, persisted)?),
             store: store.with_assignor(assignor),
             resets: Arc::default(),
+            replays: ReplaySignal::default(),
         })
     }
 

@@ -6,14 +6,15 @@ use super::{
     committer::Committer,
     gap_detector::GapDetector,
     poison_detector::{Admission, DeliveryCount, PoisonDetector},
+    replays::ReplayScan,
     start::Positions,
     store::PositionCommit,
 };
 use crate::{
     config::{ConsumerSettings, Persist},
     consumer::lane::{
-        CallPlan, Control, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent,
-        LaneIo, LaneSpec, Reader, Step, StoredDeadLetter, Tracker, poll_signals, retry,
+        CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher,
+        LaneEvent, LaneIo, LaneSpec, Reader, Step, StoredDeadLetter, Tracker, poll_signals, retry,
     },
     consumer_env::ConsumerEnv,
     error::{Outcome, Result},
@@ -33,6 +34,7 @@ pub(crate) struct PositionTracker {
     committer: Committer,
     gaps: GapDetector,
     poison: PoisonDetector,
+    replays: ReplayScan,
     /// Whether the stored position has been loaded since the partition was assigned.
     loaded: Rc<Cell<bool>>,
 }
@@ -56,9 +58,15 @@ impl PositionTracker {
                 committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.persist),
                 gaps: GapDetector::new(),
                 poison: PoisonDetector::new(Arc::clone(env)),
+                replays: ReplayScan::new(positions.replays.clone()),
                 loaded: Rc::clone(&loaded),
             })
         }
+    }
+
+    /// Returns the lease token and the expiry mode, as script arguments.
+    pub(super) fn lease_args(&mut self) -> (&str, &'static str) {
+        self.committer.store().lease_args()
     }
 
     /// Moves the position to `id`, the `nth` entry of the last read.
@@ -229,8 +237,32 @@ impl Reader for PositionTracker {
         let prefetch = full
             && control.settings().reads_ahead()
             && (self.poison.is_normal() || self.poison.is_first_counted())
-            && !self.gaps.is_due();
+            && !self.gaps.is_due()
+            && !self.replays.is_due();
         Ok(Fetched::Batch { prefetch })
+    }
+
+    #[inline]
+    fn has_replays(&self) -> bool {
+        self.replays.is_due()
+    }
+
+    #[cold]
+    fn deliver_replay(
+        &mut self,
+        dispatcher: &mut Dispatcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Step {
+        let found = retry(self, io, control, |tracker, io| {
+            tracker.committer.commit(io, control)?; // No read will carry it.
+            let (env, connection) = (control.env(), io.connection("read replayed messages")?);
+            (tracker.replays.step(connection, env, control.partition()))
+                .map_err(|e| control.error_at(env.keys.retries.as_bytes(), e))
+        })?;
+        control.mark_recovered();
+        found.map_or(Ok(()), |r| r.deliver(self, dispatcher, io, batch, control))
     }
 
     #[inline]
@@ -275,6 +307,7 @@ impl Reader for PositionTracker {
             LaneEvent::HistoryChanged(common) => {
                 self.committer.roll_back(fetcher, control, common);
                 self.gaps.forget_stream();
+                self.replays.restart();
                 self.loaded.set(false);
             }
             LaneEvent::Lost => self.committer.discard_uncommitted(),

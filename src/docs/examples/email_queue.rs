@@ -11,7 +11,6 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use streamlane::{
     OrAction, Streams,
-    admin::dead_letters::ReplayTo,
     config::Delivery,
     consumer::{ConsumerBuilder, HasHandler},
     producer::MessageType,
@@ -73,7 +72,7 @@ fn main() -> support::Result {
     let dead_letters = streams.admin().dead_letters(&sandbox.topic, "mailer");
     assert_eq!(dead_letters.count()?, 1);
     for failed in dead_letters.page(None, 100)?.entries {
-        let result = dead_letters.replay(failed.id, ReplayTo::ThisConsumer)?;
+        let result = dead_letters.replay(failed.id)?;
         println!("{}: {result:?}", failed.error);
     }
 

@@ -26,6 +26,7 @@ fn context() -> MessageContext {
         interrupt: Arc::default(),
         fence: Arc::new(Fence::never_expiring()),
         in_order: true,
+        replay_id: None,
         attempt: AtomicU32::new(1),
         was_cancelled: false.into(),
     }

@@ -74,7 +74,7 @@ fn dead_letter_replay_and_delete_stop_when_cancelled() {
     for (round, replayed, before) in [(1, 3, 0), (2, 2, 3)] {
         let letters = progress.cancelling_at(&admin, before + replayed);
         let letters = letters.dead_letters("off-letters", "c");
-        let done = letters.replay_all(all, 1000).unwrap();
+        let done = letters.clone().replay_to(all).replay_all(1000).unwrap();
         assert_eq!(
             (done.replayed, done.already_replayed),
             (replayed, before),

@@ -156,7 +156,7 @@ fn dead_letters_are_deleted_by_id_or_filter() {
         (handler.count().unwrap(), all.count().unwrap()),
         (0, 48 - n)
     );
-    all.clone().replay_all(TO_ALL, 1000).unwrap();
+    all.clone().replay_to(TO_ALL).replay_all(1000).unwrap();
     assert_eq!(all.delete_all().unwrap(), 48 - n);
     assert_eq!((all.count().unwrap(), all.delete_all().unwrap()), (0, 0));
     // One metadata field per partition remains.
@@ -172,7 +172,8 @@ fn replay_keeps_partition_and_original_id() {
     let before = read_dead_letters(&streams, "again-comes");
     assert_eq!(bodies(&before), [1, 3]);
     let letter = &before[0];
-    let ReplayResult::Replayed(new) = all.replay(letter.id, TO_ALL).unwrap() else {
+    let ReplayResult::Replayed(new) = all.clone().replay_to(TO_ALL).replay(letter.id).unwrap()
+    else {
         panic!("expected Replayed");
     };
     let shown = all.get(letter.id).unwrap().unwrap();
@@ -180,12 +181,12 @@ fn replay_keeps_partition_and_original_id() {
     assert_eq!(replayed.id, new);
     assert_eq!(replayed.at.max(new.timestamp()), replayed.at);
     assert_eq!(
-        all.replay(letter.id, TO_ALL).unwrap(),
+        all.clone().replay_to(TO_ALL).replay(letter.id).unwrap(),
         ReplayResult::AlreadyReplayed(replayed)
     );
     assert_eq!(all.clone().unreplayed().count().unwrap(), 1);
     assert_eq!(
-        all.replay(StreamId::new(1, 1), TO_ALL).unwrap(),
+        all.replay(StreamId::new(1, 1)).unwrap(),
         ReplayResult::NotFound
     );
 
@@ -228,7 +229,7 @@ fn replay_keeps_partition_and_original_id() {
         assert!(matching.iter().all(|l| l.first_id == letter.first_id));
         assert!(last.last_id > letter.last_id && last.replayed.is_none());
         assert!(matches!(
-            all.replay(last.id, TO_ALL).unwrap(),
+            all.clone().replay_to(TO_ALL).replay(last.id).unwrap(),
             ReplayResult::Replayed(_)
         ));
     }
@@ -244,7 +245,7 @@ fn concurrent_replays_publish_once() {
     };
     assert_eq!(length(0) + length(1), 200);
     let done: Vec<_> = thread::scope(|scope| {
-        let run = || all.replay_all(TO_ALL, 100_000).unwrap();
+        let run = || all.clone().replay_to(TO_ALL).replay_all(100_000).unwrap();
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(run)).collect();
         threads.into_iter().map(|t| t.join().unwrap()).collect()
     });
@@ -258,7 +259,7 @@ fn concurrent_replays_publish_once() {
         "{done:?}"
     );
     assert_eq!(length(0) + length(1), 300);
-    let again = all.replay_all(TO_ALL, 100_000).unwrap();
+    let again = all.clone().replay_to(TO_ALL).replay_all(100_000).unwrap();
     assert_eq!((again.replayed, again.already_replayed), (0, 100));
 }
 
@@ -268,7 +269,7 @@ fn replay_respects_rate_and_filter() {
     let all = streams.admin().dead_letters("rates", "c");
     let begun = Instant::now();
     let second = all.clone().partition(1);
-    let done = second.replay_all(TO_ALL, 20).unwrap();
+    let done = second.clone().replay_to(TO_ALL).replay_all(20).unwrap();
     assert_eq!(
         (done.replayed, done.already_replayed, done.malformed),
         (10, 0, 0)
@@ -279,7 +280,7 @@ fn replay_respects_rate_and_filter() {
     );
     let unreplayed = by_pages(&all.clone().unreplayed(), 100);
     assert!(unreplayed.len() == 10 && unreplayed.iter().all(|l| l.partition == 0));
-    let e = all.replay_all(TO_ALL, 0).unwrap_err();
+    let e = all.clone().replay_to(TO_ALL).replay_all(0).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
 }
 
@@ -297,20 +298,24 @@ fn invalid_replays_are_rejected() {
     let listed = read_dead_letters(&streams, "cannot");
     assert_eq!(listed[0].reason, Some(DeadLetterReason::Malformed));
     assert_eq!(
-        all.replay(listed[0].id, TO_ALL).unwrap(),
+        all.clone().replay_to(TO_ALL).replay(listed[0].id).unwrap(),
         ReplayResult::Malformed
     );
     // The target stream is missing.
     server
         .command(&["RENAME", "re:s:{cannot}:0", "away"])
         .unwrap();
-    let e = all.replay(listed[1].id, TO_ALL).unwrap_err();
+    let e = all
+        .clone()
+        .replay_to(TO_ALL)
+        .replay(listed[1].id)
+        .unwrap_err();
     assert!(e.to_string().contains("re:s:{cannot}:0"), "{e}");
     assert_eq!(all.clone().unreplayed().count().unwrap(), 2);
     server
         .command(&["RENAME", "away", "re:s:{cannot}:0"])
         .unwrap();
-    let done = all.replay_all(TO_ALL, 1000).unwrap();
+    let done = all.clone().replay_to(TO_ALL).replay_all(1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (1, 1));
 
     // An entry that is not a valid dead letter.
@@ -349,7 +354,8 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     let done = streams
         .admin()
         .dead_letters("ours", "c")
-        .replay_all(TO_ALL, 10);
+        .replay_to(TO_ALL)
+        .replay_all(10);
     assert_eq!(done.unwrap().replayed, 1);
     assert_eq!(length("x:s:{ours}:0"), Some(2));
 }

@@ -114,7 +114,7 @@ fn inspect(admin: &Admin) {
     assert!(page.entries.len() == 1000 && page.next.is_some());
     for letter in &page.entries[..100] {
         let to = ReplayTo::AllConsumers;
-        let replay = letters.replay(letter.id, to).unwrap();
+        let replay = letters.clone().replay_to(to).replay(letter.id).unwrap();
         assert!(matches!(
             replay,
             ReplayResult::Replayed(_) | ReplayResult::AlreadyReplayed(_)

@@ -36,8 +36,12 @@ fn admin_operations_do_not_scan_keyspace() {
     consumer.stop();
     run_command(&server, &["CONFIG", "RESETSTAT"]);
     let (admin, all) = (streams.admin(), dead_letter_admin(&streams, "no-key-scan"));
-    all.replay(dead[0].id, ReplayTo::ThisConsumer).unwrap();
-    let replayed = all.replay_all(ReplayTo::AllConsumers, 1000).unwrap();
+    all.replay(dead[0].id).unwrap();
+    let replayed = all
+        .clone()
+        .replay_to(ReplayTo::AllConsumers)
+        .replay_all(1000)
+        .unwrap();
     assert_eq!((replayed.replayed, replayed.already_replayed), (2, 1));
     assert_eq!(all.delete_all().unwrap(), 3);
     admin.ownership("no-key-scan", "c").unwrap();

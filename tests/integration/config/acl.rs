@@ -136,7 +136,11 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     let letters = admin.dead_letters(topic, "c");
     wait_until("a dead letter", || letters.count().unwrap() == 1);
     run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
-    letters.replay_all(ReplayTo::AllConsumers, 100).unwrap();
+    letters
+        .clone()
+        .replay_to(ReplayTo::AllConsumers)
+        .replay_all(100)
+        .unwrap();
     wait_until("the replay", || letters.count().unwrap() == 2);
     fresh_sample(&streams, topic, 0);
     admin.consumers(topic).unwrap();

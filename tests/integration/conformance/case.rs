@@ -99,6 +99,13 @@ impl Case {
         Self::with_topic(mode, topic.max_len(1_000_000))
     }
 
+    /// Like [`new`](Self::new), but an ordered consumer finds replayed messages quickly.
+    pub fn for_replays(mode: Mode, partitions: u32) -> Self {
+        let mut case = Self::new(mode, partitions);
+        case.settings = case.settings.clone().topic_refresh(SHORT);
+        case
+    }
+
     pub fn with_topic(mode: Mode, of_topic: TopicSettings) -> Self {
         let (server, topic) = (server(), unique_topic());
         let settings = Settings::default().connection_string(server.url());

@@ -71,15 +71,15 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
 }
 
 pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode) {
-    let targets = [ReplayTo::AllConsumers, ReplayTo::ThisConsumer];
-    for to in targets.into_iter().take(1 + usize::from(mode.is_queue())) {
+    for to in [ReplayTo::AllConsumers, ReplayTo::ThisConsumer] {
         for policy in retrying_policies(mode) {
-            let case = Case::new(mode, 2);
+            let case = Case::for_replays(mode, 2);
             let id = case.publish(1, &["fail"])[0];
             let _instance = case.start(retrying(policy, 1));
             let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
             dead_letter_admin(&case.streams, &case.topic)
-                .replay(letter.id, to)
+                .replay_to(to)
+                .replay(letter.id)
                 .unwrap();
             let again = wait_for_dead_letters(&case.streams, &case.topic, 2).remove(1);
             assert_eq!(case.attempts("fail"), [1, 2, 1, 2]);
@@ -89,6 +89,72 @@ pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode)
                 "{to:?} {policy:?}"
             );
         }
+    }
+}
+
+/// Dead-letters one message for each partition and body, then replays them while the consumer is stopped.
+fn replay_while_stopped(case: &Case, messages: &[(u32, &str)]) -> Vec<StreamId> {
+    let ids = messages
+        .iter()
+        .map(|(p, body)| case.publish(*p, &[body])[0]);
+    let ids = ids.collect();
+    let dead = |_: &Message<'_>| Err(LedgerDown).or_dead_letter();
+    assert_eq!(case.consume(|b| b, dead), messages.len());
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    assert_eq!(
+        admin.replay_all(10_000).unwrap().replayed,
+        messages.len() as u64
+    );
+    ids
+}
+
+pub fn replay_reaches_only_the_consumer_that_failed(mode: Mode) {
+    let case = Case::for_replays(mode, 2);
+    let messages: Vec<_> = (0..30).map(|n| (n / 20, "a")).collect();
+    let ids = replay_while_stopped(&case, &messages);
+    let length = |p| {
+        case.redis(&format!("XLEN {}", stream_key(&case.topic, p)))
+            .int()
+    };
+    let lengths = if mode.is_retry { [0, 0] } else { [20, 10] };
+    assert_eq!([0, 1].map(length), lengths.map(Some));
+
+    let (replay_ids, first) = (Seen::default(), case.calls.all());
+    let record = replay_ids.clone();
+    let handler = move |m: &Message<'_>| {
+        record.push((m.body() == b"a", m.replay_id().is_some()));
+        Ok(())
+    };
+    case.publish(1, &["b"]);
+    case.start_as("a", |b| b, handler).unwrap().finish();
+    let mut calls = case.processed.all();
+    calls.retain(|call| call.body == "a");
+    let expected = messages.iter().zip(ids).map(|((p, _), id)| (*p, id));
+    let found = calls.iter().map(|call| (call.partition, call.id));
+    assert_eq!(sorted(found.collect()), expected.collect::<Vec<_>>());
+    assert!(
+        calls
+            .iter()
+            .all(|c| c.attempt == 1 && c.fields == first[0].fields)
+    );
+    for (is_replay, has_id) in replay_ids.all() {
+        assert_eq!(has_id, is_replay && !mode.is_queue());
+    }
+    assert_eq!(case.restart().len(), 0);
+}
+
+pub fn replay_stays_unprocessed_while_it_blocks_or_stops(mode: Mode) {
+    for (body, state) in [("block", LaneState::Blocked), ("stop", LaneState::Stopped)] {
+        let case = Case::for_replays(mode, 1);
+        replay_while_stopped(&case, &[(0, body)]);
+        // These deliveries return, so they do not count towards the limit.
+        for _ in 0..4 {
+            let instance = case.start(|b| b.max_deliveries(3));
+            instance.wait_for_state(state);
+            instance.stop();
+        }
+        assert_eq!(case.dead_letters().len(), 1);
+        assert_eq!(bodies(&case.restart()), [body]);
     }
 }
 

@@ -97,6 +97,8 @@ promises! {
 
     dead_letters::dead_letter_has_the_message_and_its_history except NEEDS_SERVER;
     dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
+    dead_letters::replay_reaches_only_the_consumer_that_failed except NEEDS_SERVER;
+    dead_letters::replay_stays_unprocessed_while_it_blocks_or_stops except NEEDS_SERVER;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;

@@ -310,7 +310,11 @@ fn dead_letters(peaks: &mut Peaks) {
     let _many = many.start().unwrap();
     for letter in &all {
         let to = ReplayTo::AllConsumers;
-        dead_letters.replay(letter.id, to).unwrap();
+        dead_letters
+            .clone()
+            .replay_to(to)
+            .replay(letter.id)
+            .unwrap();
     }
     dead_letters.delete(&[all[0].id]).unwrap();
     let known = [

@@ -399,7 +399,11 @@ fn forged_reference_cannot_read_other_keys() {
     }
     let all = streams.admin().dead_letters("forged", "c");
     assert_eq!(
-        all.replay_all(TO_ALL, 1000).unwrap().malformed,
+        all.clone()
+            .replay_to(TO_ALL)
+            .replay_all(1000)
+            .unwrap()
+            .malformed,
         tries.len() as u64
     );
     // The reference field is ignored if the body is not empty.
@@ -648,7 +652,12 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         assert_eq!(names, [&b"b"[..], b"t", b"k", b"h"]);
     }
     for round in 1..=2 {
-        let done = all.clone().unreplayed().replay_all(TO_ALL, 1000).unwrap();
+        let done = all
+            .clone()
+            .unreplayed()
+            .replay_to(TO_ALL)
+            .replay_all(1000)
+            .unwrap();
         assert_eq!(done.replayed, 5, "{done:?}");
         assert_eq!(payloads(&server, "letters").len(), 2 * round);
         let seen = Seen::default();
@@ -672,7 +681,15 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     // Replaying needs no claim check settings.
     let plain = open(&server.url(), "letters", 1);
     let plain = plain.admin().dead_letters("letters", "c").unreplayed();
-    assert_eq!(plain.replay_all(TO_ALL, 1000).unwrap().replayed, 5);
+    assert_eq!(
+        plain
+            .clone()
+            .replay_to(TO_ALL)
+            .replay_all(1000)
+            .unwrap()
+            .replayed,
+        5
+    );
     let ttls = scan(&server, "re:x:*").into_iter();
     let ttls: Vec<_> = ttls
         .map(|key| server.command(&["TTL", &key]).unwrap().int().unwrap())
@@ -691,10 +708,10 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     server
         .command(&["HDEL", "re:d:{letters}:c:meta", &last.id.to_string()])
         .unwrap();
-    all.replay(last.id, TO_ALL).unwrap_err();
+    all.clone().replay_to(TO_ALL).replay(last.id).unwrap_err();
     assert_eq!(scan(&server, "re:x:*").len(), 6);
     assert!(matches!(
-        all.replay(lost.id, TO_ALL).unwrap(),
+        all.clone().replay_to(TO_ALL).replay(lost.id).unwrap(),
         ReplayResult::AlreadyReplayed(_)
     ));
 }
@@ -708,17 +725,21 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
     let all = streams.admin().dead_letters("gone", "c");
     let first = read_dead_letters(&streams, "gone")[0].id;
     assert_eq!(
-        all.replay(first, TO_ALL).unwrap(),
+        all.clone().replay_to(TO_ALL).replay(first).unwrap(),
         ReplayResult::PayloadMissing
     );
-    let done = all.replay_all(TO_ALL, 1000).unwrap();
+    let done = all.clone().replay_to(TO_ALL).replay_all(1000).unwrap();
     assert_eq!((done.replayed, done.payload_missing), (0, 2));
     let requested = all.clone().allow_missing_payload();
     assert!(matches!(
-        requested.replay(first, TO_ALL).unwrap(),
+        requested.clone().replay_to(TO_ALL).replay(first).unwrap(),
         ReplayResult::Replayed(_)
     ));
-    let done = requested.replay_all(TO_ALL, 1000).unwrap();
+    let done = requested
+        .clone()
+        .replay_to(TO_ALL)
+        .replay_all(1000)
+        .unwrap();
     assert_eq!((done.replayed, done.already_replayed), (1, 1));
     let seen = Seen::default();
     let to = seen.clone();
@@ -952,7 +973,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         }
         let to = ReplayTo::ThisConsumer;
         assert!(matches!(
-            all.replay(failed.id, to).unwrap(),
+            all.clone().replay_to(to).replay(failed.id).unwrap(),
             ReplayResult::Replayed(_)
         ));
         assert_eq!(
@@ -962,7 +983,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         );
         let replayed = seen.wait_for(12).pop().unwrap();
         assert_eq!(replayed.0, json_document(2, 2000));
-        let lost = lost.map(|l| all.replay(l.id, to).unwrap());
+        let lost = lost.map(|l| all.clone().replay_to(to).replay(l.id).unwrap());
         assert!(lost.into_iter().all(|r| r == ReplayResult::PayloadMissing));
         drop(consumer);
     }

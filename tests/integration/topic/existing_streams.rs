@@ -99,7 +99,8 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     let parts = [letter.key(), letter.message_type(), letter.body()];
     assert_eq!(parts, ["2", "u", "fail"].map(|part| Some(part.as_bytes())));
     dead_letter_admin(&operator, topic)
-        .replay(letter.id, replay_to)
+        .replay_to(replay_to)
+        .replay(letter.id)
         .unwrap();
     assert_eq!(
         seen.wait_for(4)[1..],
@@ -567,7 +568,9 @@ fn replay_leaves_the_next_id_to_the_owner() {
         let consumer = builder.handler(|_| Err("failed").or_dead_letter());
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let letter = wait_for_dead_letters(&streams, "t", 1).remove(0);
-        let replayed = dead_letter_admin(&streams, "t").replay(letter.id, TO_ALL);
+        let replayed = dead_letter_admin(&streams, "t")
+            .replay_to(TO_ALL)
+            .replay(letter.id);
         assert_eq!(replayed.is_ok(), is_time, "{replayed:?}");
         let length = command_int(&server, &["XLEN", "cdc"]);
         assert_eq!(length, 1 + i64::from(is_time));

@@ -129,7 +129,8 @@ fn every_publisher_works_across_nodes(
     for count in [4, 0] {
         assert_eq!(
             dead_letter_admin(&streams, topic)
-                .replay_all(TO_ALL, 1000)
+                .replay_to(TO_ALL)
+                .replay_all(1000)
                 .unwrap()
                 .replayed,
             count

@@ -104,8 +104,11 @@ fn all_keys_use_configured_prefix() {
     let dead = wait_for_dead_letters(&streams, "own-prefix", 2);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "own-prefix");
-    all.replay(dead[0].id, ReplayTo::ThisConsumer).unwrap();
-    all.replay(dead[1].id, ReplayTo::AllConsumers).unwrap();
+    all.replay(dead[0].id).unwrap();
+    all.clone()
+        .replay_to(ReplayTo::AllConsumers)
+        .replay(dead[1].id)
+        .unwrap();
     assert_eq!(seen.wait_for(6).len(), 6);
     assert_eq!(command_int(&server, &["XLEN", "own:s:{own-prefix}:0"]), 3);
     consumer.stop();

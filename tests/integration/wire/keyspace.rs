@@ -9,10 +9,7 @@ use std::{
 
 use streamlane::{
     __private::{DocumentedKey, keys_of, keys_table},
-    admin::{
-        dead_letters::{ReplayResult, ReplayTo},
-        reset::ResetTo,
-    },
+    admin::{dead_letters::ReplayResult, reset::ResetTo},
     config::{Delivery, TopicSettings},
     idempotency::{ForwardResult, SourcePosition},
     outbox::{AppendResult, Command},
@@ -218,7 +215,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     }
     let letters = streams.admin().dead_letters("used", "queue");
     let id = letters.page(None, 1).unwrap().entries[0].id;
-    let replayed = letters.replay(id, ReplayTo::ThisConsumer).unwrap();
+    let replayed = letters.replay(id).unwrap();
     assert!(
         matches!(replayed, ReplayResult::Replayed(_)),
         "{replayed:?}"

@@ -32,7 +32,7 @@ const PAGE_LEN: usize = 500;
 ///
 ///   streamlane dead-letters list orders billing --reason retries
 ///   streamlane dead-letters show orders billing 1726000000000-0
-///   streamlane dead-letters replay orders billing --all --to everyone
+///   streamlane dead-letters replay orders billing --all
 ///   streamlane dead-letters delete orders billing --all --until 30d --force
 #[derive(Debug, clap::Subcommand)]
 #[command(verbatim_doc_comment)]
@@ -184,13 +184,13 @@ pub(crate) struct Show {
     id: StreamId,
 }
 
-/// Republish dead letters
+/// Redeliver dead letters
 ///
-///   streamlane dead-letters replay orders billing --all --to everyone
+///   streamlane dead-letters replay orders billing --all
 ///
-/// `--to everyone` publishes to the topic, so all consumers receive the message.
-/// `--to consumer` redelivers it only to the consumer that failed, which must be
-/// a work queue. Each dead letter is replayed at most once.
+/// By default, only the consumer that failed receives the message again.
+/// `--to everyone` publishes it to the topic, so consumers that have already
+/// processed it receive it too. Each dead letter is replayed at most once.
 ///
 /// `--to everyone` fails once a consumer's backlog reaches half of MaxLen. Repeat
 /// the command after the consumer has caught up.
@@ -198,16 +198,13 @@ pub(crate) struct Show {
 /// JSON output: one object with "replayed", "already_replayed", "malformed",
 /// "payload_missing", "not_found".
 #[derive(Debug, clap::Args)]
-#[command(
-    verbatim_doc_comment,
-    override_usage = "streamlane dead-letters replay --to <DEST> <TOPIC> <CONSUMER> [ID]..."
-)]
+#[command(verbatim_doc_comment)]
 pub(crate) struct ReplayArgs {
     #[command(flatten)]
     selection: Selection,
 
     /// Recipients of the replayed messages
-    #[arg(long, value_enum, value_name = "DEST")]
+    #[arg(long, value_enum, value_name = "DEST", default_value = "consumer")]
     to: Recipient,
 
     /// Maximum replays per second
@@ -324,15 +321,16 @@ impl ReplayArgs {
             Recipient::Everyone => (ReplayTo::AllConsumers, "to every consumer of the topic"),
             Recipient::Consumer => (ReplayTo::ThisConsumer, "to this consumer only"),
         };
+        let query = query.replay_to(to);
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
         out.confirm(global.yes, &action)?;
         let (done, not_found) = job.run("replaying", (n, "dead letters"), || {
             if self.selection.all {
-                query.replay_all(to, self.rate).map(|done| (done, 0))
+                query.replay_all(self.rate).map(|done| (done, 0))
             } else {
-                self.replay_each(&query, to, &job)
+                self.replay_each(&query, &job)
             }
         })?;
         let text = format!(
@@ -356,7 +354,6 @@ impl ReplayArgs {
     fn replay_each(
         &self,
         query: &DeadLetterQuery,
-        to: ReplayTo,
         job: &Job,
     ) -> streamlane::Result<(ReplaySummary, u64)> {
         let (mut done, mut not_found) = (ReplaySummary::default(), 0);
@@ -364,7 +361,7 @@ impl ReplayArgs {
             if !job.report_progress(n) {
                 break;
             }
-            match query.replay(*id, to)? {
+            match query.replay(*id)? {
                 ReplayResult::Replayed(_) => done.replayed += 1,
                 ReplayResult::AlreadyReplayed(_) => done.already_replayed += 1,
                 ReplayResult::Malformed => done.malformed += 1,

@@ -418,7 +418,7 @@ impl PositionStore {
     }
 
     /// Returns the lease token (empty without leases) and the expiry mode, as script arguments.
-    fn lease_args(&self) -> (&str, &'static str) {
+    pub(super) fn lease_args(&self) -> (&str, &'static str) {
         match &self.lease {
             Some(lease) => (lease.token().as_str(), lease.expiry_mode()),
             None => ("", "s"),

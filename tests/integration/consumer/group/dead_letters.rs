@@ -2,10 +2,7 @@
 
 use std::thread;
 
-use streamlane::{
-    admin::dead_letters::{DeadLetterReason, ReplayTo},
-    *,
-};
+use streamlane::{admin::dead_letters::DeadLetterReason, *};
 
 use crate::support::{queue::*, *};
 
@@ -146,7 +143,7 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     let _consumer = builder.handler(handle).start().unwrap();
     let letter = wait_for_dead_letters(&streams, "malformed-entry", 1).remove(0);
     let all = dead_letter_admin(&streams, "malformed-entry");
-    all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    all.replay(letter.id).unwrap();
     wait_for_dead_letters(&streams, "malformed-entry", 2);
     // A replay preserves all fields.
     for call in seen.all() {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::dead_letters::{DeadLetterReason, ReplayResult, ReplayTo},
+    admin::dead_letters::{DeadLetterReason, ReplayResult},
     config::{Delivery, OnError, TopicSettings, Trim},
     health::PartitionStatus,
     testing::{Aof, PrivateServer, Reply, eventually},
@@ -111,7 +111,7 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
 
     // A replay restarts the count.
     let all = streams.admin().dead_letters(topic, "c");
-    let replay = all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    let replay = all.replay(letter.id).unwrap();
     assert!(matches!(replay, ReplayResult::Replayed(_)), "{replay:?}");
     wait_until("another dead letter", || {
         read_dead_letters(&streams, topic).len() == 2
@@ -184,7 +184,7 @@ fn retries_and_delays_respect_max_len() {
     wait_until("the delayed messages to be dead-lettered", || {
         all.count().unwrap() == 20
     });
-    all.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
+    all.replay_all(1000).unwrap();
     wait_until("the replayed messages to be dead-lettered", || {
         all.count().unwrap() == 40
     });

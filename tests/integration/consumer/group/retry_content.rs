@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, thread, time::Instant};
 
 use streamlane::{
-    admin::dead_letters::{DeadLetter, DeadLetterReason, ReplayTo},
+    admin::dead_letters::{DeadLetter, DeadLetterReason},
     testing::{PrivateServer, Reply},
     *,
 };
@@ -102,7 +102,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     });
     let first = read_dead_letters(&streams, topic);
     let admin = streams.admin().dead_letters(topic, "c");
-    let done = admin.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
+    let done = admin.replay_all(1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (4, 1));
     wait_until("the dead letters of the replayed messages", || {
         read_dead_letters(&streams, topic).len() == 5 + 4
@@ -257,7 +257,7 @@ fn retry_and_replay_keep_id_and_timestamp() {
         (id, true)
     );
     let all = dead_letter_admin(&streams, "same-identity");
-    all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    all.replay(letter.id).unwrap();
     assert_eq!(
         wait_for_dead_letters(&streams, "same-identity", 2)[1].first_id,
         id
@@ -335,7 +335,7 @@ fn empty_and_absent_key_stay_distinct() {
         let key = (letter.body() == Some(b"empty")).then_some(&b""[..]);
         assert_eq!(letter.key(), key, "{letter}");
         dead_letter_admin(&streams, "empty-key")
-            .replay(letter.id, ReplayTo::ThisConsumer)
+            .replay(letter.id)
             .unwrap();
     }
     let calls = seen.wait_for(12);
@@ -413,7 +413,7 @@ fn headers_survive_retry_dead_letter_and_replay() {
     let letter = wait_for_dead_letters(&streams, "control-chars", 1).remove(0);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "control-chars");
-    all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
+    all.replay(letter.id).unwrap();
     let calls = seen.wait_for(3);
     assert_eq!(letter.fields, calls[0].fields);
     assert!(

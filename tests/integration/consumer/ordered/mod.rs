@@ -4,5 +4,6 @@ mod dead_letters;
 mod delivery_limits;
 mod gaps;
 mod positions;
+mod replays;
 mod resets;
 mod start_position;

@@ -1,0 +1,172 @@
+//! Dead letters that are replayed to an ordered consumer. The conformance suite has the promises of all modes.
+
+use std::thread;
+
+use streamlane::{
+    admin::dead_letters::DeadLetterReason,
+    config::{Persist, StartFrom, TopicSettings},
+    consumer::{ConsumerBuilder, LaneState},
+    idempotency::{ForwardResult, SourcePosition},
+    producer::{Publish, Record},
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::*;
+
+fn open_with(server: &PrivateServer, pod: &str, topic: TopicSettings) -> Streams {
+    let settings = Settings::default().connection_string(server.url());
+    let settings = settings.pod_name(pod).topic_refresh(SHORT);
+    Streams::open(settings.with_topic("t", topic)).unwrap()
+}
+
+fn partitions(n: u32) -> TopicSettings {
+    TopicSettings::default().partitions(n)
+}
+
+fn consumer(streams: &Streams) -> ConsumerBuilder {
+    streams.consumer("t").name("c").block(SHORT)
+}
+
+fn send(streams: &Streams, partition: u32, body: &str) -> StreamId {
+    let record = Record::new("T", body).partition(partition);
+    streams.publisher("t").unwrap().send(&record).unwrap().id
+}
+
+/// Fails every message that is not a replay.
+fn only_replays(m: &Message<'_>) -> HandlerResult {
+    m.replay_id().map(drop).ok_or_else(|| LedgerDown.into())
+}
+
+fn replay_all(streams: &Streams, count: usize) {
+    wait_for_dead_letters(streams, "t", count);
+    dead_letter_admin(streams, "t").replay_all(10_000).unwrap();
+}
+
+#[test]
+fn replay_runs_on_the_lane_that_owns_its_partition() {
+    let (server, calls) = (server(), Seen::default());
+    let instances = ["a", "b"].map(|pod| open_with(&server, pod, partitions(2)));
+    let _consumers = [0, 1].map(|i| {
+        let calls = calls.clone();
+        let builder = consumer(&instances[i]).max_partitions(1);
+        let handler = move |m: &Message<'_>| {
+            calls.push((m.partition(), thread::current().id()));
+            only_replays(m)
+        };
+        builder.handler(handler).start().unwrap()
+    });
+    for n in 0..40 {
+        send(&instances[0], n % 2, "x");
+    }
+    replay_all(&instances[0], 40);
+    wait_until("the replays", || {
+        run_command(&server, &["XLEN", "re:rt:{t}:c"]).int() == Some(0)
+    });
+    let lanes: std::collections::HashSet<_> = calls.all().into_iter().collect();
+    assert_eq!((calls.len(), lanes.len()), (80, 2));
+}
+
+#[test]
+fn large_body_is_replayed_under_each_layout_and_commit_mode() {
+    let body = "x".repeat(100_000);
+    for (is_co_located, persist) in [
+        (true, Persist::None),
+        (true, Persist::SyncMessage),
+        (false, Persist::SyncBatch),
+    ] {
+        let (server, seen) = (server(), Seen::default());
+        let topic = partitions(2).co_locate_partitions(is_co_located);
+        let streams = open_with(&server, "a", topic.claim_check(true));
+        let id = send(&streams, 1, &body);
+        let record = seen.clone();
+        let _consumer = consumer(&streams)
+            .persist(persist)
+            .start_from(StartFrom::Beginning)
+            .handler(move |m| only_replays(m).map(|()| record.push((m.id(), body_text(m)))))
+            .start()
+            .unwrap();
+        replay_all(&streams, 1);
+        seen.wait_for(1);
+        assert!(seen.all() == [(id, body.clone())], "{persist:?}");
+    }
+}
+
+#[test]
+fn forwarder_forwards_a_replay_once_and_skips_no_backlog() {
+    let (server, results) = (server(), Seen::default());
+    let streams = open_with(&server, "a", partitions(1));
+    let start = || {
+        let (forwarder, results) = (streams.forwarder("out").unwrap(), results.clone());
+        let handler = move |m: &Message<'_>| {
+            if m.body() == b"fails before" {
+                only_replays(m)?;
+            }
+            let out = [Record::new("T", m.body())];
+            let result = forwarder.forward(&SourcePosition::from_message(m), &out)?;
+            results.push(result == ForwardResult::AlreadyForwarded);
+            if m.body() == b"fails after" {
+                only_replays(m)?;
+            }
+            Ok(())
+        };
+        consumer(&streams).handler(handler).start().unwrap()
+    };
+    for body in ["fails before", "fails after", "succeeds"] {
+        send(&streams, 0, body);
+    }
+    start().drain(WAIT_TIMEOUT).unwrap();
+    send(&streams, 0, "waits");
+    replay_all(&streams, 2);
+    start().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(sorted(results.all()), [false, false, false, false, true]);
+    assert_eq!(streams.admin().recent("out", 10).unwrap().len(), 4);
+}
+
+#[test]
+fn replay_that_crashes_the_process_is_dead_lettered_again() {
+    let (server, gate) = (server(), HandlerGate::default());
+    let streams = open_with(&server, "a", partitions(1));
+    let held = gate.clone();
+    let handler = move |m: &Message<'_>| only_replays(m).and_then(|()| held.enter(m));
+    let start = || {
+        let builder = consumer(&streams)
+            .max_deliveries(1)
+            .shutdown_timeout(SECOND);
+        builder.handler(handler.clone()).start().unwrap()
+    };
+    let id = send(&streams, 0, "x");
+    let first = start();
+    replay_all(&streams, 1);
+    gate.wait_for(0);
+    // A crash would leave the keys as they are during the call.
+    let keys = ["re:rt:{t}:c", "re:d:{t}:c:meta"];
+    for key in keys {
+        run_command(&server, &["COPY", key, &format!("{key}:copy")]);
+    }
+    gate.open();
+    first.drain(WAIT_TIMEOUT).unwrap();
+    for key in keys {
+        run_command(&server, &["RENAME", &format!("{key}:copy"), key]);
+    }
+    start().drain(WAIT_TIMEOUT).unwrap();
+    let letter = wait_for_dead_letters(&streams, "t", 2).remove(1);
+    let history = (letter.first_id, letter.deliveries, letter.reason);
+    assert_eq!(history, (id, 1, Some(DeadLetterReason::Deliveries)));
+}
+
+#[test]
+fn replay_is_not_delivered_until_it_can_be_removed() {
+    let server = server();
+    let streams = open_with(&server, "a", partitions(1));
+    let consumer = consumer(&streams).handler(only_replays).start().unwrap();
+    send(&streams, 0, "x");
+    run_command(&server, &["ACL", "SETUSER", "default", "-xdel"]);
+    replay_all(&streams, 1);
+    let lane = || consumer.partitions().remove(0);
+    wait_until("the rejection", || lane().state == LaneState::Refused);
+    assert_eq!(lane().handled, 0);
+    run_command(&server, &["ACL", "SETUSER", "default", "+xdel"]);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(lane().handled, 1);
+}
