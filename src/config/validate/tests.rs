@@ -250,7 +250,8 @@ fn dead_letter_settings_require_the_dead_letter_policy() {
             .dead_letter_jitter(0)
     };
     let with = |c| Settings::default().with_consumer(c);
-    let lines = error_lines(&with(c()));
+    assert_accepted(c());
+    let lines = error_lines(&with(c().on_error(OnError::BestEffort)));
     assert_eq!(lines.len(), 4, "{lines:#?}");
     for (line, key) in lines
         .iter()
@@ -436,19 +437,21 @@ fn retry_settings_require_retry_policy_and_queue_delivery() {
         "Retry:BackoffMaxMs",
         "Retry:JitterPercent",
     ];
+    let skipping = || work().on_error(OnError::BestEffort);
     let text = "has no effect unless OnError is Retry; remove it or change OnError";
     for (consumer, keys) in [
         (with_retry_keys(with_delivery(Delivery::Ordered)), retries),
-        (with_retry_keys(work()), retries),
+        (with_retry_keys(skipping()), retries),
+        (with_retry_keys(work()), &[]),
         (
             with_retry_keys(leased().on_error(OnError::DeadLetter)),
             retries,
         ),
-        (work().retry_attempts(5), &retries[..1]),
-        (work().retry_backoff_base(ms(5)), &retries[1..2]),
-        (work().retry_backoff_max(ms(5000)), &retries[2..3]),
+        (skipping().retry_attempts(5), &retries[..1]),
+        (skipping().retry_backoff_base(ms(5)), &retries[1..2]),
+        (skipping().retry_backoff_max(ms(5000)), &retries[2..3]),
         (with_retry_keys(leased()), &[]),
-        (work().retry_jitter(25), &retries[3..]),
+        (skipping().retry_jitter(25), &retries[3..]),
         (with_retry_keys(retrying(leased())), &[]),
     ] {
         assert_rejected(consumer, keys, text);

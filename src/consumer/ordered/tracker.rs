@@ -261,7 +261,6 @@ impl Reader for PositionTracker {
             (tracker.replays.step(connection, env, control.partition()))
                 .map_err(|e| control.error_at(env.keys.retries.as_bytes(), e))
         })?;
-        control.mark_recovered();
         found.map_or(Ok(()), |r| r.deliver(self, dispatcher, io, batch, control))
     }
 

@@ -78,6 +78,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
         let consumer = streams
             .consumer(topic)
             .name("c")
+            .on_error(config::OnError::BestEffort)
             .batch_size(5)
             .batch_handler(move |batch| {
                 record.push(texts(batch));

@@ -52,8 +52,11 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
         .map(|cents| format!(r#"{{"customer":"ann","cents":{cents}}}"#))
         .map(|body| TestMessage::new("ann", "Order", body));
     for form in forms {
-        let configure =
-            |c| form(c).classify(|e| e.is::<TryFromIntError>().then_some(Action::DeadLetter));
+        let configure = |c| {
+            form(c)
+                .on_error(config::OnError::BestEffort)
+                .classify(|e| e.is::<TryFromIntError>().then_some(Action::DeadLetter))
+        };
         let mut consumer = TestConsumer::new("orders", configure).unwrap();
         let results = orders.each_ref().map(|m| consumer.deliver(m).disposition);
         assert_eq!(results, [Processed, DeadLettered, Skipped]);

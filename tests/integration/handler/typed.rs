@@ -45,6 +45,13 @@ fn topic_of(server: &PrivateServer, topic: &str, words: &str) -> (Streams, Vec<S
     (streams, ids)
 }
 
+fn skipping(streams: &Streams, topic: &str) -> ConsumerBuilder {
+    streams
+        .consumer(topic)
+        .name("c")
+        .on_error(OnError::BestEffort)
+}
+
 /// Asserts that the orders match the batch's messages, and returns their IDs joined by spaces.
 fn words(orders: &[Order<'_>], batch: &Batch<'_>) -> String {
     assert_eq!(orders.len(), batch.len());
@@ -77,7 +84,7 @@ fn decode_error_skips_only_that_message() {
         let (streams, ids) = topic_of(&server, topic, bodies);
         let seen = Seen::default();
         let record = seen.clone();
-        let builder = streams.consumer(topic).name("batches").batch_size(6);
+        let builder = skipping(&streams, topic).name("batches").batch_size(6);
         let consumer = builder.json_batches(move |_| {
             let record = record.clone();
             typed_batch::<Order>(move |orders, batch| {
@@ -102,7 +109,7 @@ fn decode_error_skips_only_that_message() {
         // A message handler behaves the same.
         let seen = Seen::default();
         let record = seen.clone();
-        let consumer = streams.consumer(topic).name("messages").json(move |_| {
+        let consumer = skipping(&streams, topic).name("messages").json(move |_| {
             let record = record.clone();
             typed::<Order>(move |order, message| {
                 record.push(order.id.to_string());
@@ -195,7 +202,7 @@ fn handler_result_applies_only_to_delivered_messages() {
         let (streams, ids) = topic_of(&server, topic, "0 1 x 3 4 5");
         let seen = Seen::default();
         let record = seen.clone();
-        let builder = streams.consumer(topic).name("c").batch_size(6);
+        let builder = skipping(&streams, topic).batch_size(6);
         let consumer = builder.json_batches(move |_| {
             let record = record.clone();
             typed_batch::<Order>(move |orders, batch| {
@@ -259,16 +266,13 @@ fn malformed_entry_is_treated_as_decode_error() {
     xadd(&["b", &good(2), "t", "T", "k", ""]);
     let seen = Seen::default();
     let record = seen.clone();
-    let consumer = streams
-        .consumer("no-message")
-        .name("c")
-        .json_batches(move |_| {
-            let record = record.clone();
-            typed_batch::<Order>(move |orders, batch| {
-                record.push(words(orders, batch));
-                Ok(())
-            })
-        });
+    let consumer = skipping(&streams, "no-message").json_batches(move |_| {
+        let record = record.clone();
+        typed_batch::<Order>(move |orders, batch| {
+            record.push(words(orders, batch));
+            Ok(())
+        })
+    });
     let consumer = consumer.start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0", "2"]);
@@ -312,7 +316,7 @@ fn serde_codec_borrows_from_body() {
             Ok(())
         })
     };
-    let consumer = streams.consumer("straight").name("c");
+    let consumer = skipping(&streams, "straight");
     let consumer = consumer.codec(BorrowingCodec, one_by_one).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["a", "b", "c"]);
@@ -429,14 +433,14 @@ fn custom_codec_decodes_into_scratch_buffer() {
         };
         let seen = Seen::default();
         let record = seen.clone();
-        let batches = streams.consumer(topic).name("batches");
+        let batches = skipping(&streams, topic).name("batches");
         let batches = batches.codec_batches(codec(), move |_| Collect(record.clone()));
         assert_eq!(outcome(batches), skipped, "{topic}");
         assert_eq!(seen.all(), calls, "{topic}");
 
         let seen = Seen::default();
         let record = seen.clone();
-        let messages = streams.consumer(topic).name("messages");
+        let messages = skipping(&streams, topic).name("messages");
         let messages = messages.codec(codec(), move |_| Collect(record.clone()));
         assert_eq!(outcome(messages), skipped, "{topic}");
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
@@ -467,7 +471,7 @@ fn classify_hook_can_inspect_codec_error() {
     };
     let seen = Seen::default();
     let record = seen.clone();
-    let builder = streams.consumer("classified").name("c").classify(classify);
+    let builder = skipping(&streams, "classified").classify(classify);
     let builder = builder.codec_batches(codec, move |_| Collect(record.clone()));
     let consumer = builder.start().unwrap();
     let status = wait_for_state(&consumer, 0, LaneState::Stopped);

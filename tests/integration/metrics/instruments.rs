@@ -177,6 +177,7 @@ fn consuming(peaks: &mut Peaks) {
     let builder = streams.consumer(topic).name("c").filter(["T"]);
     let builder = builder.max_in_flight(1).max_partitions(2).block(SHORT);
     let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
+    let builder = builder.on_error(config::OnError::BestEffort);
     let consumer = builder.handler(handle).start().unwrap();
     wait_until("two partitions", || consumer.owned().len() == 2);
     let own = consumer.owned();
@@ -305,7 +306,8 @@ fn dead_letters(peaks: &mut Peaks) {
     let many = streams
         .consumer("m-many")
         .name("c")
-        .dead_letter_retention(1, HOUR);
+        .dead_letter_retention(1, HOUR)
+        .dead_letters_evict(true);
     let many = many.handler(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
     for letter in &all {
@@ -596,8 +598,15 @@ fn label_cardinality_is_bounded() {
         .block(SHORT)
         .lease_renew(ms(200))
         .lease_ttl(ms(2000));
-    let ordered = ordered.handler(handle).start().unwrap();
-    let queue = worker(&streams, topic).name("q").handler(handle);
+    let ordered = ordered
+        .on_error(config::OnError::BestEffort)
+        .handler(handle)
+        .start()
+        .unwrap();
+    let queue = worker(&streams, topic)
+        .name("q")
+        .on_error(config::OnError::BestEffort)
+        .handler(handle);
     let queue = queue.start().unwrap();
     // Compare label sets only, because some instruments appear only while their value is known.
     let labels = || {

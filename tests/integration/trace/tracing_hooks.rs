@@ -41,7 +41,8 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
         .unwrap();
 
     let invoices = streams.publisher("invoices").unwrap();
-    let consumer = worker(&streams, "orders").handler(move |m| {
+    let consumer = worker(&streams, "orders").on_error(streamlane::config::OnError::BestEffort);
+    let consumer = consumer.handler(move |m| {
         tracing::info!("in the handler");
         invoices.message("Invoice", "").partition(0).publish()?;
         assert!(m.traceparent().is_none(), "a deliberate panic");

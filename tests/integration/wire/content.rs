@@ -207,7 +207,7 @@ fn bodies(seen: &Seen<String>, of: &str) -> Vec<String> {
 }
 
 #[test]
-fn malformed_entries_are_skipped() {
+fn malformed_entries_are_dead_lettered() {
     let server = server();
     let invalid = fill(&server, "mixed").len();
     let streams = open(&server.url(), "mixed", 2);
@@ -228,7 +228,7 @@ fn malformed_entries_are_skipped() {
     });
     let status = &consumer.partitions()[0];
     assert_eq!(
-        (status.failures, status.skipped),
+        (status.failures, status.dead_lettered),
         (invalid as u64, invalid as u64)
     );
     assert_eq!((status.state, status.connects), (LaneState::Running, 1));

@@ -204,6 +204,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
         }
     };
     let consumer = worker(&streams, "lane-restart")
+        .on_error(config::OnError::BestEffort)
         .handler(handle)
         .start()
         .unwrap();

@@ -89,7 +89,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             let e = e.downcast_ref::<Error>()?;
             (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
         };
-        b.classify(malformed)
+        b.on_error(OnError::BestEffort).classify(malformed)
     };
     let server = server();
     for (topic, configure) in [("odd-policy", policy), ("odd-hook", hook)] {
@@ -130,12 +130,13 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             "the last occurrence of a field wins"
         );
     }
-    // Without the policy or the hook, malformed entries are skipped.
+    // Under `BestEffort` without the hook, malformed entries are skipped.
     let streams = open(&server.url(), "odd-skip", 1);
     drop(streams.publisher("odd-skip").unwrap());
     odd_entries(&server, "odd-skip");
     let consumer = streams
         .consumer("odd-skip")
+        .on_error(OnError::BestEffort)
         .name("c")
         .handler(|_| Ok(()))
         .start()
@@ -336,7 +337,9 @@ fn dead_letters_are_trimmed_by_count_and_age() {
     ] {
         let streams = open(&server.url(), topic, 1);
         publish(&streams, topic, 0..150);
-        let consumer = dead_lettering(&streams, topic).dead_letter_retention(max_len, age);
+        let consumer = dead_lettering(&streams, topic)
+            .dead_letter_retention(max_len, age)
+            .dead_letters_evict(true);
         let consumer = consumer
             .handler(|_| Err(LedgerDown).or_dead_letter())
             .start()

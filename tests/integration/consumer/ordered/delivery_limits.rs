@@ -43,10 +43,16 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };
-    let cases: [(&str, Configure, bool, bool); 7] = [
+    let cases: [(&str, Configure, bool, bool); 8] = [
         // Topic, policy, whether the message is dead-lettered, whether the lane continues.
-        ("given-up", |b| b, false, true),
-        ("given-up-batches", |b| b.batch_size(3), false, true),
+        ("given-up-default", |b| b, true, true),
+        ("given-up", |b| b.on_error(OnError::BestEffort), false, true),
+        (
+            "given-up-batches",
+            |b| b.on_error(OnError::BestEffort).batch_size(3),
+            false,
+            true,
+        ),
         ("given-up-park", |b| b.dead_letter_after(3), true, true),
         (
             "given-up-sync",
@@ -136,6 +142,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
     let builder = streams
         .consumer("given-up-hook")
         .name("c")
+        .on_error(OnError::BestEffort)
         .classify(classifier);
     let consumer = recording(builder, &seen).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
