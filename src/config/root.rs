@@ -95,7 +95,7 @@ section! {
         publish_timeout: Duration = Duration::from_secs(5), "PublishTimeoutMs",
             millis(1, 3_600_000);
         /// How long startup waits for a server that is reachable but not ready, for example while
-        /// it loads its data.
+        /// it loads its data or fails over.
         start_timeout: Duration = Duration::from_mins(1), "StartTimeoutMs",
             millis(1, 86_400_000);
         /// How often each topic's partition count is refreshed. Publishers and consumers start

@@ -137,7 +137,15 @@ fn next_pair(text: &str) -> &str {
 /// The address of one server. Displays as `127.0.0.1:6379`, `[::1]:6379` or `/run/redis.sock`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Address {
-    Tcp { host: Arc<str>, port: u16 },
+    Tcp {
+        host: Arc<str>,
+        port: u16,
+    },
+    /// One of several addresses of a name. TLS verifies `host`.
+    Resolved {
+        host: Arc<str>,
+        socket: std::net::SocketAddr,
+    },
     Unix(Arc<str>),
 }
 
@@ -146,6 +154,7 @@ impl fmt::Display for Address {
         match self {
             Self::Tcp { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
             Self::Tcp { host, port } => write!(f, "{host}:{port}"),
+            Self::Resolved { socket, .. } => socket.fmt(f),
             Self::Unix(path) => f.write_str(path),
         }
     }

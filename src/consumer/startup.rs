@@ -1,6 +1,6 @@
 //! Consumer startup: validates settings, creates the topic and resolves start positions.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     group::check_shared_group,
@@ -101,7 +101,8 @@ fn join(
     let partitions = context.watch_topic(topic, &env.topic_settings);
     context.expire_dead_letters(&partitions, consumer, env.settings.dead_letters_max_age);
     let assignor = assignor(context, env, holder);
-    let (progress, count) = context.retry_until_ready(&env.target, |c| {
+    let (progress, count) = context.retry_until_ready(|| {
+        let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
         let (recorded, streams) = join_topic(env, c, &partitions)?;
         let progress = Progress::start(c, env, &assignor, &streams)?;
         partitions.update_and_notify(recorded);

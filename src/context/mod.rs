@@ -142,7 +142,7 @@ impl Context {
     pub(crate) fn open(settings: Settings) -> Result<Self> {
         let context = Self::new(settings)?;
         if context.target.options().wait_for_server {
-            match context.dial(&context.target, "streams", Duration::MAX) {
+            match context.dial_any("streams") {
                 Ok(mut c) => durability_check::check_server(&mut c),
                 Err(e) if e.is_retryable() => {
                     log::warn!(
@@ -153,12 +153,10 @@ impl Context {
                 Err(e) => return Err(context.with_all_acl_rules(e)),
             }
         } else {
-            context
-                .retry_until_ready(&context.target, |c| {
-                    durability_check::check_server(c);
-                    Ok(())
-                })
-                .map_err(|e| context.with_all_acl_rules(e))?;
+            let dialled = context.retry_until_ready(|| context.dial_any("streams-admin"));
+            durability_check::check_server(
+                &mut dialled.map_err(|e| context.with_all_acl_rules(e))?,
+            );
         }
         Ok(context)
     }
@@ -272,24 +270,31 @@ impl Context {
         target.connect(&name, None, timeout.min(self.settings.connect_timeout))
     }
 
-    /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready.
-    pub(crate) fn retry_until_ready<T>(
-        &self,
-        topic_target: &Target,
-        mut f: impl FnMut(&mut Connection) -> Result<T>,
-    ) -> Result<T> {
+    /// Connects to any primary, so that startup does not depend on an unrelated cluster node.
+    fn dial_any(&self, role: &str) -> Result<Connection> {
+        let dial = |target: &Target| self.dial(target, role, Duration::MAX);
+        dial(&self.target).or_else(|e| {
+            let mut others = self.target.nodes();
+            others.retain(|node| !node.same_node(&self.target) && node.outage().is_none());
+            others.iter().find_map(|node| dial(node).ok()).ok_or(e)
+        })
+    }
+
+    /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready or may be failing over.
+    pub(crate) fn retry_until_ready<T>(&self, mut f: impl FnMut() -> Result<T>) -> Result<T> {
         let settings = &self.settings;
         let until = clock::now() + settings.start_timeout;
         let mut logged = false;
         loop {
-            let e = match self
-                .dial(topic_target, "streams-admin", Duration::MAX)
-                .and_then(|mut c| f(&mut c))
-            {
+            let e = match f() {
                 Ok(done) => return Ok(done),
                 Err(e) => e,
             };
-            let may_be_failover = e.kind() == ErrorKind::Io && self.target.can_redirect();
+            let may_be_failover = match e.kind() {
+                ErrorKind::Io | ErrorKind::Timeout => self.target.can_redirect(),
+                ErrorKind::Connect => self.target.is_discovered(),
+                _ => false,
+            };
             let should_wait = may_be_failover
                 || self.target.options().wait_for_server
                 || e.server_error_kind().is_some();

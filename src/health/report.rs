@@ -51,7 +51,7 @@ rules! {
         /// Redis is unreachable, the last commit of positions timed out, or a request timed out in the last 15 s and the
         /// server has not replied since.
         ConnectionDown: Unhealthy,
-        /// Several servers in the connection string are primaries.
+        /// Several listed servers are primaries, or the sentinels announce different ones.
         MultiplePrimaries: Unhealthy,
         /// Redis rejects reads of a partition, or its lane panicked and is restarting.
         Refused: Unhealthy,

@@ -204,9 +204,18 @@ pub(crate) fn dial(
     deadline: Deadline,
     mut connect: impl FnMut(Duration) -> Result<Connection>,
 ) -> Result<Connection> {
+    let mut last_error = None;
     loop {
+        // The last attempt may be too short to find the cause.
+        let is_short = deadline.remaining() < deadline.timeout() / 8;
         match connect(deadline.remaining().min(connect_timeout)) {
-            Err(e) if e.is_retryable() && !deadline.remaining().is_zero() => {}
+            Err(e) if e.is_retryable() => {
+                let e = last_error.filter(|_| is_short).unwrap_or(e);
+                if deadline.remaining().is_zero() {
+                    return Err(e);
+                }
+                last_error = Some(e);
+            }
             done => return done,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{
     fmt, io,
-    thread::{Builder, JoinHandle},
+    thread::{Builder, JoinHandle, Scope},
     time::Duration,
 };
 
@@ -17,6 +17,16 @@ const HANDLER_STACK_BYTES: usize = 2 * 1024 * 1024;
 /// Spawns a named thread.
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     Builder::new().name(name.into()).spawn(run)
+}
+
+/// Spawns a named thread that `scope` joins.
+pub(crate) fn spawn_scoped<'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    name: &str,
+    run: impl FnOnce() + Send + 'scope,
+) -> io::Result<()> {
+    let builder = Builder::new().name(name.into());
+    builder.spawn_scoped(scope, run).map(drop)
 }
 
 /// Spawns a named thread that may run message handlers.

@@ -90,8 +90,8 @@ impl Streams {
     /// Logs the effective settings with secrets masked, and a warning for each questionable value.
     ///
     /// Blocks for up to `ConnectTimeoutMs` (default 5 s), or up to `StartTimeoutMs` (default 60 s)
-    /// while the server is loading its dataset. With `abortConnect=false` in the connection string,
-    /// succeeds even if the server is not up yet.
+    /// while the server is loading its dataset or failing over. With `abortConnect=false` in the
+    /// connection string, succeeds even if the server is not up yet.
     ///
     /// # Errors
     ///

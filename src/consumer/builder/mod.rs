@@ -565,7 +565,7 @@ impl ConsumerBuilder<HasHandler> {
     /// Creates the topic if needed. Start positions are resolved and, unless `Persist` is `None`,
     /// stored before this returns. The assignment changes later as instances join and leave.
     ///
-    /// Blocks for a few round trips, or up to `StartTimeoutMs` while the server is loading its
+    /// Blocks for a few round trips, or up to `StartTimeoutMs` while the server is failing over or loading its
     /// dataset.
     ///
     /// # Errors

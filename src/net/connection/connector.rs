@@ -24,19 +24,20 @@ use crate::{
 const DIAL_RESERVE_DIVISOR: u32 = 4;
 
 /// The parameters of a connection attempt that are the same for every server.
+#[derive(Clone)]
 pub(in crate::net) struct Connector<'a> {
     pub(in crate::net) options: &'a ConnectOptions,
     pub(in crate::net) credentials: Option<&'a Arc<CredentialsCache>>,
     pub(in crate::net) client_name: &'a str,
     pub(in crate::net) interrupt: &'a Arc<Interrupt>,
     pub(in crate::net) listener: Arc<dyn ErrorListener>,
+    /// For a discovered address: the server that announced it and the settings to check.
+    pub(in crate::net) origin: Option<&'a str>,
+    /// Bypasses the circuit breaker, so that a short timeout is not reported as an outage.
+    pub(in crate::net) is_probe: bool,
 }
 
 impl Connector<'_> {
-    pub(in crate::net) fn is_down(&self, address: &Address) -> bool {
-        CircuitBreaker::of(address, self.options).outage().is_some()
-    }
-
     /// Connects to exactly this server. `timeout` covers all steps.
     pub(in crate::net) fn connect(
         &self,
@@ -44,7 +45,11 @@ impl Connector<'_> {
         required_role: RequiredRole,
         timeout: Duration,
     ) -> Result<Connection> {
-        let breaker = CircuitBreaker::of(address, self.options);
+        let breaker = if self.is_probe {
+            CircuitBreaker::private(address)
+        } else {
+            CircuitBreaker::of(address, self.options)
+        };
         let deadline = clock::after(timeout);
         let reserve = (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1));
         let interrupt = self.interrupt;
@@ -104,10 +109,21 @@ impl Connector<'_> {
                 Err(circuit_breaker::stopped(breaker.endpoint()))
             }
             Err(e) => {
-                let e = e.with_endpoint(breaker.endpoint());
+                let e = self.add_origin(e.with_endpoint(breaker.endpoint()));
                 permit.failed(&e);
                 Err(e)
             }
+        }
+    }
+
+    /// Adds the origin of the address to an error, unless the error is the reply of a server.
+    pub(in crate::net) fn add_origin(&self, e: Error) -> Error {
+        match self.origin {
+            Some(origin) if e.server_code().is_none() => {
+                let message = format!("{} ({origin})", e.message());
+                e.with_message(message)
+            }
+            _ => e,
         }
     }
 }

@@ -1,62 +1,73 @@
-//! Redis Cluster: keeps the slot map up to date and connects to the owner of a slot.
+//! Redis Cluster: holds the slot map and connects to the owner of a slot.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 
-use super::slot_map::{SlotMap, redirect_target};
+use super::{
+    monitor::POLL_INTERVAL,
+    slot_map::{SlotMap, redirect_target},
+    view::View,
+};
 use crate::{
     config::Address,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     net::{
-        connection::{Connection, Connector, ErrorListener},
+        connection::{Connection, ConnectionSet, Connector, ErrorListener},
         handshake::RequiredRole,
-        transport::circuit_breaker,
+        transport::{Interrupt, STOP, circuit_breaker},
     },
     runtime::{Deadline, clock},
 };
 
-/// Minimum interval between slot map refreshes.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for fetching the slot map from one node.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connecting to one node may use the timeout divided by this, leaving time to try its successor.
 const DIAL_TIMEOUT_DIVISOR: u32 = 3;
-/// Maximum number of successive slot owners that one connection attempt tries.
-const MAX_ATTEMPTS: u32 = 4;
+/// How long a node counts as down after it failed verification.
+const REJECTION_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
+    /// The map of the last view, with the changes of later redirects.
     map: Mutex<SlotMap>,
-    /// Increases after every update of the map.
+    /// Increases after every change of the map.
     generation: AtomicU64,
     /// Whether a server has turned out to be a cluster node. Never reset.
     detected: AtomicBool,
-    /// Whether the slot map may be stale.
-    stale: AtomicBool,
-    /// Serializes refreshes and holds the time of the last one.
-    last_refresh: Mutex<Option<Instant>>,
+    state: Mutex<ClusterState>,
+}
+
+#[derive(Debug, Default)]
+struct ClusterState {
+    /// The last accepted view, which identifies the cluster.
+    view: Option<View>,
+    /// The node that sent the last redirect.
+    redirected_by: String,
+    connections: ConnectionSet,
+    connecting: Vec<(Address, Weak<Interrupt>)>,
+    /// The nodes that failed verification, each with the end of its outage and the error.
+    rejected: Vec<(Address, Instant, String)>,
 }
 
 impl ErrorListener for Cluster {
     #[cold]
     fn on_error_reply(&self, reply: &Error) {
-        match reply.server_code() {
-            Some("MOVED") => {
-                self.detected.store(true, Relaxed);
-                let moved = reply.redirect();
-                match moved.and_then(|to| Some((to.slot, redirect_target(&to, reply.endpoint())?)))
-                {
-                    Some((slot, address)) => self.update(|map| map.assign(slot, address)),
-                    None => self.mark_stale(),
-                }
+        let Some(redirect) = reply.redirect() else {
+            return;
+        };
+        let source = reply.endpoint().unwrap_or_default();
+        source.clone_into(&mut self.state.lock().redirected_by);
+        // `ASK` concerns one key during a migration. The slot's owner has not changed yet.
+        if !redirect.is_ask {
+            self.detected.store(true, Relaxed);
+            if let Some(address) = redirect_target(&redirect, reply.endpoint()) {
+                self.update(|map| map.assign(redirect.slot, address));
             }
-            Some("READONLY" | "CLUSTERDOWN") => self.mark_stale(),
-            // `ASK` concerns one key during a migration. The slot's owner has not changed yet.
-            _ => {}
         }
     }
 }
@@ -74,6 +85,14 @@ impl Cluster {
         self.map.lock().owner(slot) == Some(node)
     }
 
+    pub(super) fn nodes(&self) -> Vec<Address> {
+        self.map.lock().nodes().to_vec()
+    }
+
+    pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {
+        self.map.lock().one_slot_per_primary()
+    }
+
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Relaxed)
     }
@@ -84,23 +103,48 @@ impl Cluster {
         self.generation.fetch_add(1, Relaxed);
     }
 
-    /// Connects to one primary. If that fails, refreshes the slot map within another `timeout`.
-    pub(super) fn connect_node(
-        &self,
-        node: &Address,
-        connector: &Connector<'_>,
-        timeout: Duration,
-    ) -> Result<Connection> {
-        connector
-            .connect(node, RequiredRole::Primary, timeout)
-            .inspect_err(|_| {
-                self.mark_stale();
-                self.refresh_if_stale(connector, Deadline::after(timeout));
-            })
+    /// Returns the node that reported the last view.
+    pub(super) fn source(&self) -> Option<Address> {
+        Some(self.state.lock().view.as_ref()?.source.clone())
     }
 
-    pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {
-        self.map.lock().one_slot_per_primary()
+    /// Returns whether `view` is from a node of this cluster.
+    pub(super) fn includes(&self, view: &View) -> bool {
+        let known = &self.state.lock().view;
+        known.as_ref().map_or(view.is_cluster, |k| k.includes(view))
+    }
+
+    /// Replaces the slot map. Ends the attempts to connect to replaced primaries, and returns those
+    /// primaries with their successors.
+    pub(super) fn set_view(&self, view: View) -> Vec<(Address, Address)> {
+        let mut state = self.state.lock();
+        if *self.map.lock() != view.map {
+            self.update(|map| map.clone_from(&view.map));
+        }
+        let previous = state.view.as_ref();
+        let replaced = previous.map_or_else(Vec::new, |old| old.map.replaced_in(&view.map));
+        state.view = Some(view);
+        self.detected.store(true, Relaxed);
+        for (node, attempt) in &state.connecting {
+            if replaced.iter().any(|(old, _)| old == node)
+                && let Some(attempt) = attempt.upgrade()
+            {
+                attempt.abort(STOP);
+            }
+        }
+        replaced
+    }
+
+    pub(super) fn close_connections(&self, node: &Address) {
+        self.state.lock().connections.retire(|to| to == node);
+    }
+
+    /// Returns the error of a node that recently failed verification.
+    pub(super) fn rejection(&self, node: &Address) -> Option<String> {
+        let (state, now) = (self.state.lock(), clock::now());
+        let mut rejected = state.rejected.iter();
+        let (.., error) = rejected.find(|(to, until, _)| to == node && now < *until)?;
+        Some(error.clone())
     }
 
     /// Connects to the owner of `slot`. If that fails, checks whether another node has taken over.
@@ -110,127 +154,135 @@ impl Cluster {
         connector: &Connector<'_>,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let mut node = self.find_owner(slot, connector, deadline)?;
-        for _ in 0..MAX_ATTEMPTS {
+        loop {
+            let owner = self.owner(slot);
             let timeout = (deadline.timeout() / DIAL_TIMEOUT_DIVISOR).min(deadline.remaining());
-            let e = match connector.connect(&node, RequiredRole::Primary, timeout) {
-                Err(e) if e.kind() == ErrorKind::Connect => e,
-                result => return result,
+            let result = owner
+                .as_ref()
+                .map(|node| self.connect_node(node, connector, timeout));
+            let mut e = match result {
+                Some(Err(e)) if e.kind() == ErrorKind::Connect => e,
+                Some(result) => return result,
+                None => {
+                    let message = format!("no cluster node serves slot {slot}");
+                    Error::new(ErrorKind::Connect, "connect", message)
+                        .with_endpoint(connector.options.endpoint())
+                }
             };
-            self.mark_stale();
-            let next = self.find_owner(slot, connector, deadline)?;
-            if next == node || deadline.remaining().is_zero() {
+            if self.owner(slot) == owner {
+                e = delay_error(e, connector, deadline);
+            }
+            if self.owner(slot) == owner || deadline.remaining().is_zero() {
                 return Err(e);
             }
-            node = next;
         }
-        let message =
-            format!("cannot connect to the owner of slot {slot} after {MAX_ATTEMPTS} attempts");
-        let e = Error::new(ErrorKind::Connect, "connect", message).with_endpoint(node.to_string());
-        Err(delay_error(e, connector, deadline))
     }
 
-    /// Returns the owner of `slot`, refreshing the slot map if necessary.
-    fn find_owner(
+    /// Connects to one primary, and verifies that it belongs to this cluster. The attempt ends early
+    /// if the node is replaced.
+    pub(super) fn connect_node(
         &self,
-        slot: u16,
+        node: &Address,
+        connector: &Connector<'_>,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        let (deadline, attempt) = (Deadline::after(timeout), connector.interrupt.child());
+        let origin = self.begin_attempt(node, &attempt);
+        let is_configured = connector.options.addresses.contains(node);
+        let own = Connector {
+            interrupt: &attempt,
+            origin: (!is_configured).then_some(&origin),
+            ..connector.clone()
+        };
+        let result = own.connect(node, RequiredRole::Primary, timeout);
+        let result = result.and_then(|c| self.verify(c, &own, deadline));
+        attempt.detach_all();
+        if connector.interrupt.is_aborted() {
+            return Err(circuit_breaker::stopped(&node.to_string()));
+        }
+        if attempt.is_aborted() {
+            let e = Error::new(
+                ErrorKind::Connect,
+                "connect",
+                "the node is no longer a primary",
+            );
+            return Err(e.with_endpoint(node.to_string()));
+        }
+        let mut connection = result?;
+        connection.attach(connector.interrupt);
+        Ok(connection)
+    }
+
+    /// Registers a connection attempt, and describes the origin of the address.
+    fn begin_attempt(&self, node: &Address, attempt: &Arc<Interrupt>) -> String {
+        let mut state = self.state.lock();
+        state
+            .connecting
+            .retain(|(_, other)| other.strong_count() > 0);
+        state
+            .connecting
+            .push((node.clone(), Arc::downgrade(attempt)));
+        let source = match &state.view {
+            Some(view) if view.map.nodes().contains(node) => view.source.to_string(),
+            _ => state.redirected_by.clone(),
+        };
+        format!(
+            "{source} announced this address; if it is wrong, check cluster-announce-ip, \
+             cluster-announce-port, cluster-announce-hostname and cluster-preferred-endpoint-type"
+        )
+    }
+
+    /// Checks the node behind a new connection, because another server may have taken its address.
+    fn verify(
+        &self,
+        mut c: Connection,
         connector: &Connector<'_>,
         deadline: Deadline,
-    ) -> Result<Address> {
-        if self.owner(slot).is_none() {
-            self.mark_stale();
-        }
-        self.refresh_if_stale(connector, deadline);
-        self.owner(slot).ok_or_else(|| {
-            let message = format!("no cluster node serves slot {slot}");
-            let e = Error::new(ErrorKind::Connect, "connect", message)
-                .with_endpoint(connector.options.addresses[0].to_string());
-            delay_error(e, connector, deadline)
-        })
-    }
-
-    fn mark_stale(&self) {
-        self.stale.store(true, Relaxed);
-    }
-
-    /// Refreshes a stale slot map from the first node that replies. Concurrent callers wait for the
-    /// result.
-    fn refresh_if_stale(&self, connector: &Connector<'_>, deadline: Deadline) {
-        if !self.stale.load(Relaxed) {
-            return;
-        }
-        let Some(mut refreshed_at) = self.last_refresh.try_lock_for(deadline.remaining()) else {
-            return;
-        };
-        let fresh = refreshed_at
-            .is_some_and(|at| clock::now().saturating_duration_since(at) < REFRESH_INTERVAL);
-        if fresh || !self.stale.swap(false, Relaxed) {
-            return;
-        }
-        let mut nodes = self.map.lock().nodes().to_vec();
-        // All known nodes may be gone while the configured names resolve to new ones.
-        for address in &connector.options.addresses {
-            if !nodes.contains(address) {
-                nodes.push(address.clone());
+    ) -> Result<Connection> {
+        let node = c.address().clone();
+        // Without a view, the cluster is only known from a redirect.
+        let view = self
+            .source()
+            .map(|_| View::read(&mut c, deadline.remaining()));
+        let error = match view {
+            Some(Err(e)) if e.kind() == ErrorKind::Timeout => {
+                let ms = clock::ceil_ms(deadline.timeout());
+                let message = format!("no reply to CLUSTER SLOTS within {ms} ms");
+                Some(Error::new(ErrorKind::Connect, "connect", message).with_endpoint(c.endpoint()))
             }
-        }
-        nodes.sort_by_cached_key(|node| connector.is_down(node));
-        let refreshed = nodes.iter().any(|node| {
-            let timeout = deadline.remaining().min(DISCOVERY_TIMEOUT);
-            let connection = connector.connect(node, RequiredRole::AnyNode, timeout);
-            connection.is_ok_and(|mut c| self.load_slots(&mut c, timeout).is_ok())
-        });
-        if !refreshed {
-            self.mark_stale();
-        }
-        *refreshed_at = Some(clock::now());
-    }
-
-    /// Loads the slot map from a node.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request fails or the node reports `cluster_state:fail`.
-    pub(super) fn load_slots(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
-        let info = redis::cmd("CLUSTER").arg("INFO").take();
-        let slots = redis::cmd("CLUSTER").arg("SLOTS").take();
-        let mut replies = c.pipeline(&[info, slots], timeout)?.into_iter();
-        let (info, slots) = (replies.next(), replies.next());
-        // `CLUSTER INFO` is optional, because the ACL may deny it.
-        let info = info.and_then(|info| redis::from_redis_value::<String>(info.ok()?).ok());
-        let info_contains =
-            |description| info.as_ref().is_some_and(|info| info.contains(description));
-        if info_contains("cluster_state:fail") {
-            let e = Error::server(
-                "connect",
-                b"CLUSTERDOWN the node reports cluster_state:fail",
-            );
-            return Err(e.with_kind(ErrorKind::Connect).with_endpoint(c.endpoint()));
-        }
-        let message = "unexpected reply to CLUSTER SLOTS";
-        let invalid = || Error::new(ErrorKind::Protocol, "connect", message);
-        let map = if info_contains("cluster_known_nodes:1\r") {
-            Some(SlotMap::single_node(c.address()))
-        } else {
-            let slots = slots.ok_or_else(invalid)?.map_err(|e| {
-                let grant = "cluster discovery requires the ACL permission +cluster|slots";
-                let description = format!("{}: {grant}", e.message());
-                e.with_message(description)
-            })?;
-            SlotMap::parse(&slots, c.endpoint())
+            Some(Err(e)) => Some(
+                e.with_kind(ErrorKind::Connect)
+                    .with_outcome(Outcome::NotApplied),
+            ),
+            Some(Ok(view)) if !self.includes(&view) => {
+                let message = "the server does not belong to this cluster";
+                let e = Error::new(ErrorKind::Connect, "connect", message);
+                Some(connector.add_origin(e.with_endpoint(c.endpoint())))
+            }
+            _ => None,
         };
-        let map = map.ok_or_else(invalid)?;
-        self.update(|current| *current = map);
-        self.detected.store(true, Relaxed);
-        Ok(())
+        let (mut state, now) = (self.state.lock(), clock::now());
+        state
+            .rejected
+            .retain(|(other, until, _)| *other != node && now < *until);
+        let Some(e) = error else {
+            state.connections.insert(&c);
+            return Ok(c);
+        };
+        if !connector.interrupt.is_aborted() {
+            state
+                .rejected
+                .push((node, now + REJECTION_TIME, e.to_string()));
+        }
+        Err(e)
     }
 }
 
-/// Delays an error that bypassed the circuit breaker, so that retrying callers do not spin.
+/// Delays an error by one poll, so that retrying callers do not spin.
 #[cold]
 pub(super) fn delay_error(e: Error, connector: &Connector<'_>, deadline: Deadline) -> Error {
     let interrupt = connector.interrupt;
-    interrupt.pause(REFRESH_INTERVAL.min(deadline.remaining()));
+    interrupt.pause(POLL_INTERVAL.min(deadline.remaining()));
     if interrupt.is_aborted() {
         return circuit_breaker::stopped(e.endpoint().unwrap_or_default());
     }
@@ -253,32 +305,22 @@ mod tests {
     #[test]
     fn redirect_updates_slot_owner() {
         let cluster = Cluster::default();
-        *cluster.map.lock() = SlotMap::single_node(&at("a", 1));
+        *cluster.map.lock() = SlotMap::default().into_single_node(&at("a", 1));
         cluster.map.lock().assign(100, at("b", 1));
         for (text, slot, owner) in [
             ("MOVED 50 10.0.0.9:7009", 50, Some(at("10.0.0.9", 7009))),
             ("MOVED 0 [::1]:7", 0, Some(at("::1", 7))),
             ("MOVED 99 :7009", 99, Some(at("10.0.0.1", 7009))),
             ("MOVED 300 b:1", 300, Some(at("b", 1))),
+            ("MOVED 7 ?:7000", 7, Some(at("a", 1))),
             // `ASK` must not change the owner.
             ("ASK 100 10.0.0.9:7009", 100, Some(at("b", 1))),
         ] {
             cluster.on_error_reply(&error_reply(text));
             assert_eq!(cluster.owner(slot), owner, "{text}");
-            assert!(!cluster.stale.load(Relaxed), "{text}");
         }
         for slot in [1, 49, 51, 98] {
             assert_eq!(cluster.owner(slot), Some(at("a", 1)), "{slot}");
-        }
-        for text in [
-            "MOVED",
-            "MOVED 7 ?:7000",
-            "CLUSTERDOWN it is",
-            "READONLY you",
-        ] {
-            cluster.stale.store(false, Relaxed);
-            cluster.on_error_reply(&error_reply(text));
-            assert!(cluster.stale.load(Relaxed), "{text}");
         }
     }
 }

@@ -139,7 +139,7 @@ impl KeyRouter {
         };
         let link = self.link_of(slot);
         self.open(home, link, by);
-        // A failed attempt refreshes the slot map, which may name a successor.
+        // The slot map may have named a successor during a failed attempt.
         let current = self.link_of(slot);
         if current != link {
             self.open(home, current, by);
@@ -149,10 +149,18 @@ impl KeyRouter {
 
     fn link_of(&mut self, slot: u16) -> usize {
         let generation = self.router.cluster().generation();
-        // Commands of one pipeline for the same key must use the same link to stay in order.
-        if self.generation != generation && self.pending.is_empty() {
-            self.generation = generation;
-            self.routes.clear();
+        if self.generation != generation {
+            // A command must follow the outstanding commands for its key to stay in order.
+            let (links, cluster) = (&self.links, self.router.cluster());
+            let is_current = |slot: u16, link: usize| cluster.is_owner(slot, links[link].address());
+            self.routes.retain(|_, link| !links[*link].is_idle());
+            if self
+                .routes
+                .iter()
+                .all(|(slot, link)| is_current(*slot, *link))
+            {
+                self.generation = generation;
+            }
         }
         if let Some(link) = self.routes.get(&slot) {
             return *link;
@@ -444,7 +452,7 @@ impl CommandRouter for KeyRouter {
             let mut slots = routes.map(|(slot, _)| *slot);
             unsettled.extend(slots.clone());
             if link.is_stalled() {
-                // A failed attempt refreshes the slot map. The wait ends if the node was replaced.
+                // A failed attempt records the outage. The wait ends if the node was replaced.
                 let (router, name) = (&self.router, &self.client_name);
                 link.probe(|node| router.connect_node(node, name, &self.interrupt, PROBE_TIMEOUT));
                 is_waiting |= slots.any(|slot| {

@@ -3,15 +3,16 @@
 //! - `target`: the handle that the rest of the crate uses.
 //! - `redirect`: retries after `MOVED`, `ASK` and similar replies.
 //! - `router`: detects the kind of deployment and delegates to the modules below.
-//! - `standalone`: connects to the first usable configured address.
+//! - `survey`: queries several servers at once. Each reply is a `view`, which identifies a deployment.
 //! - `monitor`: polls the configured hosts with `sentinel` or `replication` to select the primary.
 //!   `worker` runs the thread of each host.
 //! - `primary`: keeps all connections on the selected primary.
-//! - `cluster`: finds the Redis Cluster node that owns a hash slot.
+//! - `cluster`: finds the Redis Cluster node that owns a hash slot. `cluster_monitor` polls the slot map.
 //! - `key_router`: routes each command of a cluster connection by its key, over one `link` per node.
 //! - `slot_map`: parses `CLUSTER SLOTS`, `MOVED` and `ASK`.
 
 mod cluster;
+mod cluster_monitor;
 mod key_router;
 mod link;
 mod monitor;
@@ -21,8 +22,11 @@ mod replication;
 mod router;
 mod sentinel;
 mod slot_map;
-mod standalone;
+mod survey;
 mod target;
+#[cfg(all(test, not(loom)))]
+mod tests;
+mod view;
 mod worker;
 
 pub(crate) use self::{

@@ -14,7 +14,7 @@ use crate::{
     net::{
         connection::{Connection, Connector, ErrorListener},
         handshake::{CredentialsCache, RequiredRole},
-        transport::Interrupt,
+        transport::{Interrupt, resolver},
     },
     runtime::{LogThrottle, clock, log},
 };
@@ -22,9 +22,12 @@ use crate::{
 /// Signals a thread to poll its host immediately.
 const POLL_NOW: u32 = 1 << 1;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const CLIENT_NAME: &str = "streams-monitor";
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A host that does not reply for this long is unreachable.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between lookups of a name with several addresses.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the first selection waits for the remaining hosts.
 const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// Shorter problems are not reported, because the hosts are not polled at the same instant.
@@ -42,16 +45,30 @@ pub(super) trait Discovery: Clone + Send + 'static {
     fn select(hosts: &[Host<Self::Report>], current: Option<&Address>) -> PrimarySelection;
 }
 
-/// A configured address and the result of polling it.
+/// An address of a configured host, and the result of polling it.
 pub(super) struct Host<R> {
     pub(super) address: Address,
     /// The last reply, which is kept while the host is unreachable.
     pub(super) report: Option<R>,
     /// The error of the latest poll.
     pub(super) error: Option<Error>,
+    /// The start of the latest completed poll.
+    polled_at: Instant,
+    /// Signals the polling thread, and identifies it.
+    interrupt: Arc<Interrupt>,
 }
 
 impl<R> Host<R> {
+    pub(super) fn new(address: Address) -> Self {
+        Self {
+            address,
+            report: None,
+            error: None,
+            polled_at: clock::now(),
+            interrupt: Arc::default(),
+        }
+    }
+
     pub(super) fn is_reachable(&self) -> bool {
         self.report.is_some() && self.error.is_none()
     }
@@ -59,6 +76,8 @@ impl<R> Host<R> {
 
 pub(super) struct PrimarySelection {
     pub(super) primary: Result<Address>,
+    /// See [`Connector::origin`].
+    pub(super) origin: Option<String>,
     pub(super) problem: Option<TopologyProblem>,
 }
 
@@ -81,8 +100,8 @@ struct MonitorState {
     primary: Primary,
     /// The last selected primary, even if none is selected now.
     last_primary: Mutex<Option<Address>>,
-    /// The current problem and its start.
-    problem: Mutex<Option<(TopologyProblem, Instant)>>,
+    /// The current problem, its start, and whether every reachable host was polled since.
+    problem: Mutex<Option<(TopologyProblem, Instant, bool)>>,
     problem_log: Mutex<LogThrottle>,
 }
 
@@ -93,33 +112,19 @@ impl Monitor {
         options: &ConnectOptions,
         credentials: Option<&Arc<CredentialsCache>>,
     ) -> Self {
-        let state = Arc::<MonitorState>::default();
-        let hosts = options.addresses.iter().map(|address| Host {
-            address: address.clone(),
-            report: None,
-            error: None,
+        let shared = Arc::new(PollerShared {
+            options: options.clone(),
+            credentials: credentials.cloned(),
+            hosts: Mutex::default(),
+            state: Arc::default(),
+            grace_end: clock::after(STARTUP_GRACE),
         });
-        let hosts = Arc::new(Mutex::new(hosts.collect()));
-        let interrupts: Arc<[Arc<Interrupt>]> =
-            options.addresses.iter().map(|_| Arc::default()).collect();
-        let start = |index: usize| {
-            let mut poller = HostPoller {
-                discovery: discovery.clone(),
-                options: options.clone(),
-                credentials: credentials.cloned(),
-                index,
-                hosts: Arc::clone(&hosts),
-                state: Arc::clone(&state),
-                interrupt: Arc::clone(&interrupts[index]),
-                all_interrupts: Arc::clone(&interrupts),
-                connection: None,
-                grace_end: clock::after(STARTUP_GRACE),
-            };
-            Worker::start(Arc::clone(&poller.interrupt), move || poller.run())
-        };
+        // The first selection waits for all hosts, so they are added before any thread starts.
+        let add = |address: &Address| HostPoller::add(&shared, discovery, address);
+        let pollers: Vec<_> = options.addresses.iter().map(add).collect();
         Self {
-            _workers: (0..options.addresses.len()).map(start).collect(),
-            state,
+            _workers: pollers.into_iter().map(HostPoller::start).collect(),
+            state: Arc::clone(&shared.state),
         }
     }
 
@@ -133,22 +138,23 @@ impl Monitor {
 }
 
 impl MonitorState {
-    /// Applies a selection. Returns the old and the new primary after a switch.
-    fn apply(&self, selection: PrimarySelection) -> Option<(Address, Address)> {
-        self.primary.select(selection.primary);
+    /// Applies a selection from polls that started at `polled_at` or later. Returns the old and the new
+    /// primary after a switch.
+    fn apply(&self, selection: PrimarySelection, polled_at: Instant) -> Option<(Address, Address)> {
+        self.primary.select(selection.primary, selection.origin);
         let mut problem = self.problem.lock();
         let since = problem
             .as_ref()
-            .map_or_else(clock::now, |(_, since)| *since);
-        *problem = selection.problem.map(|problem| (problem, since));
+            .map_or_else(clock::now, |(_, since, _)| *since);
+        *problem = (selection.problem).map(|problem| (problem, since, polled_at >= since));
         let new = self.primary.address()?;
         let old = self.last_primary.lock().replace(new.clone())?;
         (old != new).then_some((old, new))
     }
 
     fn problem(&self) -> Option<TopologyProblem> {
-        let (problem, since) = self.problem.lock().clone()?;
-        (clock::now() >= since + PROBLEM_DELAY).then_some(problem)
+        let (problem, since, is_confirmed) = self.problem.lock().clone()?;
+        (is_confirmed && clock::now() >= since + PROBLEM_DELAY).then_some(problem)
     }
 
     fn log_problem(&self) {
@@ -171,25 +177,77 @@ impl ErrorListener for MonitorState {
     fn on_error_reply(&self, _: &Error) {}
 }
 
-struct HostPoller<D: Discovery> {
-    discovery: D,
+struct PollerShared<R> {
     options: ConnectOptions,
     credentials: Option<Arc<CredentialsCache>>,
-    /// The position of the host in `hosts` and in the addresses of `options`.
-    index: usize,
-    hosts: Arc<Mutex<Vec<Host<D::Report>>>>,
+    hosts: Mutex<Vec<Host<R>>>,
     state: Arc<MonitorState>,
-    interrupt: Arc<Interrupt>,
-    all_interrupts: Arc<[Arc<Interrupt>]>,
-    connection: Option<Connection>,
     grace_end: Instant,
 }
 
+struct HostPoller<D: Discovery> {
+    discovery: D,
+    shared: Arc<PollerShared<D::Report>>,
+    address: Address,
+    interrupt: Arc<Interrupt>,
+    connection: Option<Connection>,
+}
+
 impl<D: Discovery> HostPoller<D> {
+    /// Adds a host, and returns its poller.
+    fn add(shared: &Arc<PollerShared<D::Report>>, discovery: &D, address: &Address) -> Self {
+        let host = Host::new(address.clone());
+        let interrupt = Arc::clone(&host.interrupt);
+        shared.hosts.lock().push(host);
+        Self {
+            discovery: discovery.clone(),
+            shared: Arc::clone(shared),
+            address: address.clone(),
+            interrupt,
+            connection: None,
+        }
+    }
+
+    fn start(mut self) -> Worker {
+        Worker::start(Arc::clone(&self.interrupt), move || self.run())
+    }
+
+    fn resolve(&self) -> Vec<Address> {
+        resolver::addresses_of(&self.address, clock::after(POLL_TIMEOUT), &self.interrupt)
+    }
+
+    /// Replaces this host with one host for each address of its name, until the thread is stopped.
+    fn follow_name(&self, mut found: Vec<Address>) {
+        let mut running: Vec<(Address, Arc<Interrupt>, Worker)> = Vec::new();
+        loop {
+            let mut removed = vec![Arc::clone(&self.interrupt)];
+            // A failed lookup keeps the known addresses.
+            let gone = running.extract_if(.., |(a, ..)| !found.is_empty() && !found.contains(a));
+            removed.extend(gone.map(|(_, interrupt, _)| interrupt));
+            found.retain(|address| !running.iter().any(|(known, ..)| known == address));
+            let add = |address| Self::add(&self.shared, &self.discovery, address);
+            let added: Vec<_> = found.iter().map(add).collect();
+            let is_removed = |h: &Host<_>| removed.iter().any(|i| Arc::ptr_eq(i, &h.interrupt));
+            self.shared.hosts.lock().retain(|host| !is_removed(host));
+            let start = |p: Self| (p.address.clone(), Arc::clone(&p.interrupt), p.start());
+            running.extend(added.into_iter().map(start));
+            if self.interrupt.next_round(RESOLVE_INTERVAL, 0).is_none() {
+                return;
+            }
+            found = self.resolve();
+        }
+    }
+
     fn run(&mut self) {
         let mut has_failed = false;
         loop {
-            let next_poll = clock::after(POLL_INTERVAL);
+            if self.connection.is_none()
+                && let found = self.resolve()
+                && resolver::are_several_servers(&found)
+            {
+                return self.follow_name(found);
+            }
+            let (started, next_poll) = (clock::now(), clock::after(POLL_INTERVAL));
             let result = match self.poll() {
                 // Sentinel closes the client connections of a server whose role it changes.
                 Err(e) if e.kind() == ErrorKind::Io => self.poll(),
@@ -200,16 +258,17 @@ impl<D: Discovery> HostPoller<D> {
             }
             // A primary that resumes after a pause may have been replaced since the last polls.
             if result.is_ok() && (has_failed || clock::now() > next_poll) {
-                self.all_interrupts.iter().for_each(|i| i.set(POLL_NOW));
+                let hosts = self.shared.hosts.lock();
+                hosts.iter().for_each(|host| host.interrupt.set(POLL_NOW));
             }
             has_failed = result.is_err();
-            if let Some((old, new)) = self.record(result) {
+            if let Some((old, new)) = self.record(result, started) {
                 log::warn!(
                     "switched all connections to a new primary (event=primary_changed from={old} \
                      to={new})"
                 );
             }
-            self.state.log_problem();
+            self.shared.state.log_problem();
             if self
                 .interrupt
                 .next_round(clock::until(next_poll), POLL_NOW)
@@ -222,13 +281,15 @@ impl<D: Discovery> HostPoller<D> {
 
     fn poll(&mut self) -> Result<D::Report> {
         let connector = Connector {
-            options: &self.options,
-            credentials: self.credentials.as_ref(),
-            client_name: "streams-monitor",
+            options: &self.shared.options,
+            credentials: self.shared.credentials.as_ref(),
+            client_name: CLIENT_NAME,
             interrupt: &self.interrupt,
-            listener: Arc::<MonitorState>::clone(&self.state),
+            listener: Arc::<MonitorState>::clone(&self.shared.state),
+            origin: None,
+            is_probe: false,
         };
-        let address = &self.options.addresses[self.index];
+        let address = &self.address;
         self.connection.take_if(|c| c.check_idle().is_err());
         let connection = match &mut self.connection {
             Some(connection) => connection,
@@ -242,18 +303,24 @@ impl<D: Discovery> HostPoller<D> {
     }
 
     /// Stores a result and selects the primary. Returns the old and the new primary after a switch.
-    fn record(&self, result: Result<D::Report>) -> Option<(Address, Address)> {
-        let mut hosts = self.hosts.lock();
-        let host = &mut hosts[self.index];
+    fn record(&self, result: Result<D::Report>, started: Instant) -> Option<(Address, Address)> {
+        let (mut hosts, state) = (self.shared.hosts.lock(), &self.shared.state);
+        let is_own = |host: &&mut Host<_>| Arc::ptr_eq(&host.interrupt, &self.interrupt);
+        let host = hosts.iter_mut().find(is_own)?;
         host.error = result.map(|report| host.report = Some(report)).err();
-        let selection = D::select(&hosts, self.state.primary.address().as_ref());
+        host.polled_at = started;
+        let selection = D::select(&hosts, state.primary.address().as_ref());
         let is_complete = hosts
             .iter()
             .all(|h| h.report.is_some() || h.error.is_some());
-        let is_usable = selection.primary.is_ok() && clock::now() >= self.grace_end;
+        let is_usable = selection.primary.is_ok() && clock::now() >= self.shared.grace_end;
         if !is_complete && !is_usable {
             return None;
         }
-        self.state.apply(selection)
+        let polls = hosts
+            .iter()
+            .filter(|h| h.is_reachable())
+            .map(|h| h.polled_at);
+        state.apply(selection, polls.min().unwrap_or_else(clock::now))
     }
 }

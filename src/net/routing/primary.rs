@@ -28,6 +28,8 @@ pub(super) struct Primary(Mutex<PrimaryState>);
 struct PrimaryState {
     /// The primary, or the reason why there is none. `None` until the hosts have been polled.
     selected: Option<Result<Address>>,
+    /// See [`Connector::origin`].
+    origin: Option<String>,
     connections: ConnectionSet,
     /// The threads that are connecting.
     connecting: Vec<Arc<Interrupt>>,
@@ -48,17 +50,17 @@ impl Primary {
     }
 
     /// Sets the primary. A change closes all connections and restarts all connection attempts.
-    pub(super) fn select(&self, selected: Result<Address>) {
+    pub(super) fn select(&self, selected: Result<Address>, origin: Option<String>) {
         let mut state = self.0.lock();
         let previous = state.selected.as_ref().map(|s| s.as_ref().ok());
         if previous != Some(selected.as_ref().ok()) {
             state.generation += 1;
-            state.connections.retire_all();
+            state.connections.retire(|_| true);
             for interrupt in &state.connecting {
                 interrupt.abort(REROUTE);
             }
         }
-        state.selected = Some(selected);
+        (state.selected, state.origin) = (Some(selected), origin);
     }
 
     /// Connects to the primary. If it has become unreachable, waits for it or for its successor.
@@ -70,6 +72,11 @@ impl Primary {
         let interrupt = connector.interrupt;
         loop {
             let (generation, selected) = self.begin_attempt(interrupt);
+            let origin = self.0.lock().origin.clone();
+            let connector = &Connector {
+                origin: origin.as_deref(),
+                ..connector.clone()
+            };
             let is_discovering = selected.is_none();
             let result = selected
                 .unwrap_or_else(|| Err(timeout_error(connector, deadline)))

@@ -4,7 +4,10 @@ use std::collections::HashMap;
 
 use redis::{InfoDict, Value};
 
-use super::monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem};
+use super::{
+    monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem},
+    survey::most_specific,
+};
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Result},
@@ -47,9 +50,14 @@ impl RoleReport {
             fields => fields?.remove("role"),
         };
         let role = role.and_then(|role| redis::from_redis_value::<String>(role).ok());
+        // The addresses of one name may be load balancers for one server.
+        let name = match c.address() {
+            Address::Resolved { host, .. } => host,
+            _ => c.endpoint(),
+        };
         Ok(Self {
             is_primary: role.as_ref().is_none_or(|role| role == "master"),
-            id: role.map_or_else(String::new, |_| c.endpoint().to_owned()),
+            id: role.map_or_else(String::new, |_| name.to_owned()),
             promoted_from: None,
         })
     }
@@ -120,11 +128,20 @@ impl Discovery for Replication {
                 };
                 let states: Vec<_> = hosts.iter().map(describe).collect();
                 let message = format!("no listed server is a primary: {}", states.join("; "));
-                (Err(refusal(message)), None)
+                // A replica may be promoted soon, so startup waits unless an error is permanent.
+                let replica = hosts.iter().any(Host::is_reachable);
+                let replica = replica.then(|| Error::server("connect", b"READONLY no primary"));
+                let errors = hosts.iter().filter_map(|h| h.error.as_ref());
+                let e = match most_specific(errors.chain(&replica)) {
+                    Some(cause) => refusal(message).with_reply_of(cause),
+                    None => refusal(message),
+                };
+                (Err(e), None)
             }
         };
         PrimarySelection {
             primary,
+            origin: None,
             problem: problem.map(TopologyProblem::MultiplePrimaries),
         }
     }
@@ -160,14 +177,15 @@ mod tests {
             ("a.? ba ca", None, true),
             ("-. -.", None, false),
         ] {
-            let host = |(index, text): (usize, &str)| Host {
-                address: address(index),
-                report: Some(RoleReport {
+            let host = |(index, text): (usize, &str)| {
+                let mut host = Host::new(address(index));
+                host.report = Some(RoleReport {
                     is_primary: !text.starts_with('-'),
                     id: text[..1].into(),
                     promoted_from: Some(text[1..2].into()),
-                }),
-                error: text.ends_with('?').then(|| Error::config("down")),
+                });
+                host.error = text.ends_with('?').then(|| Error::config("down"));
+                host
             };
             let hosts: Vec<_> = servers.split(' ').enumerate().map(host).collect();
             let selection = Replication::select(&hosts, Some(&address(0)));

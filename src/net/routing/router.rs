@@ -1,26 +1,34 @@
 //! Detects the kind of deployment and routes new connections.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
+use parking_lot::Mutex;
+
 use super::{
     cluster::{Cluster, delay_error},
+    cluster_monitor,
     monitor::{Monitor, TopologyProblem},
     replication::Replication,
     sentinel::Sentinel,
-    standalone::Standalone,
+    survey::{most_specific, survey},
+    view::View,
+    worker::Worker,
 };
 use crate::{
     config::{Address, ConnectOptions},
     error::Result,
     net::{
         connection::{Connection, Connector},
-        handshake::CredentialsCache,
-        transport::{CircuitBreaker, Interrupt},
+        handshake::{CredentialsCache, RequiredRole},
+        transport::{CircuitBreaker, Interrupt, resolver},
     },
-    runtime::Deadline,
+    runtime::{Deadline, clock, log},
 };
 
 /// The known servers behind one connection string.
@@ -28,10 +36,14 @@ use crate::{
 pub(super) struct Router {
     options: ConnectOptions,
     credentials: Option<Arc<CredentialsCache>>,
-    standalone: Standalone,
+    /// The last attempt reached the only configured server, so its name is not checked for more addresses.
+    has_one_server: AtomicBool,
+    /// The error of the last attempt to detect the kind of deployment.
+    detection_error: Mutex<Option<String>>,
     /// Started by the first connection to Sentinel, or to one of several servers outside a cluster.
     monitor: OnceLock<Monitor>,
     cluster: Arc<Cluster>,
+    cluster_monitor: OnceLock<Worker>,
 }
 
 impl Router {
@@ -39,9 +51,11 @@ impl Router {
         Self {
             credentials: options.provider.clone().map(CredentialsCache::new),
             options,
-            standalone: Standalone::default(),
+            has_one_server: AtomicBool::new(false),
+            detection_error: Mutex::default(),
             monitor: OnceLock::new(),
             cluster: Arc::default(),
+            cluster_monitor: OnceLock::new(),
         }
     }
 
@@ -84,33 +98,82 @@ impl Router {
                 || Monitor::start(&Sentinel::new(service), &self.options.for_sentinels(), None);
             self.monitor.get_or_init(start);
         }
+        if !self.is_monitored() && !self.cluster.is_detected() {
+            let only = self.connect_to_only_server(&connector, deadline)?;
+            if let Some(connection) = only.filter(|c| !c.is_in_cluster()) {
+                *self.detection_error.lock() = None;
+                return Ok(connection);
+            }
+            let detected = self.detect(&connector, deadline);
+            *self.detection_error.lock() = detected.as_ref().err().map(ToString::to_string);
+            detected.map_err(|e| delay_error(e, &connector, deadline))?;
+        }
         if let Some(monitor) = self.monitor.get() {
             return monitor.primary().connect(&connector, deadline);
         }
-        if !self.cluster.is_detected() {
-            let mut seed = self.standalone.connect(&connector, timeout)?;
-            if !seed.is_in_cluster() {
-                if self.options.addresses.len() == 1 {
-                    return Ok(seed);
-                }
-                // Another listed server may be a primary too.
-                let start = || {
-                    Monitor::start(
-                        &Replication::default(),
-                        &self.options,
-                        connector.credentials,
-                    )
-                };
-                let monitor = self.monitor.get_or_init(start);
-                return monitor.primary().connect(&connector, deadline);
+        let start = || cluster_monitor::start(&self.cluster, &self.options, connector.credentials);
+        self.cluster_monitor.get_or_init(start);
+        self.cluster.connect(slot, &connector, deadline)
+    }
+
+    /// Returns `None` if the configured addresses may be several servers.
+    fn connect_to_only_server(
+        &self,
+        connector: &Connector<'_>,
+        deadline: Deadline,
+    ) -> Result<Option<Connection>> {
+        let [address] = &self.options.addresses[..] else {
+            return Ok(None);
+        };
+        let (mut timeout, started) = (deadline.timeout(), clock::now());
+        if !self.has_one_server.load(Relaxed) {
+            let found = resolver::addresses_of(address, started + timeout / 2, connector.interrupt);
+            if resolver::are_several_servers(&found) {
+                return Ok(None);
             }
-            let loaded = self.cluster.load_slots(&mut seed, deadline.remaining());
-            loaded.map_err(|e| delay_error(e, &connector, deadline))?;
-            if self.cluster.owner(slot).as_ref() == Some(seed.address()) {
-                return Ok(seed);
+            timeout =
+                timeout.saturating_sub(Duration::from_millis(started.elapsed().as_millis() as u64));
+        }
+        let result = connector.connect(address, RequiredRole::AnyNode, timeout);
+        self.has_one_server.store(result.is_ok(), Relaxed);
+        result.map(Some)
+    }
+
+    /// Queries all configured servers. Loads the slot map of a cluster, or else starts the monitor.
+    fn detect(&self, connector: &Connector<'_>, deadline: Deadline) -> Result<()> {
+        let read = |c: &mut Connection, timeout| {
+            if c.is_in_cluster() {
+                View::read(c, timeout)
+            } else {
+                Ok(View::standalone(c.address()))
+            }
+        };
+        let (seeds, role) = (&self.options.addresses, RequiredRole::PrimaryOrReplica);
+        let (mut views, mut errors) = (Vec::new(), Vec::new());
+        for (_, result) in survey(connector, seeds, role, deadline, read, |view| !view.is_down) {
+            match result {
+                Ok(view) => views.push(view),
+                Err(e) => errors.push(e),
             }
         }
-        self.cluster.connect(slot, &connector, deadline)
+        if let Some(e) = most_specific(errors.iter()).filter(|_| views.is_empty()) {
+            return Err(e.clone());
+        }
+        let (view, _) = View::elect(&views)?;
+        for other in views.iter().filter(|other| !view.includes(other)) {
+            log::warn!(
+                "ignoring a configured server that belongs to another deployment than most \
+                 (event=server_ignored server={})",
+                other.source
+            );
+        }
+        if !view.is_cluster {
+            let (discovery, credentials) = (Replication::default(), connector.credentials);
+            (self.monitor).get_or_init(|| Monitor::start(&discovery, &self.options, credentials));
+        } else if !self.cluster.is_detected() {
+            self.cluster.set_view(view.clone());
+        }
+        Ok(())
     }
 
     /// See [`Cluster::connect_node`].
@@ -136,24 +199,31 @@ impl Router {
             client_name,
             interrupt,
             listener: Arc::<Cluster>::clone(&self.cluster),
+            origin: None,
+            is_probe: false,
         }
     }
 
     pub(super) fn is_down(&self, node: &Address) -> bool {
-        CircuitBreaker::of(node, &self.options).outage().is_some()
+        self.outage_of(node).is_some()
+    }
+
+    fn outage_of(&self, server: &Address) -> Option<String> {
+        let outage = CircuitBreaker::of(server, &self.options).outage();
+        outage.or_else(|| self.cluster.rejection(server))
     }
 
     /// Describes the current outage of the server for `slot`, if any.
     pub(super) fn outage(&self, slot: u16) -> Option<String> {
-        let outage = |address: &_| CircuitBreaker::of(address, &self.options).outage();
         if let Some(reason) = self.monitor.get().and_then(|m| m.primary().error()) {
             return Some(reason);
         }
         if let Some(node) = self.owner(slot) {
-            return outage(&node);
+            return self.outage_of(&node);
         }
         // With several addresses, report an outage only if all are down.
-        let mut all = self.options.addresses.iter().map(outage);
-        all.next()?.filter(|_| all.all(|down| down.is_some()))
+        let mut all = self.options.addresses.iter().map(|a| self.outage_of(a));
+        let all_down = all.next()?.filter(|_| all.all(|down| down.is_some()));
+        all_down.or_else(|| self.detection_error.lock().clone())
     }
 }

@@ -5,7 +5,10 @@
 
 use std::collections::HashMap;
 
-use super::monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem};
+use super::{
+    monitor::{Discovery, Host, POLL_TIMEOUT, PrimarySelection, TopologyProblem},
+    survey::most_specific,
+};
 use crate::{
     config::{AclRole, AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
@@ -22,6 +25,14 @@ pub(super) struct Announcement {
     primary: Address,
     /// Increases with each failover.
     epoch: u64,
+    /// Identifies a primary with several addresses. `None` until the sentinel has reached it.
+    run_id: Option<String>,
+}
+
+impl Announcement {
+    fn agrees_with(&self, other: &Self) -> bool {
+        self.primary == other.primary || self.run_id.is_some() && self.run_id == other.run_id
+    }
 }
 
 impl Sentinel {
@@ -43,6 +54,7 @@ impl Sentinel {
         Ok(Announcement {
             primary: Address::Tcp { host, port },
             epoch: epoch.unwrap_or(0),
+            run_id: state.get("runid").filter(|id| !id.is_empty()).cloned(),
         })
     }
 }
@@ -65,25 +77,68 @@ impl Discovery for Sentinel {
         })
     }
 
-    /// Selects the announcement with the highest epoch.
+    /// Selects the primary that most sentinels announce at the highest epoch. A tie selects none.
     fn select(hosts: &[Host<Announcement>], current: Option<&Address>) -> PrimarySelection {
         let reachable = hosts.iter().filter(|h| h.is_reachable()).count();
         // A minority may have missed a failover, so it cannot override the last replies of the
         // others. A majority can, because epochs restart when the sentinels are reconfigured.
         let has_majority = reachable * 2 > hosts.len();
         let voters = hosts.iter().filter(|h| h.is_reachable() || !has_majority);
-        let announcements = voters.filter_map(|h| h.report.as_ref());
-        let newest = announcements.clone().max_by_key(|a| {
-            let votes = announcements.clone().filter(|b| b.primary == a.primary);
-            (a.epoch, votes.count(), Some(&a.primary) == current)
-        });
-        let problem = (reachable == 0 && newest.is_some()).then(|| {
-            let e = discovery_error(hosts);
-            TopologyProblem::SentinelsDown(format!("a failover would not be noticed: {e}"))
-        });
-        let primary = newest.map(|a| a.primary.clone());
+        let mut votes: Vec<_> = voters
+            .filter_map(|h| Some((h, h.report.as_ref()?)))
+            .collect();
+        let epoch = votes.iter().map(|(_, a)| a.epoch).max();
+        votes.retain(|(_, a)| Some(a.epoch) == epoch);
+        let support = |a: &Announcement| {
+            let mut agreeing = votes.iter().filter(|(_, b)| a.agrees_with(b));
+            (
+                agreeing.clone().count(),
+                agreeing.any(|(h, _)| h.is_reachable()),
+            )
+        };
+        let best = (votes.iter()).max_by_key(|(_, a)| (support(a), Some(&a.primary) == current));
+        let Some((source, best)) = best else {
+            return PrimarySelection {
+                primary: Err(discovery_error(hosts)),
+                origin: None,
+                problem: None,
+            };
+        };
+        let rivals = || votes.iter().filter(|(_, a)| !a.agrees_with(best));
+        let conflict = |action: &str| {
+            let describe =
+                |(h, a): &(&Host<_>, &Announcement)| format!("{}: {}", h.address, a.primary);
+            let votes: Vec<_> = votes.iter().map(describe).collect();
+            format!(
+                "the sentinels announce different primaries at the same epoch ({}), so {action}; \
+                 correct the wrong sentinels with SENTINEL REMOVE and SENTINEL MONITOR",
+                votes.join(", ")
+            )
+        };
+        let (mut primary, mut problem) = (Ok(best.primary.clone()), None);
+        if rivals().any(|(_, a)| support(a) == support(best)) {
+            let message = conflict("all commands are refused");
+            let e = Error::new(ErrorKind::Connect, "connect", message.clone());
+            primary = Err(e.with_endpoint(source.address.to_string()));
+            problem = Some(TopologyProblem::MultiplePrimaries(message));
+        } else if rivals().any(|(h, _)| h.is_reachable()) {
+            let message = conflict("the client follows the majority");
+            problem = Some(TopologyProblem::MultiplePrimaries(message));
+        } else if reachable == 0 {
+            let message = format!(
+                "a failover would not be noticed: {}",
+                discovery_error(hosts)
+            );
+            problem = Some(TopologyProblem::SentinelsDown(message));
+        }
+        let origin = Some(format!(
+            "the sentinel {} announced this address; if it is wrong, check sentinel monitor, \
+             sentinel announce-hostnames, replica-announce-ip and replica-announce-port",
+            source.address
+        ));
         PrimarySelection {
-            primary: primary.ok_or_else(|| discovery_error(hosts)),
+            primary,
+            origin,
             problem,
         }
     }
@@ -93,7 +148,7 @@ impl Discovery for Sentinel {
 fn discovery_error(hosts: &[Host<Announcement>]) -> Error {
     const SUMMARY: &str = "no sentinel reports a primary";
     let errors = hosts.iter().filter_map(|h| h.error.as_ref());
-    let Some(e) = errors.min_by_key(|e| (e.is_retryable(), e.server_code().is_none())) else {
+    let Some(e) = most_specific(errors) else {
         return Error::new(ErrorKind::Connect, "connect", SUMMARY);
     };
     let remedy = match e.server_error_kind() {
@@ -121,26 +176,34 @@ mod tests {
     #[test]
     fn newest_announcement_is_selected() {
         let address = |name: &str| Address::Unix(name.into());
-        // Each sentinel is a primary, an epoch, and `?` if it has become unreachable.
-        for (sentinels, expected) in [
-            ("a0 a0 b1", "b"),
-            ("a0 b1? b1?", "b"),
-            ("a0 a0 b1?", "a"),
-            ("b0 b0 a0", "b"),
-            ("a0 b0", "a"),
-            ("a0? b1? a0?", "b"),
+        // Each sentinel is a primary, an epoch, and `?` if it has become unreachable. `A` is an alias of `a`.
+        for (sentinels, expected, is_conflict) in [
+            ("a0 a0 b1", Some("b"), false),
+            ("a0 b1? b1?", Some("b"), false),
+            ("a0 a0 b1?", Some("a"), false),
+            ("a0? b1? a0?", Some("b"), false),
+            ("a0 A0", Some("a"), false),
+            ("a0? b0", Some("b"), false),
+            ("b0 b0 a0", Some("b"), true),
+            ("a0 b0", None, true),
+            ("a1 b1 a0", None, true),
         ] {
-            let host = |text: &str| Host {
-                address: address("sentinel"),
-                report: Some(Announcement {
+            let host = |text: &str| {
+                let mut host = Host::new(address("sentinel"));
+                host.report = Some(Announcement {
                     primary: address(&text[..1]),
                     epoch: text[1..2].parse().unwrap(),
-                }),
-                error: text.ends_with('?').then(|| Error::config("down")),
+                    run_id: Some(text[..1].to_lowercase()),
+                });
+                host.error = text.ends_with('?').then(|| Error::config("down"));
+                host
             };
             let hosts: Vec<_> = sentinels.split(' ').map(host).collect();
-            let selected = Sentinel::select(&hosts, Some(&address("a"))).primary;
-            assert_eq!(selected.unwrap(), address(expected), "{sentinels}");
+            let selection = Sentinel::select(&hosts, Some(&address("a")));
+            assert_eq!(selection.primary.ok(), expected.map(address), "{sentinels}");
+            let problem = selection.problem;
+            let is_reported = matches!(problem, Some(TopologyProblem::MultiplePrimaries(_)));
+            assert_eq!(is_reported, is_conflict, "{sentinels}");
         }
     }
 }

@@ -1,6 +1,9 @@
 //! The assignment of hash slots to cluster nodes.
 
-use std::{collections::HashSet, ops::RangeInclusive};
+use std::{
+    collections::{BTreeSet, HashSet},
+    ops::RangeInclusive,
+};
 
 use redis::Value;
 
@@ -8,21 +11,24 @@ use crate::{config::Address, error::Redirect};
 
 const LAST_SLOT: u16 = 16_383;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct SlotMap {
     /// Slot ranges and their primaries.
     ranges: Vec<(RangeInclusive<u16>, Address)>,
     /// All nodes, including replicas.
     nodes: Vec<Address>,
+    /// The IDs of all nodes.
+    ids: BTreeSet<String>,
 }
 
 impl SlotMap {
-    /// Builds the map of a single-node cluster. Uses the dialled endpoint, because port forwarding
-    /// can make the advertised one wrong.
-    pub(super) fn single_node(address: &Address) -> Self {
+    /// Assigns all slots to the only node of a cluster. Pass the dialled address, because port
+    /// forwarding can make the advertised one wrong.
+    pub(super) fn into_single_node(self, address: &Address) -> Self {
         Self {
             ranges: vec![(0..=LAST_SLOT, address.clone())],
             nodes: vec![address.clone()],
+            ids: self.ids,
         }
     }
 
@@ -35,9 +41,11 @@ impl SlotMap {
             };
             let (first, last) = (as_u16(first)?, as_u16(last)?);
             for (i, node) in nodes.iter().enumerate() {
-                let [host, port, ..] = as_array(node)? else {
+                let [host, port, rest @ ..] = as_array(node)? else {
                     return None;
                 };
+                let id = rest.first().map(redis::from_redis_value_ref::<String>);
+                map.ids.extend(id.and_then(Result::ok));
                 let port = as_u16(port)?;
                 let host: Option<String> = redis::from_redis_value_ref(host).ok()?;
                 let Some(address) = parse_address(host.as_deref().unwrap_or(""), port, endpoint)
@@ -62,6 +70,22 @@ impl SlotMap {
 
     pub(super) fn nodes(&self) -> &[Address] {
         &self.nodes
+    }
+
+    pub(super) fn ids(&self) -> &BTreeSet<String> {
+        &self.ids
+    }
+
+    /// Returns the primaries that serve no slot in `new`, each with the new owner of one of its slots.
+    pub(super) fn replaced_in(&self, new: &Self) -> Vec<(Address, Address)> {
+        let replaced = |slot| {
+            let old = self.owner(slot)?;
+            let is_primary = new.ranges.iter().any(|(_, owner)| owner == old);
+            let successor = new.owner(slot).filter(|_| !is_primary)?;
+            Some((old.clone(), successor.clone()))
+        };
+        let slots = self.one_slot_per_primary();
+        slots.into_iter().filter_map(replaced).collect()
     }
 
     pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {

@@ -102,6 +102,11 @@ impl Target {
         self.is_in_cluster() || self.router.is_monitored()
     }
 
+    /// Returns whether another server has named the primary. If it is unreachable, a failover may be in progress.
+    pub(crate) fn is_discovered(&self) -> bool {
+        self.is_in_cluster() || self.owner().is_some()
+    }
+
     pub(crate) fn topology_problem(&self) -> Option<TopologyProblem> {
         self.router.problem()
     }

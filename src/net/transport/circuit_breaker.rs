@@ -133,6 +133,7 @@ pub(in crate::net) struct CircuitBreaker {
     attempts: AtomicU64,
     /// Number of times the server was seen to become a replica.
     demotions: AtomicU64,
+    is_private: bool,
     /// Whether any reply ends `last_timeout`.
     awaits_reply: AtomicBool,
 }
@@ -171,6 +172,13 @@ impl CircuitBreaker {
         breaker
     }
 
+    /// Returns a breaker for one attempt. It is not shared and logs only at debug level.
+    pub(in crate::net) fn private(address: &Address) -> Arc<Self> {
+        let mut breaker = Self::new(&address.to_string(), clock::now());
+        breaker.is_private = true;
+        Arc::new(breaker)
+    }
+
     fn new(endpoint: &str, now: Instant) -> Self {
         Self {
             endpoint: endpoint.into(),
@@ -183,6 +191,7 @@ impl CircuitBreaker {
             }),
             attempts: AtomicU64::new(0),
             demotions: AtomicU64::new(0),
+            is_private: false,
             awaits_reply: AtomicBool::new(false),
         }
     }
@@ -406,7 +415,7 @@ impl DialPermit<'_> {
             {
                 return;
             }
-            state.log.permit()
+            state.log.permit().filter(|_| !self.breaker.is_private)
         };
         match permit {
             None => log::debug!("connection failed: {reason}"),

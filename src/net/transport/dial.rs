@@ -49,6 +49,7 @@ pub(in crate::net) fn connect(
         Address::Unix(path) => {
             vec![SockAddr::unix(&**path).map_err(|e| failed("parsing the socket path", e))?]
         }
+        Address::Resolved { socket, .. } => vec![SockAddr::from(*socket)],
         Address::Tcp { host, port } => resolver::resolve(host, *port, deadline, interrupt)
             .map_err(|e| failed("DNS lookup", e))?
             .into_iter()
@@ -69,7 +70,8 @@ pub(in crate::net) fn start_tls(
 ) -> Result<()> {
     use super::tls::{TlsSession, handshake_error};
 
-    let (Address::Tcp { host, .. } | Address::Unix(host)) = address;
+    let (Address::Tcp { host, .. } | Address::Resolved { host, .. } | Address::Unix(host)) =
+        address;
     // Not a configuration error: the files were valid at startup and may be under renewal.
     let session = TlsSession::new(options, host)
         .map_err(|reason| Error::new(ErrorKind::Connect, "connect", reason))?;

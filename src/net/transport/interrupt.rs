@@ -34,9 +34,16 @@ struct InterruptState {
     sockets: Vec<Weak<Socket>>,
     /// Woken whenever bits are set.
     observer: Option<Arc<Interrupt>>,
+    children: Vec<Weak<Interrupt>>,
 }
 
 impl InterruptState {
+    fn abort_children(&mut self) {
+        for child in self.children.drain(..).filter_map(|child| child.upgrade()) {
+            child.abort(STOP);
+        }
+    }
+
     fn wake_observer(&self) {
         if let Some(observer) = &self.observer {
             observer.wake();
@@ -54,8 +61,11 @@ impl Interrupt {
     /// Sets bits and wakes matching sleepers. Does not interrupt socket I/O.
     pub(crate) fn set(&self, bits: u32) {
         // The lock prevents a lost wakeup between a sleeper's check and its wait.
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         self.bits.fetch_or(bits, Ordering::Release);
+        if bits & STOP != 0 {
+            state.abort_children();
+        }
         state.wake_observer();
         self.woken.notify_all();
     }
@@ -67,6 +77,7 @@ impl Interrupt {
             let mut state = self.state.lock();
             state.abort_bits |= bits;
             self.bits.fetch_or(bits, Ordering::Release);
+            state.abort_children();
             state.wake_observer();
             self.woken.notify_all();
             std::mem::take(&mut state.sockets)
@@ -74,6 +85,17 @@ impl Interrupt {
         for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.shutdown();
         }
+    }
+
+    /// Returns an interrupt that is aborted with this one, and can also be aborted alone.
+    pub(in crate::net) fn child(&self) -> Arc<Self> {
+        let (child, mut state) = (Arc::<Self>::default(), self.state.lock());
+        state.children.retain(|child| child.strong_count() > 0);
+        state.children.push(Arc::downgrade(&child));
+        if self.is_aborted_locked(&state) {
+            state.abort_children();
+        }
+        child
     }
 
     /// Clears bits. A socket that was shut down stays closed.

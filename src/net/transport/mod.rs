@@ -7,7 +7,7 @@
 pub(super) mod circuit_breaker;
 pub(super) mod dial;
 mod interrupt;
-mod resolver;
+pub(super) mod resolver;
 mod socket;
 #[cfg(feature = "tls")]
 mod tls;

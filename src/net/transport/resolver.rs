@@ -1,25 +1,59 @@
-//! DNS resolution with a deadline. The system resolver cannot be interrupted, so it runs on a
-//! dedicated thread.
+//! DNS resolution with a deadline. The system resolver cannot be interrupted, so each lookup runs on
+//! its own thread.
 
 use std::{
-    collections::VecDeque,
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
-    sync::{Arc, OnceLock},
-    time::Instant,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
 use super::interrupt::Interrupt;
-use crate::runtime::{
-    clock,
-    fork::PerProcess,
-    sync::{Condvar, Mutex},
-    thread::spawn,
+use crate::{
+    config::Address,
+    runtime::{
+        clock,
+        fork::PerProcess,
+        sync::{Mutex, OnceLock},
+        thread::spawn,
+    },
 };
+
+/// How long a result is reused, so that the steps of one connection attempt need one lookup.
+const REUSE_TIME: Duration = Duration::from_millis(500);
 
 type Lookup = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
 
-static RESOLVER: PerProcess<io::Result<Arc<Resolver>>> = PerProcess::new();
+static RESOLVER: PerProcess<Resolver> = PerProcess::new();
+
+/// Returns the distinct addresses of a name. Returns none if `address` is not a name or the lookup fails.
+pub(in crate::net) fn addresses_of(
+    address: &Address,
+    deadline: Instant,
+    interrupt: &Arc<Interrupt>,
+) -> Vec<Address> {
+    let Address::Tcp { host, port } = address else {
+        return Vec::new();
+    };
+    if host.parse::<IpAddr>().is_ok() {
+        return Vec::new();
+    }
+    let mut found = resolve(host, *port, deadline, interrupt).unwrap_or_default();
+    found.sort_unstable();
+    found.dedup();
+    let resolved = |socket| Address::Resolved {
+        host: Arc::clone(host),
+        socket,
+    };
+    found.into_iter().map(resolved).collect()
+}
+
+/// Returns whether the addresses of a name may be different servers. One IPv4 and one IPv6 address are one server.
+pub(in crate::net) fn are_several_servers(addresses: &[Address]) -> bool {
+    let is_ipv4 = |a: &&Address| matches!(a, Address::Resolved { socket, .. } if socket.is_ipv4());
+    let ipv4 = addresses.iter().filter(is_ipv4).count();
+    ipv4 > 1 || addresses.len() - ipv4 > 1
+}
 
 /// Resolves `host` to at least one address. IP literals need no lookup.
 ///
@@ -33,125 +67,133 @@ pub(crate) fn resolve(
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![(ip, port).into()]);
     }
-    let start = || Resolver::start(|host, port| Ok((host, port).to_socket_addrs()?.collect()));
-    match RESOLVER.get_or_init(start) {
-        Ok(resolver) => resolver.request(host, port, deadline, interrupt),
-        Err(e) => Err(io::Error::new(
-            e.kind(),
-            format!("the resolver thread could not be started: {e}"),
-        )),
+    let resolver = RESOLVER.get_or_init(|| Resolver::new(system_lookup));
+    resolver.join(host, port)?.wait(deadline, interrupt)
+}
+
+fn system_lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    #[cfg(all(test, not(loom)))]
+    if let Some(found) = test_names::lookup(host) {
+        return Ok(found);
     }
+    Ok((host, port).to_socket_addrs()?.collect())
 }
 
 struct Resolver {
     lookup: Lookup,
-    /// The front job is in progress.
-    queue: Mutex<VecDeque<Arc<LookupJob>>>,
-    job_added: Condvar,
-}
-
-/// One lookup, shared by concurrent callers for the same host and port.
-struct LookupJob {
-    host: Box<str>,
-    port: u16,
-    result: OnceLock<io::Result<Vec<SocketAddr>>>,
-    waiting: Mutex<Vec<Arc<Interrupt>>>,
+    jobs: Mutex<Vec<Arc<LookupJob>>>,
 }
 
 impl Resolver {
-    fn start(lookup: Lookup) -> io::Result<Arc<Self>> {
-        let resolver = Arc::new(Self {
+    fn new(lookup: Lookup) -> Self {
+        Self {
             lookup,
-            queue: Mutex::default(),
-            job_added: Condvar::new(),
-        });
-        let worker = Arc::clone(&resolver);
-        spawn("resolver", move || {
-            loop {
-                worker.process_next();
-            }
-        })?;
-        Ok(resolver)
+            jobs: Mutex::default(),
+        }
     }
 
-    fn process_next(&self) {
-        let job = self.next_job();
-        let mut result = (self.lookup)(&job.host, job.port);
+    /// Returns the running or recent lookup of a name, or starts one.
+    fn join(&self, host: &str, port: u16) -> io::Result<Arc<LookupJob>> {
+        let (mut jobs, now) = (self.jobs.lock(), clock::now());
+        jobs.retain(|job| {
+            job.result
+                .get()
+                .is_none_or(|(at, _)| now < *at + REUSE_TIME)
+        });
+        if let Some(job) = jobs.iter().find(|j| &*j.host == host && j.port == port) {
+            return Ok(Arc::clone(job));
+        }
+        let job = LookupJob::new(host, port);
+        let (running, lookup) = (Arc::clone(&job), self.lookup);
+        spawn("resolver", move || running.run(lookup)).map_err(|e| {
+            let message = format!("the resolver thread could not be started: {e}");
+            io::Error::new(e.kind(), message)
+        })?;
+        jobs.push(Arc::clone(&job));
+        Ok(job)
+    }
+}
+
+/// One lookup, shared by all callers for the same host and port.
+struct LookupJob {
+    host: Box<str>,
+    port: u16,
+    /// The time of completion and the result.
+    result: OnceLock<(Instant, io::Result<Vec<SocketAddr>>)>,
+    waiting: Mutex<Vec<Arc<Interrupt>>>,
+}
+
+impl LookupJob {
+    fn new(host: &str, port: u16) -> Arc<Self> {
+        Arc::new(Self {
+            host: host.into(),
+            port,
+            result: OnceLock::new(),
+            waiting: Mutex::default(),
+        })
+    }
+
+    fn run(&self, lookup: Lookup) {
+        let mut result = lookup(&self.host, self.port);
         if result.as_ref().is_ok_and(Vec::is_empty) {
             result = Err(io::Error::new(
                 io::ErrorKind::NotFound,
                 "the name has no address",
             ));
         }
-        // Later callers start a new lookup.
-        self.queue.lock().pop_front();
-        let _ = job.result.set(result);
-        for waiter in job.waiting.lock().drain(..) {
+        let _ = self.result.set((clock::now(), result));
+        for waiter in self.waiting.lock().drain(..) {
             waiter.wake();
         }
     }
 
-    /// Waits for a job that still has a waiter, leaving it at the front of the queue.
-    fn next_job(&self) -> Arc<LookupJob> {
-        let mut queue = self.queue.lock();
-        loop {
-            match queue.front() {
-                None => self.job_added.wait(&mut queue),
-                // All of this job's callers have timed out or been interrupted.
-                Some(job) if Arc::strong_count(job) == 1 => _ = queue.pop_front(),
-                Some(job) => return Arc::clone(job),
-            }
-        }
-    }
-
-    fn request(
-        &self,
-        host: &str,
-        port: u16,
-        deadline: Instant,
-        interrupt: &Arc<Interrupt>,
-    ) -> io::Result<Vec<SocketAddr>> {
-        let job = self.join(host, port);
-        job.waiting.lock().push(Arc::clone(interrupt));
+    fn wait(&self, deadline: Instant, interrupt: &Arc<Interrupt>) -> io::Result<Vec<SocketAddr>> {
+        self.waiting.lock().push(Arc::clone(interrupt));
         loop {
             let seen = interrupt.wakes();
-            match job.result.get() {
-                Some(Ok(found)) => return Ok(found.clone()),
-                Some(Err(e)) => return Err(io::Error::new(e.kind(), e.to_string())),
+            match self.result.get() {
+                Some((_, Ok(found))) => return Ok(found.clone()),
+                Some((_, Err(e))) => return Err(io::Error::new(e.kind(), e.to_string())),
                 None if interrupt.is_aborted() => return Err(io::Error::other("interrupted")),
                 None if clock::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
                 None => interrupt.wait(seen, deadline),
             }
         }
     }
+}
 
-    fn join(&self, host: &str, port: u16) -> Arc<LookupJob> {
-        let mut queue = self.queue.lock();
-        if let Some(job) = queue.iter().find(|j| &*j.host == host && j.port == port) {
-            return Arc::clone(job);
+/// Names that tests define.
+#[cfg(all(test, not(loom)))]
+pub(in crate::net) mod test_names {
+    use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+    use super::{Interrupt, Mutex};
+
+    static NAMES: Mutex<BTreeMap<&str, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
+
+    /// A name without addresses takes 10 s to fail.
+    pub(in crate::net) fn define(name: &'static str, addresses: &[SocketAddr]) {
+        NAMES.lock().insert(name, addresses.into());
+    }
+
+    pub(super) fn lookup(name: &str) -> Option<Vec<SocketAddr>> {
+        let found = NAMES.lock().get(name).cloned()?;
+        if found.is_empty() {
+            Interrupt::default().pause(Duration::from_secs(10));
         }
-        let job = Arc::new(LookupJob {
-            host: host.into(),
-            port,
-            result: OnceLock::new(),
-            waiting: Mutex::default(),
-        });
-        queue.push_back(Arc::clone(&job));
-        self.job_added.notify_one();
-        job
+        Some(found)
     }
 }
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use std::thread;
     use std::{
         sync::atomic::{AtomicU32, Ordering},
-        time::Duration,
+        thread,
     };
 
     use super::*;
-    use crate::net::transport::STOP;
+    use crate::{net::transport::STOP, runtime::sync::Condvar};
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);
@@ -176,17 +218,16 @@ mod tests {
     fn blocked_lookup_honours_deadlines_and_is_shared() {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         static GATE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-        let resolver = Resolver::start(|_, port| {
+        let resolver = Resolver::new(|_, port| {
             STARTED.fetch_add(1, Ordering::SeqCst);
             let mut open = GATE.0.lock();
             while !*open {
                 GATE.1.wait(&mut open);
             }
             Ok(vec![([127, 0, 0, 1], port).into()])
-        })
-        .unwrap();
+        });
         let request =
-            |host, time, i: &Arc<Interrupt>| resolver.request(host, 1, clock::now() + time, i);
+            |host, time, i: &Arc<Interrupt>| resolver.join(host, 1)?.wait(clock::now() + time, i);
         let idle = Arc::default();
 
         thread::scope(|s| {
@@ -195,16 +236,14 @@ mod tests {
             while STARTED.load(Ordering::SeqCst) == 0 {
                 thread::yield_now();
             }
-            for host in ["stuck", "other"] {
-                let e = request(host, SHORT, &idle).unwrap_err();
-                assert_eq!(e.kind(), io::ErrorKind::TimedOut);
-            }
+            let e = request("stuck", SHORT, &idle).unwrap_err();
+            assert_eq!(e.kind(), io::ErrorKind::TimedOut);
             let stopped = Arc::new(Interrupt::default());
             stopped.set(STOP);
             request("stuck", LONG, &stopped).unwrap_err();
 
             callers.extend((0..4).map(|_| spawn_caller()));
-            let job = resolver.join("stuck", 1);
+            let job = resolver.join("stuck", 1).unwrap();
             // The two callers that already returned are still listed.
             while job.waiting.lock().len() < 5 + 2 {
                 thread::yield_now();
@@ -215,19 +254,13 @@ mod tests {
                 assert_eq!(p.join().unwrap().unwrap().len(), 1);
             }
         });
-        assert_eq!(
-            STARTED.load(Ordering::SeqCst),
-            1,
-            "the abandoned lookup should be skipped"
-        );
+        assert_eq!(STARTED.load(Ordering::SeqCst), 1);
         request("other", LONG, &idle).unwrap();
     }
 }
 
 #[cfg(all(test, loom))]
 mod model {
-    use std::time::Duration;
-
     use loom::thread;
 
     use super::*;
@@ -236,20 +269,13 @@ mod model {
     #[test]
     fn lookup_completes_in_every_interleaving() {
         loom::model(|| {
-            let resolver = Arc::new(Resolver {
-                lookup: |_, port| Ok(vec![([127, 0, 0, 1], port).into()]),
-                queue: Mutex::default(),
-                job_added: Condvar::new(),
-            });
-            let worker = Arc::clone(&resolver);
-            let worker = thread::spawn(move || worker.process_next());
+            let job = LookupJob::new("host", 7);
+            let running = Arc::clone(&job);
+            let lookup: Lookup = |_, port| Ok(vec![([127, 0, 0, 1], port).into()]);
+            let worker = thread::spawn(move || running.run(lookup));
             let deadline = clock::now() + Duration::from_secs(20);
-            let found = resolver
-                .request("host", 7, deadline, &Arc::default())
-                .unwrap();
-            assert_eq!(found[0].port(), 7);
+            assert_eq!(job.wait(deadline, &Arc::default()).unwrap()[0].port(), 7);
             worker.join().unwrap();
-            assert!(resolver.queue.lock().is_empty());
         });
     }
 }

@@ -6,10 +6,13 @@ use streamlane::{
     ErrorKind, Outcome, Settings, Streams,
     config::Credentials,
     producer::Record,
-    testing::{Direction, Fault, PrivateCluster, Relay},
+    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
 };
 
-use crate::support::{tls::Pki, *};
+use crate::support::{
+    tls::{Pki, self_signed},
+    *,
+};
 
 fn with_identity(settings: Settings, pki: &Pki) -> Settings {
     let (certificate, key) = pki.issue(&["client"], 2999);
@@ -136,6 +139,30 @@ fn each_handshake_failure_has_its_own_error() {
     let encrypted = pki.server().start().unwrap();
     let e = Streams::connect(format!("redis://127.0.0.1:{}", encrypted.port())).unwrap_err();
     assert!(e.to_string().contains("rediss://"), "{e}");
+}
+
+#[test]
+fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
+    let (pki, local) = (Pki::new(), &["127.0.0.1"]);
+    let (leaf, key) = pki.issue(local, 2999);
+    let issued = PrivateServer::builder().tls(pki.ca(), leaf.clone(), key);
+    let other = (self_signed(local, 2999).0, self_signed(local, 2999).1);
+    for ((ca, server), expected) in [
+        (self_signed(local, 2999), None),
+        (self_signed(&[], 2999), None),
+        ((leaf, issued), None),
+        (self_signed(local, 2001), Some("has expired")),
+        (self_signed(&["db.test"], 2999), Some("different name")),
+        (other, Some("add this exact certificate to Tls:Ca")),
+    ] {
+        let server = server.start().unwrap();
+        let settings = settings(&server.tcp_url(), "t", 1).tls_ca(pki.ca() + &ca);
+        match (Streams::open(settings), expected) {
+            (Ok(streams), None) => publish(&streams, "t", 0..1),
+            (Err(e), Some(expected)) => assert!(e.to_string().contains(expected), "{e}"),
+            (result, _) => panic!("expected {expected:?}: {:?}", result.err()),
+        }
+    }
 }
 
 #[test]

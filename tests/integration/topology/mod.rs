@@ -2,6 +2,7 @@
 
 mod cluster;
 mod cluster_faults;
+mod discovery;
 mod failover;
 mod lost_history;
 mod planned_failover;

@@ -449,6 +449,35 @@ fn partitions_follow_the_failover_of_their_node() {
     }
 }
 
+#[test]
+fn lanes_follow_the_failover_of_the_lease_node() {
+    let cluster = PrivateCluster::start(2, 1).unwrap();
+    disable_failure_detection(&cluster);
+    let (node, own, _) = partition_node(&cluster, "orders");
+    let streams = open_with_topic(&cluster.url(), "orders", spread());
+    let consumer = streams.consumer("orders").name("c").block(SHORT);
+    let _consumer = recording(consumer, &Seen::default()).start().unwrap();
+    // The lane saves a checkpoint only after a gap check, which reads from both nodes.
+    let wait_for_checkpoint = || {
+        let id = publish_to(&streams, "orders", own[0], &["x"])[0].to_string();
+        let pattern = format!("*{{{}}}:c:*", stream("orders", own[0]));
+        let field = format!("{}:position", own[0]);
+        wait_until("the checkpoint", || {
+            let keys = run_command(node, &["KEYS", &pattern]);
+            let mut keys = keys.items().iter();
+            keys.any(|key| run_command(node, &["HGET", &key.text(), &field]).text() == id)
+        });
+    };
+    wait_for_checkpoint();
+    let old = cluster.owner("orders").unwrap();
+    let at = cluster.nodes().iter().position(|n| n.port() == old.port());
+    old.kill();
+    let new = &cluster.nodes()[at.unwrap() + 2];
+    run_command(new, &["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    wait_for_checkpoint();
+    wait_for_checkpoint();
+}
+
 /// Keeps the other nodes serving while one is down.
 fn disable_failure_detection(cluster: &PrivateCluster) {
     for node in cluster.nodes() {

@@ -9,6 +9,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 
+use super::verifier::Verifier;
 use crate::{
     config::{PemSource, TlsOptions},
     error::{Error, ErrorKind, Result},
@@ -35,10 +36,15 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
         reason = "applications can install a post-quantum provider"
     )]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+    let configured = options.ca.as_ref().map(|ca| load_certificates("Ca", ca));
+    let configured = configured.transpose()?.unwrap_or_default();
+    let roots = (options.ca.as_ref()).map_or_else(system_roots, |ca| to_roots(ca, &configured))?;
+    let verifier = Verifier::new(roots, configured, Arc::clone(&provider))?;
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|e| describe(&e))?
-        .with_root_certificates(options.ca.as_ref().map_or_else(system_roots, load_roots)?);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
@@ -72,9 +78,12 @@ fn system_roots() -> Result<Arc<RootCertStore>, String> {
     Ok(Arc::clone(roots))
 }
 
-fn load_roots(ca: &PemSource) -> Result<Arc<RootCertStore>, String> {
+fn to_roots(
+    ca: &PemSource,
+    certificates: &[CertificateDer<'static>],
+) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(load_certificates("Ca", ca)?);
+    roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() {
         return Err(format!("Streams:Tls:Ca: {ca} has no valid certificate"));
     }
@@ -105,11 +114,20 @@ pub(super) fn describe(e: &rustls::Error) -> String {
         ),
         InvalidCertificate(Invalid::NotValidForName | Invalid::NotValidForNameContext { .. }) => (
             "the server's certificate is for a different name",
-            "connect by a name in the certificate, or set Tls:ServerName (--sni)",
+            "connect by a name in its subjectAltName, or set Tls:ServerName (--sni)",
         ),
         InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => (
             "the server's certificate is from an unknown CA",
             "set Tls:Ca (--cacert) to the certificate of its CA",
+        ),
+        InvalidCertificate(Invalid::NotValidYet | Invalid::NotValidYetContext { .. }) => (
+            "the server's certificate is not valid yet",
+            "check the clocks of this machine and the CA",
+        ),
+        InvalidCertificate(_) => (
+            "the server's certificate is not a usable server certificate",
+            "issue an X.509 v3 certificate with subjectAltName, serverAuth and CA:FALSE; if it is \
+             self-signed, add this exact certificate to Tls:Ca (--cacert)",
         ),
         AlertReceived(Alert::CertificateRequired) => (
             "the server requires a client certificate",

@@ -3,6 +3,7 @@
 
 mod client;
 mod session;
+mod verifier;
 
 pub(crate) use self::client::check_tls_options;
 pub(super) use self::{client::handshake_error, session::TlsSession};

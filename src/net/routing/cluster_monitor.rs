@@ -1,0 +1,170 @@
+//! Keeps the slot map up to date in the background, and closes the connections to replaced primaries.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::{
+    cluster::Cluster,
+    monitor::{CLIENT_NAME, POLL_INTERVAL, POLL_TIMEOUT},
+    survey::survey,
+    view::View,
+    worker::Worker,
+};
+use crate::{
+    config::{Address, ConnectOptions},
+    net::{
+        connection::{Connection, Connector},
+        handshake::{CredentialsCache, RequiredRole::AnyNode},
+        transport::Interrupt,
+    },
+    runtime::{Deadline, clock, log},
+};
+
+/// A node that does not reply for this long is treated as silent. That is not reported as an outage.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The delay after a survey that found no usable slot map.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// A survey includes this many discovered nodes, and all configured hosts.
+const MAX_SURVEYED_NODES: usize = 8;
+/// How long the known cluster must be unreachable before a minority of the configured hosts can replace it.
+const MINORITY_DELAY: Duration = Duration::from_secs(15);
+
+/// Starts the thread. It polls one node, and surveys the others when that node is unusable.
+pub(super) fn start(
+    cluster: &Arc<Cluster>,
+    options: &ConnectOptions,
+    credentials: Option<&Arc<CredentialsCache>>,
+) -> Worker {
+    let (cluster, options) = (Arc::clone(cluster), options.clone());
+    let (credentials, interrupt) = (credentials.cloned(), Arc::<Interrupt>::default());
+    Worker::start(Arc::clone(&interrupt), move || {
+        let mut monitor = ClusterMonitor {
+            connector: Connector {
+                options: &options,
+                credentials: credentials.as_ref(),
+                client_name: CLIENT_NAME,
+                interrupt: &interrupt,
+                listener: Arc::<Cluster>::clone(&cluster),
+                origin: None,
+                is_probe: true,
+            },
+            cluster: &cluster,
+            node: cluster.source(),
+            connection: None,
+            next_survey: clock::now(),
+            unreachable_since: None,
+        };
+        loop {
+            let polled = monitor.poll().filter(|view| !view.is_down);
+            if let Some(view) = polled.or_else(|| monitor.find_node()) {
+                monitor.apply(view);
+            }
+            if interrupt.next_round(POLL_INTERVAL, 0).is_none() {
+                return;
+            }
+        }
+    })
+}
+
+struct ClusterMonitor<'a> {
+    cluster: &'a Cluster,
+    connector: Connector<'a>,
+    /// The node to poll.
+    node: Option<Address>,
+    connection: Option<Connection>,
+    next_survey: Instant,
+    /// Set while no node of the known cluster replies.
+    unreachable_since: Option<Instant>,
+}
+
+impl ClusterMonitor<'_> {
+    /// Returns the view of the polled node. Stops polling a node that fails or has left the cluster.
+    fn poll(&mut self) -> Option<View> {
+        let node = self.node.take()?;
+        let connection = self.connection.take().filter(|c| *c.address() == node);
+        let connect = || self.connector.connect(&node, AnyNode, 2 * REPLY_TIMEOUT);
+        let mut connection = connection.or_else(|| connect().ok())?;
+        let view = View::read(&mut connection, REPLY_TIMEOUT).ok();
+        let view = view.filter(|view| self.cluster.includes(view))?;
+        (self.node, self.connection) = (Some(node), Some(connection));
+        Some(view)
+    }
+
+    /// Selects the node to poll, and returns its view unless the cluster is down.
+    fn find_node(&mut self) -> Option<View> {
+        if clock::now() < self.next_survey {
+            return None;
+        }
+        let seeds = &self.connector.options.addresses;
+        let mut hosts = self.cluster.nodes();
+        hosts.retain(|node| !seeds.contains(node));
+        fastrand::shuffle(&mut hosts);
+        hosts.truncate(MAX_SURVEYED_NODES);
+        hosts.extend_from_slice(seeds);
+
+        let is_member = |view: &View| self.cluster.includes(view);
+        let by = Deadline::after(POLL_TIMEOUT);
+        let (mut members, mut others) = (Vec::new(), Vec::new());
+        for (host, result) in survey(&self.connector, &hosts, AnyNode, by, View::read, is_member) {
+            match result {
+                Ok(view) if is_member(&view) => members.push(view),
+                Ok(view) if seeds.contains(host) => others.push(view),
+                _ => {}
+            }
+        }
+        let member = View::newest(members.iter()).cloned();
+        let view = member.or_else(|| self.find_rebuilt_cluster(&others));
+        self.node = view.as_ref().map(|view| view.source.clone());
+        self.unreachable_since.take_if(|_| view.is_some());
+        let view = view.filter(|view| !view.is_down);
+        if view.is_none() {
+            self.next_survey = clock::after(SURVEY_INTERVAL);
+        }
+        view
+    }
+
+    /// Returns the deployment that the configured hosts belong to, when the known cluster is unreachable.
+    fn find_rebuilt_cluster(&mut self, views: &[View]) -> Option<View> {
+        let since = *self.unreachable_since.get_or_insert_with(clock::now);
+        if views.is_empty() || self.cluster.source().is_none() {
+            return None;
+        }
+        let (view, votes) = View::elect(views).ok()?;
+        let is_majority = 2 * votes > self.connector.options.addresses.len();
+        (is_majority || clock::now() >= since + MINORITY_DELAY).then(|| {
+            log::warn!(
+                "the known cluster is unreachable, using the deployment at a configured address \
+                 (event=cluster_replaced server={})",
+                view.source
+            );
+            view.clone()
+        })
+    }
+
+    /// Updates the slot map, and closes the connections to each replaced primary that is silent or outdated.
+    ///
+    /// The other replaced primaries reply `MOVED`, so their commands keep a known outcome.
+    fn apply(&self, view: View) {
+        let epoch = view.epoch;
+        let replaced = self.cluster.set_view(view);
+        if replaced.is_empty() {
+            return;
+        }
+        let hosts: Vec<_> = replaced.iter().map(|(old, _)| old.clone()).collect();
+        let by = Deadline::after(REPLY_TIMEOUT);
+        let mut informed = survey(&self.connector, &hosts, AnyNode, by, View::read, |_| false);
+        let is_current = |view: &View| view.epoch >= epoch && self.cluster.includes(view);
+        informed.retain(|(_, result)| result.as_ref().is_ok_and(is_current));
+        for (old, new) in replaced {
+            if !informed.iter().any(|(host, _)| **host == old) {
+                self.cluster.close_connections(&old);
+                log::warn!(
+                    "switched all connections to a new primary (event=primary_changed from={old} \
+                     to={new})"
+                );
+            }
+        }
+    }
+}

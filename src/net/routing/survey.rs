@@ -1,0 +1,84 @@
+//! Queries several servers at once, so that a slow or broken one cannot hide the others.
+
+use std::{thread, time::Duration};
+
+use super::view::View;
+use crate::{
+    config::Address,
+    error::{Error, ErrorKind, Result},
+    net::{
+        connection::{Connection, Connector},
+        handshake::RequiredRole,
+        transport::{STOP, resolver},
+    },
+    runtime::{Deadline, clock, thread::spawn_scoped},
+};
+
+/// How long a survey waits for the other servers after a sufficient reply.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// Connects to every address of every host, on one thread each, and calls `read`. Returns each result
+/// with its host.
+///
+/// Returns when all attempts have ended, or shortly after a view that `is_sufficient`.
+pub(super) fn survey<'a>(
+    connector: &Connector<'_>,
+    hosts: &'a [Address],
+    role: RequiredRole,
+    deadline: Deadline,
+    read: fn(&mut Connection, Duration) -> Result<View>,
+    is_sufficient: impl Fn(&View) -> bool,
+) -> Vec<(&'a Address, Result<View>)> {
+    let interrupt = &connector.interrupt.child();
+    let connector = &Connector {
+        interrupt,
+        ..connector.clone()
+    };
+    let query = &|address: &Address| {
+        let mut connection = connector.connect(address, role, deadline.remaining())?;
+        read(&mut connection, deadline.remaining())
+    };
+    let no_thread = |e| Error::io("connect", e).with_kind(ErrorKind::Connect);
+    let (sender, receiver) = crossbeam_channel::unbounded();
+    thread::scope(|scope| {
+        // Sending cannot fail, because the receiver outlives the threads.
+        for host in hosts {
+            let results = sender.clone();
+            let query_host = move || {
+                let found =
+                    resolver::addresses_of(host, clock::after(deadline.remaining() / 2), interrupt);
+                if !resolver::are_several_servers(&found) {
+                    return drop(results.send((host, query(host))));
+                }
+                for address in found {
+                    let own = results.clone();
+                    let run = move || drop(own.send((host, query(&address))));
+                    if let Err(e) = spawn_scoped(scope, "discovery", run) {
+                        let _ = results.send((host, Err(no_thread(e))));
+                    }
+                }
+            };
+            if let Err(e) = spawn_scoped(scope, "discovery", query_host) {
+                let _ = sender.send((host, Err(no_thread(e))));
+            }
+        }
+        drop(sender);
+        let (mut results, mut end) = (Vec::new(), None);
+        while let Some((host, result)) = match end {
+            Some(end) => receiver.recv_deadline(end).ok(),
+            None => receiver.recv().ok(),
+        } {
+            if result.as_ref().is_ok_and(&is_sufficient) {
+                end.get_or_insert(clock::after(GRACE));
+            }
+            results.push((host, result));
+        }
+        interrupt.abort(STOP);
+        results
+    })
+}
+
+/// Returns the error that is most useful to the caller: a permanent one, or else the reply of a server.
+pub(super) fn most_specific<'a>(errors: impl Iterator<Item = &'a Error>) -> Option<&'a Error> {
+    errors.min_by_key(|e| (e.is_retryable(), e.server_code().is_none()))
+}
