@@ -273,8 +273,9 @@ impl PoolSender {
         batch.next = 0;
     }
 
-    /// Blocks until workers have taken the whole batch. Returns `false` if the lane must check its signals first.
-    pub(super) fn offer(&mut self, control: &Control) -> bool {
+    /// Blocks until workers have taken the whole batch, or the lane must check its signals. Returns the number of
+    /// messages taken so far.
+    pub(super) fn offer(&mut self, control: &Control) -> usize {
         let mut batch = self.lane.batch.lock();
         batch.is_offered = batch.next < batch.records.len();
         if batch.is_offered {
@@ -292,7 +293,7 @@ impl PoolSender {
         if std::mem::take(&mut batch.is_offered) {
             self.pool.state.lock().withdraw(&self.lane);
         }
-        batch.next == batch.records.len()
+        batch.next
     }
 }
 

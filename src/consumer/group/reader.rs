@@ -456,15 +456,18 @@ impl Reader for GroupReader {
         batch: &FetchedBatch,
         control: &Control,
     ) -> Step<bool> {
-        let Some(pool) = &self.pool else {
+        let Some(pool) = &mut self.pool else {
             return Ok(false);
         };
         pool.load(batch, &self.tracker.deliveries, control);
-        self.tracker.deliveries.mark_acked(batch.records().len()); // The workers track these entries.
-        while self.pool.as_mut().is_some_and(|pool| !pool.offer(control)) {
+        loop {
+            let taken = pool.offer(control);
+            self.tracker.deliveries.mark_acked(taken); // The workers track these entries.
+            if taken == batch.records().len() {
+                return Ok(true);
+            }
             poll_signals(&mut self.tracker, io, control)?;
         }
-        Ok(true)
     }
 
     #[inline]

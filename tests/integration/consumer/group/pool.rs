@@ -51,6 +51,33 @@ fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
 }
 
 #[test]
+fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
+    let (server, topic) = (server(), "pool-untaken");
+    let streams = open(&server.url(), topic, 1);
+    publish(&streams, topic, 0..600);
+    let (gate, key) = (HandlerGate::default(), stream_key(topic, 0));
+    let entry = gate.clone();
+    // Fast jobs make the reads larger than the pool.
+    let builder = worker(&streams, topic).concurrency(1).handler(move |m| {
+        if body_text(m) == "300" {
+            entry.enter(m)?;
+            while !m.is_cancelled() {
+                thread::sleep(ms(5));
+            }
+        }
+        Ok(())
+    });
+    let consumer = builder.start().unwrap();
+    gate.wait_for(0);
+    gate.open();
+    consumer.stop();
+    let counts = pending_entries(&server, &key)
+        .into_iter()
+        .map(|entry| entry.2);
+    assert_eq!(BTreeSet::from_iter(counts), [0].into());
+}
+
+#[test]
 fn slow_members_read_only_the_jobs_that_they_can_start() {
     let server = server();
     for (topic, workers) in [("hoard-lane", 1), ("hoard-pool", 2)] {
