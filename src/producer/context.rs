@@ -82,6 +82,7 @@ impl PublishContext {
     }
 
     /// Builds the entry for a publisher that does not support deduplication.
+    #[inline(always)]
     pub(crate) fn entry<'a>(
         &self,
         m: &'a Record<'_>,

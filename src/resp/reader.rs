@@ -64,7 +64,7 @@ impl From<ReadError<io::Error>> for io::Error {
 impl ReplyReader {
     /// Moves to the next reply, calling `recv` until it is complete. `recv` fills part of a buffer
     /// and returns the number of bytes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read<E>(
         &mut self,
         mut recv: impl FnMut(&mut [u8]) -> Result<usize, E>,

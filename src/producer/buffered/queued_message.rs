@@ -63,6 +63,7 @@ pub(super) type BoxedMessage = Box<QueuedMessage>;
 
 impl QueuedMessage {
     /// Validates and encodes a message.
+    #[inline(always)]
     pub(super) fn fill(
         &mut self,
         context: &PublishContext,
