@@ -273,7 +273,7 @@ impl MemoryTracker {
 
 impl Tracker for MemoryTracker {
     fn connect(&mut self, _: &mut LaneIo, _: &Control) -> Result<()> {
-        panic!("a test message cannot reference an external payload");
+        Ok(())
     }
 
     fn plan_call(&self, _: &ConsumerSettings, index: usize) -> CallPlan {

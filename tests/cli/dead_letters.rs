@@ -125,17 +125,17 @@ fn show_includes_headers() {
 }
 
 #[test]
-fn replay_to_ordered_consumer_suggests_the_flag() {
-    let error = dead_letters(
-        &with_dead_letters(1),
-        "replay",
-        &["--all", "--to", "consumer", "--yes"],
-    )
-    .stderr(2);
-    assert!(
-        error.contains("--to everyone") && !error.contains("ReplayTo"),
-        "{error}"
-    );
+fn replay_reaches_only_the_consumer_that_failed_by_default() {
+    let server = with_dead_letters(2);
+    let refused = dead_letters(&server, "replay", &["--all"]).stderr(3);
+    assert!(refused.contains("this consumer only"), "{refused}");
+    dead_letters(&server, "replay", &["--all", "--yes"]).stdout(0);
+    assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 2);
+
+    let (streams, seen) = (Streams::connect(server.url()).unwrap(), Seen::default());
+    let consumer = recording(streams.consumer("lost").name("billing"), &seen);
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["0", "1"]);
 }
 
 #[test]

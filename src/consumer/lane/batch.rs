@@ -18,7 +18,7 @@ pub(super) const SHRINK_AFTER_REPLIES: u32 = 64;
 pub(crate) struct FetchedBatch {
     pub(super) arena: Arena,
     pub(super) index: Index,
-    payloads: Payloads,
+    pub(super) payloads: Payloads,
     pool: ArenaPool,
     normal_bytes: usize,
     small_in_a_row: u32,

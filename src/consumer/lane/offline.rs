@@ -34,9 +34,11 @@ impl OfflineLane {
         let control = Control::new(resources, LaneSpec::new(env, &resources.histories, id));
         let dispatcher = Dispatcher::for_worker(&control, SharedFailureLog::default());
         resources.rebalance_notifier().assign(control.spec());
+        let mut batch = FetchedBatch::new(env, &resources.arenas);
+        batch.payloads.is_offline = true;
         Self {
             io: LaneIo::new(env, Arc::clone(&env.target), String::new(), Arc::default()),
-            batch: FetchedBatch::new(env, &resources.arenas),
+            batch,
             dispatcher,
             control,
         }

@@ -31,6 +31,8 @@ pub(super) struct Payloads {
     /// The arena offset where the read reply ends and payloads start.
     reply_end: usize,
     requested: Vec<PayloadRequest>,
+    /// Without a server, every payload is missing.
+    pub(super) is_offline: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +51,7 @@ impl Payloads {
             ready: 0,
             reply_end: 0,
             requested: Vec::new(),
+            is_offline: false,
         }
     }
 
@@ -85,7 +88,7 @@ impl Payloads {
         self.ready = start;
         arena.truncate(self.reply_end);
         let end = self.encode_requests(start, prefix, arena, index);
-        if !self.requested.is_empty() {
+        if !self.requested.is_empty() && !self.is_offline {
             self.exchange(io, arena, index)?;
         }
         let mut ready = end;

@@ -47,7 +47,7 @@ promises! {
     delivery::filter_delivers_exact_types_and_commits_the_rest;
     delivery::failed_message_between_filtered_ones_is_retried;
     delivery::external_payload_reaches_every_attempt_and_the_dead_letter;
-    delivery::missing_payload_fails_without_a_call_or_retry except NEEDS_SERVER;
+    delivery::missing_payload_fails_without_a_call_or_retry;
     delivery::fields_of_an_existing_stream_are_mapped;
     delivery::entry_without_the_body_field_is_not_skipped;
     delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
