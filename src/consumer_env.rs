@@ -10,7 +10,7 @@ use crate::{
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
-    topic::CommitMode,
+    topic::{CommitMode, TopicId},
     wire::{ConsumerKeys, InstanceId, Keys, LeaseHolder},
 };
 
@@ -18,6 +18,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ConsumerEnv {
     pub(crate) topic: Arc<str>,
+    pub(crate) topic_id: TopicId,
     /// The consumer's name, which is also the name of a queue's consumer group.
     pub(crate) name: Arc<str>,
     pub(crate) instance: InstanceId,
@@ -69,6 +70,7 @@ impl ConsumerEnv {
         let fields = topic_settings.existing_streams().map(|e| e.fields);
         Self {
             topic: topic.into(),
+            topic_id: TopicId::new(&key_names, topic, &target),
             keys: key_names.consumer(topic, &name),
             name: name.into(),
             instance: holder.instance(),

@@ -34,6 +34,9 @@ pub enum ErrorKind {
     TooLarge,
     /// A queue was full, so the message was rejected or dropped.
     Full,
+    /// The backlog of the partition has reached `MaxBacklog` or `MaxBacklogBytes`. Nothing was sent. Publishing
+    /// succeeds again once the slowest consumer has made progress; see [retention](crate::guide::retention).
+    TopicFull,
     /// The handle, consumer or partition was stopped.
     Stopped,
     /// A handler failed and the error policy stopped the consumer.
@@ -62,6 +65,7 @@ impl ErrorKind {
             Self::PayloadMissing => "PayloadMissing",
             Self::TooLarge => "TooLarge",
             Self::Full => "Full",
+            Self::TopicFull => "TopicFull",
             Self::Stopped => "Stopped",
             Self::Handler => "Handler",
             Self::NotDurable => "NotDurable",
@@ -233,6 +237,7 @@ impl Error {
             | ErrorKind::Timeout
             | ErrorKind::Protocol
             | ErrorKind::Full
+            | ErrorKind::TopicFull
             | ErrorKind::Conflict
             | ErrorKind::NotDurable => true,
             ErrorKind::Config

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use streamlane::{
     Message, Settings, Streams,
-    config::{Delivery, TopicSettings},
+    config::{Delivery, TopicSettings, WhenFull},
     producer::Record,
     testing::PrivateCluster,
 };
@@ -48,6 +48,7 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
     let topic = TopicSettings::default()
         .partitions(PARTITIONS)
         .co_locate_partitions(false)
+        .when_full(WhenFull::DropOldest)
         .max_len(100_000_000);
     let streams = Streams::open(
         Settings::default()

@@ -10,6 +10,7 @@
     clippy::disallowed_methods
 )]
 
+mod backlog;
 mod baseline;
 mod cluster;
 mod contention;
@@ -35,7 +36,7 @@ use std::{error::Error, io, process::ExitCode};
 
 use streamlane::{
     Settings, Streams,
-    config::{ProducerSettings, TopicSettings},
+    config::{ProducerSettings, TopicSettings, WhenFull},
     testing::PrivateServer,
 };
 
@@ -77,7 +78,9 @@ impl Bench {
             machine::describe_environment(options.rounds, &placement)
         );
         println!("x: ratio to a baseline");
-        let topic = || TopicSettings::default().partitions(1);
+        // The baselines trim with each `XADD`, and most topics have no consumer.
+        let dropping = || TopicSettings::default().when_full(WhenFull::DropOldest);
+        let topic = || dropping().partitions(1);
         let settings = [latency::TOPIC, publish::TOPIC, contention::TOPIC]
             .into_iter()
             .fold(Settings::default(), |s, name| {
@@ -89,10 +92,7 @@ impl Bench {
         let several = options.lanes.iter().map(|n| (lanes::topic(*n), *n));
         let several = several.chain([(overhead::TOPIC.to_owned(), overhead::LANES)]);
         let settings = several.fold(settings, |s, (name, n)| {
-            s.with_topic(
-                name,
-                TopicSettings::default().partitions(n).max_len(100_000_000),
-            )
+            s.with_topic(name, dropping().partitions(n).max_len(100_000_000))
         });
         let settings = [drain::DOCUMENTS, drain::QUEUE, large_messages::TOPIC]
             .into_iter()
@@ -150,6 +150,7 @@ fn run() -> BenchResult<()> {
     scale::measure(&bench)?;
     drain::measure(&bench)?;
     publish::measure(&bench)?;
+    backlog::measure(&bench)?;
     contention::measure(&bench)?;
     lanes::measure(&bench)?;
     cluster::measure(&bench)?;

@@ -180,7 +180,7 @@ pub(crate) fn redis_crate_latency(bench: &Bench, body: &[u8]) -> BenchResult<His
 }
 
 /// Times enough consecutive calls for the 99.9th percentile, after a warm-up.
-fn latency(
+pub(crate) fn latency(
     bench: &Bench,
     mut call: impl FnMut() -> BenchResult<()>,
 ) -> BenchResult<Histogram<u64>> {

@@ -14,16 +14,17 @@ use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
     config::TopicSettings,
     error::{Error, ErrorKind, Result, ServerErrorKind},
+    metrics::Backlog,
     net::{Connection, Interrupt},
-    retention::{PartitionReader, readers},
+    retention::{Holders, PartitionReader, measure, readers},
     runtime::{
         Deadline,
         clock::{self, parse_timestamp},
         log,
     },
     topic::{
-        ClientRole, CommitMode, ConsumerScan, RetentionRecord, TopicRef, count_streams,
-        infer_partition_count, read_positions, registered,
+        ClientRole, CommitMode, ConsumerScan, RetentionLimits, RetentionRecord, TopicRef,
+        count_streams, infer_partition_count, read_positions, registered,
     },
     wire::{
         ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
@@ -296,6 +297,23 @@ impl<'a> TopicClient<'a> {
         };
         let timeout = self.timeout();
         readers(self.connection, self.keys, location, scanned, timeout)
+    }
+
+    /// Measures the backlog of a partition. `scanned` is a result of [`scan_consumers`](Self::scan_consumers).
+    pub(super) fn backlog(
+        &mut self,
+        (partition, stream): (u32, &str),
+        scanned: &BTreeSet<String>,
+        limits: &RetentionLimits,
+    ) -> Result<Backlog> {
+        let location = PartitionStream {
+            topic: self.topic,
+            partition,
+            key: stream.as_bytes(),
+        };
+        let (timeout, c) = (self.timeout(), &mut *self.connection);
+        let holders = Holders::read(c, self.keys, location, scanned, timeout)?;
+        measure(c, location, holders, limits, timeout)
     }
 
     /// Returns a consumer's position in each partition.

@@ -63,8 +63,8 @@ pub(super) fn partitions(
     Ok(unprocessed)
 }
 
-/// Returns how many messages can be replayed to a partition before its backlog reaches half of
-/// `MaxLen`. The other half is left for publishers. Fails instead of returning 0.
+/// Returns how many messages can be replayed to a partition before its backlog is full or, if
+/// publishers trim it, reaches half of `MaxLen`. Fails instead of returning 0.
 pub(super) fn replay_allowance(
     client: &mut TopicClient<'_>,
     partition: u32,
@@ -72,6 +72,17 @@ pub(super) fn replay_allowance(
     scan: &ScanCache,
 ) -> Result<u64> {
     let limits = client.retention()?.limits();
+    if limits.rejects() {
+        let mut backlog = client.backlog((partition, stream), &BTreeSet::new(), &limits)?;
+        if backlog.is_full() && backlog.slowest.is_empty() {
+            let scanned = scan.consumers(client)?;
+            backlog = client.backlog((partition, stream), &scanned, &limits)?;
+        }
+        if backlog.is_full() {
+            return Err(backlog.to_error().with_operation("replay"));
+        }
+        return Ok(limits.max_backlog - backlog.messages);
+    }
     if limits.trim == Trim::None {
         return Ok(u64::MAX);
     }

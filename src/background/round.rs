@@ -29,6 +29,10 @@ impl RoundErrors {
         }
     }
 
+    pub(crate) fn into_error(self) -> Option<Error> {
+        self.0
+    }
+
     /// Records an error that affects only one request, and returns `None` for it. Fails if the
     /// connection is unusable.
     pub(crate) fn check<T>(&mut self, result: Result<T>) -> Result<Option<T>> {

@@ -26,6 +26,11 @@ pub(crate) fn memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
     request("MEMORY", ("USAGE", key.as_ref()))
 }
 
+/// Unlike [`memory_usage`], visits every node of a stream. Sampling is far off if message sizes vary.
+pub(crate) fn exact_memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
+    request("MEMORY", ("USAGE", key.as_ref(), "SAMPLES", 0)).map(Option::unwrap_or_default)
+}
+
 /// `TYPE`. The reply is `none` for a missing key.
 pub(crate) fn key_type(key: impl ToRedisArgs) -> Request<String> {
     request("TYPE", key)

@@ -35,7 +35,7 @@ pub(crate) use self::{
         Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
         was_demoted,
     },
-    keys::{exists, getrange, key_type, memory_usage, set_nx_get, unlink},
+    keys::{exact_memory_usage, exists, getrange, key_type, memory_usage, set_nx_get, unlink},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
     server::{client_list, config_get, discard, exec, info, multi, time, unwatch, watch},

@@ -30,18 +30,20 @@ macro_rules! roles {
 
 roles! {
     Publisher, "Publisher":
-        "client|setname eval evalsha exists hget hmget hset hsetnx info ping xadd xgroup|create \
-         xgroup|destroy xinfo|stream xlen xrange zadd";
+        "client|setname eval evalsha exists hget hgetall hmget hset hsetnx info memory|usage ping \
+         scan xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
+         xrevrange xtrim zadd";
     OrderedConsumer, "Ordered consumer":
         "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget \
-         hset hsetnx info ping pttl strlen time xadd xdel xgroup|create xgroup|destroy xinfo|stream \
-         xlen xrange xread xrevrange xtrim zadd zmscore zrangebyscore zrem zscore";
+         hset hsetnx info memory|usage ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
+         xinfo|groups xinfo|stream xlen xpending xrange xread xrevrange xtrim zadd zmscore \
+         zrangebyscore zrem zscore";
     QueueConsumer, "Queue consumer":
         "client|list client|setname del eval evalsha exists get getrange hdel hexists hget hgetall \
-         hkeys hlen hmget hset hsetnx info pexpire ping set strlen time wait xack xadd xautoclaim xclaim \
-         xdel xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xinfo|consumers \
-         xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim zadd zcard zrange \
-         zrangebyscore zrem zscore";
+         hkeys hlen hmget hset hsetnx info memory|usage pexpire ping scan set strlen time wait xack \
+         xadd xautoclaim xclaim xdel xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid \
+         xinfo|consumers xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim \
+         zadd zcard zrange zrangebyscore zrem zscore";
     Admin, "Admin API and command-line tool":
         "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
          hrandfield hset hsetnx info memory|usage ping pttl scan set time unlink xack xadd xdel \
@@ -53,13 +55,13 @@ roles! {
     Database, "A database other than 0": "select";
     Markers, "Dedupe IDs, `Idempotency`, and publishing with `ClaimCheck`": "del eval evalsha get set";
     Delay, "Every client of a topic with delayed messages":
-        "del get hdel pexpire set time zrange zrangebyscore zrem zrevrangebyscore";
+        "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
     Outbox, "Outbox and state store, in addition to your own commands":
         "discard exec get hexists multi unwatch watch";
     Forwarder, "Forwarder": "del hdel set xdel";
     Trimming, "Trimming by age, `DeadLetters:MaxAgeSeconds` and `AckDelete`":
-        "del eval evalsha exists get hget hgetall pexpire scan set time xdel xinfo|groups \
-         xinfo|stream xlen xpending xrange xtrim";
+        "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \
+         xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     StaticAssignment, "Static assignment": "exec multi unwatch watch";
     WaitForReplicas, "`WaitForReplicas`": "set wait";
     WaitForFsync, "`WaitForFsync`, on Redis 7.2 or later and Valkey": "set waitaof";
@@ -70,11 +72,12 @@ roles! {
 }
 
 /// Commands that clients can work without.
-const OPTIONAL: [&str; 6] = [
+const OPTIONAL: [&str; 7] = [
     "client|list",
     "client|setname",
     "config|get",
     "info",
+    "memory|usage",
     "ping",
     "scan",
 ];

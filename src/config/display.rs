@@ -171,7 +171,7 @@ mod tests {
             "Consumer=svc (env)",
             "Database=3 (code)",
             "KeyPrefix=re:,",
-            "Topics:t: MaxLen=10000 (file)",
+            "MaxLen=10000 (file)",
             "Consumers[0]: Topic=a\\nb (file), Consumer=svc",
             "BatchSize=7 (file), BatchBytes=262144,",
             "Filter=[x, y] (file)",

@@ -47,7 +47,7 @@ pub use self::{
     producer::ProducerSettings,
     secret::Secret,
     tls::PemSource,
-    topic::{TopicSettings, Trim},
+    topic::{TopicSettings, Trim, WhenFull},
     url::ConnectionString,
 };
 pub(crate) use self::{

@@ -26,10 +26,11 @@ section! {
         /// The action when the queue is full. If true, the oldest queued message is dropped. If
         /// false, the caller blocks for up to `PublishTimeoutMs`.
         drop_oldest: bool = false, "DropOldest", FLAG;
-        /// How long, from enqueueing, to retry a message that was definitely not stored. Every
-        /// message is attempted at least once.
-        /// If the server does not reply, the publisher waits this long on the open connection.
-        retry_for: Duration = Duration::from_mins(2), "RetryForMs", millis(0, DAY * 1000);
+        /// How long, from enqueueing, to retry a message that was definitely not stored, and to wait for a reply.
+        /// Every message is attempted at least once. Unset: a message is retried until the publisher is closed, and a
+        /// reply may take 2 minutes.
+        retry_for: Option<Duration> = None, "RetryForMs", Opt(millis(0, DAY * 1000)),
+            set(time: Duration) Some(time);
         /// How long dropping the last handle waits for queued messages to be stored. Any that
         /// remain are discarded.
         shutdown_timeout: Duration = Duration::from_secs(5), "ShutdownTimeoutSeconds",

@@ -19,12 +19,25 @@ section! {
         /// beginning. Keys that move to another partition may be reordered across the change.
         partitions: Option<u32> = None, "Partitions", Opt(Integer("partitions", 1, 65_536)),
             set(n: u32) Some(n);
-        /// Maximum number of messages per partition. Publishing trims older messages even if they
-        /// are unread, so set this well above the backlog of the longest consumer outage.
+        /// What happens when consumers fall behind. `Reject` keeps every unprocessed message, and fails publishes
+        /// once the backlog is full. `DropOldest` deletes messages beyond `MaxLen` even if they are unread.
+        /// Unset: the topic's recorded choice. A new topic records `Reject`, and a topic without a record, such as
+        /// one that RedisEvents created, behaves as `DropOldest`. Only `topics alter` replaces a recorded `Reject`.
+        when_full: Option<WhenFull> = None, "WhenFull", Opt(choice::<WhenFull>()),
+            set(choice: WhenFull) Some(choice);
+        /// With `Reject`, the maximum number of unprocessed messages per partition. Each publishing process can
+        /// exceed it by about 3%. Recorded with the topic, like `MaxLen`.
+        max_backlog: u64 = TopicSettings::DEFAULT_MAX_BACKLOG, "MaxBacklog",
+            Integer("messages", 1, TopicSettings::HIGHEST_BACKLOG_LIMIT);
+        /// Like `MaxBacklog`, for the size of the unprocessed messages.
+        max_backlog_bytes: u64 = TopicSettings::DEFAULT_MAX_BACKLOG_BYTES, "MaxBacklogBytes",
+            Integer("bytes", 1, TopicSettings::HIGHEST_BACKLOG_LIMIT);
+        /// Number of messages that each partition keeps. With `Reject`, older messages are deleted once every
+        /// consumer has processed them. With `DropOldest`, publishing deletes them even if they are unread.
         /// Unset: the topic's recorded limit; the default applies to a new topic. A larger value raises the record; a
         /// smaller one is ignored with a warning. `topics alter` lowers it.
         max_len: u64 = TopicSettings::DEFAULT_MAX_LEN, "MaxLen", Integer("messages", 1, i64::MAX as u64);
-        /// How publishing trims to `MaxLen`. `Approx` is cheap and may keep slightly more. `Exact`
+        /// How partitions are trimmed to `MaxLen`. `Approx` is cheap and may keep slightly more. `Exact`
         /// keeps exactly `MaxLen`. `None` never trims, so memory use is unbounded; it requires
         /// `AllowUntrimmed` or the Development environment.
         /// Recorded with the topic, like `MaxLen`.
@@ -37,7 +50,7 @@ section! {
         /// How often one of the topic's processes trims messages older than `RetentionSeconds`, by
         /// the server clock. 0 disables background trimming.
         background_trim_interval: Duration = Duration::ZERO, "BackgroundTrimIntervalSeconds", seconds(0, 366 * DAY);
-        /// Once a partition reaches this fraction of `MaxLen`, the background trimmer shortens it
+        /// With `DropOldest`: once a partition reaches this fraction of `MaxLen`, the background trimmer shortens it
         /// and deletes messages older than `RetentionSeconds` even if they are unread. The loss is
         /// counted and logged as an error. With 0, only age is considered.
         /// Recorded with the topic, like `MaxLen`.
@@ -94,6 +107,9 @@ section! {
 
 impl TopicSettings {
     pub(crate) const DEFAULT_MAX_LEN: u64 = 10_000;
+    pub(crate) const DEFAULT_MAX_BACKLOG: u64 = 1_000_000;
+    pub(crate) const DEFAULT_MAX_BACKLOG_BYTES: u64 = 256 << 20;
+    pub(crate) const HIGHEST_BACKLOG_LIMIT: u64 = 1 << 40;
     pub(crate) const DEFAULT_RELEASE_THRESHOLD: f64 = 0.8;
 
     pub(crate) fn has_existing_streams(&self) -> bool {
@@ -136,7 +152,18 @@ impl TopicSettings {
 }
 
 choices! {
-    /// How publishing trims a partition.
+    /// What a topic does when its consumers fall behind. See [retention](crate::guide::retention).
+    pub enum WhenFull {
+        /// Keeps every unprocessed message. Publishing fails with [`TopicFull`](crate::ErrorKind::TopicFull) while
+        /// the backlog is at its limit.
+        Reject,
+        /// Deletes the oldest messages beyond `MaxLen`, even if they are unread.
+        DropOldest | "drop_oldest",
+    }
+}
+
+choices! {
+    /// How a partition is trimmed.
     pub enum Trim {
         /// `MAXLEN ~`: removes only whole stream nodes. Cheap, but may keep slightly more than
         /// `MaxLen`.

@@ -188,6 +188,8 @@ fn check_existing_streams(
         "RetentionSeconds",
         "ClampReleaseThreshold",
     ];
+    let backlog_keys = ["WhenFull", "MaxBacklog", "MaxBacklogBytes"];
+    v.no_effect(&backlog_keys, "StreamKeys", "with StreamKeys; remove it");
     let text = "with StreamKeys; remove it, and set limits with `streamlane topics alter`";
     v.no_effect(&keys, "StreamKeys", text);
     let own = Keys::with_prefix(&s.key_prefix).unwrap_or_default();

@@ -13,6 +13,7 @@ use crate::{
     metrics::LaneState,
     position::Position,
     runtime::{Deadline, fork},
+    topic::TopicId,
     wire::StreamId,
 };
 
@@ -65,6 +66,10 @@ impl Consumer {
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
         &self.state().env.topic
+    }
+
+    pub(super) fn topic_id(&self) -> TopicId {
+        self.state().env.topic_id
     }
 
     /// Returns the consumer name.

@@ -11,6 +11,7 @@ use crate::{
     handler::{Failure, HandlerResult},
     message::{Batch, Message, Messages},
     runtime::{Deadline, fork::Process},
+    topic::{HandlerScope, TopicId},
 };
 
 /// A consumer without a handler. The application polls it for batches and commits them.
@@ -22,6 +23,7 @@ pub struct PollingConsumer {
     consumer: Consumer,
     queue: Arc<LoanQueue>,
     process: Process,
+    topic_id: TopicId,
 }
 
 /// Closes the queue when the handler factory is dropped, which follows the exit of a stopped consumer's last lane.
@@ -45,6 +47,7 @@ impl PollingConsumer {
         let guard = CloseOnDrop(Arc::clone(&queue));
         let consumer = start(Arc::new(move |_| guard.handler()))?;
         Ok(Self {
+            topic_id: consumer.topic_id(),
             consumer,
             queue,
             process: Process::default(),
@@ -105,6 +108,7 @@ impl PollingConsumer {
             loan => Ok(Some(PolledBatch {
                 loan,
                 process: &self.process,
+                _scope: self.topic_id.enter_handler(),
             })),
         }
     }
@@ -139,6 +143,7 @@ pub struct PolledBatch<'a> {
     /// `None` only while the batch is being consumed.
     loan: Option<Box<Loan>>,
     process: &'a Process,
+    _scope: HandlerScope,
 }
 
 impl PolledBatch<'_> {

@@ -34,7 +34,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     health::Sampler,
     net::{Connection, Pool, Target},
-    retention::Trimmer,
+    retention::{BacklogKeeper, Trimmer},
     runtime::{clock, jittered, log, random},
     topic::{ActiveTopics, Topic, TopicStates},
     trace::Tracing,
@@ -206,6 +206,8 @@ impl Context {
         self.watcher.start(|| TopicWatcher {
             topics: TopicStates::new(&self.topics),
             interval: self.settings.topic_refresh,
+            next_refresh: clock::after(self.settings.topic_refresh),
+            backlogs: BacklogKeeper::new(&self.topics, &counters.trims),
             consumers: Arc::clone(&self.consumers),
             counters: counters.clone(),
             publisher_pools: Arc::clone(&self.publisher_pools),

@@ -4,7 +4,7 @@
 
 use std::{
     sync::{Arc, Weak},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -17,7 +17,8 @@ use crate::{
     commands::{self, run_each},
     error::{Error, Result},
     net::{Connection, Pool},
-    runtime::{Deadline, LogThrottle, OutageLog, log},
+    retention::BacklogKeeper,
+    runtime::{Deadline, LogThrottle, OutageLog, clock, log},
     topic::{
         ServedTopic, Topic, TopicStates, count_streams, has_more_streams, read_partition_count,
         restore_metadata,
@@ -30,10 +31,12 @@ const MAX_PIPELINED_PROBES: usize = 4;
 /// How long a surplus publisher connection stays unused before it is closed.
 const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
 
-/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics.
+/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and watches backlogs.
 pub(super) struct TopicWatcher {
     pub(super) topics: TopicStates<WatchState>,
     pub(super) interval: Duration,
+    pub(super) next_refresh: Instant,
+    pub(super) backlogs: BacklogKeeper,
     /// The consumers to notify of new partitions and replays.
     pub(super) consumers: Arc<ConsumerSet>,
     pub(super) counters: TopicCounters,
@@ -56,19 +59,27 @@ impl Service for TopicWatcher {
     const IF_NOT_STARTED: &str = "new partitions will not be detected";
 
     fn idle_time(&self) -> Duration {
-        self.interval
+        let next_step = self.backlogs.next_step().into_iter();
+        clock::until(next_step.fold(self.next_refresh, Instant::min))
     }
 
     fn run_round(&mut self, round: &mut Round, _: bool) {
+        let topics = self.topics.active().all();
+        let requests = topics.into_iter().filter(|t| t.take_refresh_request());
+        if requests.count() == 0 && clock::now() < self.next_refresh {
+            return self.backlogs.run_round(round, false);
+        }
         restore_registrations(round, &self.consumers);
         self.refresh_topics(round);
         self.notify_consumers(round);
         self.find_replays(round);
+        self.backlogs.run_round(round, true);
         self.remove_deleted(round);
         let publisher_pools = self.publisher_pools.lock().clone();
         for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
             pool.shrink(self.interval.max(MIN_SURPLUS_AGE));
         }
+        self.next_refresh = clock::after(self.interval);
     }
 
     fn log_failure(&self, failures: &mut OutageLog, e: &Error) {

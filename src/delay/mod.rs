@@ -15,6 +15,6 @@ mod scheduler;
 mod tests;
 
 pub(crate) use self::{
-    queue::{DelayQueue, DelayQueueKeys, LOCK_TTL},
+    queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, Skip},
     scheduler::DelayScheduler,
 };

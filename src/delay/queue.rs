@@ -47,13 +47,27 @@ pub(crate) struct DelayQueue<'a, K> {
     pub(crate) allow_oom: bool,
     /// The trim mode and length limit of the streams.
     pub(crate) limit: Option<(Trim, u64)>,
+    pub(crate) skip: &'a Skip,
 }
 
-/// The result of one [`PUBLISH_DUE`] cresult.
+/// The items that stay in a queue although they are due. The default skips none.
+#[derive(Debug, Default)]
+pub(crate) struct Skip {
+    /// By target, whether it is full.
+    pub(crate) is_full: Vec<bool>,
+    /// The last item that an earlier call has skipped, or empty.
+    pub(crate) last: Vec<u8>,
+}
+
+/// The result of one [`PUBLISH_DUE`] call.
 #[derive(Debug, Default)]
 pub(crate) struct PublishDueResult {
     pub(crate) published: u64,
-    /// Time until the next item is due, or `None` if the queue is empty.
+    /// The size of the published items.
+    pub(crate) bytes: u64,
+    /// See [`Skip::last`].
+    pub(crate) last_skipped: Vec<u8>,
+    /// Time until the next item is due, or `None` if the queue has only skipped items.
     pub(crate) next: Option<Duration>,
     /// ID and error message of each item that failed.
     pub(crate) postponed: Vec<(String, String)>,
@@ -83,7 +97,15 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
             Some((Trim::Exact, n)) => ("=", n),
             Some((Trim::None, _)) | None => ("", 0),
         };
-        let args = (MAX_ITEMS_PER_CALL, limit, dead_letter_args);
+        let flag = |is_full: &bool| if *is_full { '1' } else { '0' };
+        let full: String = self.skip.is_full.iter().map(flag).collect();
+        let args = (
+            MAX_ITEMS_PER_CALL,
+            limit,
+            &full,
+            &self.skip.last,
+            dead_letter_args,
+        );
         let mut reply = PUBLISH_DUE.invoke(connection, &keys, args, timeout);
         let is_oom = |e: &Error| e.server_error_kind() == Some(ServerErrorKind::OutOfMemory);
         if self.allow_oom && reply.as_ref().is_err_and(is_oom) {
@@ -99,11 +121,20 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
 }
 
 fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
-    let [Value::Int(published), Value::Int(next), failures @ ..] = reply.as_sequence()? else {
+    let [
+        Value::Int(published),
+        Value::Int(next),
+        Value::Int(bytes),
+        Value::BulkString(last_skipped),
+        failures @ ..,
+    ] = reply.as_sequence()?
+    else {
         return None;
     };
     let mut result = PublishDueResult {
         published: u64::try_from(*published).ok()?,
+        bytes: u64::try_from(*bytes).ok()?,
+        last_skipped: last_skipped.clone(),
         next: u64::try_from(*next).ok().map(Duration::from_millis),
         ..PublishDueResult::default()
     };

@@ -5,20 +5,25 @@
 
 use std::{
     iter,
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult};
+use super::queue::{DelayQueue, DelayQueueKeys, LOCK_TTL, PublishDueResult, Skip};
 use crate::{
     background::{BackgroundLock, Round, RoundErrors, Service, group_by_server, release_locks},
     commands::{self, run_each},
     config::{AclRole, AclRules},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, Target},
+    retention::{FULL_POLL_INTERVAL, admit},
     runtime::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
-    topic::{ActiveTopics, ServedTopic, StreamKeys, Topic, TopicStates, read_partition_count},
+    topic::{
+        ActiveTopics, Price, ServedTopic, Size, StreamKeys, Topic, TopicStates,
+        read_partition_count,
+    },
 };
 
 /// Poll interval before jitter.
@@ -26,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The lock is acquired when an item is due within this time. Must exceed the poll interval.
 const LOCK_HORIZON: Duration = Duration::from_secs(2);
+
+/// How often the skipped items are checked again, because a new item can be due before them.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a queue is skipped after a `NOPERM` error.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
@@ -65,6 +73,8 @@ struct QueueState {
     /// The next due time, if it is soon and the lock is held.
     next: Option<Instant>,
     suspended_until: Option<Instant>,
+    skip: Skip,
+    next_rescan: Instant,
 }
 
 impl QueueState {
@@ -77,6 +87,8 @@ impl QueueState {
             has_items: false,
             next: None,
             suspended_until: None,
+            skip: Skip::default(),
+            next_rescan: clock::now(),
         }
     }
 
@@ -92,6 +104,33 @@ impl QueueState {
             self.has_items = false;
         }
         is_denied
+    }
+
+    /// Finds the full partitions among the queue's targets.
+    fn update_skip(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        targets: Range<u32>,
+        by: Deadline,
+    ) -> Result<()> {
+        let mut is_full = Vec::new();
+        for partition in targets.filter(|_| topic.limits.current().rejects()) {
+            is_full.push(match admit(c, topic, partition, by) {
+                Err(e) if e.kind() == ErrorKind::TopicFull => true,
+                Err(e) if !e.is_wrong_type() => return Err(e),
+                // The script reports a key of the wrong type.
+                _ => false,
+            });
+        }
+        if is_full != self.skip.is_full || self.next_rescan <= clock::now() {
+            self.skip = Skip {
+                is_full,
+                last: Vec::new(),
+            };
+            self.next_rescan = clock::now() + RESCAN_INTERVAL;
+        }
+        Ok(())
     }
 
     fn forget_lock(&mut self) {
@@ -337,29 +376,41 @@ fn publish_due_items(
         if !queue.is_due() {
             continue;
         }
-        let limit = match (topic.limits).load(c, streams.len() as u32, Deadline::after(timeout)) {
-            Ok(limits) => Some((limits.trim, limits.max_len)),
-            Err(e) if !e.is_connection_reusable() => return Err(e),
-            // The limits are unknown, so deliver without trimming.
-            Err(_) => None,
+        let deadline = Deadline::after(timeout);
+        let targets = if topic.settings.co_locate_partitions {
+            0..streams.len() as u32
+        } else {
+            i as u32..i as u32 + 1
         };
-        let due = DelayQueue {
-            allow_oom: false,
-            queue: queue.keys.queue.as_bytes(),
-            items: queue.keys.items.as_bytes(),
-            dead_letters: None,
-            limit,
-            targets: if topic.settings.co_locate_partitions {
-                &streams[..]
-            } else {
-                &streams[i..=i]
-            },
-        };
-        let next_due = due.publish(c, timeout).and_then(|result| {
+        let mut publish = || {
+            let limits = (topic.limits).load(c, streams.len() as u32, deadline)?;
+            queue.update_skip(c, topic, targets.clone(), deadline)?;
+            let due = DelayQueue {
+                allow_oom: false,
+                queue: queue.keys.queue.as_bytes(),
+                items: queue.keys.items.as_bytes(),
+                dead_letters: None,
+                limit: Some((limits.append_trim(), limits.max_len)),
+                targets: &streams[targets.start as usize..targets.end as usize],
+                skip: &queue.skip,
+            };
+            let result = due.publish(c, timeout)?;
             // Some items may have been handled before a general error ended the run.
             record_result(topic, &mut state.log_throttle, counts, &result);
-            result.error.map_or(Ok(result.next), Err)
-        });
+            if let Some(price) = Price::new(&limits) {
+                // The reply does not say which partitions have grown.
+                let size = Size {
+                    messages: result.published,
+                    bytes: result.bytes,
+                };
+                (targets.clone()).for_each(|p| topic.credit(p).debit(price, size));
+            }
+            queue.skip.last = result.last_skipped;
+            let recheck = (!queue.skip.last.is_empty()).then_some(FULL_POLL_INTERVAL);
+            let next = result.next.into_iter().chain(recheck).min();
+            result.error.map_or(Ok(next), Err)
+        };
+        let next_due = publish();
         let should_release = match next_due {
             Ok(wait) => {
                 queue.next = wait.map(|wait| clock::now() + wait);

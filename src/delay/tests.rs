@@ -105,6 +105,7 @@ impl Fixture {
             dead_letters: letters.map(|key| (key.as_bytes(), &letter[..])),
             targets: &streams(targets),
             limit: None,
+            skip: &Skip::default(),
         };
         due.publish(&mut self.connection, LONG)
     }

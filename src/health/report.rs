@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use crate::assignment::Ownership;
+use crate::{assignment::Ownership, metrics::Backlog};
 
 /// The health of a process or a partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -75,6 +75,8 @@ rules! {
         NoConsumerStarted: Unhealthy,
         /// Every partition was stopped by the error policy or an ownership conflict.
         AllPartitionsStopped: Unhealthy,
+        /// A partition's backlog is full, and a publish by this process was rejected.
+        TopicFull: Unhealthy,
         /// A call that starts a consumer has not returned, or partitions are starting and none is being read yet.
         /// Also applies until a consumer's first lease renewal, and while a restarted consumer owns nothing because
         /// its previous process still holds the leases.
@@ -89,6 +91,8 @@ rules! {
         Stalled: Degraded,
         /// A partition's estimated lag exceeds `UnhealthyLagMs`.
         Lagging: Degraded,
+        /// A partition's backlog has reached 80% of `MaxBacklog` or `MaxBacklogBytes`.
+        BacklogHigh: Degraded,
         /// Partitions have been unassigned for longer than one lease renewal interval.
         /// Also applies while partitions are [orphaned](Ownership::orphaned).
         Unassigned: Degraded,
@@ -138,6 +142,8 @@ pub struct HealthContext {
     pub sentinel_error: Option<String>,
     /// The topics to which publishing fails, each with its latest error.
     pub publish_failures: Vec<(String, String)>,
+    /// The backlogs of the topics in use, each with whether it is full and has rejected a publish by this process.
+    pub backlogs: Vec<(Backlog, bool)>,
     /// The topics that recently lost messages in a failover, each with a description.
     pub lost_tails: Vec<(String, String)>,
     /// The consumers (`topic/consumer`) whose start is in progress.

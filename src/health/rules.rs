@@ -206,6 +206,18 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let message = format!("publishing to {topic} is failing: {error}");
         add(Rule::PublishFailing, topic.clone(), message);
     }
+    for (backlog, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
+        let rule = if *has_rejected {
+            Rule::TopicFull
+        } else {
+            Rule::BacklogHigh
+        };
+        add(
+            rule,
+            format!("{}[{}]", backlog.topic, backlog.partition),
+            backlog.to_string(),
+        );
+    }
     for (topic, loss) in &context.lost_tails {
         add(Rule::TailLost, topic.clone(), loss.clone());
     }

@@ -349,6 +349,7 @@ impl ForwardState {
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
+        (self.connection).admit_all(&encoder, &partitions, messages, deadline)?;
         let reply = with_eval_fallback(|mode| {
             self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
             match self.exchange(deadline) {

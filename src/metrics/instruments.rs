@@ -49,6 +49,15 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Topic(|t| Some(t.published.repeated)),
     ),
     Metric::new(
+        Gauge.named("streams.backlog.used", "percent"),
+        "Used share of MaxBacklog or MaxBacklogBytes; alert at 80. Values below 50 can include processed messages.",
+        Custom(BY_PARTITION, |snapshot, out| {
+            for b in &snapshot.backlogs {
+                out.number(&[&b.topic, &b.partition.to_string()], b.percent);
+            }
+        }),
+    ),
+    Metric::new(
         Gauge.named("streams.buffer.queued", MESSAGES),
         "Messages queued in a buffered publisher; absent after it is closed.",
         Topic(|t| t.has_queue.then_some(t.published.queued)),

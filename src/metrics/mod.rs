@@ -9,6 +9,7 @@
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
 // `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
 
+mod backlog;
 pub(crate) mod gap;
 mod instruments;
 pub(crate) mod lane_stats;
@@ -25,6 +26,12 @@ mod trim_stats;
 use std::{fmt, sync::Arc};
 
 use self::instruments::INSTRUMENTS;
+pub use self::{
+    backlog::Backlog,
+    publish_stats::PublishStats,
+    sample::{Instrument, InstrumentKind, Sample, Value},
+    trim_stats::{TrimReason, TrimStats},
+};
 pub(crate) use self::{
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
@@ -34,11 +41,6 @@ pub(crate) use self::{
     publish_stats::{PublishCounter, PublishCounts, PublishCountsByTopic},
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{PartitionTrims, TrimCounters},
-};
-pub use self::{
-    publish_stats::PublishStats,
-    sample::{Instrument, InstrumentKind, Sample, Value},
-    trim_stats::{TrimReason, TrimStats},
 };
 
 /// A handle that reads the current metrics of a [`Streams`](crate::Streams).

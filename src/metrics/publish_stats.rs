@@ -120,8 +120,8 @@ impl PublishCounts {
     /// Records an error for the health check. Ignores invalid messages, backpressure and shutdown.
     #[cold]
     pub(crate) fn record_error(&self, e: &Error) {
-        use ErrorKind::{Argument, Full, Stopped, TooLarge};
-        if !matches!(e.kind(), Argument | TooLarge | Full | Stopped) {
+        use ErrorKind::{Argument, Full, Stopped, TooLarge, TopicFull};
+        if !matches!(e.kind(), Argument | TooLarge | Full | TopicFull | Stopped) {
             self.record_failure(e);
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{
+    backlog::Backlog,
     lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot},
     partition_status::PartitionStatus,
     publish_stats::PublishStats,
@@ -17,6 +18,7 @@ pub(crate) struct MetricsSnapshot {
     /// Keyed by topic and consumer.
     pub(crate) dead_letters: Vec<((String, String), DeadLetterCounts)>,
     pub(crate) trimmed: Vec<TrimStats>,
+    pub(crate) backlogs: Vec<Backlog>,
 }
 
 pub(crate) struct TopicSnapshot {

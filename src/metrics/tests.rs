@@ -107,6 +107,11 @@ fn full() -> MetricsSnapshot {
             published: published(SPECIAL_CHARS),
             has_queue: true,
         }],
+        backlogs: vec![Backlog {
+            topic: SPECIAL_CHARS.into(),
+            percent: 80,
+            ..Backlog::default()
+        }],
         consumers: vec![ConsumerSnapshot {
             topic,
             name: "c".into(),

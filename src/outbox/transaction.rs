@@ -172,6 +172,7 @@ impl TransactionConnection {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
+        (self.connection).admit_all(&encoder, &routes.partitions, &parts.messages, deadline)?;
         let result = self.execute(parts, &routes, deadline);
         // A result without new messages may depend on an earlier attempt that is not durable yet.
         let partition = routes.partitions.first().copied().unwrap_or(0);

@@ -14,6 +14,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target},
+    retention::renew_small,
     runtime::Deadline,
     topic::{ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic},
     trace::Tracing,
@@ -173,6 +174,16 @@ impl PublishContext {
         let streams = ensure_topic(c, self.topic.to_ref(), ClientRole::Publisher, deadline)?;
         let count = streams.len() as u32;
         self.topic.limits.load(c, count, deadline)?;
+        let without_credit = (0..count).filter(|p| self.topic.credit(*p).balance() <= 0);
+        match renew_small(
+            c,
+            &self.topic,
+            &without_credit.collect::<Vec<_>>(),
+            deadline,
+        ) {
+            Err(e) if !e.is_connection_reusable() => return Err(e),
+            _ => {} // The first publish to each remaining partition measures it.
+        }
         self.topic.register(c, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;
         self.topic.update_and_notify(count);

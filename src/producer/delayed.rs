@@ -202,7 +202,7 @@ pub(super) fn encode_schedule(
     } = request;
     // Only older releases read this; the scheduler applies the limits in effect on delivery.
     let trim = item::ItemTrim {
-        mode: encoder.limits().trim,
+        mode: encoder.limits().append_trim(),
         max_len: encoder.limits().max_len,
     };
     // The partition's index among the delay queue's target streams.

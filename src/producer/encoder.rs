@@ -23,7 +23,7 @@ use crate::{
     resp::Head,
     runtime::Deadline,
     scripts::{EvalMode, PUBLISH_EXTERNAL},
-    topic::{PartitionTail, RetentionLimits, StreamKeys},
+    topic::{PartitionCredit, PartitionTail, Price, RetentionLimits, Size, StreamKeys},
     wire::{Entry, Keys, StreamId},
 };
 
@@ -42,6 +42,10 @@ pub(crate) struct Encoder {
     is_spread: bool,
     limits: RetentionLimits,
     limits_generation: u32,
+    /// `None` if the topic does not limit its backlog.
+    price: Option<Price>,
+    /// By partition.
+    credits: Vec<Arc<PartitionCredit>>,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
     trim: Vec<u8>,
     trim_args: usize,
@@ -99,7 +103,7 @@ impl Encoder {
         let limits = context.topic.limits.current();
         let mut trim = Vec::new();
         let mut trim_args = 1;
-        if limits.trim != Trim::None {
+        if limits.append_trim() != Trim::None {
             resp::arg(&mut trim, b"MAXLEN");
             if limits.trim == Trim::Approx {
                 resp::arg(&mut trim, b"~");
@@ -141,6 +145,10 @@ impl Encoder {
                 .stored(streams.len())
                 .into_iter()
                 .zip(tails)
+                .collect(),
+            price: Price::new(&limits),
+            credits: (0..streams.len() as u32)
+                .map(|p| context.topic.credit(p))
                 .collect(),
             context: Arc::clone(context),
             streams,
@@ -208,6 +216,21 @@ impl Encoder {
         Ok(partition)
     }
 
+    /// Returns whether the partition has room, as far as that is known without a round trip. Otherwise, call
+    /// [`TopicConnection::admit`](super::topic_connection::TopicConnection::admit).
+    #[inline]
+    pub(super) fn has_credit(&self, partition: u32) -> bool {
+        self.price.is_none() || self.credits[partition as usize].balance() > 0
+    }
+
+    /// Counts a message of `bytes` towards the partition's backlog. Call this before sending it.
+    #[inline]
+    pub(crate) fn debit(&self, partition: u32, bytes: usize) {
+        if let Some(price) = self.price {
+            self.credits[partition as usize].debit(price, Size::of_message(bytes));
+        }
+    }
+
     #[inline]
     pub(super) fn xadd(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         self.head(out, entry.pair_count(), partition);
@@ -230,7 +253,7 @@ impl Encoder {
 
     /// Returns how many consecutive commands for a partition may omit `MAXLEN`.
     pub(super) fn max_untrimmed(&self) -> u32 {
-        match self.limits.trim {
+        match self.limits.append_trim() {
             Trim::Approx => (self.limits.max_len / UNTRIMMED_DIVISOR).min(MAX_UNTRIMMED) as u32,
             Trim::Exact | Trim::None => 0,
         }

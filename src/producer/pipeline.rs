@@ -35,7 +35,7 @@ const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// One chunk of messages.
 ///
-/// Call [`begin`](Self::begin), push the messages, and call [`run`](Self::run), or its halves
+/// Call [`begin`](Self::begin), [admit](Self::admit) and push the messages, and call [`run`](Self::run), or its halves
 /// [`send`](Self::send) and [`receive`](Self::receive). After the last chunk, call
 /// [`confirm`](Self::confirm) with the same `results`.
 #[derive(Debug, Default)]
@@ -43,6 +43,8 @@ pub(super) struct Pipeline {
     out: Vec<u8>,
     messages: Vec<PipelinedMessage>,
     trim: BatchTrim,
+    /// By partition, whether it had room at the first message of the batch.
+    admissions: Vec<Option<Result<()>>>,
     /// Whether an earlier command of the chunk loads the dedupe script.
     has_dedupe_script: bool,
     /// The stored messages of a durable topic since the last wait. They can span several chunks.
@@ -63,7 +65,7 @@ enum MessageKind {
     Plain,
     /// The reply is that of the dedupe script.
     Deduplicated,
-    /// The message is invalid and has no command.
+    /// The message is invalid or was not admitted, and has no command.
     Rejected(Error),
     /// The reply was read earlier, and the message only waits for durability.
     Stored(PublishAck),
@@ -81,6 +83,31 @@ struct UnconfirmedWrite {
 }
 
 impl Pipeline {
+    /// Starts a batch of one or more chunks.
+    pub(super) fn begin_batch(&mut self) {
+        self.unconfirmed.clear(); // An earlier call may have panicked.
+        self.admissions.clear();
+    }
+
+    /// Fails unless the partition has room. All messages of a batch for one partition get the same answer, which
+    /// keeps them in order.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        c: &mut TopicConnection,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if let Some(Some(Ok(()))) = self.admissions.get(partition as usize) {
+            return Ok(());
+        }
+        let len = self.admissions.len().max(encoder.partitions() as usize);
+        self.admissions.resize(len, None);
+        let admission = &mut self.admissions[partition as usize];
+        (admission.get_or_insert_with(|| c.admit(encoder, partition, deadline))).clone()
+    }
+
     /// Starts a chunk.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
         self.out.clear();
@@ -107,7 +134,7 @@ impl Pipeline {
         !self.out.is_empty()
     }
 
-    /// Returns the partition of each message, or 0 for a rejected one.
+    /// Returns the partition of each message, or 0 if it has none.
     pub(super) fn partitions(&self) -> impl DoubleEndedIterator<Item = u32> + ExactSizeIterator {
         self.messages.iter().map(|message| message.partition)
     }
@@ -121,7 +148,7 @@ impl Pipeline {
         entry: &Entry<'_>,
         dedupe: Option<Dedupe<'_>>,
     ) {
-        let mut kind = MessageKind::Plain;
+        let (mut kind, start) = (MessageKind::Plain, self.out.len());
         if let Some(dedupe) = dedupe {
             // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
             // In a cluster, any message can be the first on its node.
@@ -139,6 +166,7 @@ impl Pipeline {
             (self.trim).head(encoder, &mut self.out, entry.pair_count(), partition);
             encode_fields(&mut self.out, entry);
         }
+        encoder.debit(partition, self.out.len() - start);
         self.messages.push(PipelinedMessage { partition, kind });
     }
 
@@ -153,15 +181,16 @@ impl Pipeline {
     ) {
         self.trim.head(encoder, &mut self.out, pairs, partition);
         self.out.extend_from_slice(fields);
+        encoder.debit(partition, fields.len());
         let kind = MessageKind::Plain;
         self.messages.push(PipelinedMessage { partition, kind });
     }
 
     /// Adds a message that is not sent. Its result is `e`.
     #[cold]
-    pub(super) fn push_rejected(&mut self, e: Error) {
+    pub(super) fn push_rejected(&mut self, partition: u32, e: Error) {
         let kind = MessageKind::Rejected(e);
-        self.messages.push(PipelinedMessage { partition: 0, kind });
+        self.messages.push(PipelinedMessage { partition, kind });
     }
 
     /// Sends the chunk and appends one result per message. An error means that the connection
@@ -397,11 +426,6 @@ impl Pipeline {
         };
         let result = reply.map_err(add_context).and_then(parse);
         result.inspect_err(|e| c.on_error(e))
-    }
-
-    /// Forgets the stored messages of a call that ended in a panic.
-    pub(super) fn forget_unconfirmed(&mut self) {
-        self.unconfirmed.clear();
     }
 
     /// Frees an oversized send buffer. Call this when the chunk is complete.

@@ -20,6 +20,7 @@ use super::{
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
+    encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
     topic_connection::TopicConnection,
@@ -64,7 +65,7 @@ struct PublisherShared {
     connections: Arc<PublisherConnections>,
     /// `None` until the topic is known to exist.
     routes: Mutex<Option<Arc<TopicRoutes>>>,
-    /// Creates the topic, without waiting for a batch.
+    /// Creates the topic and measures its backlog, without waiting for a batch.
     setup: Mutex<TopicWriter>,
     /// For requests that are not multiplexed.
     writers: Box<[OnceLock<Mutex<TopicWriter>>]>,
@@ -160,7 +161,7 @@ impl Publisher {
     /// Check [`Error::outcome`] before retrying:
     ///
     /// - [`NotApplied`](crate::Outcome::NotApplied): the message was rejected, too large or not
-    ///   sent.
+    ///   sent. [`ErrorKind::TopicFull`] means that a consumer is too far behind.
     /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
     ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
     ///   [dedupe ID](PublishBuilder::dedupe). The same applies to [`ErrorKind::NotDurable`].
@@ -206,7 +207,8 @@ impl Publisher {
     /// Publishes messages in order in one pipeline and returns a result for each.
     ///
     /// The batch is not atomic: each message succeeds or fails separately. Keyless messages are
-    /// distributed round-robin. Buffer sizes are bounded regardless of the batch size.
+    /// distributed round-robin. Buffer sizes are bounded regardless of the batch size. A partition
+    /// that has any room in its backlog accepts all its messages.
     ///
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
     /// Concurrent batches run one at a time, except in a cluster or if the topic waits for replicas or disk.
@@ -309,6 +311,9 @@ impl PublisherShared {
             };
             let encoder = routes.encoder();
             let p = encoder.route(m, || encoder.next_partition())?;
+            if !encoder.has_credit(p) {
+                self.admit(encoder, p, deadline)?;
+            }
             let node = routes.node(p);
             let multiplexer = match node.multiplexer() {
                 Some(multiplexer) => multiplexer,
@@ -319,6 +324,7 @@ impl PublisherShared {
             };
             state.command.clear();
             encoder.xadd(&mut state.command, &entry, p);
+            encoder.debit(p, state.command.len());
             let id = multiplexer.call(&state.waiter, &state.command, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
                 node.discard(&multiplexer);
@@ -339,6 +345,19 @@ impl PublisherShared {
                 }
             }
         }
+    }
+
+    /// Measures the backlog of a partition, on a connection that is not multiplexed.
+    #[cold]
+    fn admit(&self, encoder: &Encoder, partition: u32, deadline: Deadline) -> Result<()> {
+        let mut writer = if self.writers.len() == 1 {
+            self.check_out(self.lock(&self.setup, deadline)?)
+        } else {
+            self.writer(deadline)?
+        };
+        let admitted = writer.connection.admit(encoder, partition, deadline);
+        writer.connection.mark_idle();
+        admitted
     }
 
     /// Rebuilds missing or stale routes, after any pending topic creation.

@@ -2,11 +2,12 @@
 
 use std::{mem, sync::Arc, thread, time::Duration};
 
-use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
+use super::{context::PublishContext, durability::DurableWait, encoder::Encoder, record::Record};
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
     resp::Reply,
+    retention,
     runtime::{Deadline, clock},
 };
 
@@ -291,6 +292,49 @@ impl TopicConnection {
         Ok(c)
     }
 
+    /// Fails unless the partition has room for a message, batch or transaction. Blocks only if this process has no
+    /// credit for it. No replies may be outstanding.
+    #[inline]
+    pub(crate) fn admit(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if encoder.has_credit(partition) {
+            return Ok(());
+        }
+        match self.measure(partition, deadline) {
+            // The idle socket was closed.
+            Err(e) if e.kind() == ErrorKind::Io => self.measure(partition, deadline),
+            admitted => admitted,
+        }
+        .map_err(|e| encoder.add_context(e, partition))
+    }
+
+    #[cold]
+    fn measure(&mut self, partition: u32, deadline: Deadline) -> Result<()> {
+        self.ensure_ready(deadline)?;
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        retention::admit(c, &self.context.topic, partition, deadline)
+            .inspect_err(|e| self.on_error(e))
+    }
+
+    /// Admits all messages of a transaction, or none. `partitions` has the partition of each.
+    pub(crate) fn admit_all(
+        &mut self,
+        encoder: &Encoder,
+        partitions: &[u32],
+        messages: &[Record<'_>],
+        deadline: Deadline,
+    ) -> Result<()> {
+        (partitions.iter()).try_for_each(|p| self.admit(encoder, *p, deadline))?;
+        for (partition, message) in partitions.iter().zip(messages) {
+            encoder.debit(*partition, message.size());
+        }
+        Ok(())
+    }
+
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
     /// replies are outstanding.
     pub(crate) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
@@ -339,7 +383,8 @@ pub(crate) fn release_if_large(buffer: &mut Vec<u8>) {
 }
 
 pub(crate) fn requires_reconnect(e: &Error) -> bool {
-    !e.is_connection_reusable() && !matches!(e.kind(), ErrorKind::Config | ErrorKind::Argument)
+    use ErrorKind::{Argument, Config, TopicFull};
+    !e.is_connection_reusable() && !matches!(e.kind(), Config | Argument | TopicFull)
 }
 
 #[cold]

@@ -71,6 +71,8 @@ impl TopicWriter {
         let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         let partition = encoder.route(m, || encoder.next_partition())?;
+        c.admit(&encoder, partition, deadline)?;
+        encoder.debit(partition, m.size());
         let add_context = |e| encoder.add_context(e, partition);
         let ack = match dedupe {
             None => pipeline.run_one(
@@ -278,10 +280,10 @@ impl TopicWriter {
         mut deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) {
-        self.pipeline.forget_unconfirmed();
+        self.pipeline.begin_batch();
         while !rest.is_empty() {
             let sent = self.connection.ensure_ready(deadline).and_then(|encoder| {
-                rest = &rest[self.fill_pipeline(&encoder, rest)..];
+                rest = &rest[self.fill_pipeline(&encoder, rest, deadline)..];
                 (self.pipeline).run(&mut self.connection, &encoder, &mut deadline, results)
             });
             let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
@@ -299,7 +301,12 @@ impl TopicWriter {
     }
 
     /// Encodes as many messages as fit into one chunk, and returns their number.
-    fn fill_pipeline(&mut self, encoder: &Encoder, messages: &[Record<'_>]) -> usize {
+    fn fill_pipeline(
+        &mut self,
+        encoder: &Encoder,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+    ) -> usize {
         let (context, pipeline) = (encoder.context(), &mut self.pipeline);
         pipeline.begin(encoder);
         for m in messages {
@@ -308,11 +315,12 @@ impl TopicWriter {
             }
             let pushed = encoder.route(m, || encoder.next_partition()).and_then(|p| {
                 let (entry, dedupe) = context.entry_with_dedupe(m, &mut self.encode_buffers)?;
+                pipeline.admit(&mut self.connection, encoder, p, deadline)?;
                 pipeline.push(encoder, p, &entry, dedupe);
                 Ok(())
             });
             if let Err(e) = pushed {
-                pipeline.push_rejected(e);
+                pipeline.push_rejected(0, e);
             }
         }
         pipeline.len()

@@ -34,7 +34,7 @@ impl RetentionPolicy {
             age: limits.retention.filter(|_| limits.trim != Trim::None)?,
             limits: TrimLimits {
                 max_len: limits.max_len,
-                threshold: limits.clamp_release_threshold,
+                threshold: (!limits.rejects()).then_some(limits.clamp_release_threshold),
             },
             exact: limits.trim == Trim::Exact,
         })
@@ -128,12 +128,12 @@ pub(crate) fn sweep(
     let mut stats = PartitionStats {
         cutoff,
         length: 0,
-        low,
+        low: policy.limits.protected_after(low),
         unread: false,
     };
     let (exact, mut unread) = (policy.exact, 0);
     let mut decision = TrimDecision::TrimExpired;
-    if let Some(low) = low.filter(|low| *low < cutoff) {
+    if let Some(low) = stats.low.filter(|low| *low < cutoff) {
         let first_unread = commands::first_id(stream, low.next(), cutoff.before());
         stats.unread = first_unread.run(c, timeout)?.is_some();
         if stats.unread {

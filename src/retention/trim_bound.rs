@@ -18,8 +18,8 @@ pub(crate) struct PartitionStats {
 pub(crate) struct TrimLimits {
     /// `MaxLen`.
     pub(crate) max_len: u64,
-    /// `ClampReleaseThreshold`.
-    pub(crate) threshold: f64,
+    /// `ClampReleaseThreshold`, or `None` if unprocessed entries are never deleted.
+    pub(crate) threshold: Option<f64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +33,11 @@ pub(crate) enum TrimDecision {
 }
 
 impl TrimLimits {
+    /// Returns the ID after which entries count as unprocessed, given the low watermark.
+    pub(crate) fn protected_after(&self, low: Option<StreamId>) -> Option<StreamId> {
+        low.or(self.threshold.is_none().then_some(StreamId::MIN))
+    }
+
     /// Predicts how many of `length` messages a sweep deletes, given how many of the oldest are processed and expired.
     pub(crate) fn deletable(&self, length: u64, processed: u64, expired: u64) -> u64 {
         let backlog = length.saturating_sub(processed);
@@ -44,7 +49,10 @@ impl TrimLimits {
 
     /// Returns the length at which unread entries are no longer protected.
     fn release_at(&self) -> u64 {
-        if self.threshold.is_nan() || self.threshold <= 0.0 {
+        let Some(threshold) = self.threshold else {
+            return u64::MAX;
+        };
+        if threshold.is_nan() || threshold <= 0.0 {
             return 0;
         }
         #[expect(
@@ -52,7 +60,7 @@ impl TrimLimits {
             clippy::cast_sign_loss,
             reason = "RedisEvents computes this with the same precision loss"
         )]
-        let share = (self.max_len as f64 * self.threshold.min(1.0)) as u64;
+        let share = (self.max_len as f64 * threshold.min(1.0)) as u64;
         share.max(1)
     }
 
@@ -164,7 +172,10 @@ mod tests {
                 low: low.map(id),
                 unread,
             };
-            let limits = TrimLimits { max_len, threshold };
+            let limits = TrimLimits {
+                max_len,
+                threshold: Some(threshold),
+            };
             assert_eq!(decide(&stats, &limits), want, "row {i}");
         }
     }
@@ -192,7 +203,7 @@ mod tests {
                 low: low.map(id),
                 unread: rest.iter().any(|e| *e < cutoff && !finished(&e)),
             };
-            let limits = TrimLimits { max_len, threshold };
+            let limits = TrimLimits { max_len, threshold: Some(threshold) };
             let decision = decide(&stats, &limits);
             let young = rest.iter().filter(|e| **e >= cutoff).count() as u64;
             let left: Vec<u64> = match decision {

@@ -56,6 +56,8 @@ scripts! {
     RECORD_STREAMS = "record_streams", "allow-oom", [];
     IS_STREAM = "is_stream", "no-writes", [];
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
+    MEASURE_RANGE = "measure_range", "no-writes", [];
+    TRIM_PROCESSED = "trim_processed", "allow-oom", [];
 
     // Delay queues
     SCHEDULE = "schedule", [];

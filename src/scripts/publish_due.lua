@@ -2,16 +2,22 @@
 -- to avoid blocking the server.
 --
 -- A failed item is dead-lettered or postponed by a minute. An item with an unknown target is
--- postponed by a second, because the topic may have grown.
+-- postponed by a second, because the topic may have grown. An item for a full target is skipped.
 --
 -- KEYS: 1 delay queue, 2 item hash, 3 dead-letter stream for corrupt items (KEYS[1] if there is
 --   none), 4.. target streams.
 -- ARGV: 1 maximum number of items, 2 MAXLEN operator (empty for no trimming), 3 maximum length,
---   4.. the first XADD arguments of a dead letter, after the key.
--- Reply: the number published, ms until the next item (or -1), then an ID and an error for each
---   failed item. An empty ID marks an error that affects all items, such as OOM, and ended the run.
+--   4 one character per target, `1` if it is full, 5 the item after which to start, 6.. the first
+--   XADD arguments of a dead letter, after the key.
+-- Reply: the number published, ms until the next item (or -1), their bytes, the last skipped item,
+--   then an ID and an error for each failed item.
+--   An empty ID marks an error that affects all items, such as OOM, and ended the run.
 local now = now_ms()
-local reply, published, bytes = {0, -1}, 0, 0
+local reply, published, bytes = {0, -1, 0, ''}, 0, 0
+-- The number of items at the start of the queue that wait for a full target.
+local skipped = 0
+local rank = ARGV[5] ~= '' and redis.call('ZRANK', KEYS[1], ARGV[5])
+if rank then skipped, reply[4] = rank + 1, ARGV[5] end
 local function report(id, reason)
   reply[#reply + 1] = id
   reply[#reply + 1] = reason
@@ -50,7 +56,7 @@ end
 local function dead_letter(id, item, reason)
   local err = 'no dead-letter stream'
   if KEYS[3] ~= KEYS[1] then
-    local args = {unpack(ARGV, 4)}
+    local args = {unpack(ARGV, 6)}
     for _, text in ipairs({'!since', now, '!until', now, '!error', reason, 'item', item}) do
       args[#args + 1] = text
     end
@@ -62,8 +68,10 @@ local function dead_letter(id, item, reason)
 end
 -- Fail now if ZREM is denied, because every retry would publish the same item again.
 if not redis.acl_check_cmd('ZREM', KEYS[1], '') then redis.call('ZREM', KEYS[1], '') end
-for _, id in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0, ARGV[1])) do
-  if bytes >= 1048576 then break end
+local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + ARGV[1] - 1, 'WITHSCORES')
+for i = 1, #first, 2 do
+  local id = first[i]
+  if bytes >= 1048576 or tonumber(first[i + 1]) > now then break end
   local item = redis.call('HGET', KEYS[2], id)
   if not item then
     remove(id)
@@ -75,6 +83,8 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0
       dead_letter(id, item, 'the item is corrupt')
     elseif target < 1 or not KEYS[3 + target] then
       postpone(id, 1000, 'unknown partition')
+    elseif string.sub(ARGV[4], target, target) == '1' then
+      skipped, reply[4] = skipped + 1, id
     else
       local err = try(function()
         if ARGV[2] == '' then
@@ -85,7 +95,7 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0
       end)
       if not err then
         remove(id)
-        published = published + 1
+        published, reply[3] = published + 1, reply[3] + #item
       elseif affects_all_items(err) then
         report('', err)
         break
@@ -96,6 +106,6 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0
   end
 end
 reply[1] = published
-local head = redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')
+local head = redis.call('ZRANGE', KEYS[1], skipped, skipped, 'WITHSCORES')
 if head[2] then reply[2] = math.max(0, math.ceil(tonumber(head[2]) - now)) end
 return reply

@@ -12,6 +12,7 @@ use crate::{
     health::{Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
     metrics::{Metrics, MetricsSnapshot, MetricsSource, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
+    topic::Measurement,
 };
 
 impl Streams {
@@ -89,6 +90,10 @@ impl Streams {
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
             connection_error: outage.or_else(commit_timeout),
             publish_failures,
+            backlogs: self
+                .backlogs()
+                .map(|m| (m.backlog, m.has_rejected))
+                .collect(),
             lost_tails: (self.context.topics.all().iter())
                 .filter_map(|topic| Some((topic.name.clone(), topic.tails.recent_loss()?)))
                 .collect(),
@@ -98,6 +103,14 @@ impl Streams {
             ..starts
         };
         evaluate(&self.partitions(), &context)
+    }
+
+    fn backlogs(&self) -> impl Iterator<Item = Measurement> {
+        self.context
+            .topics
+            .all()
+            .into_iter()
+            .flat_map(|topic| topic.backlogs())
     }
 
     fn map_consumers<T>(&self, f: impl Fn(&dyn ConsumerStatus) -> T) -> Vec<T> {
@@ -130,6 +143,7 @@ impl MetricsSource for WeakStreams {
             consumers: consumers.into_values().collect(),
             dead_letters: streams.context.counters.dead_letters.snapshot(),
             trimmed: streams.trim_stats(),
+            backlogs: streams.backlogs().map(|m| m.backlog).collect(),
         })
     }
 }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     commands,
+    config::WhenFull,
     error::{Error, Result},
     net::Connection,
     runtime::{Deadline, clock, clock::IsoTimestamp, log},
@@ -79,14 +80,17 @@ pub(crate) fn ensure_topic(
             OPEN_NEW
         };
         let open = (is_new && matches!(role, ClientRole::Consumer(_))).then_some(open);
-        record = create_metadata(
-            connection,
-            topic,
-            inferred.unwrap_or(wanted),
-            is_new,
-            open,
-            deadline,
-        )?;
+        // Streams without metadata or a registered consumer were written by a RedisEvents outbox.
+        let consumers = commands::exists(topic.keys.consumers(name));
+        let is_own = is_new && (inferred.is_none() || consumers.run(connection, deadline)?);
+        let configured = RetentionRecord::configured(settings);
+        let limits = RetentionRecord {
+            seconds: configured.seconds.filter(|_| is_new),
+            when_full: settings.when_full.or(is_own.then_some(WhenFull::Reject)),
+            ..configured
+        };
+        let partitions = inferred.unwrap_or(wanted);
+        record = create_metadata(connection, topic, partitions, limits, open, deadline)?;
         // `create_metadata` does not replace an invalid count.
         if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
             raise_partitions(connection, topic, n, deadline)?;
@@ -151,8 +155,13 @@ pub(crate) fn restore_metadata(
         let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
         let n = n.map_or(seen, |n| n.max(seen));
         let open = (has_consumer && record == TopicRecord::default()).then_some(OPEN_REBUILT);
-        // `LimitsCache` restores the age limit that was in effect, which may not be the configured one.
-        create_metadata(connection, topic, n, false, open, deadline)?;
+        // `LimitsCache` restores the age limit and `WhenFull`, which may not be the configured ones.
+        let limits = RetentionRecord {
+            seconds: None,
+            when_full: None,
+            ..RetentionRecord::configured(topic.settings)
+        };
+        create_metadata(connection, topic, n, limits, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
@@ -176,12 +185,12 @@ fn create_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     partitions: u32,
-    with_age_limit: bool,
+    limits: RetentionRecord,
     open: Option<&str>,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
     let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
-    // Write the partitioner first, so that any reader of the partition count also sees it.
+    // Write the limits and the partitioner first, so that any reader of the partition count also sees them.
     let fields = [
         match open.filter(|_| settings.partitioner == XXH3) {
             Some(open) => (field::PARTITIONER_OPEN, open.to_owned()),
@@ -191,13 +200,9 @@ fn create_metadata(
         (field::VERSION, topic::VERSION.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
-    let configured = RetentionRecord::configured(settings);
-    let limits = RetentionRecord {
-        max_len: Some(settings.max_len),
-        seconds: configured.seconds.filter(|_| with_age_limit),
-        ..configured
-    };
-    let fields = fields.into_iter().chain(limits.fields());
+    let max_len = Some(settings.max_len);
+    let limits = RetentionRecord { max_len, ..limits };
+    let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
     commands::run_all(connection, requests, deadline)?;
     read_metadata(topic.keys, topic.name).run(connection, deadline)

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::metadata::TopicRef;
 use crate::{
     commands::{self, Request},
-    config::{Section, TopicSettings, Trim},
+    config::{Section, TopicSettings, Trim, WhenFull},
     error::Result,
     net::Connection,
     runtime::{Deadline, LogThrottle, log},
@@ -27,11 +27,14 @@ use crate::{
 };
 
 /// The metadata fields, in the order that [`RetentionRecord::parse`] and [`RetentionRecord::fields`] use.
-const FIELDS: [&str; 5] = [
+const FIELDS: [&str; 8] = [
     field::MAX_LEN,
     "trim",
     "clampReleaseThreshold",
     "retentionSeconds",
+    "whenFull",
+    "maxBacklog",
+    "maxBacklogBytes",
     "retentionVersion",
 ];
 
@@ -42,6 +45,29 @@ const TRIM_MODES: [(Trim, &str); 3] = [
     (Trim::None, "None"),
 ];
 
+/// Ordered like [`TRIM_MODES`].
+const FULL_MODES: [(WhenFull, &str); 2] = [
+    (WhenFull::DropOldest, "DropOldest"),
+    (WhenFull::Reject, "Reject"),
+];
+
+fn parse_mode<T: Copy>(modes: &[(T, &str)], text: &str) -> Option<T> {
+    modes.iter().find(|m| m.1 == text).map(|m| m.0)
+}
+
+fn mode_name<T: Copy + PartialEq>(modes: &[(T, &str)], mode: Option<T>) -> Option<String> {
+    let found = modes.iter().find(|m| Some(m.0) == mode);
+    found.map(|m| m.1.to_owned())
+}
+
+/// Returns the mode that keeps more messages.
+fn max_mode<T: Copy + PartialEq>(modes: &[(T, &str)], pair: [Option<T>; 2]) -> Option<T> {
+    modes
+        .iter()
+        .map(|m| m.0)
+        .rfind(|m| pair.contains(&Some(*m)))
+}
+
 /// Two stream nodes of the default size. Approximate trimming keeps up to one node more than the limit.
 const MIN_SLACK: u64 = 200;
 
@@ -49,25 +75,46 @@ const MIN_SLACK: u64 = 200;
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct RetentionLimits {
+    /// What happens when consumers fall behind (`WhenFull`).
+    pub when_full: WhenFull,
+    /// With [`WhenFull::Reject`], the maximum number of unprocessed messages per partition (`MaxBacklog`).
+    pub max_backlog: u64,
+    /// With [`WhenFull::Reject`], their maximum size in bytes (`MaxBacklogBytes`).
+    pub max_backlog_bytes: u64,
     /// The number of messages each partition keeps (`MaxLen`).
     pub max_len: u64,
-    /// How publishers enforce `max_len` (`Trim`).
+    /// How `max_len` is enforced (`Trim`).
     pub trim: Trim,
     /// The age at which the background trimmer deletes messages (`RetentionSeconds`), if any.
     pub retention: Option<Duration>,
-    /// The fraction of `max_len` at which trimming by age stops waiting for consumers (`ClampReleaseThreshold`).
+    /// With [`WhenFull::DropOldest`], the fraction of `max_len` at which trimming by age stops waiting for consumers
+    /// (`ClampReleaseThreshold`).
     pub clamp_release_threshold: f64,
 }
 
 impl RetentionLimits {
+    pub(crate) fn rejects(&self) -> bool {
+        self.when_full == WhenFull::Reject
+    }
+
+    /// Returns how `XADD` trims.
+    pub(crate) fn append_trim(&self) -> Trim {
+        if self.rejects() {
+            Trim::None
+        } else {
+            self.trim
+        }
+    }
+
     /// Returns `true` if the length implies that another writer uses a larger limit.
     pub(crate) fn is_far_exceeded_by(&self, length: u64) -> bool {
         let slack = (self.max_len / 4).max(MIN_SLACK);
-        self.trim != Trim::None && length > self.max_len.saturating_add(slack)
+        self.append_trim() != Trim::None && length > self.max_len.saturating_add(slack)
     }
 
     fn is_shorter_than(&self, other: &Self) -> bool {
-        self.trim != Trim::None && (other.trim == Trim::None || self.max_len < other.max_len)
+        self.append_trim() != Trim::None
+            && (other.append_trim() == Trim::None || self.max_len < other.max_len)
     }
 }
 
@@ -75,14 +122,22 @@ impl fmt::Display for RetentionLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "max_len={} trim={:?}", self.max_len, self.trim)?;
         match self.retention {
-            None => f.write_str(" retention_seconds=none"),
+            None => f.write_str(" retention_seconds=none")?,
             Some(age) => write!(
                 f,
                 " retention_seconds={} clamp_release_threshold={}",
                 age.as_secs(),
                 self.clamp_release_threshold
-            ),
+            )?,
         }
+        if !self.rejects() {
+            return f.write_str(" when_full=drop_oldest");
+        }
+        write!(
+            f,
+            " when_full=reject max_backlog={} max_backlog_bytes={}",
+            self.max_backlog, self.max_backlog_bytes
+        )
     }
 }
 
@@ -94,6 +149,9 @@ pub(crate) struct RetentionRecord {
     pub(crate) threshold: Option<f64>,
     /// `u64::MAX` if an operator removed the age limit.
     pub(crate) seconds: Option<u64>,
+    pub(crate) when_full: Option<WhenFull>,
+    pub(crate) max_backlog: Option<u64>,
+    pub(crate) max_backlog_bytes: Option<u64>,
     pub(crate) version: Option<u64>,
 }
 
@@ -109,6 +167,9 @@ impl RetentionRecord {
             seconds: s
                 .retention
                 .map(|age| age.as_secs() + u64::from(age.subsec_nanos() > 0)),
+            when_full: s.when_full,
+            max_backlog: s.is_set("MaxBacklog").then_some(s.max_backlog),
+            max_backlog_bytes: s.is_set("MaxBacklogBytes").then_some(s.max_backlog_bytes),
             version: None,
         }
     }
@@ -128,16 +189,28 @@ impl RetentionRecord {
     }
 
     fn parse(values: &[Option<Vec<u8>>]) -> (Self, Option<u32>) {
-        let [max_len, trim, threshold, seconds, version] = array::from_fn(|i| {
+        let [
+            max_len,
+            trim,
+            threshold,
+            seconds,
+            when_full,
+            backlog,
+            backlog_bytes,
+            version,
+        ] = array::from_fn(|i| {
             let value = values[i].as_deref().unwrap_or_default();
             str::from_utf8(value).unwrap_or_default().trim()
         });
         let positive = |text: &str| text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
         let mut record = Self {
             max_len: positive(max_len),
-            trim: TRIM_MODES.iter().find(|m| m.1 == trim).map(|m| m.0),
+            trim: parse_mode(&TRIM_MODES, trim),
             threshold: threshold.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
             seconds: positive(seconds).or((seconds == "None").then_some(u64::MAX)),
+            when_full: parse_mode(&FULL_MODES, when_full),
+            max_backlog: positive(backlog),
+            max_backlog_bytes: positive(backlog_bytes),
             version: positive(version),
         };
         let partitions =
@@ -153,15 +226,15 @@ impl RetentionRecord {
     pub(crate) fn fields(self) -> Vec<(&'static str, String)> {
         let values = [
             self.max_len.map(|n| n.to_string()),
-            TRIM_MODES
-                .iter()
-                .find(|m| Some(m.0) == self.trim)
-                .map(|m| m.1.to_owned()),
+            mode_name(&TRIM_MODES, self.trim),
             self.threshold.map(|t| t.to_string()),
             self.seconds.map(|n| match n {
                 u64::MAX => "None".to_owned(),
                 n => n.to_string(),
             }),
+            mode_name(&FULL_MODES, self.when_full),
+            self.max_backlog.map(|n| n.to_string()),
+            self.max_backlog_bytes.map(|n| n.to_string()),
             self.version.map(|n| n.to_string()),
         ];
         let fields = FIELDS.into_iter().zip(values);
@@ -172,16 +245,18 @@ impl RetentionRecord {
 
     /// Takes, for each field, the value that keeps more messages.
     fn max(self, other: Self) -> Self {
-        let mut modes = TRIM_MODES.iter().map(|m| m.0);
         Self {
             max_len: self.max_len.max(other.max_len),
-            trim: modes.rfind(|m| [self.trim, other.trim].contains(&Some(*m))),
+            trim: max_mode(&TRIM_MODES, [self.trim, other.trim]),
             threshold: self
                 .threshold
                 .into_iter()
                 .chain(other.threshold)
                 .reduce(f64::max),
             seconds: self.seconds.max(other.seconds),
+            when_full: max_mode(&FULL_MODES, [self.when_full, other.when_full]),
+            max_backlog: self.max_backlog.max(other.max_backlog),
+            max_backlog_bytes: self.max_backlog_bytes.max(other.max_backlog_bytes),
             version: self.version.max(other.version),
         }
     }
@@ -193,13 +268,26 @@ impl RetentionRecord {
             trim: self.trim.or(other.trim),
             threshold: self.threshold.or(other.threshold),
             seconds: self.seconds.or(other.seconds),
+            when_full: self.when_full.or(other.when_full),
+            max_backlog: self.max_backlog.or(other.max_backlog),
+            max_backlog_bytes: self.max_backlog_bytes.or(other.max_backlog_bytes),
             version: self.version.or(other.version),
         }
     }
 
     /// Fills unset fields with the defaults.
     pub(crate) fn limits(self) -> RetentionLimits {
+        let backlog_limit = |n: Option<u64>, default| {
+            n.unwrap_or(default)
+                .clamp(1, TopicSettings::HIGHEST_BACKLOG_LIMIT)
+        };
         RetentionLimits {
+            when_full: self.when_full.unwrap_or(WhenFull::DropOldest),
+            max_backlog: backlog_limit(self.max_backlog, TopicSettings::DEFAULT_MAX_BACKLOG),
+            max_backlog_bytes: backlog_limit(
+                self.max_backlog_bytes,
+                TopicSettings::DEFAULT_MAX_BACKLOG_BYTES,
+            ),
             max_len: self.max_len.unwrap_or(TopicSettings::DEFAULT_MAX_LEN),
             trim: self.trim.unwrap_or(Trim::Approx),
             retention: self
@@ -333,7 +421,9 @@ impl LimitsCache {
     fn checks_length(&self, stored: RetentionRecord) -> bool {
         // A `MaxLen` below the record is ignored, so it does not replace the length check.
         let max_len = self.configured.max_len;
-        self.enforced.load(Relaxed) && (max_len.is_none() || max_len < stored.max_len)
+        self.enforced.load(Relaxed)
+            && !stored.limits().rejects()
+            && (max_len.is_none() || max_len < stored.max_len)
     }
 
     /// The second half of [`refresh`](Self::refresh): merges the stored record into the cache.

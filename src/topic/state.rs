@@ -1,7 +1,7 @@
 //! A topic that this client uses.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -11,7 +11,13 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{limits::LimitsCache, metadata::TopicRef, registry::TopicRegistry, tail::TopicTails};
+use super::{
+    credit::{Measurement, PartitionCredit, TopicId},
+    limits::LimitsCache,
+    metadata::TopicRef,
+    registry::TopicRegistry,
+    tail::TopicTails,
+};
 use crate::{
     background::WAKE,
     commands::{self, Request},
@@ -31,6 +37,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(crate) name: String,
+    pub(crate) id: TopicId,
     pub(crate) settings: TopicSettings,
     pub(crate) keys: Keys,
     /// The server that stores the metadata.
@@ -41,7 +48,12 @@ pub(crate) struct Topic {
     count: AtomicU32,
     /// One more than the highest partition found to have a stream.
     streams: AtomicU32,
+    /// By partition.
+    credits: Mutex<Vec<Arc<PartitionCredit>>>,
+    /// The consumers of other RedisEvents clients that a scan has found.
+    unregistered: Mutex<BTreeSet<String>>,
     watcher: Arc<Interrupt>,
+    is_refresh_requested: AtomicBool,
     registry: Arc<TopicRegistry>,
     /// Whether registering the topic has succeeded or failed permanently.
     registered: AtomicBool,
@@ -60,6 +72,7 @@ impl Topic {
     ) -> Self {
         Self {
             name: topic.name.to_owned(),
+            id: TopicId::new(topic.keys, topic.name, &target),
             settings: topic.settings.clone(),
             keys: topic.keys.clone(),
             target,
@@ -67,7 +80,10 @@ impl Topic {
             tails: Arc::default(),
             count: AtomicU32::new(0),
             streams: AtomicU32::new(0),
+            credits: Mutex::default(),
+            unregistered: Mutex::default(),
             watcher: Arc::clone(watcher),
+            is_refresh_requested: AtomicBool::new(false),
             registry: Arc::clone(registry),
             registered: AtomicBool::new(false),
             has_consumer: AtomicBool::new(false),
@@ -144,9 +160,52 @@ impl Topic {
         }
     }
 
-    /// Wakes the topic watcher.
+    /// Makes the topic watcher read the metadata now.
     pub(crate) fn request_refresh(&self) {
+        self.is_refresh_requested.store(true, Ordering::Relaxed);
         self.watcher.set(WAKE);
+    }
+
+    pub(crate) fn take_refresh_request(&self) -> bool {
+        self.is_refresh_requested.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn credit(&self, partition: u32) -> Arc<PartitionCredit> {
+        let mut credits = self.credits.lock();
+        let len = credits.len().max(partition as usize + 1);
+        credits.resize_with(len, || Arc::new(PartitionCredit::new(&self.watcher)));
+        Arc::clone(&credits[partition as usize])
+    }
+
+    /// Returns the partitions that have become low on credit since the last call.
+    pub(crate) fn take_renewal_requests(&self) -> Vec<u32> {
+        let credits = self.credits.lock();
+        let low = (0..)
+            .zip(&*credits)
+            .filter(|(_, c)| c.take_renewal_request());
+        low.map(|(partition, _)| partition).collect()
+    }
+
+    /// Returns the latest measurement of each partition, if the topic limits its backlog.
+    pub(crate) fn backlogs(&self) -> Vec<Measurement> {
+        if !self.limits.current().rejects() {
+            return Vec::new();
+        }
+        self.credits
+            .lock()
+            .iter()
+            .filter_map(|c| c.latest())
+            .collect()
+    }
+
+    pub(crate) fn unregistered_consumers(&self) -> BTreeSet<String> {
+        self.unregistered.lock().clone()
+    }
+
+    /// Stores the (topic, consumer) pairs of a scan that belong to this topic.
+    pub(crate) fn add_unregistered_consumers(&self, found: Vec<(String, String)>) {
+        let own = found.into_iter().filter(|(topic, _)| *topic == self.name);
+        self.unregistered.lock().extend(own.map(|(_, name)| name));
     }
 
     /// Makes the trimmer delete the dead letters of `consumer` that are older than `age`.

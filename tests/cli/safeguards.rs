@@ -31,7 +31,11 @@ fn refused(server: &PrivateServer, line: &str, status: i32) -> CliOutput {
 #[test]
 fn publish_respects_the_topics_limit_and_alter_lowers_it() {
     let server = server();
-    cli(&server, "topics create t --partitions 1 --max-len 1000000").stdout(0);
+    cli(
+        &server,
+        "topics create t --partitions 1 --max-len 1000000 --when-full drop_oldest",
+    )
+    .stdout(0);
     let fill = "for i = 1, 50000 do redis.call('XADD', KEYS[1], '*', 'b', 'x') end";
     server.command(&["EVAL", fill, "1", "re:s:{t}:0"]).unwrap();
     cli(&server, "publish t --type T x").stdout(0);
@@ -177,7 +181,10 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
     // RedisEvents consumers, such as `legacy`, are not registered.
     for consumer in ["billing", "legacy"] {
         let server = with_dead_letters(12);
-        query(&server, "HSET re:m:{lost} maxLen 10 trim Exact");
+        query(
+            &server,
+            "HSET re:m:{lost} maxLen 10 trim Exact whenFull DropOldest",
+        );
         let catch_up = |id: &str| {
             for name in ["billing", consumer] {
                 query(&server, &format!("HSET re:p:{{lost}}:{name} 0 {id}"));

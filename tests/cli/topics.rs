@@ -375,3 +375,35 @@ fn errors_name_flags_instead_of_library_options() {
         assert!(error.contains(flag) && !error.contains("::"), "{error}");
     }
 }
+
+#[test]
+fn full_backlog_is_reported_and_can_be_raised() {
+    let server = server();
+    let cli = |line: &str| run(&server, &line.split(' ').collect::<Vec<_>>());
+    cli("topics create t --partitions 1 --max-backlog 5").stdout(0);
+    let publish = || cli("publish t --type T x");
+    for _ in 0..4 {
+        publish().stdout(0);
+    }
+    assert!(
+        cli("status t")
+            .stdout(0)
+            .contains("warning: the backlog of t[0] is 80% full")
+    );
+    publish().stdout(0);
+    assert!(publish().stderr(2).contains("--when-full drop_oldest"));
+    assert!(cli("status t").stdout(1).contains("100% full"));
+    let findings = cli("doctor t --json").objects(1);
+    let finding = findings.iter().find(|f| f["check"] == "backlog").unwrap();
+    assert_eq!(finding["status"], "error");
+
+    let altered = cli("topics alter t --max-backlog 10 --yes --json").object(0);
+    assert_eq!(altered["after"]["when_full"], "reject");
+    publish().stdout(0);
+    cli("topics create d --when-full drop_oldest").stdout(0);
+    assert!(
+        cli("topics alter d")
+            .stdout(0)
+            .contains("when_full=drop_oldest")
+    );
+}

@@ -25,6 +25,7 @@ mod dead_letters;
 mod delays;
 mod forwarder;
 mod idempotency;
+mod lossless;
 mod poison_messages;
 mod publish_apis;
 mod publishers;

@@ -1,6 +1,10 @@
 //! Publishes test messages through each API.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::{
+    cell::RefCell,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 use streamlane::{
     config::TopicSettings,
@@ -10,7 +14,7 @@ use streamlane::{
     *,
 };
 
-use super::{DAY, HOUR, WAIT_TIMEOUT};
+use super::{DAY, HOUR, SHORT, wait_until};
 
 /// Publishes the numbers as message bodies, all with the same key.
 pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
@@ -88,7 +92,8 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
     let publisher = || streams.publisher(topic).unwrap();
     let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
-    let buffered = streams.buffered(topic).unwrap();
+    let (client, name) = (streams.clone(), topic.to_owned());
+    let buffered = RefCell::new(streams.buffered(topic).unwrap());
 
     let next = || NEXT_ID.fetch_add(1, Relaxed);
     let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
@@ -122,8 +127,22 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
         (
             "buffered",
             Box::new(move |m| {
-                let mut receipt = buffered.enqueue_tracked(&m.outgoing())?;
-                receipt.wait(WAIT_TIMEOUT).expect("receipt should resolve")
+                let mut receipt = buffered.borrow().enqueue_tracked(&m.outgoing())?;
+                let mut result = None;
+                wait_until("the receipt or a permanent error", || {
+                    let error = buffered.borrow().flush(SHORT).error;
+                    result = receipt.wait(Duration::ZERO);
+                    if result.is_none()
+                        && let Some(e) = error.filter(|e| !e.is_retryable())
+                    {
+                        // The publisher keeps the message until the cause is fixed.
+                        assert_eq!(buffered.borrow().close(Duration::ZERO).undelivered.len(), 1);
+                        buffered.replace(client.buffered(&*name).unwrap());
+                        result = Some(Err(e));
+                    }
+                    result.is_some()
+                });
+                result.unwrap()
             }),
         ),
     ];

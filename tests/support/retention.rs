@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use streamlane::{
-    config::{TopicSettings, Trim},
+    config::{TopicSettings, Trim, WhenFull},
     testing::PrivateServer,
     *,
 };
@@ -12,6 +12,11 @@ use super::{PAST_MS, SECOND, stream_key, wait_up_to};
 
 /// Timeout that allows for lease expiry and several trim passes.
 pub const TRIM_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Returns settings for a topic that deletes its oldest messages even if they are unread.
+pub fn dropping() -> TopicSettings {
+    TopicSettings::default().when_full(WhenFull::DropOldest)
+}
 
 pub fn trim_lease_key(topic: &str) -> String {
     format!("re:tr:{{{topic}}}")

@@ -5,12 +5,12 @@ use std::{fmt, time::Duration};
 use crate::{
     admin::{Admin, client::TopicClient, operation::Operation, trim::TrimTo},
     commands,
-    config::{Settings, TopicSettings, Trim},
+    config::{Settings, TopicSettings, Trim, WhenFull},
     error::{Error, ErrorKind, Result},
-    retention::RetentionPolicy,
+    retention::{RetentionPolicy, trim_processed},
     runtime::{Deadline, log},
     topic::{RetentionLimits, RetentionRecord, require_time_ids},
-    wire::{StreamId, check_topic},
+    wire::{StreamId, check_topic, topic::read_only_error},
 };
 
 const OPERATION: &str = "alter a topic";
@@ -74,13 +74,31 @@ impl fmt::Display for AlterPreview {
 }
 
 impl AlterTopic {
+    /// Sets what happens when consumers fall behind. [`WhenFull::DropOldest`] trims the partitions to the length limit.
+    pub fn when_full(mut self, choice: WhenFull) -> Self {
+        self.changes.when_full = Some(choice);
+        self
+    }
+
+    /// Sets the maximum number of unprocessed messages per partition. Lowering it deletes nothing.
+    pub fn max_backlog(mut self, messages: u64) -> Self {
+        self.changes.max_backlog = Some(messages);
+        self
+    }
+
+    /// Sets the maximum size of the unprocessed messages per partition. Lowering it deletes nothing.
+    pub fn max_backlog_bytes(mut self, bytes: u64) -> Self {
+        self.changes.max_backlog_bytes = Some(bytes);
+        self
+    }
+
     /// Sets the number of messages each partition keeps. Switches an untrimmed topic to [`Trim::Approx`].
     pub fn max_len(mut self, messages: u64) -> Self {
         self.changes.max_len = Some(messages);
         self
     }
 
-    /// Sets how publishers trim. With [`Trim::None`] the topic grows until the server is full.
+    /// Sets how partitions are trimmed. With [`Trim::None`] the topic grows until the server is full.
     pub fn trim(mut self, trim: Trim) -> Self {
         self.changes.trim = Some(trim);
         self
@@ -153,6 +171,9 @@ impl AlterTopic {
             if preview.deleted == 0 || !self.trims_by_length(after) {
                 return Ok(0);
             }
+            if after.rejects() {
+                return self.trim_processed(client, &after);
+            }
             // The check above has passed, but consumers may have fallen behind since.
             let Operation { admin, force, .. } = &self.operation;
             let trim = admin.trim(topic, TrimTo::Length(after.max_len));
@@ -163,7 +184,32 @@ impl AlterTopic {
     }
 
     fn trims_by_length(&self, after: RetentionLimits) -> bool {
-        after.trim != Trim::None && (self.changes.max_len.is_some() || self.changes.trim.is_some())
+        let RetentionRecord {
+            max_len,
+            trim,
+            when_full,
+            ..
+        } = self.changes;
+        after.trim != Trim::None && (max_len.is_some() || trim.is_some() || when_full.is_some())
+    }
+
+    fn trim_processed(
+        &self,
+        client: &mut TopicClient<'_>,
+        limits: &RetentionLimits,
+    ) -> Result<u64> {
+        let trim = (self.operation.admin).trim(client.topic, TrimTo::Length(limits.max_len));
+        let exact = RetentionLimits {
+            trim: Trim::Exact,
+            ..*limits
+        };
+        let mut deleted = 0;
+        for plan in trim.plan(client, "; increase the timeout")? {
+            let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
+            let (stream, timeout) = (plan.stream.as_bytes(), client.timeout());
+            deleted += trim_processed(client.connection, stream, low, &exact, timeout)?;
+        }
+        Ok(deleted)
     }
 
     /// Validates the change and calls `f` with the stored record and the fields to write.
@@ -178,9 +224,18 @@ impl AlterTopic {
             .max_len(limits.max_len)
             .clamp_release_threshold(limits.clamp_release_threshold);
         ranges.retention = limits.retention;
+        ranges.max_backlog = changes.max_backlog.unwrap_or(limits.max_backlog);
+        ranges.max_backlog_bytes = changes
+            .max_backlog_bytes
+            .unwrap_or(limits.max_backlog_bytes);
         Settings::default().with_topic(topic, ranges).check()?;
         self.operation.run(OPERATION, |client| {
             client.streams()?;
+            if changes.when_full == Some(WhenFull::Reject)
+                && client.layout()?.has_existing_streams()
+            {
+                return Err(read_only_error(topic));
+            }
             let stored = client.retention()?;
             if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
                 changes.trim.get_or_insert(Trim::Approx);
@@ -210,7 +265,7 @@ impl AlterTopic {
         let (keys, until) = (client.keys, Deadline::after(client.timeout() / 2));
         for plan in plans {
             let length = plan.info.length();
-            if changes.max_len.is_none() && after.is_far_exceeded_by(length) {
+            if changes.max_len.is_none() && !before.rejects() && after.is_far_exceeded_by(length) {
                 let message = format!(
                     "a partition is far longer than the recorded limit (topic={} length={length} max_len={}); give \
                      the intended length limit (--max-len) as well",
@@ -231,9 +286,14 @@ impl AlterTopic {
             };
             let policy = RetentionPolicy::from_settings(after);
             let cap = if policy.is_some() { length } else { excess };
-            let processed = plan
-                .low_watermark
-                .map_or(Ok(length), |low| count_up_to(low, cap))?;
+            let processed = match plan.low_watermark {
+                Some(low) => count_up_to(low, cap)?,
+                None if after.rejects() => 0,
+                None => length,
+            };
+            if after.rejects() {
+                excess = excess.min(processed);
+            }
             if let Some(policy) = policy {
                 require_time_ids(keys, plan.stream.as_bytes(), &plan.info)?;
                 let expired = count_up_to(policy.cutoff(now).before(), length)?;

@@ -29,6 +29,7 @@ use crate::{
     commands::{self, Request},
     config::TopicSettings,
     error::{Error, ErrorKind, Result},
+    metrics::Backlog,
     net::Connection,
     runtime::{Deadline, log},
     topic::{ClientRole, TopicRef, ensure_topic},
@@ -160,6 +161,29 @@ impl Admin {
     /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
     pub fn describe(&self, topic: impl AsRef<str>) -> Result<Option<TopicDescription>> {
         Operation::new(self, topic.as_ref()).run("describe a topic", describe)
+    }
+
+    /// Measures the backlog of each partition of a topic.
+    ///
+    /// The result is empty if the topic does not exist or does not [reject](crate::config::WhenFull::Reject) messages
+    /// when it is full. Blocks for a few round trips per partition and a `SCAN` for [consumers](Self::consumers).
+    /// A long backlog that follows many processed messages is read, which takes a few seconds per million messages.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic name is invalid, or if Redis is unreachable, returns an error or takes more than 30 s.
+    pub fn backlogs(&self, topic: impl AsRef<str>) -> Result<Vec<Backlog>> {
+        Operation::new(self, topic.as_ref()).run("measure the backlog", |client| {
+            let limits = client.retention()?.limits();
+            if !limits.rejects() {
+                return Ok(Vec::new());
+            }
+            let (streams, scanned) = (client.streams()?, client.discover_consumers()?);
+            let partitions = (0..).zip(streams.iter().map(String::as_str));
+            partitions
+                .map(|p| client.backlog(p, &scanned, &limits))
+                .collect()
+        })
     }
 
     /// Creates a topic, with [2 partitions](TopicSettings::partitions) by default.

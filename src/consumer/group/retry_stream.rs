@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     consumer::lane::{Control, LaneIo},
-    delay::DelayQueue,
+    delay::{DelayQueue, Skip},
     error::Result,
     runtime::{LogThrottle, log},
     wire::DeadLetterReason,
@@ -45,6 +45,7 @@ pub(super) fn move_due_retries(
         targets: &[&keys.retries],
         allow_oom: true,
         limit: None,
+        skip: &Skip::default(),
     };
     let connection = io.connection("move due retries")?;
     let moved = due.publish(connection, control.settings().read_slack)?;

@@ -32,6 +32,7 @@ pub(crate) fn run_worker(
     let client_name = client_name(&["streams-worker", &env.topic, &env.name, &env.member]);
     let mut io = LaneIo::new(env, Arc::clone(&env.target), client_name, Arc::default());
     let mut batch = FetchedBatch::new(env, &resources.arenas);
+    let _scope = env.topic_id.enter_handler();
     let mut lanes = BTreeMap::new();
     let (mut ids, mut log_throttle) = (Vec::new(), LogThrottle::default());
     while let Some(mut checkout) = pool.checkout(&mut ids) {

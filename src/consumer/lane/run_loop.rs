@@ -40,6 +40,7 @@ impl<R: Reader> Lane<R> {
         spec: &LaneSpec,
         mut make_reader: impl FnMut() -> Option<R>,
     ) -> LaneExit {
+        let _scope = resources.env.topic_id.enter_handler();
         let mut log_throttle = LogThrottle::default();
         let mut run = || {
             let new = |reader| Self::new(resources, spec, reader);

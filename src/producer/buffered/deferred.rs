@@ -1,5 +1,5 @@
-//! Holds the messages for unreachable cluster nodes, so that the sender can continue with the other
-//! partitions.
+//! Holds the messages for full partitions and unreachable cluster nodes, so that the sender can continue with the
+//! other partitions.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ const RETRY_INTERVAL_MS: u64 = 250;
 
 #[derive(Default)]
 pub(super) struct DeferredMessages {
-    /// The unreachable partitions.
+    /// The partitions that accept no messages.
     partitions: BTreeSet<u32>,
     /// In queue order within each partition.
     messages: Vec<BoxedMessage>,
@@ -35,7 +35,7 @@ impl DeferredMessages {
         self.retry_ms = clock::coarse_ms() + RETRY_INTERVAL_MS;
     }
 
-    /// Selects the partition of a message. A keyless message gets a reachable one if there is any.
+    /// Selects the partition of a message. A keyless message gets one that is not deferred if there is any.
     #[cold]
     pub(super) fn route(&self, message: &QueuedMessage, encoder: &Encoder) -> Result<u32> {
         let first = message.partition(encoder)?;
@@ -46,7 +46,7 @@ impl DeferredMessages {
         Ok(all.find(|p| !self.partitions.contains(p)).unwrap_or(first))
     }
 
-    /// Takes the messages for unreachable partitions out of the batch.
+    /// Takes the messages for deferred partitions out of the batch.
     #[cold]
     pub(super) fn take_from(&mut self, batch: &mut Vec<BoxedMessage>, encoder: &Encoder) {
         let partitions = &self.partitions;

@@ -61,13 +61,14 @@ use crate::{
 /// Queued messages are lost if the process crashes. Messages with the same key go to the same
 /// partition, and are stored there in the order they were enqueued.
 ///
-/// If the server is paused or slow, the publisher keeps the connection open and waits for replies up to
+/// If the server is paused or slow, the publisher keeps the connection open and waits for replies for 2 minutes, or
 /// `RetryForMs`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
 ///
-/// - After a connection, authentication or temporary server error, a message that was definitely
-///   not stored is retried until it is `RetryForMs` old, ahead of later messages for its partition.
-///   It fails instead if a later message for that partition was already stored.
-/// - A message that Redis rejects permanently fails without affecting the others.
+/// - A message that was definitely not stored is retried ahead of later messages for its partition, until the
+///   publisher is closed or the message is `RetryForMs` old. This covers outages, full topics and missing permissions.
+/// - Redis can reject a message and accept the next, as at the edge of `maxmemory`. The first is then stored out of
+///   order and `event=buffered_reordered` is logged. If `RetryForMs` is set, it fails instead.
+/// - An invalid message fails without affecting the others.
 /// - A message whose reply was lost is counted as unknown and never resent. It may still be stored,
 ///   possibly after later messages.
 ///

@@ -4,7 +4,7 @@ use std::{
     borrow::Cow,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -45,6 +45,8 @@ pub(super) struct SharedQueue {
     /// Notified when messages complete or the sender exits.
     pub(super) completed: Condvar,
     closing: AtomicBool,
+    /// When a handler of this topic last had to wait for the queue, on the coarse clock.
+    handler_wait_ms: AtomicU64,
     drop_log: Mutex<LogThrottle>,
 }
 
@@ -67,6 +69,7 @@ impl SharedQueue {
             accounting: Mutex::new(Accounting::new(messages)),
             completed: Condvar::new(),
             closing: AtomicBool::new(false),
+            handler_wait_ms: AtomicU64::new(0),
             drop_log: Mutex::default(),
             context: Arc::new(context),
             queue,
@@ -89,13 +92,16 @@ impl SharedQueue {
         receipt: Option<Sender<Result<StreamId>>>,
         policy: OverflowPolicy,
     ) -> Result<()> {
-        let mut queued = self.pool.take();
+        let (mut queued, is_tracked) = (self.pool.take(), receipt.is_some());
         let filled = self
             .validate(m)
             .and_then(|()| queued.fill(&self.context, m, receipt));
         if let Err(e) = filled {
             self.pool.put(queued);
             return Err(self.record_rejection(e));
+        }
+        if is_tracked {
+            self.note_wait();
         }
         // Count first, because the sender may complete the message immediately.
         self.context.counts.add(PublishCounter::Queued, 1);
@@ -154,6 +160,7 @@ impl SharedQueue {
                     return Err((queued, self.closed_error()));
                 }
             };
+            self.note_wait();
             match policy {
                 OverflowPolicy::DropOldest => self.drop_oldest(),
                 OverflowPolicy::Fail => return Err((queued, self.full_error(Duration::ZERO))),
@@ -184,6 +191,19 @@ impl SharedQueue {
             self.context.topic.name,
             self.settings.max_queue
         );
+    }
+
+    /// Call before waiting for the sender. If the caller handles messages of this topic, exempts the queued messages
+    /// from the backlog limits, because only the caller's progress can make room for them.
+    fn note_wait(&self) {
+        if self.context.topic.id.is_handled_by_this_thread() {
+            (self.handler_wait_ms).store(clock::coarse_ms(), Ordering::Relaxed);
+        }
+    }
+
+    /// See [`Self::note_wait`].
+    pub(super) fn exempt_until_ms(&self) -> u64 {
+        self.handler_wait_ms.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_closing(&self) -> bool {
@@ -276,6 +296,7 @@ impl SharedQueue {
 
     /// Waits until the messages queued so far have completed.
     pub(super) fn flush(&self, timeout: Duration) -> FlushResult {
+        self.note_wait();
         let number = self.accounting.lock().flush();
         self.notifier.wake();
         self.wait_until(timeout, |a| a.is_flush_complete(number) || a.sender_exited)

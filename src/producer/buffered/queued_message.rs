@@ -47,7 +47,7 @@ pub(super) struct QueuedMessage {
     body_len: usize,
     route: Route,
     /// Enqueue time on the coarse clock.
-    queued_ms: u64,
+    pub(super) queued_ms: u64,
     queued_by: Option<ThreadId>,
     /// Number of connection failures while this message was being sent.
     pub(super) failed_sends: u32,

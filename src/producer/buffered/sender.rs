@@ -1,4 +1,5 @@
-//! The sender thread. It completes each batch before taking the next, unless a cluster node is down.
+//! The sender thread. It completes each batch before taking the next, unless a partition is
+//! full or its cluster node is down.
 //!
 //! The [`Pipeline`] determines the outcome of each message. This module decides whether and when to retry.
 
@@ -20,7 +21,7 @@ use super::{
 };
 use crate::{
     config::Address,
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind::Auth},
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::PublishCounter,
     net::{Connection, Interrupt, STOP, Target},
     producer::{
@@ -35,6 +36,9 @@ use crate::{
 };
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How long a reply may take if `RetryForMs` is not set.
+const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The time for the remaining replies and redirects of a stalled chunk.
 const STALLED_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,10 +67,11 @@ enum SendResult {
 
 impl SendResult {
     fn from_error(e: Error) -> Self {
-        // Connection and authentication errors are not specific to a message and can be fixed while
-        // it waits. Interrupted messages are kept so that `close` can return them.
+        use ServerErrorKind::{Auth, NoPermission, WrongType};
+        // These errors are not specific to a message and can be fixed while it waits. Interrupted
+        // messages are kept so that `close` can return them.
         let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
-            || e.server_error_kind() == Some(Auth);
+            || matches!(e.server_error_kind(), Some(Auth | NoPermission | WrongType));
         if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
             Self::Retry(e)
         } else {
@@ -246,7 +251,7 @@ impl BatchSender {
                         return;
                     }
                 }
-                self.fill_pipeline(&encoder);
+                self.fill_pipeline(&encoder, deadline);
                 let deadline = self.reply_deadline();
                 if self.shared.context.trace.has_spans() {
                     self.with_span(|sender| sender.exchange(&encoder, deadline));
@@ -255,14 +260,10 @@ impl BatchSender {
                 }
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
-            // Nothing was sent. Retry unless the settings conflict with the topic: other problems,
-            // such as missing permissions, can be fixed at run time.
-            Err(e) => self
-                .results
-                .extend(self.batch.iter().map(|_| match e.kind() {
-                    ErrorKind::Config => SendResult::Failed(e.clone()),
-                    _ => SendResult::Retry(e.clone()),
-                })),
+            // Nothing was sent. Problems such as missing permissions can be fixed at run time.
+            Err(e) => {
+                (self.results).extend(self.batch.iter().map(|_| SendResult::Retry(e.clone())))
+            }
         }
         self.connection.mark_idle();
         self.pipeline.shrink();
@@ -280,12 +281,15 @@ impl BatchSender {
     fn reply_deadline(&self) -> Deadline {
         let newest = self.batch[..self.pipeline.len()].last();
         let age = Duration::from_millis(newest.map_or(0, |message| message.age_ms()));
-        let left = self.shared.settings.retry_for.saturating_sub(age);
+        let retry_for = self.shared.settings.retry_for;
+        let left = retry_for.map_or(DEFAULT_REPLY_TIMEOUT, |time| time.saturating_sub(age));
         Deadline::after(left.max(self.shared.context.timeout))
     }
 
     /// Encodes the commands of one chunk.
-    fn fill_pipeline(&mut self, encoder: &Encoder) {
+    fn fill_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
+        let exempt_until_ms = self.shared.exempt_until_ms();
+        self.pipeline.begin_batch();
         self.pipeline.begin(encoder);
         let max = if mem::take(&mut self.is_probing) {
             1
@@ -301,9 +305,16 @@ impl BatchSender {
             } else {
                 message.partition(encoder)
             };
-            match routed {
+            let admitted = routed.map_err(|e| (0, e)).and_then(|p| {
+                if message.queued_ms > exempt_until_ms {
+                    let c = &mut self.connection;
+                    (self.pipeline.admit(c, encoder, p, deadline)).map_err(|e| (p, e))?;
+                }
+                Ok(p)
+            });
+            match admitted {
                 Ok(partition) => message.push_to(&mut self.pipeline, encoder, partition),
-                Err(e) => self.pipeline.push_rejected(e),
+                Err((partition, e)) => self.pipeline.push_rejected(partition, e),
             }
         }
     }
@@ -411,7 +422,7 @@ impl BatchSender {
                 .record_failure(format_args!("no reply for the partitions {blocked:?}"));
             log::warn_throttled!(
                 self.retry_log,
-                "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled \
+                "buffered publish has no reply yet, still waiting (event=publish_stalled \
                  topic={} partitions={blocked:?}); check whether a cluster node is paused or \
                  overloaded{suppressed}",
                 context.topic.name
@@ -502,13 +513,13 @@ impl BatchSender {
         self.shared.context.counts.record_error(e);
         log::warn_throttled!(
             self.retry_log,
-            "buffered messages are not durable yet, waiting up to RetryForMs: {e} \
+            "buffered messages are not durable yet, still waiting: {e} \
              (event=publish_stalled topic={}){suppressed}",
             self.shared.context.topic.name
         );
     }
 
-    /// Decides which messages of the chunk may be retried, and defers the partitions of failed nodes.
+    /// Decides which messages of the chunk may be retried, and defers the partitions that accept none.
     fn classify(&mut self) {
         let replies = self.replies.drain(..).zip(self.pipeline.partitions());
         self.results
@@ -516,17 +527,44 @@ impl BatchSender {
                 Ok(id) => SendResult::Stored(id),
                 Err(e) => {
                     // A failed wait does not show which partitions are on the node.
-                    if e.is_node_failure() && e.kind() != ErrorKind::NotDurable {
+                    if affects_one_partition(&e) && e.kind() != ErrorKind::NotDurable {
                         self.deferred.add_partition(partition);
                     }
                     SendResult::from_error(e)
                 }
             }));
-        preserve_order(
-            &mut self.results,
+        let overtaken = find_overtaken(
+            &self.results,
             self.pipeline.partitions(),
             &mut self.has_later_write,
         );
+        if !overtaken.is_empty() {
+            self.handle_overtaken(&overtaken);
+        }
+    }
+
+    /// A retry of these messages breaks their order, but giving up loses them. Only `RetryForMs` permits the latter.
+    #[cold]
+    fn handle_overtaken(&mut self, indexes: &[usize]) {
+        if self.shared.settings.retry_for.is_none() {
+            log::error_throttled!(
+                self.failure_log,
+                "Redis rejected buffered messages but accepted later ones, so they will be stored out of order \
+                 (event=buffered_reordered topic={} count={}){suppressed}",
+                self.shared.context.topic.name,
+                indexes.len()
+            );
+            return;
+        }
+        for i in indexes {
+            if let SendResult::Retry(e) = &self.results[*i] {
+                let description = format!(
+                    "{}; not retried because a later message for the partition may already be stored",
+                    e.message()
+                );
+                self.results[*i] = SendResult::Failed(e.clone().with_message(description));
+            }
+        }
     }
 
     /// Call after a failed write. Stops retrying a large message that keeps breaking the connection.
@@ -555,7 +593,7 @@ impl BatchSender {
     /// retryable error.
     fn complete(&mut self) -> Option<Error> {
         let shared = Arc::clone(&self.shared);
-        let retry_ms = clock::ceil_ms(shared.settings.retry_for);
+        let retry_ms = shared.settings.retry_for.map_or(u64::MAX, clock::ceil_ms);
         let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
         let tried = self.batch.drain(..self.results.len());
         for (mut message, result) in tried.zip(self.results.drain(..)) {
@@ -617,7 +655,7 @@ impl BatchSender {
              (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
             self.shared.context.topic.name
         );
-        if e.is_node_failure() {
+        if affects_one_partition(e) {
             return; // Only the deferred partitions wait.
         }
         let delay = jittered(self.backoff.next_delay());
@@ -625,18 +663,23 @@ impl BatchSender {
     }
 }
 
-/// Preserves ordering by failing retryable messages if a later message for the same partition may
-/// have been stored.
-fn preserve_order(
-    results: &mut [SendResult],
+/// Returns whether the other partitions may still accept messages.
+fn affects_one_partition(e: &Error) -> bool {
+    e.is_node_failure() || e.kind() == ErrorKind::TopicFull || e.is_wrong_type()
+}
+
+/// Returns the indexes of the retryable messages after which a message for the same partition may have been stored.
+fn find_overtaken(
+    results: &[SendResult],
     partitions: impl DoubleEndedIterator<Item = u32> + ExactSizeIterator,
     has_later_write: &mut Vec<bool>,
-) {
+) -> Vec<usize> {
+    let mut overtaken = Vec::new();
     if !results.iter().any(|r| matches!(r, SendResult::Retry(_))) {
-        return;
+        return overtaken;
     }
     has_later_write.clear();
-    for (result, partition) in results.iter_mut().zip(partitions).rev() {
+    for (i, (result, partition)) in results.iter().zip(partitions).enumerate().rev() {
         let partition = partition as usize;
         if has_later_write.len() <= partition {
             has_later_write.resize(partition + 1, false);
@@ -646,17 +689,10 @@ fn preserve_order(
             SendResult::Failed(e) => {
                 has_later_write[partition] |= e.outcome() != Outcome::NotApplied;
             }
-            SendResult::Retry(e) if has_later_write[partition] => {
-                let description = format!(
-                    "{}; not retried because a later message for the partition may already \
-                     be stored",
-                    e.message()
-                );
-                *result = SendResult::Failed(e.clone().with_message(description));
-            }
-            SendResult::Retry(_) => {}
+            SendResult::Retry(_) => overtaken.extend(has_later_write[partition].then_some(i)),
         }
     }
+    overtaken
 }
 
 /// Logs and records overdue replies. Stops waiting for them after a failover, or if the connection is dead.
@@ -683,7 +719,7 @@ fn report_stalls(
             .record_failure(format_args!("no reply from {endpoint}"));
         log::warn_throttled!(
             throttle.lock(),
-            "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
+            "buffered publish has no reply yet, still waiting (event=publish_stalled topic={} \
              endpoint={endpoint}); check whether Redis is paused or overloaded{suppressed}",
             context.topic.name
         );
@@ -711,7 +747,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_never_reorder_a_partition() {
+    fn overtaken_messages_are_found() {
         let refused = || Error::server("publish", b"OOM no memory");
         let lost = |outcome| Error::new(ErrorKind::Io, "publish", "gone").with_outcome(outcome);
         let result = |c: char| match c {
@@ -720,12 +756,6 @@ mod tests {
             'r' => SendResult::Failed(lost(Outcome::NotApplied)),
             'u' => SendResult::Failed(lost(Outcome::Unknown)),
             _ => unreachable!(),
-        };
-        let short = |r: &SendResult| match r {
-            SendResult::Stored(_) => 's',
-            SendResult::Retry(_) => 'a',
-            SendResult::Failed(e) if e.outcome() == Outcome::Unknown => 'u',
-            SendResult::Failed(_) => 'r',
         };
         for (results, partitions, kept) in [
             ("ass", [0, 0, 0], "rss"),
@@ -737,9 +767,10 @@ mod tests {
             ("aau", [0, 9, 0], "rau"),
             ("", [0, 0, 0], ""),
         ] {
-            let mut all: Vec<_> = results.chars().map(result).collect();
-            preserve_order(&mut all, partitions.into_iter(), &mut vec![true; 2]);
-            let now: String = all.iter().map(short).collect();
+            let all: Vec<_> = results.chars().map(result).collect();
+            let overtaken = find_overtaken(&all, partitions.into_iter(), &mut vec![true; 2]);
+            let mark = |(i, c)| if overtaken.contains(&i) { 'r' } else { c };
+            let now: String = results.chars().enumerate().map(mark).collect();
             assert_eq!(now, kept, "{results} on {partitions:?}");
         }
     }

@@ -10,7 +10,7 @@ use streamlane::{
         reset::ResetTo,
         trim::TrimTo,
     },
-    config::{StartFrom, TopicSettings},
+    config::StartFrom,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -36,7 +36,9 @@ fn id(n: u64) -> StreamId {
 }
 
 fn create_topic(admin: &Admin, topic: &str) {
-    let settings = TopicSettings::default().partitions(1).max_len(4 * MILLION);
+    let settings = crate::support::retention::dropping()
+        .partitions(1)
+        .max_len(4 * MILLION);
     admin.create(topic, settings).unwrap();
 }
 

@@ -2,7 +2,7 @@
 
 use streamlane::{
     admin::{dead_letters::ReplayTo, reset::ResetTo},
-    config::{TopicSettings, Trim},
+    config::Trim,
     testing::Reply,
     *,
 };
@@ -62,7 +62,7 @@ fn admin_operations_do_not_scan_keyspace() {
 #[test]
 fn trim_and_delete_use_bounded_reads() {
     let server = server();
-    let layout = TopicSettings::default()
+    let layout = crate::support::retention::dropping()
         .partitions(1)
         .max_len(5)
         .trim(Trim::Exact);

@@ -216,7 +216,9 @@ fn documented_rules_suffice_for_each_publishing_feature() {
         .unwrap();
     wait_until("the delivery", || stream_len(&server, "later", 0) == 1);
 
-    let aging = TopicSettings::default().partitions(1).retention(SECOND);
+    let aging = crate::support::retention::dropping()
+        .partitions(1)
+        .retention(SECOND);
     let aging = aging.max_len(100).background_trim_interval(SECOND);
     let streams =
         Streams::open(user("aging", AclRole::Trimming).with_topic("aging", aging)).unwrap();

@@ -688,7 +688,7 @@ fn lost_scheduler_reply_causes_no_duplicates() {
 #[test]
 fn delayed_publish_applies_max_len() {
     let server = server();
-    let layout = TopicSettings::default()
+    let layout = crate::support::retention::dropping()
         .partitions(1)
         .max_len(3)
         .trim(Trim::Exact);

@@ -433,7 +433,9 @@ fn conflicts(peaks: &mut Peaks) {
 fn trimming(peaks: &mut Peaks) {
     let server = server();
     let topic = "m-trim";
-    let of_topic = TopicSettings::default().partitions(1).trim(Trim::Exact);
+    let of_topic = crate::support::retention::dropping()
+        .partitions(1)
+        .trim(Trim::Exact);
     let of_topic = of_topic.max_len(100).clamp_release_threshold(0.5);
     let of_topic = of_topic
         .retention(ms(1000))
@@ -448,7 +450,12 @@ fn trimming(peaks: &mut Peaks) {
     let _publisher = streams.publisher(topic).unwrap();
     let late = recording(streams.consumer(topic).name("late"), &seen);
     late.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let limited = TopicSettings::default().max_backlog(10);
+    streams.admin().create("m-backlog", limited).unwrap();
+    let rejecting = streams.publisher("m-backlog").unwrap();
+    rejecting.publish("k", "T", "x").unwrap();
     let known = [
+        "streams.backlog.used",
         "streams.trimmed",
         "streams.trimmed.before.start",
         "streams.trim.attempts",

@@ -172,7 +172,7 @@ fn state_metadata_is_opt_in() {
 #[test]
 fn max_len_trims_topic_but_not_state() {
     let server = server();
-    let topic = TopicSettings::default()
+    let topic = crate::support::retention::dropping()
         .partitions(1)
         .max_len(2)
         .trim(Trim::Exact);

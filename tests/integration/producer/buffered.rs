@@ -581,11 +581,10 @@ fn transient_rejections_are_retried_in_order() {
     );
 }
 
-#[test]
-fn retry_never_reorders_messages() {
-    // Reject most attempts for every third message.
+/// Returns a server that rejects most attempts for every third message.
+fn flapping_server() -> streamlane::testing::Stub {
     let mut n = 0u64;
-    let stub = xadd_stub(move |args| {
+    xadd_stub(move |args| {
         let body = args
             .iter()
             .position(|a| a == b"b")
@@ -597,8 +596,29 @@ fn retry_never_reorders_messages() {
             return StubResponse::Reply(Reply::Error("OOM command not allowed".into()));
         }
         StubResponse::Reply(Reply::bulk(format!("{n}-{body}")))
-    });
-    let orders = open_with_producer(&stub.url(), "orders", 1, producer("orders").max_batch(7))
+    })
+}
+
+#[test]
+fn overtaken_messages_are_kept_by_default() {
+    let stub = flapping_server();
+    let streams = open_with_producer(
+        &stub.url(),
+        "overtaken",
+        1,
+        producer("overtaken").max_batch(7),
+    );
+    let orders = streams.buffered("overtaken").unwrap();
+    (0..60).for_each(|n: u32| orders.enqueue(&message(&n.to_string())).unwrap());
+    assert_eq!(orders.flush(WAIT_TIMEOUT).stored, 60);
+    assert_eq!(warned("event=buffered_reordered topic=overtaken ").len(), 1);
+}
+
+#[test]
+fn limited_retries_never_reorder_messages() {
+    let stub = flapping_server();
+    let limited = producer("orders").max_batch(7).retry_for(HOUR);
+    let orders = open_with_producer(&stub.url(), "orders", 1, limited)
         .buffered("orders")
         .unwrap();
     let mut receipts: Vec<_> = (0..60)

@@ -226,7 +226,7 @@ fn batches_trim_with_few_commands_including_the_first_and_last() {
         ("small", Trim::Approx, 500, (0..30).collect()),
         ("exact", Trim::Exact, 10_000, (0..30).collect()),
     ] {
-        let limits = TopicSettings::default()
+        let limits = crate::support::retention::dropping()
             .partitions(3)
             .trim(trim)
             .max_len(max_len);

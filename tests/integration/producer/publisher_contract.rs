@@ -108,7 +108,8 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
         );
     }
     assert_eq!(stream_len(&server, "orders", 3), 8);
-    assert_eq!(counted(&streams), [0, 8, 0]);
+    assert_eq!(counted(&streams), [0, 7, 0]);
+    assert_eq!(publish_stats(&streams).returned, 1);
 }
 
 #[test]

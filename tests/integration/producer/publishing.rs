@@ -187,6 +187,9 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     want.extend((0..64).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend(
         [
+            "HSETNX re:m:{t1} maxLen 10000",
+            "HSETNX re:m:{t1} trim None",
+            "HSETNX re:m:{t1} whenFull Reject",
             "HSETNX re:m:{t1} partitioner xxh3",
             "HSETNX re:m:{t1} partitions 4",
             "HSETNX re:m:{t1} v 1",
@@ -194,8 +197,6 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         .map(str::to_owned),
     );
     want.push(format!("HSETNX re:m:{{t1}} createdUtc {created}"));
-    want.push("HSETNX re:m:{t1} maxLen 10000".into());
-    want.push("HSETNX re:m:{t1} trim None".into());
     want.push(read);
     want.extend((0..4).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend((0..4).flat_map(|p| {
@@ -205,7 +206,8 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         ]
     }));
     want.push(
-        "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds retentionVersion partitions"
+        "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds whenFull maxBacklog \
+         maxBacklogBytes retentionVersion partitions"
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
@@ -222,7 +224,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         "{created}"
     );
     let record = server.command(&["HGETALL", "re:m:{t1}"]).unwrap();
-    assert_eq!(record.items().len(), 12);
+    assert_eq!(record.items().len(), 14);
     let groups = server.command(&["XINFO", "GROUPS", "re:s:{t1}:0"]).unwrap();
     assert_eq!(groups.items().len(), 0, "the temporary group is destroyed");
     // A second publisher does not recreate the topic.
@@ -234,14 +236,21 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         .unwrap();
     let repeated = foreground().split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
-    let harmless = ["HMGET", "EXISTS", "XLEN", "INFO", "ZADD re:topics "];
+    let harmless = [
+        "HMGET",
+        "EXISTS",
+        "XLEN",
+        "MEMORY",
+        "INFO",
+        "ZADD re:topics ",
+    ];
     assert!(
         reads
             .clone()
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 13, "{repeated:?}");
+    assert!(reads.count() == 15, "{repeated:?}");
 }
 
 #[test]

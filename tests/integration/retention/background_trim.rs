@@ -387,10 +387,7 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
         for (size, max) in [(10, 10), (10, 300), (20_000, 10), (20_000, 150)] {
             for trim in [Trim::Approx, Trim::Exact] {
                 let topic = format!("approx-trim-{size}-{max}-{trim:?}");
-                let settings = TopicSettings::default()
-                    .partitions(1)
-                    .max_len(max)
-                    .trim(trim);
+                let settings = dropping().partitions(1).max_len(max).trim(trim);
                 let (_streams, publisher) = open_trimmer(&server.url(), &topic, settings, "p");
                 let body = vec![b'x'; size];
                 let all: Vec<_> = (0..500)
@@ -416,7 +413,7 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
 #[test]
 fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
     let server = server();
-    let settings = TopicSettings::default().partitions(1).max_len(1000);
+    let settings = dropping().partitions(1).max_len(1000);
     let (streams, publisher) = open_trimmer(&server.url(), "bounded-queue", settings, "p");
     let seen = Seen::default();
     let of = seen.clone();

@@ -1,3 +1,4 @@
 //! Tests of the `retention` module.
 
 mod background_trim;
+mod backlog;

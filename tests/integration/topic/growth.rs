@@ -295,7 +295,7 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
         });
         wait_until("an error log", || log_count() > before);
         let all = server.command(&["HGETALL", meta]).unwrap().items().len();
-        assert_eq!(all, 10, "damage {i}");
+        assert_eq!(all, 12, "damage {i}");
         publisher.message("T", "").partition(2).publish().unwrap();
     }
     assert_eq!(

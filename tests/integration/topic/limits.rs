@@ -7,7 +7,7 @@ use streamlane::{
         Admin,
         topics::{AlterTopic, RetentionLimits},
     },
-    config::{Delivery, TopicSettings, Trim},
+    config::{Delivery, TopicSettings, Trim, WhenFull},
     idempotency::SourcePosition,
     producer::Record,
     testing::PrivateServer,
@@ -21,7 +21,7 @@ fn unset() -> TopicSettings {
 }
 
 fn exact(max_len: u64) -> TopicSettings {
-    unset().max_len(max_len).trim(Trim::Exact)
+    dropping().partitions(1).max_len(max_len).trim(Trim::Exact)
 }
 
 fn process(url: &str, topic: &str, settings: TopicSettings) -> Streams {
@@ -34,7 +34,11 @@ fn process(url: &str, topic: &str, settings: TopicSettings) -> Streams {
 
 fn create(server: &PrivateServer, topic: &str, settings: TopicSettings) -> Admin {
     let admin = process(&server.url(), topic, unset()).admin();
-    assert!(admin.create(topic, settings).unwrap());
+    assert!(
+        admin
+            .create(topic, settings.when_full(WhenFull::DropOldest))
+            .unwrap()
+    );
     admin
 }
 
@@ -443,10 +447,7 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
 #[test]
 fn exact_max_len_is_enforced_by_xadd() {
     let server = server();
-    let layout = TopicSettings::default()
-        .partitions(1)
-        .max_len(50)
-        .trim(Trim::Exact);
+    let layout = dropping().partitions(1).max_len(50).trim(Trim::Exact);
     let settings = settings(&server.url(), "exact-maxlen", 1).with_topic("exact-maxlen", layout);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("exact-maxlen").unwrap();

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use streamlane::config::{StartFrom, TopicSettings};
+use streamlane::config::{StartFrom, TopicSettings, WhenFull};
 use streamlane::producer::DedicatedPublisher;
 use streamlane::{
     Batch, Consumer, Message, Publisher, Settings, StreamId, Streams, producer::Record,
@@ -38,6 +38,7 @@ pub(super) fn messages(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
 
 fn open(workload: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<dyn Peer>> {
     let topic = TopicSettings::default().partitions(1).max_len(MAX_LEN);
+    let topic = topic.when_full(WhenFull::DropOldest); // Like the other clients.
     let settings = Settings::default().with_topic(&*workload.topic, topic);
     let streams = Streams::open(settings.connection_string(workload.url()))?;
     Ok(Box::new(Streamlane {

@@ -6,7 +6,7 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use streamlane::{
     HandlerResult, Message, Publisher, Streams,
-    config::TopicSettings,
+    config::{TopicSettings, WhenFull},
     producer::Record,
     testing::{eventually, now_ns},
 };
@@ -79,6 +79,7 @@ impl Bench {
             &topic,
             TopicSettings::default()
                 .partitions(self.partitions)
+                .when_full(WhenFull::DropOldest)
                 .max_len(u64::from(self.messages)),
         );
         let streams = Streams::open(settings)?;

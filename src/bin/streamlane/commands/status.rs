@@ -13,6 +13,7 @@ use crate::{
         Output,
         format::{format_count, format_duration, format_id, format_time, with_commas},
         json,
+        stderr::print_err,
         table::Table,
     },
 };
@@ -38,7 +39,8 @@ use crate::{
 /// check the consumer's log and its /status endpoint.
 ///
 /// Exits with status 1 if the topic does not exist, any state is `ahead`, `gap`
-/// or `unassigned`, or a delayed message is overdue by 10 s. Delayed messages
+/// or `unassigned`, a backlog is full, or a delayed message is overdue by 10 s.
+/// Warns of a backlog from 80% of its limit. Delayed messages
 /// need a running streamlane publisher or consumer of the topic.
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
@@ -99,6 +101,13 @@ impl Status {
             };
             if consumers.is_empty() {
                 out.line(format_args!("{topic}: no consumers"))?;
+            }
+            for backlog in admin.backlogs(&topic)?.iter().filter(|b| b.is_high()) {
+                if out.is_json() {
+                    print_err(format_args!("warning: {backlog}"));
+                }
+                out.line(format_args!("warning: {backlog}"))?;
+                healthy &= !backlog.is_full();
             }
             for consumer in consumers {
                 let progress = admin.progress(&topic, &consumer)?;

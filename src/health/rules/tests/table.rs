@@ -691,6 +691,33 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Rule::TailLost,
         ),
         (
+            vec![],
+            HealthContext {
+                backlogs: vec![(backlog(79), false)],
+                ..one()
+            },
+            Healthy,
+            Rule::Healthy,
+        ),
+        (
+            vec![],
+            HealthContext {
+                backlogs: vec![(backlog(100), false)],
+                ..one()
+            },
+            Degraded,
+            Rule::BacklogHigh,
+        ),
+        (
+            vec![],
+            HealthContext {
+                backlogs: vec![(backlog(100), true)],
+                ..one()
+            },
+            Unhealthy,
+            Rule::TopicFull,
+        ),
+        (
             vec![idle_partition(0, 60_001), idle_partition(1, 60_000)],
             one(),
             Healthy,
@@ -703,4 +730,11 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Rule::Idle,
         ),
     ]
+}
+
+fn backlog(percent: u64) -> crate::metrics::Backlog {
+    crate::metrics::Backlog {
+        percent,
+        ..Default::default()
+    }
 }

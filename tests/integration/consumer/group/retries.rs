@@ -8,7 +8,7 @@ use std::{
 
 use streamlane::{
     admin::dead_letters::{DeadLetterReason, ReplayResult},
-    config::{Delivery, OnError, TopicSettings, Trim},
+    config::{Delivery, OnError, Trim},
     health::PartitionStatus,
     testing::{Aof, PrivateServer, Reply, eventually},
     *,
@@ -152,7 +152,7 @@ fn retries_are_not_visible_to_other_groups() {
 #[test]
 fn retries_and_delays_respect_max_len() {
     let server = server();
-    let layout = TopicSettings::default()
+    let layout = crate::support::retention::dropping()
         .partitions(1)
         .max_len(10)
         .trim(Trim::Exact);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, unbounded};
 use streamlane::{
     Consumer, Settings, Streams,
-    config::TopicSettings,
+    config::{TopicSettings, WhenFull},
     testing::{PrivateServer, now_ns},
 };
 
@@ -94,6 +94,7 @@ impl Demo {
         let topic = format!("demo-{suffix:016x}");
         let limits = TopicSettings::default()
             .partitions(PARTITIONS)
+            .when_full(WhenFull::DropOldest)
             .max_len(self.messages.into());
         let settings = Settings::default().connection_string(url);
         let streams = Streams::open(settings.with_topic(&topic, limits))?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::__private::{MAX_PARTITIONS, excess_partitions_error};
-use streamlane::health::KnownServerBug;
+use streamlane::{health::KnownServerBug, metrics::Backlog};
 
 use streamlane::config::AclRole;
 
@@ -366,6 +366,25 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
             ))
     });
     expiring.collect()
+}
+
+/// Reports the backlogs of a topic that are nearly full.
+pub(super) fn check_backlogs(
+    topic: &str,
+    backlogs: streamlane::Result<Vec<Backlog>>,
+) -> Vec<Finding> {
+    let finding = |backlog: &Backlog| {
+        let status = if backlog.is_full() {
+            CheckStatus::Error
+        } else {
+            CheckStatus::Warn
+        };
+        status.finding("backlog", backlog.to_string())
+    };
+    match backlogs {
+        Ok(all) => all.iter().filter(|b| b.is_high()).map(finding).collect(),
+        Err(e) => vec![CheckStatus::Unknown.finding("backlog", format!("{topic}: {e}"))],
+    }
 }
 
 #[cfg(test)]

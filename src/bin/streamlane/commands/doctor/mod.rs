@@ -11,7 +11,7 @@ mod scope;
 use serde::Serialize;
 
 use self::{
-    checks::run_checks,
+    checks::{check_backlogs, run_checks},
     finding::{CheckStatus, Finding},
     probe::ServerFacts,
     scope::DoctorScope,
@@ -80,7 +80,11 @@ impl Doctor {
             }
             let gather = || ServerFacts::gather(session, &scope);
             let facts = progress::with_spinner("checking the server", gather)?;
-            for finding in run_checks(&facts) {
+            let backlogs = scope
+                .topics
+                .iter()
+                .flat_map(|t| check_backlogs(t, admin.backlogs(t)));
+            for finding in run_checks(&facts).into_iter().chain(backlogs) {
                 errors += usize::from(finding.status == CheckStatus::Error);
                 let (server, text) = (session.endpoint(), finding.text());
                 out.show(&NodeFinding { server, finding }, text)?;

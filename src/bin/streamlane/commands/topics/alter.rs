@@ -8,7 +8,7 @@ use streamlane::{
         Admin,
         topics::{AlterTopic, RetentionLimits},
     },
-    config::Trim,
+    config::{Trim, WhenFull},
 };
 
 use crate::{
@@ -21,6 +21,7 @@ use crate::{
 ///
 ///   streamlane topics alter orders --max-len 50000
 ///   streamlane topics alter orders --retention 7d --dry-run
+///   streamlane topics alter ticks --when-full drop_oldest
 ///
 /// Shows what the new limits would delete and prompts for confirmation. Without
 /// options, shows the current limits. Running services apply the change within
@@ -28,7 +29,8 @@ use crate::{
 /// the limit again.
 ///
 /// JSON output: one object with "topic", "before" and "after" (each with
-/// "max_len", "trim", "retention_seconds", "clamp_release_threshold"),
+/// "max_len", "trim", "retention_seconds", "clamp_release_threshold",
+/// "when_full", "max_backlog", "max_backlog_bytes"),
 /// "deleted", "unprocessed", "exact", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -38,7 +40,9 @@ pub(crate) struct Alter {
     /// Messages to keep per partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
-    /// How publishers trim
+    #[command(flatten)]
+    backlog: BacklogArgs,
+    /// How partitions are trimmed
     #[arg(long, value_enum, value_name = "MODE", ignore_case = true)]
     trim: Option<TrimMode>,
     /// Age limit, such as 7d, or `none`; enforced by services that set BackgroundTrimIntervalSeconds
@@ -53,6 +57,28 @@ pub(crate) struct Alter {
     /// Allow deleting messages that a consumer has not processed
     #[arg(long)]
     force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(id = "backlog")]
+pub(super) struct BacklogArgs {
+    /// What happens when consumers fall behind: `reject` new messages (default for new topics), or `drop_oldest`
+    #[arg(long, value_name = "CHOICE", value_parser = parse_when_full)]
+    pub(super) when_full: Option<WhenFull>,
+    /// Unprocessed messages per partition at which publishes are rejected
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) max_backlog: Option<u64>,
+    /// Size of the unprocessed messages per partition at which publishes are rejected
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) max_backlog_bytes: Option<u64>,
+}
+
+fn parse_when_full(text: &str) -> std::result::Result<WhenFull, &'static str> {
+    match &*text.to_ascii_lowercase().replace(['-', '_'], "") {
+        "reject" => Ok(WhenFull::Reject),
+        "dropoldest" => Ok(WhenFull::DropOldest),
+        _ => Err("expected reject or drop_oldest"),
+    }
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -84,6 +110,9 @@ impl Alter {
         out.lines(&preview)?;
         let has_changes = self.max_len.is_some()
             || self.trim.is_some()
+            || self.backlog.when_full.is_some()
+            || self.backlog.max_backlog.is_some()
+            || self.backlog.max_backlog_bytes.is_some()
             || self.retention.is_some()
             || self.clamp_release_threshold.is_some();
         let applied = has_changes && !self.dry_run;
@@ -129,6 +158,12 @@ impl Alter {
         admin
             .alter(&self.topic)
             .option(self.max_len, AlterTopic::max_len)
+            .option(self.backlog.when_full, AlterTopic::when_full)
+            .option(self.backlog.max_backlog, AlterTopic::max_backlog)
+            .option(
+                self.backlog.max_backlog_bytes,
+                AlterTopic::max_backlog_bytes,
+            )
             .option(trim, AlterTopic::trim)
             .option(self.retention.map(|age| age.0), AlterTopic::retention)
             .option(threshold, AlterTopic::clamp_release_threshold)
@@ -142,5 +177,8 @@ fn to_json(limits: RetentionLimits) -> serde_json::Value {
         "trim": format!("{:?}", limits.trim),
         "retention_seconds": limits.retention.map(|age| age.as_secs()),
         "clamp_release_threshold": limits.clamp_release_threshold,
+        "when_full": if limits.when_full == WhenFull::Reject { "reject" } else { "drop_oldest" },
+        "max_backlog": limits.max_backlog,
+        "max_backlog_bytes": limits.max_backlog_bytes,
     })
 }

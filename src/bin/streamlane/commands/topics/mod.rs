@@ -11,7 +11,7 @@ use streamlane::{
     config::TopicSettings,
 };
 
-use self::alter::Alter;
+use self::alter::{Alter, BacklogArgs};
 use crate::{
     args::{BuilderExt, GlobalArgs},
     exit::{CliError, Exit, Result},
@@ -94,8 +94,10 @@ pub(crate) struct Create {
     /// Messages to keep per partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
+    #[command(flatten)]
+    backlog: BacklogArgs,
     /// Use an existing stream as a partition (repeatable)
-    #[arg(long = "stream", value_name = "KEY", conflicts_with_all = ["partitions", "max_len"])]
+    #[arg(long = "stream", value_name = "KEY", conflicts_with_all = ["partitions", "max_len", "backlog"])]
     streams: Vec<String>,
     /// Field that holds the message body
     #[arg(long, value_name = "NAME", requires = "streams")]
@@ -228,6 +230,12 @@ impl Create {
             .flag(self.spread, |topic| topic.co_locate_partitions(false))
             .option(self.partitions, TopicSettings::partitions)
             .option(self.max_len, TopicSettings::max_len)
+            .option(self.backlog.when_full, TopicSettings::when_full)
+            .option(self.backlog.max_backlog, TopicSettings::max_backlog)
+            .option(
+                self.backlog.max_backlog_bytes,
+                TopicSettings::max_backlog_bytes,
+            )
             .option(self.partitioner.as_ref(), TopicSettings::partitioner)
             .stream_keys(&self.streams)
             .option(self.body_field.as_ref(), TopicSettings::body_field)

@@ -1,0 +1,76 @@
+//! The measured backlog of a partition.
+
+use std::fmt;
+
+use crate::{
+    error::{Error, ErrorKind},
+    runtime::Escaped,
+};
+
+/// The backlog of one partition of a topic that [rejects](crate::config::WhenFull::Reject) messages when it is full.
+///
+/// The backlog starts at the oldest message that a consumer has not processed. Displays as one line with remedies.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// The number of messages.
+    pub messages: u64,
+    /// Their approximate size in bytes, without claim-check bodies.
+    pub bytes: u64,
+    /// The used share of `MaxBacklog` or `MaxBacklogBytes`, whichever is higher. Can exceed 100.
+    pub percent: u64,
+    /// The consumers that are furthest behind. Empty if no consumer stores its progress.
+    pub slowest: Vec<String>,
+}
+
+impl Backlog {
+    /// Returns `true` from 80%, where health checks start to warn.
+    pub fn is_high(&self) -> bool {
+        self.percent >= 80
+    }
+
+    /// Returns `true` if publishing to the partition fails with [`ErrorKind::TopicFull`].
+    pub fn is_full(&self) -> bool {
+        self.percent >= 100
+    }
+
+    /// Returns the error for a message that does not fit.
+    #[cold]
+    pub(crate) fn to_error(&self) -> Error {
+        Error::new(ErrorKind::TopicFull, "publish", self.to_string())
+    }
+}
+
+impl fmt::Display for Backlog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            topic,
+            partition,
+            messages,
+            bytes,
+            percent,
+            slowest,
+        } = self;
+        write!(
+            f,
+            "the backlog of {topic}[{partition}] is {percent}% full ({messages} messages, {bytes} bytes)"
+        )?;
+        if slowest.is_empty() {
+            return write!(
+                f,
+                " and no consumer stores its progress; start one, or let the topic delete its oldest messages with \
+                 `streamlane topics alter {topic} --when-full drop_oldest`"
+            );
+        }
+        write!(
+            f,
+            " and the slowest consumer is {}; let it catch up, remove it with `streamlane consumers delete`, or run \
+             `streamlane topics alter {topic}` with --max-backlog, --max-backlog-bytes or --when-full drop_oldest",
+            Escaped(slowest.join(", "))
+        )
+    }
+}

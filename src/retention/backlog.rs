@@ -1,0 +1,190 @@
+//! Measures the backlog of a topic that rejects messages when it is full, and renews the credit for appending.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::low_watermark::{readers, slowest};
+use crate::{
+    commands::{self, run_each},
+    error::{Error, ErrorKind, Outcome, Result},
+    metrics::Backlog,
+    net::Connection,
+    runtime::{Deadline, clock},
+    topic::{BacklogMeter, PartitionCredit, Price, RetentionLimits, Size, Topic},
+    wire::{Keys, PartitionStream, StreamId},
+};
+
+/// How often a full partition is measured while something waits for room.
+pub(crate) const FULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns once a message, batch or transaction may be appended to a partition. Without credit, blocks for a
+/// measurement of the backlog.
+///
+/// # Errors
+///
+/// Fails with [`ErrorKind::TopicFull`], or if the measurement fails.
+pub(crate) fn admit(c: &mut Connection, topic: &Topic, partition: u32, by: Deadline) -> Result<()> {
+    let credit = topic.credit(partition);
+    if credit.balance() > 0 || topic.id.is_handled_by_this_thread() {
+        return Ok(());
+    }
+    let recent_ms = clock::coarse_ms().saturating_sub(clock::ceil_ms(FULL_POLL_INTERVAL));
+    let backlog = match credit.latest() {
+        Some(latest) if latest.backlog.is_full() && latest.at_ms > recent_ms => latest.backlog,
+        _ => {
+            let measured =
+                renew_small(c, topic, &[partition], by).and_then(|rest| match rest[..] {
+                    [] => Ok(Backlog::default()),
+                    _ => renew(c, topic, partition, by).map(|(backlog, _)| backlog),
+                });
+            measured.map_err(|e| e.with_outcome(Outcome::NotApplied))?
+        }
+    };
+    if !backlog.is_full() {
+        return Ok(());
+    }
+    credit.note_rejection();
+    Err(backlog.to_error())
+}
+
+/// Renews the credit of the partitions that are [small](Size::is_small) even with their processed messages, and
+/// returns the other partitions. Blocks for two round trips.
+pub(crate) fn renew_small(
+    c: &mut Connection,
+    topic: &Topic,
+    partitions: &[u32],
+    by: Deadline,
+) -> Result<Vec<u32>> {
+    let limits = topic.limits.current();
+    let Some(price) = Price::new(&limits) else {
+        return Ok(Vec::new());
+    };
+    let credits: Vec<_> = partitions.iter().map(|p| topic.credit(*p)).collect();
+    // A measurement in progress renews the credit anyway.
+    let lock = |credit| lock_meter(credit, Deadline::after(Duration::ZERO)).ok();
+    let locked = credits.iter().map(|c| Some((lock(c)?, c.balance())));
+    let locked: Vec<_> = locked.collect();
+    let streams = partitions.iter().map(|p| topic.stream(*p));
+    let lengths = run_each(c, streams.map(commands::xlen), by)?;
+
+    let (mut short, mut rest) = (Vec::new(), Vec::new());
+    for (i, length) in lengths.into_iter().enumerate() {
+        match (
+            length.map(|messages| Size { messages, bytes: 0 }),
+            &locked[i],
+        ) {
+            (Ok(size), Some((_, before))) if size.is_small(&limits) => {
+                short.push((partitions[i], &credits[i], *before, size));
+            }
+            _ => rest.push(partitions[i]),
+        }
+    }
+    let used = short.iter().filter(|(.., size)| size.messages > 0);
+    let requests = used.map(|(p, ..)| commands::exact_memory_usage(topic.stream(*p)));
+    let mut usages = run_each(c, requests, by)?.into_iter();
+    for (partition, credit, before, mut size) in short {
+        if size.messages > 0 {
+            size.bytes = usages.next().and_then(Result::ok).unwrap_or(u64::MAX);
+        }
+        if size.is_small(&limits) {
+            let backlog = describe(&topic.name, partition, size, &limits);
+            credit.renew(price, before, backlog);
+        } else {
+            rest.push(partition);
+        }
+    }
+    Ok(rest)
+}
+
+/// Measures the backlog of a partition and renews its credit. Also returns the low watermark, if it is known.
+pub(super) fn renew(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: u32,
+    by: Deadline,
+) -> Result<(Backlog, Option<StreamId>)> {
+    let (credit, limits) = (topic.credit(partition), topic.limits.current());
+    let Some(price) = Price::new(&limits) else {
+        return Ok((Backlog::default(), None));
+    };
+    let mut meter = lock_meter(&credit, by)?;
+    let (before, stream) = (credit.balance(), topic.stream(partition));
+    let location = PartitionStream {
+        topic: &topic.name,
+        partition,
+        key: stream.as_bytes(),
+    };
+    let (unregistered, timeout) = (topic.unregistered_consumers(), by.io_timeout());
+    // The positions can be unreadable while the stream is not, for example on another cluster node.
+    let holders = match Holders::read(c, &topic.keys, location, &unregistered, timeout) {
+        Err(e) if !e.is_connection_reusable() => return Err(e),
+        holders => holders,
+    };
+    let known = holders.as_ref().ok().map(|holders| holders.low);
+    let low = known.unwrap_or_else(|| meter.low_watermark());
+    let size = meter.measure(c, location.key, low, Some(&limits), timeout)?;
+    let mut backlog = describe(&topic.name, partition, size, &limits);
+    match holders {
+        Ok(holders) => backlog.slowest = holders.names,
+        Err(e) if backlog.is_full() || e.is_permanent_rejection() => return Err(e),
+        Err(_) => {}
+    }
+    credit.renew(price, before, backlog.clone());
+    Ok((backlog, known))
+}
+
+/// Measures the backlog of a partition without estimates. `timeout` is for each round trip.
+pub(crate) fn measure(
+    c: &mut Connection,
+    location: PartitionStream<'_>,
+    holders: Holders,
+    limits: &RetentionLimits,
+    timeout: Duration,
+) -> Result<Backlog> {
+    let size = BacklogMeter::default().measure(c, location.key, holders.low, None, timeout)?;
+    let mut backlog = describe(location.topic, location.partition, size, limits);
+    backlog.slowest = holders.names;
+    Ok(backlog)
+}
+
+/// The slowest consumers of a partition.
+pub(crate) struct Holders {
+    /// Their position. If no consumer stores its progress, every message is unprocessed.
+    pub(crate) low: StreamId,
+    names: Vec<String>,
+}
+
+impl Holders {
+    pub(crate) fn read(
+        c: &mut Connection,
+        keys: &Keys,
+        location: PartitionStream<'_>,
+        unregistered: &BTreeSet<String>,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let readers = readers(c, keys, location, unregistered, timeout)?;
+        let (low, names) = slowest(&readers).unwrap_or((StreamId::MIN, Vec::new()));
+        let names = names.into_iter().map(String::from).collect();
+        Ok(Self { low, names })
+    }
+}
+
+fn describe(topic: &str, partition: u32, size: Size, limits: &RetentionLimits) -> Backlog {
+    Backlog {
+        topic: topic.to_owned(),
+        partition,
+        messages: size.messages,
+        bytes: size.bytes,
+        percent: size.percent(limits),
+        slowest: Vec::new(),
+    }
+}
+
+fn lock_meter(
+    credit: &PartitionCredit,
+    by: Deadline,
+) -> Result<parking_lot::MutexGuard<'_, BacklogMeter>> {
+    credit.meter.try_lock_for(by.remaining()).ok_or_else(|| {
+        let reason = "timed out waiting for another thread to measure the backlog";
+        Error::new(ErrorKind::Timeout, "publish", reason)
+    })
+}

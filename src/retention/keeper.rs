@@ -1,0 +1,271 @@
+//! The background work for topics that reject messages when they are full: renews credit before it runs out,
+//! measures backlogs for the health checks, and deletes processed messages beyond `MaxLen`.
+//!
+//! Every process that uses a topic does this. They need no lock, because trimming is one script.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::backlog::{renew, renew_small};
+use crate::{
+    background::{Round, RoundErrors},
+    commands::{self, StreamInfo, run_each},
+    config::{AclRole, AclRules, Trim},
+    error::Result,
+    metrics::{TrimCounters, TrimReason},
+    net::Connection,
+    runtime::{Deadline, LogThrottle, clock, log},
+    scripts::TRIM_PROCESSED,
+    topic::{ActiveTopics, ConsumerScan, RetentionLimits, ServedTopic, Topic, TopicStates},
+    wire::StreamId,
+};
+
+/// A scan for unregistered consumers is reused for at least this long, and longer in a large keyspace.
+const MIN_SCAN_LIFETIME: Duration = Duration::from_secs(2);
+const SCAN_LIFETIME_FACTOR: u32 = 10;
+
+/// A part of the topic watcher.
+pub(crate) struct BacklogKeeper {
+    topics: TopicStates<KeptTopic>,
+    counts: Arc<TrimCounters>,
+}
+
+#[derive(Default)]
+struct KeptTopic {
+    /// The length of each partition that needs no work until it grows.
+    settled: BTreeMap<u32, u64>,
+    /// The limits that `settled` applies to.
+    limits: Option<RetentionLimits>,
+    /// The partitions to measure, and then to trim, once the unregistered consumers are known.
+    due: BTreeSet<u32>,
+    scan: Option<ConsumerScan>,
+    /// When the result of the last scan expires.
+    scan_expiry: Option<Instant>,
+    /// The partitions that were last measured as nearly full.
+    high: BTreeSet<u32>,
+    high_log: LogThrottle,
+    failure_log: LogThrottle,
+}
+
+impl BacklogKeeper {
+    pub(crate) fn new(topics: &Arc<ActiveTopics>, counts: &Arc<TrimCounters>) -> Self {
+        Self {
+            topics: TopicStates::new(topics),
+            counts: Arc::clone(counts),
+        }
+    }
+
+    /// Returns when the next step of a consumer scan is due.
+    pub(crate) fn next_step(&self) -> Option<Instant> {
+        let scans = self.topics.states().flat_map(|t| &t.scan);
+        scans.map(|scan| scan.next).min()
+    }
+
+    /// Serves the partitions that are low on credit, and with `checks_all` those that may have changed.
+    pub(crate) fn run_round(&mut self, round: &mut Round, checks_all: bool) {
+        (self.topics).sync(|t| (!t.settings.has_existing_streams()).then(KeptTopic::default));
+        let (counts, timeout) = (&self.counts, round.timeout());
+        let mut topics = self.topics.select(|_| true);
+        topics.retain_mut(|ServedTopic { topic, state }| {
+            if !topic.limits.current().rejects() {
+                **state = KeptTopic::default();
+                return false;
+            }
+            state.due.extend(topic.take_renewal_requests());
+            checks_all || !state.due.is_empty()
+        });
+        let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
+            for ServedTopic { topic, state } in topics {
+                let mut errors = RoundErrors::default();
+                if checks_all {
+                    errors.check(state.find_due(c, topic, timeout))?;
+                }
+                state.serve_due(c, topic, counts, &mut errors, timeout)?;
+                state.log(topic, errors);
+            }
+            Ok(())
+        });
+        for t in failed {
+            t.state.scan = None; // The next refresh starts again.
+        }
+    }
+}
+
+impl KeptTopic {
+    /// Measures the partitions that only need their size, and marks the others as due.
+    fn find_due(&mut self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+        let limits = topic.limits.current();
+        if self.limits.replace(limits) != Some(limits) {
+            self.settled.clear();
+        }
+        let partitions = (0..topic.readable()).filter(|p| is_reachable(topic, *p));
+        let partitions: Vec<_> = partitions.collect();
+        let requests = partitions.iter().map(|p| commands::xlen(topic.stream(*p)));
+        let mut short = Vec::new();
+        for (&partition, length) in partitions.iter().zip(run_each(c, requests, timeout)?) {
+            // Publishers and lanes report a stream that cannot be read.
+            let Ok(length) = length else { continue };
+            if self.settled.get(&partition) == Some(&length) {
+                continue;
+            }
+            if limits.trim != Trim::None && length > limits.max_len {
+                self.due.insert(partition);
+            } else {
+                self.settled.insert(partition, length);
+                short.push(partition);
+            }
+        }
+        (self.due).extend(renew_small(c, topic, &short, Deadline::after(timeout))?);
+        Ok(())
+    }
+
+    fn serve_due(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        counts: &TrimCounters,
+        errors: &mut RoundErrors,
+        timeout: Duration,
+    ) -> Result<()> {
+        if self.due.is_empty() {
+            return Ok(());
+        }
+        let may_trim = self.scan_consumers(c, topic, errors, timeout)?;
+        for partition in self.due.clone() {
+            self.settled.remove(&partition);
+            if may_trim {
+                self.due.remove(&partition);
+            } else if topic.credit(partition).has_enough() {
+                continue;
+            }
+            if is_reachable(topic, partition) {
+                let counts = may_trim.then_some(counts);
+                errors.check(self.serve(c, topic, partition, counts, timeout))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Renews the credit of a partition, and trims it if there are `counts`.
+    fn serve(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        partition: u32,
+        counts: Option<&TrimCounters>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let stream = topic.stream(partition);
+        // Read first, so that a concurrent append is noticed later.
+        let length = commands::xlen(&stream).run(c, timeout)?;
+        let (backlog, low) = renew(c, topic, partition, Deadline::after(timeout))?;
+        let (Some(low), Some(counts)) = (low, counts) else {
+            return Ok(());
+        };
+        let limits = topic.limits.current();
+        let mut deleted = 0;
+        if length > limits.max_len {
+            deleted = trim_processed(c, stream.as_bytes(), low, &limits, timeout)?;
+            (counts.for_partition(&topic.name, partition)).add(TrimReason::MinId, deleted);
+        }
+        if backlog.messages == 0 {
+            (self.settled).insert(partition, length.saturating_sub(deleted));
+        }
+        Ok(())
+    }
+
+    /// Continues the scan for the consumers of other RedisEvents clients, unless a recent one has completed. Returns
+    /// whether they are known.
+    fn scan_consumers(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        errors: &mut RoundErrors,
+        timeout: Duration,
+    ) -> Result<bool> {
+        if self.scan_expiry.is_none_or(|at| at <= clock::now()) {
+            let new = || ConsumerScan::new(&topic.keys, Some(&topic.name));
+            self.scan.get_or_insert_with(new);
+        }
+        if let Some(mut scan) = self.scan.take_if(|scan| scan.next <= clock::now()) {
+            match scan.step(c, &topic.keys, timeout) {
+                Ok(found) => topic.add_unregistered_consumers(found),
+                // Never trimming would fill the server.
+                Err(e) if e.is_permanent_rejection() => {
+                    errors.add(e);
+                    scan.done = true;
+                }
+                Err(e) => return errors.check(Err(e)).map(|_: Option<()>| false),
+            }
+            if scan.done {
+                let lifetime = (scan.cooldown() * SCAN_LIFETIME_FACTOR).max(MIN_SCAN_LIFETIME);
+                self.scan_expiry = Some(clock::now() + lifetime);
+            } else {
+                self.scan = Some(scan);
+            }
+        }
+        // Later scans only add to the result of the first.
+        Ok(self.scan_expiry.is_some())
+    }
+
+    fn log(&mut self, topic: &Topic, errors: RoundErrors) {
+        if let Some(e) = errors.into_error().filter(|e| !e.is_retryable()) {
+            let rules = AclRules::of(AclRole::Trimming).any_topic(topic.keys.prefix());
+            log::warn_throttled!(
+                self.failure_log,
+                "cannot measure or trim the backlog, retrying: {} (event=backlog_check_failed topic={}){suppressed}",
+                rules.advise(e),
+                topic.name
+            );
+        }
+        for backlog in topic.backlogs().into_iter().map(|m| m.backlog) {
+            if !backlog.is_high() {
+                self.high.remove(&backlog.partition);
+            } else if self.high.insert(backlog.partition) {
+                log::warn_throttled!(self.high_log, "{backlog} (event=backlog_high){suppressed}");
+            }
+        }
+    }
+}
+
+/// Returns `false` for a partition on a cluster node that is down, which must not delay the others.
+fn is_reachable(topic: &Topic, partition: u32) -> bool {
+    topic.settings.co_locate_partitions
+        || (topic
+            .target
+            .for_key(topic.stream(partition).as_bytes())
+            .outage())
+        .is_none()
+}
+
+/// Deletes the entries before `low` that exceed the length limit, and returns their number. `timeout` is for each
+/// round trip.
+pub(crate) fn trim_processed(
+    c: &mut Connection,
+    stream: &[u8],
+    low: StreamId,
+    limits: &RetentionLimits,
+    timeout: Duration,
+) -> Result<u64> {
+    let operator = match limits.trim {
+        _ if low == StreamId::MIN => return Ok(0),
+        Trim::None => return Ok(0),
+        Trim::Approx => "~",
+        Trim::Exact => {
+            // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
+            let info = StreamInfo::without_bodies(c, stream, timeout)?;
+            if info.deleted >= info.first { "~" } else { "=" }
+        }
+    };
+    let mut deleted = 0;
+    loop {
+        let args = (low.to_string(), limits.max_len, operator);
+        match TRIM_PROCESSED.invoke::<u64>(c, stream, args, timeout)? {
+            0 => return Ok(deleted),
+            n => deleted += n,
+        }
+    }
+}

@@ -1,0 +1,568 @@
+//! Topics that keep their unprocessed messages, and reject publishes when the backlog is full.
+
+use std::thread;
+
+use streamlane::{
+    config::{Persist, StartFrom, TopicSettings, Trim, WhenFull},
+    health::{Rule, Status},
+    metrics::Value,
+    producer::Record,
+    testing::{PrivateCluster, PrivateServer},
+    *,
+};
+
+use crate::support::{retention::*, *};
+
+const LIMIT: u64 = 100;
+
+/// A topic with one consumer, `c`, whose progress the test controls.
+struct Fixture {
+    server: PrivateServer,
+    streams: Streams,
+    topic: String,
+    publisher: Publisher,
+}
+
+impl Fixture {
+    fn new(of_topic: TopicSettings) -> Self {
+        let fixture = Self::without_consumer(of_topic);
+        let registry = format!("re:c:{{{}}}", fixture.topic);
+        run_command(&fixture.server, &["HSET", &registry, "c", "positions"]);
+        fixture
+    }
+
+    fn without_consumer(of_topic: TopicSettings) -> Self {
+        let (server, topic) = (server(), unique_topic());
+        let streams = open_fast(&server.url(), &topic, of_topic);
+        Self {
+            publisher: streams.publisher(&topic).unwrap(),
+            server,
+            streams,
+            topic,
+        }
+    }
+
+    fn publish(&self, partition: u32, body: &str) -> Result<StreamId> {
+        self.publisher
+            .message("T", body)
+            .partition(partition)
+            .publish()
+    }
+
+    /// Publishes one batch to partition 0.
+    fn publish_batch(&self, n: u64, body: &str) -> Result<Vec<StreamId>> {
+        let batch = vec![Record::new("T", body).partition(0); n as usize];
+        self.publisher.publish_batch(&batch).into_iter().collect()
+    }
+
+    /// Publishes to partition 0 until it is full, and returns the stored IDs and the error.
+    fn fill(&self, body: &str) -> (Vec<StreamId>, Error) {
+        let mut ids = Vec::new();
+        loop {
+            match self.publish(0, body) {
+                Ok(id) => ids.push(id),
+                Err(e) if e.kind() == ErrorKind::TopicFull => return (ids, e),
+                Err(e) => panic!("{e}"),
+            }
+            assert!(ids.len() < 5000, "the backlog is not limited");
+        }
+    }
+
+    fn commit(&self, consumer: &str, id: StreamId) {
+        let key = format!("re:p:{{{}}}:{consumer}", self.topic);
+        run_command(&self.server, &["HSET", &key, "0", &id.to_string()]);
+    }
+
+    fn len(&self) -> u64 {
+        stream_len(&self.server, &self.topic, 0).cast_unsigned()
+    }
+
+    /// Waits until the background work has had several chances to trim.
+    fn wait_for_refreshes(&self) {
+        let start = call_count(&self.server, "hmget");
+        wait_until("refreshes", || {
+            call_count(&self.server, "hmget") >= start + 4
+        });
+    }
+}
+
+fn open_fast(url: &str, topic: &str, of_topic: TopicSettings) -> Streams {
+    let settings = Settings::default()
+        .connection_string(url)
+        .topic_refresh(SHORT);
+    Streams::open(settings.with_topic(topic, of_topic)).unwrap()
+}
+
+fn limited() -> TopicSettings {
+    TopicSettings::default().partitions(2).max_backlog(LIMIT)
+}
+
+/// A publish that is in flight during a measurement is not counted.
+#[track_caller]
+fn assert_near(stored: usize, limit: u64) {
+    assert!((limit..=limit + 2).contains(&(stored as u64)), "{stored}");
+}
+
+#[test]
+fn default_settings_keep_the_messages_of_a_stopped_consumer() {
+    let (server, seen) = (server(), Seen::default());
+    let streams = Streams::connect(server.url()).unwrap();
+    let start = || {
+        recording(streams.consumer("kept").name("c"), &seen)
+            .start()
+            .unwrap()
+    };
+    drop(start());
+    publish_batch(&streams, "kept", 0..50_000);
+    drop(streams);
+
+    let streams = Streams::connect(server.url()).unwrap();
+    let _consumer = recording(streams.consumer("kept").name("c"), &seen)
+        .start()
+        .unwrap();
+    assert_eq!(seen.wait_for(50_000), numbers(0..50_000));
+    let length = || stream_len(&server, "kept", 0) + stream_len(&server, "kept", 1);
+    wait_until("the consumer trims", || length() <= 10_100);
+    assert!(length() >= 10_000);
+}
+
+#[test]
+fn only_processed_messages_are_trimmed() {
+    for (trim, slack) in [(Trim::Exact, 0), (Trim::Approx, 100)] {
+        let f = Fixture::new(
+            TopicSettings::default()
+                .partitions(1)
+                .max_len(50)
+                .trim(trim),
+        );
+        let ids = f.publish_batch(1000, "x").unwrap();
+        let stream = stream_key(&f.topic, 0);
+        // A RedisEvents consumer, and a group with a pending message.
+        f.commit("foreign", ids[600]);
+        run_command(
+            &f.server,
+            &["XGROUP", "CREATE", &stream, "g", &ids[299].to_string()],
+        );
+        run_command(
+            &f.server,
+            &[
+                "XREADGROUP",
+                "GROUP",
+                "g",
+                "m",
+                "COUNT",
+                "1",
+                "STREAMS",
+                &stream,
+                ">",
+            ],
+        );
+        run_command(&f.server, &["XGROUP", "SETID", &stream, "g", "$"]);
+        let untracked = f
+            .streams
+            .consumer(&f.topic)
+            .name("live")
+            .persist(Persist::None)
+            .start_from(StartFrom::Now);
+        drop(recording(untracked, &Seen::default()).start().unwrap());
+        let expect = |kept: u64| {
+            // The last processed message may remain.
+            wait_until("trimmed", || f.len() <= kept + 1 + slack);
+            f.wait_for_refreshes();
+            assert!(f.len() >= kept, "{} of {kept} with {trim:?}", f.len());
+        };
+        expect(1000);
+        thread::sleep(2 * SECOND); // An earlier scan may have missed the foreign consumer.
+        f.commit("c", ids[999]);
+        expect(700);
+        run_command(&f.server, &["XACK", &stream, "g", &ids[300].to_string()]);
+        expect(400);
+        f.commit("foreign", ids[999]);
+        expect(50);
+    }
+}
+
+#[test]
+fn unprocessed_messages_do_not_expire() {
+    for has_consumer in [false, true] {
+        let (server, topic) = (server(), unique_topic());
+        add_expired_topic(&server, &topic, 100);
+        if has_consumer {
+            set_position(&server, &topic, "c", 9);
+        }
+        let of_topic = retention_settings(HOUR)
+            .max_len(10)
+            .when_full(WhenFull::Reject);
+        let streams = open_with_topic(&server.url(), &topic, of_topic);
+        assert_eq!(streams.admin().trim_now(&topic).unwrap()[0].unread, 0);
+        assert_eq!(
+            stream_len(&server, &topic, 0),
+            if has_consumer { 91 } else { 100 }
+        );
+    }
+}
+
+#[test]
+fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
+    let f = Fixture::new(limited());
+    let (ids, e) = f.fill("x");
+    assert_near(ids.len(), LIMIT);
+    assert!(e.is_retryable() && e.outcome() == Outcome::NotApplied);
+    for part in [
+        "slowest consumer is c;",
+        "consumers delete",
+        "--max-backlog",
+        "drop_oldest",
+    ] {
+        assert!(e.to_string().contains(part), "{e}");
+    }
+    let apis = publish_apis(&f.streams, &f.topic);
+    let to = |partition| TestMessage {
+        key: "k",
+        body: "x",
+        partition: Some(partition),
+    };
+    for (name, publish) in apis.iter().filter(|(name, _)| *name != "buffered") {
+        let keys = command_int(&f.server, &["DBSIZE"]);
+        assert_publish_fails(publish(to(0)), ErrorKind::TopicFull, Outcome::NotApplied);
+        assert_eq!(command_int(&f.server, &["DBSIZE"]), keys, "{name}");
+        publish(to(1)).unwrap();
+    }
+    let mut dedicated = f.publisher.dedicated();
+    let published = dedicated.message("T", "x").partition(0).publish();
+    assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
+    assert_eq!(f.len(), ids.len() as u64);
+
+    f.commit("c", ids[49]);
+    wait_up_to(SECOND + SCHEDULING_SLACK, "room", || {
+        f.publish(0, "x").is_ok()
+    });
+    assert_near(f.fill("x").0.len() + 1 + ids.len() - 50, LIMIT);
+}
+
+#[test]
+fn topic_without_consumers_recommends_dropping() {
+    let f = Fixture::without_consumer(limited().max_len(10));
+    let (ids, e) = f.fill("x");
+    assert!(
+        e.to_string().contains("no consumer stores its progress"),
+        "{e}"
+    );
+    f.wait_for_refreshes();
+    assert_eq!(f.len(), ids.len() as u64);
+
+    let alter = f
+        .streams
+        .admin()
+        .alter(&f.topic)
+        .when_full(WhenFull::DropOldest);
+    assert_eq!(alter.apply().unwrap_err().kind(), ErrorKind::Argument);
+    alter.force().apply().unwrap();
+    wait_until("the publisher follows", || f.publish(0, "x").is_ok());
+    f.publish_batch(1000, "x").unwrap();
+    assert!(f.len() <= 110);
+}
+
+#[test]
+fn any_room_admits_a_whole_batch_or_transaction() {
+    let f = Fixture::new(limited());
+    f.publish_batch(LIMIT - 1, "x").unwrap();
+    let ids = f.publish_batch(2000, "x").unwrap();
+    assert_eq!(
+        f.publish_batch(1, "x").unwrap_err().kind(),
+        ErrorKind::TopicFull
+    );
+
+    f.commit("c", ids[ids.len() - LIMIT as usize]);
+    let outbox = f.streams.outbox(&f.topic).unwrap();
+    let commit = || {
+        let publish = |_| Record::new("T", "x").partition(0);
+        (0..500)
+            .map(publish)
+            .fold(outbox.transaction(), |t, m| t.publish(m))
+            .commit()
+    };
+    wait_until("room", || commit().is_ok());
+    assert_eq!(f.len(), LIMIT - 1 + 2500);
+}
+
+#[test]
+fn processed_messages_do_not_count() {
+    const BYTES: u64 = 1 << 20;
+    let large = "x".repeat(4096);
+    // The limit is reached by count or by size, after a short or a long run of processed messages.
+    for (max_backlog, body, expected) in [(1000, "x", 1000), (1 << 30, &*large, BYTES / 4096)] {
+        for (history, old_body) in [(50, "x"), (3000, "x"), (600, &*large)] {
+            let of_topic = limited().max_backlog(max_backlog).max_backlog_bytes(BYTES);
+            let f = Fixture::new(of_topic.max_len(100_000));
+            f.commit(
+                "c",
+                *f.publish_batch(history, old_body).unwrap().last().unwrap(),
+            );
+            wait_until("room", || f.publish(0, body).is_ok());
+            let mut ids = f.publish_batch(expected / 2, body).unwrap();
+            ids.extend(f.fill(body).0);
+            // The server rounds each allocation up.
+            let range = expected * 2 / 3..=expected + 2;
+            assert!(
+                range.contains(&(ids.len() as u64)),
+                "{} after {history}",
+                ids.len()
+            );
+
+            f.commit("c", ids[99]);
+            wait_until("room", || f.publish(0, body).is_ok());
+            let more = f.fill(body).0.len();
+            assert!(
+                more >= 95 && range.contains(&((ids.len() - 100 + more) as u64)),
+                "{more}"
+            );
+            assert_eq!(f.len(), history + (ids.len() + more + 2) as u64);
+            assert!(f.streams.admin().backlogs(&f.topic).unwrap()[0].is_full());
+        }
+    }
+}
+
+#[test]
+fn size_limit_holds_for_mixed_sizes() {
+    let f = Fixture::new(
+        TopicSettings::default()
+            .partitions(1)
+            .max_backlog_bytes(4 << 20),
+    );
+    f.publish_batch(5000, "x").unwrap();
+    let stored = f.fill(&"x".repeat(100_000)).0.len();
+    assert!((30..=44).contains(&stored), "{stored}");
+}
+
+#[test]
+fn buffered_messages_wait_in_order_while_other_partitions_continue() {
+    let f = Fixture::new(limited());
+    let (ids, _) = f.fill("x");
+    let buffered = f.streams.buffered(&f.topic).unwrap();
+    for body in numbers(0..50) {
+        for partition in [0, 1] {
+            buffered
+                .enqueue(&Record::new("T", &body).partition(partition))
+                .unwrap();
+        }
+    }
+    wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 50);
+    let report = buffered.flush(SECOND / 2);
+    assert_eq!((report.queued, report.refused), (50, 0));
+    assert_eq!(report.error.unwrap().kind(), ErrorKind::TopicFull);
+
+    f.commit("c", ids[ids.len() - 1]);
+    assert_eq!(buffered.flush(SECOND + SCHEDULING_SLACK).stored, 50);
+    assert_eq!(
+        stored_bodies(&f.server, &f.topic, 0)[ids.len()..],
+        numbers(0..50)
+    );
+
+    f.fill("x");
+    buffered
+        .enqueue(&Record::new("T", "last").partition(0))
+        .unwrap();
+    assert_eq!(buffered.close(SECOND / 2).undelivered.len(), 1);
+}
+
+#[test]
+fn due_messages_stay_scheduled_while_other_partitions_continue() {
+    let f = Fixture::new(limited().max_backlog(300));
+    let ids = f.publish_batch(300, "x").unwrap();
+    let schedule = |partition, body: &str| {
+        let message = f.publisher.message("T", body).partition(partition);
+        message.deliver_after(SOON).publish().unwrap();
+    };
+    // More than one call of the script reads.
+    numbers(0..250).iter().for_each(|body| schedule(0, body));
+    schedule(1, "other");
+    wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 1);
+    assert_eq!(f.len(), 300);
+
+    f.commit("c", ids[299]);
+    wait_up_to(SECOND + SCHEDULING_SLACK, "resumed", || f.len() > 300);
+    wait_until("all", || f.len() == 550);
+    assert_eq!(
+        stored_bodies(&f.server, &f.topic, 0)[300..],
+        numbers(0..250)
+    );
+}
+
+in_modes!(handler_publishes_to_its_own_full_topic: ordered, ordered_batch, work_queue, pool, leased_queue, polling);
+
+fn handler_publishes_to_its_own_full_topic(mode: Mode) {
+    let f = Fixture::without_consumer(limited().partitions(1).max_backlog(5));
+    f.publish_batch(10, "first").unwrap();
+    // Another client of the same process.
+    let other = open_fast(&f.server.url(), &f.topic, TopicSettings::default());
+    let (publisher, buffered) = (
+        other.publisher(&f.topic).unwrap(),
+        other.buffered(&f.topic).unwrap(),
+    );
+    let seen = Seen::default();
+    let record = seen.clone();
+    let handler = move |m: &Message<'_>| -> HandlerResult {
+        if m.body() == b"first" {
+            publisher.publish("", "T", "blocking")?;
+            buffered.enqueue(&Record::new("T", "buffered"))?;
+            assert!(buffered.flush(WAIT_TIMEOUT).error.is_none());
+        }
+        record.push(body_text(m));
+        Ok(())
+    };
+    let builder = mode.configure(f.streams.consumer(&f.topic));
+    if mode.is_polled {
+        let mut consumer = builder.start_polling().unwrap();
+        wait_until("all messages", || {
+            if let Some(batch) = consumer.poll(SOON).unwrap() {
+                batch.each(&handler);
+            }
+            seen.len() >= 30
+        });
+    } else {
+        let _consumer = mode.set_handler(builder, handler).start().unwrap();
+        seen.wait_for(30);
+    }
+    assert_eq!(f.len(), 30);
+}
+
+#[test]
+fn recorded_choice_decides() {
+    use WhenFull::{DropOldest, Reject};
+    // The creator's setting, or `None` for RedisEvents; the setting of a later process; whether it keeps messages.
+    for (created, later, keeps) in [
+        (Some(None), None, true),
+        (Some(None), Some(DropOldest), true),
+        (Some(Some(DropOldest)), None, false),
+        (Some(Some(DropOldest)), Some(Reject), true),
+        (None, None, false),
+        (None, Some(Reject), true),
+    ] {
+        let (server, topic) = (server(), unique_topic());
+        let with = |when_full| {
+            let mut of_topic = TopicSettings::default().partitions(1).max_len(10);
+            of_topic.when_full = when_full;
+            of_topic
+        };
+        match created {
+            Some(choice) => assert!(connect_admin(&server).create(&topic, with(choice)).unwrap()),
+            None => add_old_topic(&server, &topic, 1),
+        }
+        let streams = open_fast(&server.url(), &topic, with(later));
+        let publisher = streams.publisher(&topic).unwrap();
+        publisher.publish("k", "T", "x").unwrap();
+        // The process restores the choice, or its absence.
+        let meta = format!("re:m:{{{topic}}}");
+        run_command(&server, &["DEL", &meta]);
+        wait_until("restored", || {
+            command_int(&server, &["HEXISTS", &meta, "partitions"]) == 1
+        });
+        publish_batch(
+            &open_fast(&server.url(), &topic, with(None)),
+            &topic,
+            0..1000,
+        );
+        assert_eq!(
+            stream_len(&server, &topic, 0) > 1000,
+            keeps,
+            "{created:?} {later:?}"
+        );
+    }
+}
+
+#[test]
+fn lowering_a_limit_deletes_only_processed_messages() {
+    let f = Fixture::new(TopicSettings::default().partitions(1));
+    let ids = f.publish_batch(1000, "x").unwrap();
+    f.commit("c", ids[399]);
+    let alter = f
+        .streams
+        .admin()
+        .alter(&f.topic)
+        .max_len(10)
+        .max_backlog(10);
+    let preview = alter.preview().unwrap();
+    assert_eq!((preview.deleted, preview.unprocessed), (400, 0));
+    alter.apply().unwrap();
+    assert_eq!(f.len(), 600);
+    wait_until("the publisher follows", || f.publish(0, "x").is_err());
+}
+
+#[test]
+fn health_and_metrics_warn_before_the_backlog_is_full() {
+    let f = Fixture::new(limited());
+    let used = || {
+        let mut used = None;
+        f.streams.metrics().visit(&mut |sample| {
+            if let ("streams.backlog.used", Value::Gauge(percent)) =
+                (sample.instrument.name, &sample.value)
+            {
+                used.get_or_insert(*percent);
+            }
+        });
+        used
+    };
+    let ids = f.publish_batch(79, "x").unwrap();
+    wait_until("79%", || used() == Some(79.0));
+    assert_eq!(f.streams.health().status, Status::Healthy);
+
+    f.publish(0, "x").unwrap();
+    wait_until("degraded", || f.streams.health().rule == Rule::BacklogHigh);
+    wait_for_log(&["event=backlog_high", &f.topic, "slowest consumer is c;"]);
+
+    f.fill("x");
+    let health = f.streams.health();
+    assert_eq!(
+        (health.status, health.rule),
+        (Status::Unhealthy, Rule::TopicFull)
+    );
+
+    f.commit("c", ids[78]);
+    wait_until("healthy", || f.streams.health().status == Status::Healthy);
+}
+
+#[test]
+fn trimming_frees_a_server_that_is_out_of_memory() {
+    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
+    let ids = f.publish_batch(2000, &"x".repeat(4096)).unwrap();
+    run_command(&f.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
+    assert_eq!(f.publish(0, "x").unwrap_err().server_code(), Some("OOM"));
+    let consumer = recording(f.streams.consumer(&f.topic).name("c"), &Seen::default());
+    let _consumer = consumer.start().unwrap();
+    wait_until("memory is free", || f.publish(0, "x").is_ok());
+    assert!(f.len() < ids.len() as u64);
+}
+
+#[test]
+fn spread_topic_limits_and_trims_each_partition() {
+    let (cluster, seen) = (PrivateCluster::start(3, 0).unwrap(), Seen::default());
+    let of_topic = limited().partitions(6).max_len(1).trim(Trim::Exact);
+    let streams = open_fast(
+        &cluster.url(),
+        "spread",
+        of_topic.co_locate_partitions(false),
+    );
+    let publisher = streams.publisher("spread").unwrap();
+    let publish = |p| publisher.message("T", "x").partition(p).publish();
+    let mut stored = 0;
+    for partition in 0..6 {
+        let accepted = (0..200).take_while(|_| publish(partition).is_ok()).count();
+        assert_near(accepted, LIMIT);
+        stored += accepted;
+    }
+    let _consumer = recording(streams.consumer("spread").name("c"), &seen)
+        .start()
+        .unwrap();
+    seen.wait_for(stored);
+    wait_until("trimmed", || {
+        streams
+            .admin()
+            .describe("spread")
+            .unwrap()
+            .unwrap()
+            .entries()
+            == 6
+    });
+    (0..6).for_each(|p| wait_until("room", || publish(p).is_ok()));
+}
