@@ -161,6 +161,15 @@ impl Relay {
         self.shared.changed.notify_all();
     }
 
+    /// Sets a fault for both directions of one connection, unless it is closed. Connections are
+    /// numbered from 1 to [`accepted`](Self::accepted).
+    pub fn fault_connection(&self, number: u64, fault: Fault) {
+        if let Some(link) = self.shared.state.lock().links.get_mut(&number) {
+            link.faults = [fault; 2];
+        }
+        self.shared.changed.notify_all();
+    }
+
     /// Sets a fault for one direction of new connections.
     pub fn fault_new(&self, direction: Direction, fault: Fault) {
         self.shared.state.lock().faults[direction as usize] = fault;

@@ -1,4 +1,4 @@
-//! Primaries with one replica each. Clients, replicas and sentinels reach a server through its relay.
+//! Primaries with their replicas. Clients, replicas and sentinels reach a server through its relay.
 
 use std::{net::Ipv4Addr, thread};
 
@@ -16,7 +16,7 @@ const ANNOUNCED_PORTS: [&str; 3] = [
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Topology {
-    /// A primary and its replica. The test promotes and demotes them.
+    /// A primary and its replicas. The test promotes and demotes them.
     Standalone,
     Sentinel,
     Cluster,
@@ -25,9 +25,11 @@ pub(super) enum Topology {
 pub(super) struct Deployment {
     topology: Topology,
     tls: bool,
+    /// The number of replicas of each primary.
+    replicas: usize,
     cluster: Option<PrivateCluster>,
     /// The servers, unless they belong to the cluster.
-    pair: Vec<PrivateServer>,
+    servers: Vec<PrivateServer>,
     sentinels: Vec<PrivateServer>,
     relays: Vec<Relay>,
 }
@@ -60,7 +62,7 @@ impl Node<'_> {
         );
     }
 
-    fn port(self) -> u16 {
+    pub(super) fn port(self) -> u16 {
         self.relay.addr().port()
     }
 
@@ -82,12 +84,20 @@ impl Node<'_> {
 }
 
 impl Deployment {
-    pub(super) fn start(topology: Topology, base: &ServerBuilder, tls: bool) -> Self {
+    pub(super) fn start(
+        topology: Topology,
+        base: &ServerBuilder,
+        tls: bool,
+        replicas: usize,
+    ) -> Self {
         let builder = base
             .clone()
             .tcp()
             .config(format!("user app on >{PASSWORD} ~* +@all"))
             .config("repl-diskless-sync no")
+            // A replica reconnects after this time if its packets are dropped.
+            .config("repl-timeout 10")
+            .config("repl-ping-replica-period 1")
             .config("replica-priority 0")
             .config("cluster-replica-no-failover yes")
             .config("cluster-allow-replica-migration no");
@@ -95,7 +105,8 @@ impl Deployment {
             topology,
             tls,
             cluster: None,
-            pair: Vec::new(),
+            replicas,
+            servers: Vec::new(),
             sentinels: Vec::new(),
             relays: Vec::new(),
         };
@@ -105,10 +116,10 @@ impl Deployment {
                 builder
                     .arg("--cluster-node-timeout")
                     .arg(if tls { "3000" } else { "1500" });
-            this.cluster = Some(PrivateCluster::start_with(&builder, 3, 1).unwrap());
+            this.cluster = Some(PrivateCluster::start_with(&builder, 3, replicas).unwrap());
         } else {
-            this.pair
-                .resize_with(2, || builder.clone().start().unwrap());
+            this.servers
+                .resize_with(1 + replicas, || builder.clone().start().unwrap());
         }
         let relay =
             |s: &PrivateServer| Relay::to_addr((Ipv4Addr::LOCALHOST, s.port()).into()).unwrap();
@@ -119,7 +130,7 @@ impl Deployment {
             }
         }
         if topology != Topology::Cluster {
-            this.node(1).replicate(this.node(0));
+            (1..=replicas).for_each(|n| this.node(n).replicate(this.node(0)));
         }
         if topology == Topology::Sentinel {
             let builder = sentinel_for(base.clone(), this.node(0).port())
@@ -151,14 +162,15 @@ impl Deployment {
         self.cluster.as_ref().unwrap()
     }
 
+    /// Returns any sentinel but the first, which the test needs during a failover.
     pub(super) fn sentinel(&self, n: usize) -> &PrivateServer {
-        &self.sentinels[n % self.sentinels.len()]
+        &self.sentinels[1 + n % 2]
     }
 
     fn servers(&self) -> &[PrivateServer] {
         self.cluster
             .as_ref()
-            .map_or(&self.pair, PrivateCluster::nodes)
+            .map_or(&self.servers, PrivateCluster::nodes)
     }
 
     fn node(&self, index: usize) -> Node<'_> {
@@ -172,11 +184,31 @@ impl Deployment {
         (0..self.relays.len()).map(|index| self.node(index))
     }
 
-    /// Returns the primary and the replica of a shard. `n` wraps around.
+    fn shards(&self) -> usize {
+        self.relays.len() / (1 + self.replicas)
+    }
+
+    /// Returns the primary of a shard, followed by its replicas. `n` wraps around.
+    pub(super) fn members(&self, n: usize) -> Vec<Node<'_>> {
+        let mut all: Vec<_> = self
+            .nodes()
+            .skip(n % self.shards())
+            .step_by(self.shards())
+            .collect();
+        all.sort_by_cached_key(|node| !node.is_primary());
+        all
+    }
+
+    /// Returns the primary and one replica of a shard. `n` selects both, and wraps around.
     pub(super) fn shard(&self, n: usize) -> [Node<'_>; 2] {
-        let shards = self.relays.len() / 2;
-        let [a, b] = [0, shards].map(|offset| self.node(n % shards + offset));
-        if a.is_primary() { [a, b] } else { [b, a] }
+        let members = self.members(n);
+        [members[0], members[1 + n % self.replicas]]
+    }
+
+    /// Runs a command on the primary that has `key`.
+    pub(super) fn command(&self, key: &str, args: &[&str]) {
+        let owner = self.cluster.as_ref().map(|c| c.owner(key).unwrap());
+        run_command(owner.unwrap_or_else(|| self.shard(0)[0].server), args);
     }
 
     /// Restarts a killed server. It has no data, or the data of its last full synchronization.
@@ -217,25 +249,26 @@ impl Deployment {
     pub(super) fn wait_for_promotion(&self, replica: Node<'_>) {
         wait_for("the promotion", || {
             replica.is_primary()
-                && (self.sentinels.is_empty()
-                    || self
-                        .sentinels
-                        .iter()
-                        .any(|s| announced_port(s) == replica.port()))
+                && self
+                    .sentinels
+                    .first()
+                    .is_none_or(|s| announced_port(s) == replica.port())
         });
     }
 
-    /// Waits until every primary has a synchronized replica, and all servers agree on the roles.
+    /// Waits until all replicas are synchronized, and all servers agree on the roles.
     pub(super) fn wait_until_stable(&self) {
-        for n in 0..self.relays.len() / 2 {
+        for n in 0..self.shards() {
             wait_for("replication", || {
-                let [primary, replica] = self.shard(n);
-                let offset = primary.offset();
-                replica.info("master_link_status") == "up"
-                    && primary.info("slave0").contains("state=online")
-                    && replica.info("master_replid") == primary.info("master_replid")
-                    && replica.offset() >= offset
-                    && self.is_announced(primary, replica)
+                let members = self.members(n);
+                let (primary, offset) = (members[0], members[0].offset());
+                members[1..].iter().enumerate().all(|(i, replica)| {
+                    replica.info("master_link_status") == "up"
+                        && primary.info(&format!("slave{i}")).contains("state=online")
+                        && replica.info("master_replid") == primary.info("master_replid")
+                        && replica.offset() >= offset
+                        && self.is_announced(primary, *replica)
+                })
             });
         }
     }
@@ -260,7 +293,8 @@ impl Deployment {
             let state = run_command(sentinel, &["SENTINEL", "MASTER", SERVICE]);
             let field = |name| queue::xinfo_field(&state, name).text();
             field("port") == primary.port().to_string()
-                && ["flags", "num-slaves", "num-other-sentinels"].map(field) == ["master", "1", "2"]
+                && ["flags", "num-slaves", "num-other-sentinels"].map(field)
+                    == ["master", &self.replicas.to_string(), "2"]
         })
     }
 }

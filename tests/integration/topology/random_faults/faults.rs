@@ -1,13 +1,13 @@
 //! The faults and their random order.
 
-use std::{thread, time::Duration};
+use std::{sync::Mutex, thread, time::Duration};
 
-use streamlane::testing::{Direction, Fault, Reply};
+use streamlane::testing::{Direction, Fault, Relay, Reply};
 
 use super::deployment::{Deployment, Node, Topology, shorten_timers};
 use crate::support::{rng::Rng, *};
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FaultKind {
     /// The primary has an outage, and returns after its replica has taken over.
     Failover(Outage),
@@ -21,6 +21,8 @@ enum FaultKind {
     LaggingReplica,
     /// The primary executes commands, but its replies are lost and its connections are reset.
     LostReplies,
+    /// One in eight open connections loses all packets from now on, as in a NAT.
+    DropConnections,
     OutOfMemory,
     KillSentinel,
     /// The slot of a stream stays half migrated for the duration.
@@ -55,10 +57,11 @@ impl Outage {
     }
 }
 
-/// Draws every kind of fault once before it repeats any.
+/// Draws every kind of fault once before it repeats any. A second fault overlaps half of them.
 pub(super) struct Schedule {
     rng: Rng,
     kinds: Vec<FaultKind>,
+    second_kinds: Vec<FaultKind>,
     remaining: Vec<FaultKind>,
 }
 
@@ -76,16 +79,30 @@ impl Schedule {
             FaultKind::Replica(Outage::Pause),
             FaultKind::LaggingReplica,
             FaultKind::LostReplies,
+            FaultKind::DropConnections,
             FaultKind::OutOfMemory,
+        ];
+        // These need no commands to a server that the first fault may have stopped.
+        let mut second_kinds = vec![
+            FaultKind::Primary(Outage::Partition),
+            FaultKind::LostReplies,
+            FaultKind::DropConnections,
         ];
         match topology {
             Topology::Standalone => {}
-            Topology::Sentinel => kinds.push(FaultKind::KillSentinel),
-            Topology::Cluster => kinds.extend([FaultKind::Reshard; 3]),
+            Topology::Sentinel => {
+                kinds.push(FaultKind::KillSentinel);
+                second_kinds.push(FaultKind::KillSentinel);
+            }
+            Topology::Cluster => {
+                kinds.extend([FaultKind::Reshard; 3]);
+                second_kinds.push(FaultKind::Primary(Outage::Pause));
+            }
         }
         Self {
             rng,
             kinds,
+            second_kinds,
             remaining: Vec::new(),
         }
     }
@@ -95,11 +112,39 @@ impl Schedule {
             self.remaining.clone_from(&self.kinds);
         }
         let at = self.rng.below(self.remaining.len() as u64);
-        PlannedFault {
+        let mut first = PlannedFault {
             kind: self.remaining.swap_remove(at as usize),
-            target: self.rng.below(60) as usize,
+            target: self.rng.below(120) as usize,
             delay: self.rng.ms(0..200),
             duration: self.rng.ms(200..1200),
+            second: None,
+        };
+        let at = self.rng.below(2 * self.second_kinds.len() as u64);
+        let kind = self
+            .second_kinds
+            .get(at as usize)
+            .filter(|kind| **kind != first.kind);
+        first.second = kind.map(|&kind| {
+            Box::new(PlannedFault {
+                kind,
+                target: self.rng.below(120) as usize,
+                delay: self.rng.ms(0..first.duration.as_millis() as u64),
+                duration: self.rng.ms(200..2500),
+                second: None,
+            })
+        });
+        first
+    }
+}
+
+/// The connections that [`FaultKind::DropConnections`] has selected. Dropping this closes them.
+#[derive(Default)]
+pub(super) struct Dropped<'a>(Mutex<Vec<(&'a Relay, u64)>>);
+
+impl Drop for Dropped<'_> {
+    fn drop(&mut self) {
+        for (relay, number) in self.0.get_mut().unwrap() {
+            relay.fault_connection(*number, Fault::CutAfter(0));
         }
     }
 }
@@ -109,15 +154,52 @@ pub(super) struct PlannedFault {
     kind: FaultKind,
     /// Selects the shard, sentinel or stream.
     target: usize,
-    /// The time between the last recovery and this fault.
+    /// The time since the last recovery, or since the start of the first fault.
     pub(super) delay: Duration,
     duration: Duration,
+    second: Option<Box<Self>>,
 }
 
 impl PlannedFault {
-    /// Causes the fault and removes it. Calls `on_promotion` before a replaced primary returns.
-    pub(super) fn inject(&self, deployment: &Deployment, on_promotion: impl FnOnce()) {
-        let [primary, replica] = deployment.shard(self.target);
+    pub(super) fn overlaps(&self) -> bool {
+        self.second.is_some()
+    }
+
+    /// Causes the faults and removes them. Calls `on_promotion` before a replaced primary returns.
+    pub(super) fn inject<'a>(
+        &self,
+        deployment: &'a Deployment,
+        on_promotion: impl FnOnce(),
+    ) -> Dropped<'a> {
+        let (dropped, shard) = (Dropped::default(), deployment.shard(self.target));
+        thread::scope(|s| {
+            if let Some(second) = &self.second {
+                // It hits the primary of another shard, or else the replica that may be promoted.
+                let other = match (second.kind, deployment.topology()) {
+                    (FaultKind::DropConnections, _) => deployment.shard(second.target)[0],
+                    (_, Topology::Cluster) => {
+                        deployment.shard(self.target + 1 + second.target % 2)[0]
+                    }
+                    _ => shard[1],
+                };
+                let dropped = &dropped;
+                s.spawn(move || {
+                    thread::sleep(second.delay);
+                    second.inject_into(deployment, [other; 2], dropped, || {});
+                });
+            }
+            self.inject_into(deployment, shard, &dropped, on_promotion);
+        });
+        dropped
+    }
+
+    fn inject_into<'a>(
+        &self,
+        deployment: &Deployment,
+        [primary, replica]: [Node<'a>; 2],
+        dropped: &Dropped<'a>,
+        on_promotion: impl FnOnce(),
+    ) {
         let hold = || thread::sleep(self.duration);
         match self.kind {
             FaultKind::Failover(outage) => self.fail_over(deployment, Some(outage), on_promotion),
@@ -146,6 +228,16 @@ impl PlannedFault {
                     .fault_existing(Direction::Replies, Fault::Swallow);
                 hold();
                 primary.relay.reset();
+            }
+            FaultKind::DropConnections => {
+                for number in (1..=primary.relay.accepted())
+                    .skip(self.target % 8)
+                    .step_by(8)
+                {
+                    primary.relay.fault_connection(number, Fault::BlackHole);
+                    dropped.0.lock().unwrap().push((primary.relay, number));
+                }
+                hold();
             }
             FaultKind::OutOfMemory => {
                 primary.set("maxmemory", "1");
@@ -183,6 +275,8 @@ impl PlannedFault {
         on_promotion: impl FnOnce(),
     ) {
         let [primary, replica] = deployment.shard(self.target);
+        let mut others = deployment.members(self.target).split_off(1);
+        others.retain(|other| other.port() != replica.port());
         replica.allow_promotion(true);
         if let Some(outage) = outage {
             outage.begin(primary);
@@ -200,6 +294,11 @@ impl PlannedFault {
         }
         deployment.wait_for_promotion(replica);
         replica.allow_promotion(false);
+        if deployment.topology() == Topology::Standalone {
+            others
+                .into_iter()
+                .for_each(|other| other.replicate(replica));
+        }
         on_promotion();
         if let Some(outage) = outage {
             outage.end(primary);

@@ -1,14 +1,19 @@
 //! Injects random faults into each kind of deployment while all publishers and delivery modes run.
 //!
-//! `STREAMLANE_FAULTS` is the total number of faults of the six tests. `STREAMLANE_SEED` repeats the
-//! order, targets and durations of the faults, but not the scheduling of threads. Each test prints
-//! its row of the table in `src/docs/failover.md`.
+//! `STREAMLANE_FAULTS` is the total number of faults of the six tests, which use short timeouts. With
+//! `STREAMLANE_FAULT_SECONDS`, they run for that time with the default timeouts instead.
+//! `STREAMLANE_SEED` repeats the order, targets and durations of the faults, but not the scheduling of
+//! threads. Each test prints its row of the table in `src/docs/failover.md`.
 
 mod deployment;
 mod faults;
 mod workload;
 
-use std::{sync::Mutex, thread, time::Duration};
+use std::{
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
 
 use rustls::crypto::ring;
 use streamlane::{Settings, testing::PrivateServer};
@@ -16,7 +21,7 @@ use streamlane::{Settings, testing::PrivateServer};
 use self::{
     deployment::{Deployment, PASSWORD, Topology},
     faults::Schedule,
-    workload::Workload,
+    workload::{Timeouts, Workload},
 };
 use crate::support::{rng::Rng, tls::Pki, *};
 
@@ -39,6 +44,10 @@ fn run(topology: Topology, tls: bool) {
     let index = topology as u64 * 2 + u64::from(tls);
     let count =
         (number_from_env("STREAMLANE_FAULTS").unwrap_or(DEFAULT_FAULTS) + index) / DEPLOYMENTS;
+    let run_time = number_from_env("STREAMLANE_FAULT_SECONDS").map(Duration::from_secs);
+    let timeouts = run_time.map_or(Timeouts::Short, |_| Timeouts::Default);
+    // This covers both layouts, and limits the number of TLS handshakes.
+    let replicas = if tls { 1 } else { 2 };
     let mut rng = Rng::new(&name);
     // Each deployment gets a different schedule from the same seed.
     for _ in 0..index {
@@ -50,7 +59,7 @@ fn run(topology: Topology, tls: bool) {
     let builder = pki
         .as_ref()
         .map_or_else(PrivateServer::builder, Pki::server);
-    let deployment = Deployment::start(topology, &builder, tls);
+    let deployment = Deployment::start(topology, &builder, tls, replicas as usize);
     let mut settings = Settings::default().connection_string(deployment.url());
     let mut secrets = vec![PASSWORD.to_owned()];
     if let Some(pki) = &pki {
@@ -67,27 +76,39 @@ fn run(topology: Topology, tls: bool) {
         settings,
         &format!("faults{index}"),
         topology == Topology::Cluster,
+        replicas,
+        timeouts,
     );
     drop(starting);
     workload.wait_for_recovery();
 
     let (mut schedule, mut slowest) = (Schedule::new(rng, topology), Duration::ZERO);
-    for n in 1..=count {
+    let (start, mut n, mut overlaps) = (Instant::now(), 0, 0);
+    let continues = |n| run_time.map_or(n < count, |time| start.elapsed() < time);
+    while continues(n) {
         let fault = schedule.next_fault();
-        eprintln!("{name} {n}/{count}: {fault:?}");
+        (n, overlaps) = (n + 1, overlaps + u32::from(fault.overlaps()));
+        eprintln!("{name} {n}: {fault:?}");
         thread::sleep(fault.delay);
         let mut switch = Duration::ZERO;
-        fault.inject(&deployment, || switch = workload.wait_for_switch());
+        let _dropped = fault.inject(&deployment, || switch = workload.wait_for_switch());
         deployment.wait_until_stable();
         let recovery = workload.wait_for_recovery();
-        eprintln!("{name} {n}/{count}: switched in {switch:.1?}, recovered in {recovery:.1?}");
+        eprintln!("{name} {n}: switched in {switch:.1?}, recovered in {recovery:.1?}");
         slowest = slowest.max(switch).max(recovery);
+        if run_time.is_some() || !continues(n) {
+            workload.check_gap_detection(&deployment);
+            eprintln!(
+                "{name} {n}: healthy after {:.1?} more",
+                workload.wait_for_health()
+            );
+        }
     }
 
     let diagnostics = workload.diagnostics();
     let totals = workload.finish();
     eprintln!(
-        "| {name} | {count} | {} | {} | {} | {:.1} s |",
+        "| {name} | {replicas} | {n} | {overlaps} | {} | {} | {} | {:.1} s |",
         totals.messages,
         totals.lost,
         totals.duplicated,

@@ -9,18 +9,30 @@ use std::{
 
 use streamlane::{
     config::{Delivery, TopicSettings},
+    consumer::GapCause,
+    health::Rule,
     idempotency::SourcePosition,
     producer::{Publish, Record},
     testing::{Checker, Event, Kind, Report, Rules, now_ns},
     *,
 };
 
+use super::deployment::{Deployment, Topology};
 use crate::support::*;
 
 /// The time between two rounds of a publisher. A round has one message for each partition.
 const ROUND_INTERVAL: Duration = ms(400);
 /// Recovery times are reported but not asserted, because they depend on the load of the machine.
-const PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
+const PROGRESS_TIMEOUT: Duration = Duration::from_mins(2);
+/// The partitions of the topic that tests gap detection.
+const GAP_PARTITIONS: u32 = 3;
+const GAP_MODES: [Delivery; 2] = [Delivery::Ordered, Delivery::WorkQueue];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Timeouts {
+    Short,
+    Default,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Api {
@@ -145,23 +157,38 @@ impl TopicRecord {
         }
     }
 
-    fn consume(self: &Arc<Self>, streams: &Streams, mode: Delivery) -> Consumer {
-        retry(|| self.try_consume(streams, mode))
+    fn consume(
+        self: &Arc<Self>,
+        streams: &Streams,
+        mode: Delivery,
+        timeouts: Timeouts,
+    ) -> Consumer {
+        retry(|| self.try_consume(streams, mode, timeouts))
     }
 
-    fn try_consume(self: &Arc<Self>, streams: &Streams, mode: Delivery) -> Result<Consumer> {
+    fn try_consume(
+        self: &Arc<Self>,
+        streams: &Streams,
+        mode: Delivery,
+        timeouts: Timeouts,
+    ) -> Result<Consumer> {
         let mut builder = streams
             .consumer(&*self.topic)
             .name(format!("{mode:?}"))
             .delivery(mode);
-        if mode != Delivery::Ordered {
-            builder = builder.claim_idle(2 * SECOND).claim_interval(ms(1500));
+        if timeouts == Timeouts::Short {
+            if mode != Delivery::Ordered {
+                builder = builder.claim_idle(2 * SECOND).claim_interval(ms(1500));
+            }
+            // Only the leases of the second instance expire during a failover.
+            let is_second = streams.settings().pod_name.as_deref() == Some("b");
+            let ttl = if is_second { 4 * SECOND } else { 30 * SECOND };
+            builder = builder
+                .lease_ttl(ttl)
+                .lease_renew(ms(1500))
+                .block(3 * SECOND);
         }
         let topic_record = Arc::clone(self);
-        // Only the leases of the second instance expire during a failover.
-        let is_second = streams.settings().pod_name.as_deref() == Some("b");
-        let ttl = if is_second { 4 * SECOND } else { 30 * SECOND };
-        let builder = builder.lease_ttl(ttl).lease_renew(ms(1500));
         let builder = builder.handler(move |m: &Message<'_>| {
             let n: usize = body_text(m).parse().unwrap();
             topic_record.attempts.lock().unwrap()[n]
@@ -253,6 +280,9 @@ pub(super) struct Totals {
 pub(super) struct Workload {
     /// The last topic is not durable, so it uses the multiplexer and works without a replica.
     records: [Arc<TopicRecord>; 3],
+    gap_topic: String,
+    /// The mode and partition of each gap report.
+    gaps: Seen<(Delivery, u32)>,
     _consumers: Vec<Consumer>,
     instances: [Streams; 2],
     publishers: Vec<JoinHandle<()>>,
@@ -260,7 +290,13 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub(super) fn start(mut settings: Settings, prefix: &str, spread: bool) -> Self {
+    pub(super) fn start(
+        mut settings: Settings,
+        prefix: &str,
+        spread: bool,
+        replicas: u32,
+        timeouts: Timeouts,
+    ) -> Self {
         let topic_record = |name, partitions, is_durable, apis, modes| {
             let topic = format!("{prefix}-{name}");
             Arc::new(TopicRecord {
@@ -305,26 +341,50 @@ impl Workload {
                 .partitions(h.partitions)
                 .max_len(10_000_000)
                 .co_locate_partitions(!spread || h.apis.contains(&Api::Outbox))
-                .wait_for_replicas(u32::from(h.is_durable));
+                .wait_for_replicas(if h.is_durable { replicas } else { 0 });
             settings = settings.with_topic(&h.topic, topic);
         }
-        let settings = settings.publish_timeout(3 * SECOND);
+        let gap_topic = format!("{prefix}-gaps");
+        let topic = TopicSettings::default().partitions(GAP_PARTITIONS);
+        settings = settings.with_topic(&gap_topic, topic.co_locate_partitions(!spread));
+        if timeouts == Timeouts::Short {
+            settings = settings.publish_timeout(3 * SECOND);
+        }
         let instances =
             ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().pod_name(pod))));
         let (mut consumers, mut publishers, stop) = (Vec::new(), Vec::new(), Switch::default());
         consumers.extend(
             ALL_MODES
                 .iter()
-                .map(|mode| records[0].consume(&instances[1], *mode)),
+                .map(|mode| records[0].consume(&instances[1], *mode, timeouts)),
         );
         for topic_record in &records {
             consumers.extend(
                 topic_record
                     .modes
                     .iter()
-                    .map(|mode| topic_record.consume(&instances[0], *mode)),
+                    .map(|mode| topic_record.consume(&instances[0], *mode, timeouts)),
             );
         }
+        let gaps = Seen::default();
+        consumers.extend(GAP_MODES.map(|mode| {
+            retry(|| {
+                let (gaps, builder) = (gaps.clone(), instances[0].consumer(&*gap_topic));
+                let builder = builder
+                    .name(format!("{mode:?}"))
+                    .delivery(mode)
+                    .on_gap(move |gap| {
+                        if gap.cause != GapCause::Failover {
+                            gaps.push((mode, gap.partition));
+                        }
+                    });
+                // An idle lane checks for gaps between its reads.
+                builder
+                    .block(2 * SECOND)
+                    .handler(|_: &Message<'_>| Ok(()))
+                    .start()
+            })
+        }));
         for topic_record in &records {
             for &api in topic_record.apis {
                 let (topic_record, streams, stop) =
@@ -340,6 +400,8 @@ impl Workload {
         }
         Self {
             records,
+            gap_topic,
+            gaps,
             _consumers: consumers,
             instances,
             publishers,
@@ -357,14 +419,46 @@ impl Workload {
         self.wait_for_progress(&self.records)
     }
 
+    /// Returns the time until both instances are healthy, apart from their reports of earlier losses.
+    pub(super) fn wait_for_health(&self) -> Duration {
+        self.wait_or_fail(|| {
+            let mut reasons = self.instances.iter().flat_map(|s| s.health().reasons);
+            let problem = reasons.find(|r| !matches!(r.rule, Rule::Gap | Rule::TailLost));
+            problem.map(|reason| format!("{} is not healthy: {reason:?}", self.gap_topic))
+        })
+    }
+
+    /// Trims an unread message from each partition, and waits until every consumer has reported it.
+    pub(super) fn check_gap_detection(&self, deployment: &Deployment) {
+        const ADD_AND_TRIM: &str = "redis.call('XADD', KEYS[1], '*', 'b', '') \
+                                    redis.call('XTRIM', KEYS[1], 'MAXLEN', 0)";
+        let (topic, earlier) = (&self.gap_topic, self.gaps.len());
+        for p in 0..GAP_PARTITIONS {
+            let key = match deployment.topology() {
+                Topology::Cluster => format!("re:s:{topic}:{p}"),
+                _ => stream_key(topic, p),
+            };
+            deployment.command(&key, &["EVAL", ADD_AND_TRIM, "1", &key]);
+        }
+        self.wait_or_fail(|| {
+            let reported = self.gaps.all().split_off(earlier);
+            let mut lanes = (0..GAP_PARTITIONS).flat_map(|p| GAP_MODES.map(|mode| (mode, p)));
+            let silent = lanes.find(|lane| !reported.contains(lane))?;
+            Some(format!("{topic} {silent:?} has not reported its gap"))
+        });
+    }
+
     fn wait_for_progress(&self, records: &[Arc<TopicRecord>]) -> Duration {
         let marks: Vec<_> = records.iter().map(|h| (h, h.len())).collect();
-        let waited = wait_for_none(|| {
+        self.wait_or_fail(|| {
             let stalled = marks.iter().find_map(|(h, mark)| h.find_stalled(*mark));
             stalled.or_else(|| marks.iter().find_map(|(h, mark)| h.find_unhandled(*mark)))
-        });
-        waited.unwrap_or_else(|problem| {
-            let (prefix, _) = records[0].topic.split_once('-').unwrap();
+        })
+    }
+
+    fn wait_or_fail(&self, find_problem: impl Fn() -> Option<String>) -> Duration {
+        wait_for_none(find_problem).unwrap_or_else(|problem| {
+            let (prefix, _) = self.gap_topic.split_once('-').unwrap();
             let log = logged(&[prefix]);
             let log = log[log.len().saturating_sub(60)..].join("\n");
             let [a, b] = self.instances.each_ref().map(Streams::health);
@@ -396,15 +490,6 @@ impl Workload {
             publisher.join().unwrap();
         }
         let mut totals = Totals::default();
-        let unready = || {
-            self.instances
-                .iter()
-                .map(Streams::health)
-                .find(|h| !h.is_ready())
-        };
-        totals
-            .violations
-            .extend(wait_for_none(|| unready().map(|h| h.to_string())).err());
         for topic_record in &self.records {
             totals
                 .violations
@@ -456,7 +541,7 @@ fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result<Duration, 
         if start.elapsed() > RECOVERY_LIMIT && !std::mem::replace(&mut is_reported, true) {
             eprintln!("slow recovery: {problem}");
         }
-        thread::sleep(ms(50));
+        thread::sleep(ms(100));
     }
     Ok(start.elapsed())
 }
