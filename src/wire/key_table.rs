@@ -246,6 +246,7 @@ pub fn keys_table() -> String {
 
 /// A row of the key table. Only for tests; not public API.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct DocumentedKey {
     /// The pattern that the guide shows.
     pub pattern: String,

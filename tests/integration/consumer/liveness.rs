@@ -37,6 +37,8 @@ fn two_messages(
             b"EXISTS" if args.len() > 2 => Reply::Int(0),
             b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => Reply::Int(1),
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
+            // The consumer registers.
+            b"EVALSHA" if args[3].starts_with(b"re:c:") => Reply::bulk(""),
             b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => Reply::Array(Vec::new()),
             b"XREAD" if args.last().unwrap() == b"0-0" => {
                 let entries = Reply::Array(vec![entry("1-0"), entry("2-0")]);

@@ -55,6 +55,7 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
                     pattern: row,
                     redis_type: documented_type,
                     expires,
+                    ..
                 },
             ] = &rows[..]
             else {
