@@ -11,6 +11,8 @@ choices! {
         /// The behaviour of `RedisEvents`, which can lose messages. A failed message is skipped
         /// ([`OnError::BestEffort`](super::OnError::BestEffort)), even after a retryable error of this library, and
         /// `MaxDeliveries` is 0. A `LeasedQueue`, which `RedisEvents` does not have, still retries.
+        ///
+        /// Topics use [`WhenFull::DropOldest`](super::WhenFull::DropOldest), unless they have recorded `Reject`.
         RedisEvents,
     }
 }

@@ -13,7 +13,7 @@ use super::{
     secret::{Secret, SecretBytes},
     section::{Section, SettingOrigin},
     tls::{PemSource, TlsOptions},
-    topic::TopicSettings,
+    topic::{TopicSettings, WhenFull},
     url::{Address, ConnectOptions, ConnectionString},
 };
 use crate::{
@@ -78,8 +78,8 @@ section! {
         /// share topics.
         key_prefix: String = DEFAULT_PREFIX.into(), "KeyPrefix", PREFIX,
             set(text: impl Into<String>) text.into();
-        /// The defaults for failed messages. `Lossless` dead-letters them. `RedisEvents` skips them,
-        /// as that library does.
+        /// The defaults for failed messages and full topics. `Lossless` discards no message.
+        /// `RedisEvents` skips failed messages, and selects `DropOldest` for `WhenFull`.
         defaults: Defaults = Defaults::Lossless, "Defaults", choice::<Defaults>();
         /// Whether topics may set `Trim` to `None` and grow without limit.
         allow_untrimmed: bool = false, "AllowUntrimmed", FLAG;
@@ -229,7 +229,11 @@ impl Settings {
 
     /// Returns a topic's settings, or the defaults if it is not listed.
     pub fn topic(&self, name: &str) -> TopicSettings {
-        self.topics.get(name).cloned().unwrap_or_default()
+        let mut topic = self.topics.get(name).cloned().unwrap_or_default();
+        if self.defaults == Defaults::RedisEvents && !topic.has_existing_streams() {
+            topic.when_full.get_or_insert(WhenFull::DropOldest);
+        }
+        topic
     }
 
     /// Returns the `Consumers` entry for `topic`, or the defaults, with the consumer name resolved.

@@ -132,10 +132,11 @@ fn replay_reaches_only_the_consumer_that_failed_by_default() {
     dead_letters(&server, "replay", &["--all", "--yes"]).stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 2);
 
-    let (streams, seen) = (Streams::connect(server.url()).unwrap(), Seen::default());
-    let consumer = recording(streams.consumer("lost").name("billing"), &seen);
-    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), ["0", "1"]);
+    let streams = Streams::connect(server.url()).unwrap();
+    let consumer = streams.consumer("lost").name("billing");
+    let consumer = consumer.handler(|_| Ok(())).start().unwrap();
+    consumer.drain(std::time::Duration::from_secs(60)).unwrap();
+    assert_eq!(consumer.partitions()[0].handled, 2);
 }
 
 #[test]

@@ -2,3 +2,4 @@
 
 mod background_trim;
 mod backlog;
+mod redis_events_defaults;

@@ -1,0 +1,68 @@
+//! The retention rules under `Defaults::RedisEvents`. The conformance suite has its error contract.
+
+use streamlane::{
+    config::{ConsumerSettings, Defaults, TopicSettings, WhenFull},
+    producer::Record,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::{retention::*, *};
+
+fn settings_for(server: &PrivateServer) -> Settings {
+    let settings = Settings::from_json(r#"{ "Defaults": "RedisEvents" }"#).unwrap();
+    settings.connection_string(server.url())
+}
+
+fn send(publisher: &Publisher, count: usize) {
+    let results = publisher.publish_batch(&vec![Record::new("T", "x").partition(0); count]);
+    assert!(results.iter().all(Result::is_ok));
+}
+
+#[test]
+fn default_max_len_deletes_the_backlog_of_a_stopped_consumer() {
+    let (server, seen) = (server(), Seen::default());
+    let streams = Streams::open(settings_for(&server)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    let consume = || {
+        let consumer = recording(streams.consumer("t").name("c"), &seen);
+        let consumer = consumer.start().unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        consumer.partitions()[0].lost as usize
+    };
+    send(&publisher, 1);
+    consume();
+    send(&publisher, 20_000);
+    let kept = stream_len(&server, "t", 0) as usize;
+    assert!((10_000..=10_100).contains(&kept), "{kept}");
+    assert_eq!((consume(), seen.len()), (20_000 - kept, 1 + kept));
+}
+
+#[test]
+fn trimming_by_age_keeps_a_backlog_until_it_reaches_80_percent_of_max_len() {
+    let server = server();
+    let topic = retention_settings(SECOND).max_len(100);
+    let streams = Streams::open(settings_for(&server).with_topic("t", topic)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    set_position(&server, "t", "slow", 0);
+    send(&publisher, 79);
+    sleep_trim_intervals();
+    assert_eq!(stream_len(&server, "t", 0), 79);
+    send(&publisher, 2);
+    wait_for_trim("the backlog to be released", || {
+        let mut stats = streams.trim_stats().into_iter();
+        stats.any(|t| t.released.contains_key("slow")) && stream_len(&server, "t", 0) == 0
+    });
+}
+
+#[test]
+fn explicit_settings_take_precedence() {
+    let reject = TopicSettings::default().when_full(WhenFull::Reject);
+    let settings = Settings::default().defaults(Defaults::RedisEvents);
+    let settings = settings.with_topic("t", reject);
+    assert_eq!(settings.topic("t").when_full, Some(WhenFull::Reject));
+    let summary = |consumer| settings.clone().with_consumer(consumer).summary();
+    let consumer = ConsumerSettings::new("t");
+    assert!(summary(consumer.clone()).contains("OnError=BestEffort, MaxDeliveries=0,"));
+    assert!(summary(consumer.max_deliveries(20)).contains("MaxDeliveries=20 "));
+}
