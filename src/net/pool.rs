@@ -134,7 +134,8 @@ impl PooledConnection {
     /// Checking it costs one system call, and keeps a connection that was closed while idle from
     /// causing an unknown outcome.
     pub(crate) fn get(&mut self) -> Option<&mut Connection> {
-        self.borrowed.take_if(|c| c.check_idle().is_err());
+        self.borrowed
+            .take_if(|c| !self.target.can_reuse(c) || c.check_idle().is_err());
         // An aborted interrupt would shut down a connection that others can still use.
         while self.borrowed.is_none() && !self.interrupt.is_aborted() {
             let mut connection = self.pool.take(|c| self.target.can_reuse(c))?.connection;

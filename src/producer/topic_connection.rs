@@ -217,7 +217,8 @@ impl TopicConnection {
         if let Some(c) = &mut self.connection
             && (c.has_unread_data()
                 || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
-                    && c.check_idle().is_err())
+                    && (c.check_idle().is_err()
+                        || c.needs_idle_home() && !self.context.target.can_reuse(c)))
         {
             self.connection = None;
         }

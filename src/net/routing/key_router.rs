@@ -147,7 +147,8 @@ impl KeyRouter {
         (Some(current), Follow::All)
     }
 
-    fn link_of(&mut self, slot: u16) -> usize {
+    /// Drops the routes of an older slot map.
+    fn update_routes(&mut self) {
         let generation = self.router.cluster().generation();
         if self.generation != generation {
             // A command must follow the outstanding commands for its key to stay in order.
@@ -162,6 +163,10 @@ impl KeyRouter {
                 self.generation = generation;
             }
         }
+    }
+
+    fn link_of(&mut self, slot: u16) -> usize {
+        self.update_routes();
         if let Some(link) = self.routes.get(&slot) {
             return *link;
         }
@@ -408,6 +413,7 @@ impl CommandRouter for KeyRouter {
                 buffer.shrink_to(MAX_RETAINED_BYTES);
             }
         }
+        self.update_routes();
         let mut rest = bytes;
         while !rest.is_empty() {
             let mut args = SmallVec::new();

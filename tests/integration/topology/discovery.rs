@@ -270,6 +270,28 @@ fn clients_leave_a_silent_cluster_primary_after_its_replica_is_promoted() {
 }
 
 #[test]
+fn idle_publishers_do_not_use_the_previous_owner_of_a_slot() {
+    let cluster = stable_cluster(2, 0);
+    let [old, new] = cluster.nodes() else {
+        unreachable!()
+    };
+    let streams = open(&cluster.url(), TOPIC, 1);
+    let apis = publish_apis(&streams, TOPIC);
+    let publish = |body| {
+        for (name, send) in &apis {
+            send(message(body)).unwrap_or_else(|e| panic!("{name}: {e}"));
+        }
+    };
+    publish("before");
+    cluster.move_slot("{b}", new).unwrap();
+    let polls = || call_count(old, "cluster|slots") + call_count(new, "cluster|slots");
+    let before = polls();
+    wait_until("the slot map to be polled", || polls() > before + 4);
+    old.pause().unwrap();
+    publish("after");
+}
+
+#[test]
 fn planned_failover_of_a_listed_pair_is_not_a_conflict() {
     let servers = replicated_pair(PrivateServer::builder());
     let streams = open(&url(&servers), TOPIC, 1);
