@@ -50,18 +50,6 @@ impl Pki {
     }
 }
 
-/// Returns a CA certificate like those of `openssl req -x509`, and a server that uses it as its own.
-pub fn self_signed(names: &[&str], expiry_year: i32) -> (String, ServerBuilder) {
-    let names: Vec<_> = names.iter().map(ToString::to_string).collect();
-    let mut params = CertificateParams::new(names).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.not_after = date_time_ymd(expiry_year, 1, 1);
-    let key = generate_key();
-    let pem = params.self_signed(&key).unwrap().pem();
-    let server = PrivateServer::builder().tls(pem.clone(), pem.clone(), key.serialize_pem());
-    (pem, server)
-}
-
 /// Uses P-256, because handshakes with the default P-384 take several times as long.
 fn generate_key() -> KeyPair {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()

@@ -12,7 +12,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn start(builder: ServerBuilder) -> PrivateServer {
-    builder.tcp().start().unwrap()
+    builder.tcp().start().expect("the server should start")
 }
 
 fn sentinel(primary: &PrivateServer) -> PrivateServer {

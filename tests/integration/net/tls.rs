@@ -2,17 +2,15 @@
 
 use std::{fmt::Write, fs, thread, time::Duration};
 
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use streamlane::{
     ErrorKind, Outcome, Settings, Streams,
     config::Credentials,
     producer::Record,
-    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
+    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay, ServerBuilder},
 };
 
-use crate::support::{
-    tls::{Pki, self_signed},
-    *,
-};
+use crate::support::{tls::Pki, *};
 
 fn with_identity(settings: Settings, pki: &Pki) -> Settings {
     let (certificate, key) = pki.issue(&["client"], 2999);
@@ -139,6 +137,18 @@ fn each_handshake_failure_has_its_own_error() {
     let encrypted = pki.server().start().unwrap();
     let e = Streams::connect(format!("redis://127.0.0.1:{}", encrypted.port())).unwrap_err();
     assert!(e.to_string().contains("rediss://"), "{e}");
+}
+
+/// Returns a CA certificate like those of `openssl req -x509`, and a server that uses it as its own.
+fn self_signed(names: &[&str], expiry_year: i32) -> (String, ServerBuilder) {
+    let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+    let mut params = CertificateParams::new(names).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = date_time_ymd(expiry_year, 1, 1);
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let pem = params.self_signed(&key).unwrap().pem();
+    let server = PrivateServer::builder().tls(pem.clone(), pem.clone(), key.serialize_pem());
+    (pem, server)
 }
 
 #[test]
