@@ -73,9 +73,9 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
         };
         let frozen = start(&relay.url(), "a", 0);
         let survivor = (!joins_later).then(|| start(&server.url(), "b", 1));
-        survivor
-            .iter()
-            .for_each(|b| wait_until_balanced(&[&frozen, b]));
+        if let Some(b) = &survivor {
+            wait_until_balanced(&[&frozen, b]);
+        }
         relay.fault(Direction::Requests, Fault::BlackHole);
         set_clock_back(&server, topic);
         let survivor = survivor.unwrap_or_else(|| start(&server.url(), "b", 1));

@@ -295,9 +295,9 @@ impl PlannedFault {
         deployment.wait_for_promotion(replica);
         replica.allow_promotion(false);
         if deployment.topology() == Topology::Standalone {
-            others
-                .into_iter()
-                .for_each(|other| other.replicate(replica));
+            for other in others {
+                other.replicate(replica);
+            }
         }
         on_promotion();
         if let Some(outage) = outage {
