@@ -418,17 +418,18 @@ fn dead_letters(runbook: &mut Runbook) {
         "{shown}"
     );
     runbook.run_confirmed(&server, 2);
-    let stream = ids(&server, "re:s:{orders}:0");
-    assert_eq!(stream.len(), 3);
-    let again = fields(&server, "re:s:{orders}:0", &stream[2]);
+    assert_eq!(number(&server, "XLEN re:s:{orders}:0"), 2);
+    let replays = ids(&server, "re:rt:{orders}:billing");
+    assert_eq!(replays.len(), 1);
+    let again = fields(&server, "re:rt:{orders}:billing", &replays[0]);
     assert!(again.contains(&("b".into(), "first".into())), "{again:?}");
     let meta = query(&server, "HVALS re:d:{orders}:billing:meta");
     let recorded = meta.items().iter().map(Reply::text);
-    assert_eq!(recorded.filter(|v| v.ends_with(&stream[2])).count(), 1);
+    assert_eq!(recorded.filter(|v| v.ends_with(&replays[0])).count(), 1);
     assert_eq!(ids(&server, LETTERS), names);
     runbook.run_confirmed(&server, 3);
     assert_eq!(number(&server, &format!("XLEN {LETTERS}")), 0);
-    assert_eq!(ids(&server, "re:s:{orders}:0"), stream);
+    assert_eq!(ids(&server, "re:rt:{orders}:billing"), replays);
 }
 
 fn cluster(runbook: &mut Runbook) {
