@@ -23,10 +23,11 @@ pub(crate) struct CheckBackoff {
 impl CheckBackoff {
     /// Returns the minimum delay after a check that took `took_ms`.
     ///
-    /// Uses the shorter of the last two checks. Otherwise a stall of two seconds would suspend the
-    /// checks for over three minutes.
+    /// A check is also slow during a fault, which is when the next one matters. The delay therefore
+    /// follows the shorter of the last two checks, and is at most 20 s.
     pub(crate) fn next_delay_ms(&mut self, took_ms: u64) -> u64 {
-        100 * took_ms.min(mem::replace(&mut self.previous_ms, took_ms))
+        let took_ms = took_ms.min(mem::replace(&mut self.previous_ms, took_ms));
+        (100 * took_ms).min(20_000)
     }
 }
 
@@ -138,7 +139,7 @@ mod tests {
     #[test]
     fn only_repeated_slow_checks_are_delayed() {
         let mut backoff = CheckBackoff::default();
-        let delays = [2000, 1, 50, 60, 0].map(|took| backoff.next_delay_ms(took));
-        assert_eq!(delays, [0, 100, 100, 5000, 0]);
+        let delays = [2000, 1, 50, 60, 0, 2000, 2000].map(|took| backoff.next_delay_ms(took));
+        assert_eq!(delays, [0, 100, 100, 5000, 0, 0, 20_000]);
     }
 }

@@ -39,6 +39,8 @@ fn two_messages(
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
             // The consumer registers.
             b"EVALSHA" if args[3].starts_with(b"re:c:") => Reply::bulk(""),
+            // A heartbeat reads the time.
+            b"EVALSHA" if args[3].starts_with(b"re:o:") => Reply::Int(1000),
             b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => Reply::Array(Vec::new()),
             b"XREAD" if args.last().unwrap() == b"0-0" => {
                 let entries = Reply::Array(vec![entry("1-0"), entry("2-0")]);

@@ -199,6 +199,8 @@ fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
         b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
         // The consumer registers.
         b"EVALSHA" if args[3].starts_with(b"re:c:") => StubResponse::Reply(Reply::bulk("")),
+        // A heartbeat reads the time.
+        b"EVALSHA" if args[3].starts_with(b"re:o:") => StubResponse::Reply(Reply::Int(1000)),
         b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => StubResponse::Reply(Reply::Array(Vec::new())),
         b"XREAD" => {
             reads += 1;
