@@ -405,6 +405,10 @@ fn publish_due_items(
                 };
                 (targets.clone()).for_each(|p| topic.credit(p).debit(price, size));
             }
+            if result.next == Some(Duration::ZERO) && result.last_skipped != queue.skip.last {
+                // Starting again before the end would never reach the items of the other partitions.
+                queue.next_rescan = clock::now() + RESCAN_INTERVAL;
+            }
             queue.skip.last = result.last_skipped;
             let recheck = (!queue.skip.last.is_empty()).then_some(FULL_POLL_INTERVAL);
             let next = result.next.into_iter().chain(recheck).min();

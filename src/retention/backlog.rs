@@ -2,14 +2,18 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::low_watermark::{readers, slowest};
+use super::{
+    keeper::trim_processed,
+    low_watermark::{readers, slowest},
+};
 use crate::{
-    commands::{self, run_each},
+    commands::{self, if_available, run_each},
+    config::Trim,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::Backlog,
     net::Connection,
     runtime::{Deadline, clock},
-    topic::{BacklogMeter, PartitionCredit, Price, RetentionLimits, Size, Topic},
+    topic::{BacklogMeter, ConsumerScan, PartitionCredit, Price, RetentionLimits, Size, Topic},
     wire::{Keys, PartitionStream, StreamId},
 };
 
@@ -34,7 +38,8 @@ pub(crate) fn admit(c: &mut Connection, topic: &Topic, partition: u32, by: Deadl
             let measured =
                 renew_small(c, topic, &[partition], by).and_then(|rest| match rest[..] {
                     [] => Ok(Backlog::default()),
-                    _ => renew(c, topic, partition, by).map(|(backlog, _)| backlog),
+                    _ if topic.has_started_consumer_scan() => Ok(renew(c, topic, partition, by)?.0),
+                    _ => renew_before_first_scan(c, topic, partition, by),
                 });
             measured.map_err(|e| e.with_outcome(Outcome::NotApplied))?
         }
@@ -44,6 +49,39 @@ pub(crate) fn admit(c: &mut Connection, topic: &Topic, partition: u32, by: Deadl
     }
     credit.note_rejection();
     Err(backlog.to_error())
+}
+
+/// Like [`renew`], but also does the keeper's work if it is overdue, because a process can exit before its first
+/// refresh. A topic with only such processes would never be trimmed, and would not find its unregistered consumers.
+fn renew_before_first_scan(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: u32,
+    by: Deadline,
+) -> Result<Backlog> {
+    let (stream, mut limits) = (topic.stream(partition), topic.limits.current());
+    let length = commands::xlen(&stream).run(c, by)?;
+    let (backlog, _) = renew(c, topic, partition, by)?;
+    let processed = length.saturating_sub(backlog.messages);
+    let is_untrimmed = limits.trim != Trim::None && processed / 2 > limits.max_len;
+    let lacks_consumers = backlog.is_full() && backlog.slowest.is_empty();
+    if !is_untrimmed && !lacks_consumers {
+        return Ok(backlog);
+    }
+    let mut scan = ConsumerScan::new(&topic.keys, Some(&topic.name));
+    while !scan.done && by.remaining() > by.timeout() / 2 {
+        let found = if_available(scan.step(c, &topic.keys, by.io_timeout()))?;
+        scan.done |= found.is_none();
+        topic.add_unregistered_consumers(found.unwrap_or_default());
+    }
+    let (backlog, low) = renew(c, topic, partition, by)?;
+    if let Some(low) = low.filter(|_| scan.done) {
+        // Limit the delay of the publish.
+        limits.max_len = (limits.max_len).max(length.saturating_sub(limits.max_backlog));
+        let trimmed = trim_processed(c, stream.as_bytes(), low, &limits, by.io_timeout());
+        if_available(trimmed)?;
+    }
+    Ok(backlog)
 }
 
 /// Renews the credit of the partitions that are [small](Size::is_small) even with their processed messages, and

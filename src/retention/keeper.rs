@@ -75,7 +75,7 @@ impl BacklogKeeper {
                 return false;
             }
             state.due.extend(topic.take_renewal_requests());
-            checks_all || !state.due.is_empty()
+            checks_all || state.scan.is_some() || !state.due.is_empty()
         });
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
             for ServedTopic { topic, state } in topics {
@@ -130,7 +130,7 @@ impl KeptTopic {
         errors: &mut RoundErrors,
         timeout: Duration,
     ) -> Result<()> {
-        if self.due.is_empty() {
+        if self.due.is_empty() && self.scan.is_none() {
             return Ok(());
         }
         let may_trim = self.scan_consumers(c, topic, errors, timeout)?;

@@ -143,7 +143,18 @@ impl BacklogMeter {
         let bytes = messages.saturating_mul(newest.bytes / newest.messages);
         let is_small = |size: Size| limits.is_some_and(|limits| size.is_small(limits));
         if self.ranges.is_empty() && is_small(Size { messages, bytes }) {
-            return Ok(Size { messages, bytes });
+            let mut estimate = Size { messages, bytes };
+            // The newest entries can be smaller than the others. `MEMORY USAGE` is slow for a very long stream.
+            if limits.is_some_and(|limits| info.length() <= limits.max_backlog)
+                && let Some(whole) = reader.whole_stream()?
+            {
+                let average = processed.bytes / processed.messages.max(1);
+                let history = (info.length() - messages).saturating_mul(average);
+                estimate.bytes = bytes.max(whole.bytes.saturating_sub(history));
+            }
+            if is_small(estimate) {
+                return Ok(estimate);
+            }
         }
         self.update_ranges(reader, after, info.last)?;
         let size = self.ranges.iter().map(|range| range.size).sum();

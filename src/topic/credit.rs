@@ -6,12 +6,9 @@
 //!
 //! Credit is a share of the limits, so that one atomic covers both the number of messages and their size.
 
-use std::{
-    cell::RefCell,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
 };
 
 use parking_lot::Mutex;
@@ -155,9 +152,11 @@ impl PartitionCredit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TopicId(u64);
 
+/// The topics whose messages a thread is handling. Shared, because a polled batch can be dropped on another thread.
+type HandledTopics = Arc<Mutex<SmallVec<[TopicId; 4]>>>;
+
 thread_local! {
-    /// The topics whose messages this thread is handling.
-    static HANDLED: RefCell<SmallVec<[TopicId; 4]>> = RefCell::default();
+    static HANDLED: HandledTopics = Arc::default();
 }
 
 impl TopicId {
@@ -171,26 +170,25 @@ impl TopicId {
     /// Exempts this thread from the topic's backlog limits until the result is dropped. A handler that waited for
     /// room in its own topic would wait for itself.
     pub(crate) fn enter_handler(self) -> HandlerScope {
-        let _ = HANDLED.try_with(|all| all.borrow_mut().push(self));
-        HandlerScope(self)
+        let handled = HANDLED.try_with(Arc::clone).unwrap_or_default();
+        handled.lock().push(self);
+        HandlerScope(self, handled)
     }
 
     pub(crate) fn is_handled_by_this_thread(self) -> bool {
-        HANDLED.try_with(|all| all.borrow().contains(&self)) == Ok(true)
+        HANDLED.try_with(|all| all.lock().contains(&self)) == Ok(true)
     }
 }
 
 /// See [`TopicId::enter_handler`].
 #[must_use]
-pub(crate) struct HandlerScope(TopicId);
+pub(crate) struct HandlerScope(TopicId, HandledTopics);
 
 impl Drop for HandlerScope {
     fn drop(&mut self) {
-        let _ = HANDLED.try_with(|all| {
-            let mut all = all.borrow_mut();
-            if let Some(i) = all.iter().position(|id| *id == self.0) {
-                all.swap_remove(i);
-            }
-        });
+        let mut all = self.1.lock();
+        if let Some(i) = all.iter().position(|id| *id == self.0) {
+            all.swap_remove(i);
+        }
     }
 }

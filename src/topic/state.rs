@@ -50,8 +50,8 @@ pub(crate) struct Topic {
     streams: AtomicU32,
     /// By partition.
     credits: Mutex<Vec<Arc<PartitionCredit>>>,
-    /// The consumers of other RedisEvents clients that a scan has found.
-    unregistered: Mutex<BTreeSet<String>>,
+    /// The consumers of other RedisEvents clients that a scan has found. `None` before the first scan.
+    unregistered: Mutex<Option<BTreeSet<String>>>,
     watcher: Arc<Interrupt>,
     is_refresh_requested: AtomicBool,
     registry: Arc<TopicRegistry>,
@@ -199,13 +199,18 @@ impl Topic {
     }
 
     pub(crate) fn unregistered_consumers(&self) -> BTreeSet<String> {
-        self.unregistered.lock().clone()
+        self.unregistered.lock().clone().unwrap_or_default()
+    }
+
+    pub(crate) fn has_started_consumer_scan(&self) -> bool {
+        self.unregistered.lock().is_some()
     }
 
     /// Stores the (topic, consumer) pairs of a scan that belong to this topic.
     pub(crate) fn add_unregistered_consumers(&self, found: Vec<(String, String)>) {
         let own = found.into_iter().filter(|(topic, _)| *topic == self.name);
-        self.unregistered.lock().extend(own.map(|(_, name)| name));
+        let mut known = self.unregistered.lock();
+        (known.get_or_insert_default()).extend(own.map(|(_, name)| name));
     }
 
     /// Makes the trimmer delete the dead letters of `consumer` that are older than `age`.

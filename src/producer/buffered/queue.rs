@@ -305,6 +305,7 @@ impl SharedQueue {
 
     /// Rejects new messages and waits for the sender to exit, interrupting it after `timeout`.
     pub(super) fn close(&self, timeout: Duration) {
+        self.note_wait();
         let exits_within = |timeout| self.wait_until(timeout, |a| a.sender_exited).sender_exited;
         self.closing.store(true, Ordering::Relaxed);
         self.notifier.wake();

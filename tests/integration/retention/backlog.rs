@@ -7,7 +7,7 @@ use streamlane::{
     health::{Rule, Status},
     metrics::Value,
     producer::Record,
-    testing::{PrivateCluster, PrivateServer},
+    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
     *,
 };
 
@@ -336,6 +336,59 @@ fn size_limit_holds_for_mixed_sizes() {
 }
 
 #[test]
+fn small_messages_do_not_hide_earlier_large_ones() {
+    let f = Fixture::new(limited().max_backlog(100_000).max_backlog_bytes(4 << 20));
+    f.commit("c", f.publish_batch(500, "x").unwrap()[499]);
+    let large = "x".repeat(100_000);
+    let bodies = [vec![&*large; 50], vec!["x"; 200]].concat();
+    let record = |body| Record::new("T", body).partition(0);
+    let batch: Vec<_> = bodies.into_iter().map(record).collect();
+    assert!(f.publisher.publish_batch(&batch).iter().all(Result::is_ok));
+
+    let other = Streams::connect(f.server.url()).unwrap();
+    let publisher = other.publisher(&f.topic).unwrap();
+    let published = publisher.message("T", "x").partition(0).publish();
+    assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
+}
+
+#[test]
+fn process_that_exits_before_its_first_refresh_publishes_and_trims() {
+    for is_registered in [false, true] {
+        let server = server();
+        let of_topic = limited().partitions(1).max_len(10).trim(Trim::Exact);
+        connect_admin(&server).create("t", of_topic).unwrap();
+        add_old_entries(&server, "t", 0..LIMIT);
+        set_position(&server, "t", "c", LIMIT - 21);
+        if is_registered {
+            run_command(&server, &["HSET", "re:c:{t}", "c", "positions"]);
+        }
+        let streams = Streams::connect(server.url()).unwrap();
+        let publisher = streams.publisher("t").unwrap();
+        publisher.publish("k", "T", "x").unwrap();
+        assert_eq!(stream_len(&server, "t", 0), 22, "{is_registered}");
+    }
+}
+
+#[test]
+fn consumer_scan_completes_when_nothing_is_left_to_trim() {
+    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(1));
+    // A scan takes about 23 calls in two steps.
+    let populate = "for i = 1, 11000 do redis.call('SET', 'other' .. i, '') end";
+    run_command(&f.server, &["EVAL", populate, "0"]);
+    // A consumer that starts at a future date is always caught up.
+    f.commit("c", StreamId::new(2 * PAST_MS, 0).before());
+    // The result of the first scan expires during the delay.
+    for delay in [SOON, 7 * SECOND] {
+        thread::sleep(delay);
+        let start = call_count(&f.server, "scan");
+        f.publish_batch(2, "x").unwrap();
+        wait_until("a whole scan", || {
+            call_count(&f.server, "scan") > start + 20
+        });
+    }
+}
+
+#[test]
 fn buffered_messages_wait_in_order_while_other_partitions_continue() {
     let f = Fixture::new(limited());
     let (ids, _) = f.fill("x");
@@ -387,6 +440,43 @@ fn due_messages_stay_scheduled_while_other_partitions_continue() {
         stored_bodies(&f.server, &f.topic, 0)[300..],
         numbers(0..250)
     );
+}
+
+#[test]
+fn many_waiting_due_messages_do_not_starve_other_partitions() {
+    let (server, topic) = (server(), unique_topic());
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_topic(&relay.url(), &topic, limited().max_backlog(1));
+    let publisher = streams.publisher(&topic).unwrap();
+    let message = |partition| publisher.message("T", "x").partition(partition);
+    message(0).publish().unwrap();
+    wait_until("full", || message(0).publish().is_err());
+    for partition in [vec![0; 1200], vec![1]].concat() {
+        message(partition).deliver_after(HOUR).publish().unwrap();
+    }
+    // Skipping 1200 messages now takes longer than the interval at which they are checked again.
+    relay.fault(Direction::Replies, Fault::Delay(SHORT));
+    let queue = format!("re:dl:{{{topic}}}");
+    let all_due = ["ZUNIONSTORE", &queue, "1", &queue, "WEIGHTS", "0.5"];
+    run_command(&server, &all_due);
+    wait_up_to(TRIM_TIMEOUT, "partition 1", || {
+        stream_len(&server, &topic, 1) == 1
+    });
+}
+
+#[test]
+fn polled_batch_exempts_its_thread_until_it_is_dropped_on_any_thread() {
+    let f = Fixture::new(limited().partitions(1));
+    f.fill("x");
+    let mut consumer = f.streams.consumer(&f.topic).start_polling().unwrap();
+    let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+    let buffered = f.streams.buffered(&f.topic).unwrap();
+    buffered.enqueue(&Record::new("T", "x")).unwrap();
+    let unsent = buffered.close(RECOVERY_LIMIT).undelivered.len();
+
+    thread::scope(|s| s.spawn(|| drop(batch)).join().unwrap());
+    let rejection = f.publish(0, "x").err().map(|e| e.kind());
+    assert_eq!((unsent, rejection), (0, Some(ErrorKind::TopicFull)));
 }
 
 in_modes!(handler_publishes_to_its_own_full_topic: ordered, ordered_batch, work_queue, pool, leased_queue, polling);
