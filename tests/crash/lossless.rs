@@ -104,10 +104,10 @@ fn pipeline_processes_or_dead_letters_every_message() {
         }
     });
 
-    let mut missing: BTreeSet<u32> = (0..MESSAGES).collect();
+    let mut is_missing = vec![true; MESSAGES as usize];
     let mut dead = BTreeSet::new();
     let is_complete = eventually(PIPELINE_TIMEOUT, || {
-        thread::sleep(Duration::from_millis(500));
+        thread::sleep(Duration::from_secs(1));
         for topic in TOPICS {
             let letters = admin.dead_letters(topic, "stage").page(None, 1000).unwrap();
             dead.extend(
@@ -118,16 +118,12 @@ fn pipeline_processes_or_dead_letters_every_message() {
             );
         }
         for n in processed(&output).iter().chain(&dead) {
-            missing.remove(n);
+            is_missing[*n as usize] = false;
         }
-        missing.is_empty()
+        !is_missing.contains(&true)
     });
-    assert!(
-        is_complete,
-        "{} are missing, from {:?}",
-        missing.len(),
-        missing.first()
-    );
+    let first_missing = is_missing.iter().position(|is_missing| *is_missing);
+    assert!(is_complete, "{first_missing:?} is missing");
     // Neither a full topic nor a full server is the fault of a message.
     let failing = (0..MESSAGES).filter(|n| matches!(n % 50_000, 1000 | 1001));
     assert_eq!(dead, failing.collect());
