@@ -39,8 +39,8 @@
 //! Before you go to production:
 //!
 //! - Choose an [error policy](guide::error_handling). By default, a failed message is dead-lettered.
-//! - Set the topic's [retention](guide::retention). By default, a partition keeps about 10,000
-//!   messages and deletes older ones even if they are unread.
+//! - Set the topic's [retention](guide::retention). By default, a partition keeps up to a
+//!   million unprocessed messages, and then rejects publishes.
 //! - Install a logger for the `log` crate, so that you see [warnings](guide::log_events).
 //! - Read the [guarantees and their limits](guide::guarantees).
 //!

@@ -299,11 +299,12 @@ impl<'a> TopicClient<'a> {
         readers(self.connection, self.keys, location, scanned, timeout)
     }
 
-    /// Measures the backlog of a partition. `scanned` is a result of [`scan_consumers`](Self::scan_consumers).
+    /// Measures the backlog that `readers` have in a partition.
     pub(super) fn backlog(
         &mut self,
-        (partition, stream): (u32, &str),
-        scanned: &BTreeSet<String>,
+        partition: u32,
+        stream: &str,
+        readers: &[PartitionReader],
         limits: &RetentionLimits,
     ) -> Result<Backlog> {
         let location = PartitionStream {
@@ -311,9 +312,8 @@ impl<'a> TopicClient<'a> {
             partition,
             key: stream.as_bytes(),
         };
-        let (timeout, c) = (self.timeout(), &mut *self.connection);
-        let holders = Holders::read(c, self.keys, location, scanned, timeout)?;
-        measure(c, location, holders, limits, timeout)
+        let (holders, timeout) = (Holders::of(readers), self.timeout());
+        measure(self.connection, location, holders, limits, timeout)
     }
 
     /// Returns a consumer's position in each partition.

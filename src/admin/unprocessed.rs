@@ -73,10 +73,12 @@ pub(super) fn replay_allowance(
 ) -> Result<u64> {
     let limits = client.retention()?.limits();
     if limits.rejects() {
-        let mut backlog = client.backlog((partition, stream), &BTreeSet::new(), &limits)?;
+        let readers = client.readers(partition, stream, &BTreeSet::new())?;
+        let mut backlog = client.backlog(partition, stream, &readers, &limits)?;
         if backlog.is_full() && backlog.slowest.is_empty() {
             let scanned = scan.consumers(client)?;
-            backlog = client.backlog((partition, stream), &scanned, &limits)?;
+            let readers = client.readers(partition, stream, &scanned)?;
+            backlog = client.backlog(partition, stream, &readers, &limits)?;
         }
         if backlog.is_full() {
             return Err(backlog.to_error().with_operation("replay"));
@@ -109,6 +111,31 @@ pub(super) fn replay_allowance(
         names.join(",")
     );
     Err(Error::new(ErrorKind::Argument, "replay", message))
+}
+
+/// Counts the messages beyond `MaxLen` that the topic keeps because `consumer` has not processed them.
+pub(super) fn kept_for(
+    client: &mut TopicClient<'_>,
+    streams: &[String],
+    consumer: &str,
+) -> Result<u64> {
+    let limits = client.retention()?.limits();
+    if !limits.rejects() || limits.trim == Trim::None {
+        return Ok(0);
+    }
+    let (names, mut kept) = (BTreeSet::from([consumer.to_owned()]), 0);
+    for (partition, stream) in (0..).zip(streams) {
+        if client.run(&commands::xlen(stream))? <= limits.max_len {
+            continue;
+        }
+        let mut readers = client.readers(partition, stream, &names)?;
+        readers.retain(|reader| reader.name == consumer);
+        if slowest(&readers).is_some() {
+            let backlog = client.backlog(partition, stream, &readers, &limits)?;
+            kept += backlog.messages.saturating_sub(limits.max_len);
+        }
+    }
+    Ok(kept)
 }
 
 /// Counts the topic's delayed messages.

@@ -68,9 +68,11 @@ impl fmt::Display for Backlog {
         }
         write!(
             f,
-            " and the slowest consumer is {}; let it catch up, remove it with `streamlane consumers delete`, or run \
-             `streamlane topics alter {topic}` with --max-backlog, --max-backlog-bytes or --when-full drop_oldest",
-            Escaped(slowest.join(", "))
+            " and the slowest consumer is {}; check its health and let it catch up, or run `streamlane topics alter \
+             {topic}` with --max-backlog, --max-backlog-bytes or --when-full drop_oldest; if it is no longer used, run \
+             `streamlane consumers delete {topic} {}`",
+            Escaped(slowest.join(", ")),
+            Escaped(&slowest[0])
         )
     }
 }

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{
-    keeper::trim_processed,
-    low_watermark::{readers, slowest},
-};
+use super::low_watermark::{PartitionReader, readers, slowest};
 use crate::{
     commands::{self, if_available, run_each},
     config::Trim,
@@ -192,17 +189,26 @@ pub(crate) struct Holders {
 }
 
 impl Holders {
-    pub(crate) fn read(
+    fn read(
         c: &mut Connection,
         keys: &Keys,
         location: PartitionStream<'_>,
         unregistered: &BTreeSet<String>,
         timeout: Duration,
     ) -> Result<Self> {
-        let readers = readers(c, keys, location, unregistered, timeout)?;
-        let (low, names) = slowest(&readers).unwrap_or((StreamId::MIN, Vec::new()));
+        Ok(Self::of(&readers(
+            c,
+            keys,
+            location,
+            unregistered,
+            timeout,
+        )?))
+    }
+
+    pub(crate) fn of(readers: &[PartitionReader]) -> Self {
+        let (low, names) = slowest(readers).unwrap_or((StreamId::MIN, Vec::new()));
         let names = names.into_iter().map(String::from).collect();
-        Ok(Self { low, names })
+        Self { low, names }
     }
 }
 

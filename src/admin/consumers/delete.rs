@@ -75,8 +75,9 @@ pub struct DeleteConsumerReport {
     pub scheduled_retries: u64,
     /// The number of dead letters. They are kept by default.
     pub dead_letters: u64,
-    /// Describes the unprocessed messages that are discarded: pending messages, retries, and dead letters that were
-    /// never replayed. Any of them requires [`force`](DeleteConsumer::force). Unread messages stay in the topic.
+    /// Describes the unprocessed messages that are discarded: pending messages, retries, dead letters that were
+    /// never replayed, and messages beyond `MaxLen` that trimming may then delete. Any of them requires
+    /// [`force`](DeleteConsumer::force).
     pub unprocessed: Vec<String>,
     /// Whether the consumer is in the topic's consumer registry.
     pub registered: bool,
@@ -210,6 +211,12 @@ impl DeleteConsumer {
         let mut discarded = unprocessed::failed_messages(admin, client, name, self.dead_letters)?;
         if pending > 0 {
             discarded.insert(0, format!("{pending} pending messages"));
+        }
+        let unread = unprocessed::kept_for(client, streams, name)?;
+        if unread > 0 {
+            discarded.push(format!(
+                "{unread} messages beyond MaxLen that {name:?} has not processed"
+            ));
         }
         let mut own = vec![
             keys.positions(topic, name),

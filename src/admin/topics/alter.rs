@@ -9,6 +9,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     retention::{RetentionPolicy, trim_processed},
     runtime::{Deadline, log},
+    scripts::write_despite_oom,
     topic::{RetentionLimits, RetentionRecord, require_time_ids},
     wire::{StreamId, check_topic, topic::read_only_error},
 };
@@ -162,7 +163,9 @@ impl AlterTopic {
             // A timestamp keeps increasing even if the metadata was lost in between.
             let version = Some(client.run(&commands::time())?).max(stored.version.map(|v| v + 1));
             let fields = RetentionRecord { version, ..changes }.fields();
-            client.run(&commands::hset(client.keys.topic_meta(topic), fields))?;
+            let (meta, timeout) = (client.keys.topic_meta(topic), client.timeout());
+            let write = commands::hset(&meta, fields).into_cmd();
+            write_despite_oom(client.connection, meta.as_bytes(), &[write], timeout)?;
             let after = preview.after;
             log::warn!(
                 "changed the topic's retention \

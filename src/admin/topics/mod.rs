@@ -179,10 +179,11 @@ impl Admin {
                 return Ok(Vec::new());
             }
             let (streams, scanned) = (client.streams()?, client.discover_consumers()?);
-            let partitions = (0..).zip(streams.iter().map(String::as_str));
-            partitions
-                .map(|p| client.backlog(p, &scanned, &limits))
-                .collect()
+            let measure = |(partition, stream): (u32, &String)| {
+                let readers = client.readers(partition, stream, &scanned)?;
+                client.backlog(partition, stream, &readers, &limits)
+            };
+            (0..).zip(&streams).map(measure).collect()
         })
     }
 

@@ -580,6 +580,18 @@ fn lowering_a_limit_deletes_only_processed_messages() {
 }
 
 #[test]
+fn deleting_a_consumer_requires_force_if_it_would_lose_messages() {
+    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
+    let ids = f.publish_batch(100, "x").unwrap();
+    let delete = f.streams.admin().delete_consumer(&f.topic, "c");
+    f.commit("c", ids[49]);
+    let e = delete.apply().unwrap_err().to_string();
+    assert!(e.contains("40 messages beyond MaxLen"), "{e}");
+    f.commit("c", ids[89]);
+    delete.apply().unwrap();
+}
+
+#[test]
 fn health_and_metrics_warn_before_the_backlog_is_full() {
     let f = Fixture::new(limited());
     let used = || {
@@ -618,6 +630,12 @@ fn trimming_frees_a_server_that_is_out_of_memory() {
     let ids = f.publish_batch(2000, &"x".repeat(4096)).unwrap();
     run_command(&f.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
     assert_eq!(f.publish(0, "x").unwrap_err().server_code(), Some("OOM"));
+    f.streams
+        .admin()
+        .alter(&f.topic)
+        .max_len(5)
+        .apply()
+        .unwrap();
     let consumer = recording(f.streams.consumer(&f.topic).name("c"), &Seen::default());
     let _consumer = consumer.start().unwrap();
     wait_until("memory is free", || f.publish(0, "x").is_ok());

@@ -188,9 +188,9 @@ fn memory(facts: &ServerFacts) -> Finding {
         return CheckStatus::Ok.finding("memory", usage);
     }
     let message = format!("{usage}: publishing fails when memory is full");
-    CheckStatus::Error
-        .finding("memory", message)
-        .with_fix("raise maxmemory, or lower MaxLen of topics")
+    CheckStatus::Error.finding("memory", message).with_fix(
+        "raise maxmemory, let the consumers that are behind catch up, or run `streamlane trim`",
+    )
 }
 
 fn eviction(facts: &ServerFacts) -> Finding {
