@@ -19,6 +19,7 @@ use crate::{
 /// The `Default` value has no sample and the default thresholds, for use in tests.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct PartitionStatus {
     /// The topic.
     pub topic: Arc<str>,

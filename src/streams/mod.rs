@@ -121,7 +121,7 @@ impl Streams {
         let topic = topic.into();
         let settings = &self.context.settings;
         settings.producer_for(&topic, false, "streams.publisher")?;
-        let publish = self.publish_context("streams-pub", AclRole::Publisher, topic)?;
+        let publish = self.publish_context("streams-pub", AclRole::Publisher, &topic)?;
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
             let name = client_name(&["streams-pub", &self.context.pod]);
@@ -147,7 +147,7 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
-        let publish = self.publish_context("streams-sender", AclRole::Publisher, topic.clone())?;
+        let publish = self.publish_context("streams-sender", AclRole::Publisher, &topic)?;
         let publisher = BufferedPublisher::start(publish, producer)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
@@ -162,7 +162,7 @@ impl Streams {
     /// Fails if the topic name is invalid or the topic has `StreamKeys`. In a cluster, also fails if
     /// the topic has `CoLocatePartitions: false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
-        let publish = self.publish_context("streams-outbox", AclRole::Outbox, topic.into())?;
+        let publish = self.publish_context("streams-outbox", AclRole::Outbox, &topic.into())?;
         publish.check_transactions()?;
         Ok(Outbox::new(publish))
     }
@@ -175,7 +175,7 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(self.publish_context("streams-outbox", AclRole::Outbox, topic.into())?)
+        StateStore::new(self.publish_context("streams-outbox", AclRole::Outbox, &topic.into())?)
     }
 
     /// Builds a publisher's context. `name` is the prefix of its Redis client name.
@@ -183,26 +183,26 @@ impl Streams {
         &self,
         name: &str,
         acl_role: AclRole,
-        topic: String,
+        topic: &str,
     ) -> Result<PublishContext> {
         self.context.target.process().check()?;
-        check_topic(&topic)?;
+        check_topic(topic)?;
         let (context, settings) = (&*self.context, self.settings());
-        let topic_settings = settings.topic(&topic);
+        let topic_settings = settings.topic(topic);
         if topic_settings.has_existing_streams() {
-            return Err(read_only_error(&topic));
+            return Err(read_only_error(topic));
         }
         let published = &context.counters.published;
-        let counts = Arc::clone(published.lock().entry(topic.clone()).or_default());
+        let counts = Arc::clone(published.lock().entry(topic.to_owned()).or_default());
         let rules = AclRules::of(acl_role).publisher(&topic_settings).topic(
             context.keys.prefix(),
-            &topic,
+            topic,
             &topic_settings,
         );
         Ok(PublishContext {
-            target: context.topic_target(&topic).with_acl(rules),
-            topic: context.watch_topic(&topic, &topic_settings),
-            client_name: client_name(&[name, &topic, &context.pod]),
+            target: context.topic_target(topic).with_acl(rules),
+            topic: context.watch_topic(topic, &topic_settings),
+            client_name: client_name(&[name, topic, &context.pod]),
             connect_timeout: settings.connect_timeout,
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
@@ -227,7 +227,7 @@ impl Streams {
         Forwarder::new(self.publish_context(
             "streams-forward",
             AclRole::Forwarder,
-            target.into(),
+            &target.into(),
         )?)
     }
 

@@ -135,7 +135,7 @@ fn replay_reaches_only_the_consumer_that_failed_by_default() {
     let streams = Streams::connect(server.url()).unwrap();
     let consumer = streams.consumer("lost").name("billing");
     let consumer = consumer.handler(|_| Ok(())).start().unwrap();
-    consumer.drain(std::time::Duration::from_secs(60)).unwrap();
+    consumer.drain(std::time::Duration::from_mins(1)).unwrap();
     assert_eq!(consumer.partitions()[0].handled, 2);
 }
 

@@ -13,6 +13,7 @@ use std::{
 use streamlane::{
     Batch, ErrorKind, HandlerResult, Message, Streams,
     config::{Delivery, TopicSettings},
+    metrics::Backlog,
     producer::Record,
     testing::{PrivateServer, eventually},
 };
@@ -77,7 +78,7 @@ fn pipeline_processes_or_dead_letters_every_message() {
         let mut process = stages[stopped].take().unwrap();
         drop(process.0.stdin.take());
         assert!(process.0.wait().unwrap().success());
-        let is_full = |topic: &&str| admin.backlogs(topic).unwrap().iter().any(|b| b.is_full());
+        let is_full = |topic: &&str| admin.backlogs(topic).unwrap().iter().any(Backlog::is_full);
         wait_up_to(PIPELINE_TIMEOUT, "back pressure", || {
             TOPICS[..=stopped].iter().all(is_full)
         });
@@ -230,7 +231,7 @@ fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
         .max_backlog(LIMIT.cast_unsigned());
     let admin = Streams::connect(server.url()).unwrap().admin();
     admin.create(TOPICS[0], limited).unwrap();
-    let start = |_| Process::start("lossless::publisher", &[(URL, &server.url())]);
+    let start = |()| Process::start("lossless::publisher", &[(URL, &server.url())]);
     for mut process in [(); 8].map(start) {
         wait_up_to(WAIT_TIMEOUT, "a rejection", || {
             process.exit_status().is_some()

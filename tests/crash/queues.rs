@@ -12,7 +12,6 @@ use std::{
 use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, StreamId,
-    admin::dead_letters::ReplayTo,
     config::Delivery,
     testing::{
         Aof, Direction, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules, eventually,

@@ -262,7 +262,7 @@ impl BatchSender {
             Err(e) if e.kind() == ErrorKind::Stopped => return,
             // Nothing was sent. Problems such as missing permissions can be fixed at run time.
             Err(e) => {
-                (self.results).extend(self.batch.iter().map(|_| SendResult::Retry(e.clone())))
+                (self.results).extend(self.batch.iter().map(|_| SendResult::Retry(e.clone())));
             }
         }
         self.connection.mark_idle();

@@ -279,7 +279,7 @@ fn any_room_admits_a_whole_batch_or_transaction() {
         let publish = |_| Record::new("T", "x").partition(0);
         (0..500)
             .map(publish)
-            .fold(outbox.transaction(), |t, m| t.publish(m))
+            .fold(outbox.transaction(), outbox::Transaction::publish)
             .commit()
     };
     wait_until("room", || commit().is_ok());
@@ -428,7 +428,9 @@ fn due_messages_stay_scheduled_while_other_partitions_continue() {
         message.deliver_after(SOON).publish().unwrap();
     };
     // More than one call of the script reads.
-    numbers(0..250).iter().for_each(|body| schedule(0, body));
+    for body in numbers(0..250) {
+        schedule(0, &body);
+    }
     schedule(1, "other");
     wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 1);
     assert_eq!(f.len(), 300);

@@ -33,7 +33,7 @@ fn default_max_len_deletes_the_backlog_of_a_stopped_consumer() {
     send(&publisher, 1);
     consume();
     send(&publisher, 20_000);
-    let kept = stream_len(&server, "t", 0) as usize;
+    let kept = usize::try_from(stream_len(&server, "t", 0)).unwrap();
     assert!((10_000..=10_100).contains(&kept), "{kept}");
     assert_eq!((consume(), seen.len()), (20_000 - kept, 1 + kept));
 }

@@ -192,7 +192,9 @@ fn startup_waits_for_a_failover() {
         cluster.url(),
     ];
     let dead = [&primary, &cluster.nodes()[0]];
-    dead.iter().for_each(|server| server.kill());
+    for server in &dead {
+        server.kill();
+    }
     thread::scope(|s| {
         let clients = urls.each_ref().map(|url| {
             s.spawn(move || {
@@ -202,8 +204,12 @@ fn startup_waits_for_a_failover() {
             })
         });
         thread::sleep(2 * SECOND);
-        let has_exited = clients.each_ref().map(|client| client.is_finished());
-        dead.iter().for_each(|server| server.restart().unwrap());
+        let has_exited = clients
+            .each_ref()
+            .map(thread::ScopedJoinHandle::is_finished);
+        for server in &dead {
+            server.restart().unwrap();
+        }
         assert_eq!(has_exited, [false; 4]);
     });
 }

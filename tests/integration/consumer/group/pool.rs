@@ -74,7 +74,7 @@ fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
     let counts = pending_entries(&server, &key)
         .into_iter()
         .map(|entry| entry.2);
-    assert_eq!(BTreeSet::from_iter(counts), [0].into());
+    assert_eq!(counts.collect::<BTreeSet<_>>(), [0].into());
 }
 
 #[test]
