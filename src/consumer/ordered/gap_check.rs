@@ -20,6 +20,8 @@ pub(crate) struct Observations {
     pub(crate) read_here: bool,
     /// Whether the stored position has also disappeared from the server.
     pub(crate) position_lost: bool,
+    /// Whether the server has changed, which may have moved the position back.
+    pub(crate) has_new_history: bool,
 }
 
 /// The result of a gap check.
@@ -82,6 +84,10 @@ pub(crate) fn check_gap(
         None => gap(GapCause::Uncounted, None, first, end, upto),
     };
     if id == StreamId::MIN && ordinal.is_none() {
+        if observed.has_new_history && now.removed > 0 {
+            // The lane cannot tell whether it had read all the removed entries.
+            return gap(GapCause::Uncounted, None, now.first, id, now.removed);
+        }
         // A new consumer starts with the remaining entries.
         return GapCheck::NoGap(Some(now.removed));
     }
@@ -166,13 +172,32 @@ mod tests {
         previous: None,
         read_here: false,
         position_lost: false,
+        has_new_history: false,
     };
+
+    #[test]
+    fn rollback_to_the_start_reports_removed_entries() {
+        let check = |now, has_new_history| {
+            let observed = Observations {
+                has_new_history,
+                ..STORED
+            };
+            check_gap(position(0, None), &now, &observed)
+        };
+        assert_eq!(check(info(7, 9, 9, 3), false), GapCheck::NoGap(Some(6)));
+        assert_eq!(check(info(1, 9, 9, 9), true), GapCheck::NoGap(Some(0)));
+        assert_eq!(
+            check(info(7, 9, 9, 3), true),
+            gap(GapCause::Uncounted, None, 7, position(0, 6))
+        );
+    }
 
     fn read(previous: StreamInfo) -> Observations {
         Observations {
             previous: Some(previous),
             read_here: true,
             position_lost: false,
+            has_new_history: false,
         }
     }
 
@@ -529,6 +554,7 @@ mod tests {
                 previous: self.previous,
                 read_here: true,
                 position_lost: false,
+                has_new_history: false,
             };
             if let Some(previous) = self.previous {
                 assert!(now.is_same_stream(&previous), "{now:?} {previous:?}");

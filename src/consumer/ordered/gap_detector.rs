@@ -1,7 +1,7 @@
 //! Periodic checks for problems that reads do not reveal: missing entries, a recreated stream, a
 //! deleted position and a TTL on the stream.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use super::{
     committer::Committer,
@@ -53,6 +53,8 @@ pub(super) struct GapDetector {
     checks_until_save: u32,
 
     validity: PositionValidity,
+    /// Whether the server has changed since the last check.
+    has_new_history: bool,
     /// Consecutive checks that broke the connection.
     failed_checks: u32,
     /// `XINFO STREAM` is unavailable. Prevents repeated warnings.
@@ -82,6 +84,7 @@ impl GapDetector {
             checks_until_save: 0,
 
             validity: PositionValidity::default(),
+            has_new_history: false,
             failed_checks: 0,
             unavailable: false,
             expires: false,
@@ -107,6 +110,7 @@ impl GapDetector {
     /// Discards the observations of a previous server.
     pub(super) fn forget_stream(&mut self) {
         self.last_info = None;
+        self.has_new_history = true;
         self.invalidate();
     }
 
@@ -251,6 +255,7 @@ impl GapDetector {
             previous: self.last_info,
             read_here: self.validity == PositionValidity::Valid,
             position_lost: is_stored == Some(false),
+            has_new_history: mem::take(&mut self.has_new_history),
         };
         let gap = match check_gap(position, now, &observed) {
             GapCheck::NoGap(ordinal) => {
