@@ -1,15 +1,17 @@
-//! Measures the backlog of a topic that rejects messages when it is full, and renews the credit for appending.
+//! Measures the backlog of a topic that rejects messages when it is full, renews the credit for appending,
+//! and deletes processed messages.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::low_watermark::{PartitionReader, readers, slowest};
 use crate::{
-    commands::{self, if_available, run_each},
+    commands::{self, StreamInfo, if_available, run_each},
     config::Trim,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::Backlog,
     net::Connection,
     runtime::{Deadline, clock},
+    scripts::TRIM_PROCESSED,
     topic::{BacklogMeter, ConsumerScan, PartitionCredit, Price, RetentionLimits, Size, Topic},
     wire::{Keys, PartitionStream, StreamId},
 };
@@ -231,4 +233,33 @@ fn lock_meter(
         let reason = "timed out waiting for another thread to measure the backlog";
         Error::new(ErrorKind::Timeout, "publish", reason)
     })
+}
+
+/// Deletes the entries before `low` that exceed the length limit, and returns their number. `timeout` is for each
+/// round trip.
+pub(crate) fn trim_processed(
+    c: &mut Connection,
+    stream: &[u8],
+    low: StreamId,
+    limits: &RetentionLimits,
+    timeout: Duration,
+) -> Result<u64> {
+    let operator = match limits.trim {
+        _ if low == StreamId::MIN => return Ok(0),
+        Trim::None => return Ok(0),
+        Trim::Approx => "~",
+        Trim::Exact => {
+            // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
+            let info = StreamInfo::without_bodies(c, stream, timeout)?;
+            if info.deleted >= info.first { "~" } else { "=" }
+        }
+    };
+    let mut deleted = 0;
+    loop {
+        let args = (low.to_string(), limits.max_len, operator);
+        match TRIM_PROCESSED.invoke::<u64>(c, stream, args, timeout)? {
+            0 => return Ok(deleted),
+            n => deleted += n,
+        }
+    }
 }

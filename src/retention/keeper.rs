@@ -9,18 +9,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::backlog::{renew, renew_small};
+use super::backlog::{renew, renew_small, trim_processed};
 use crate::{
     background::{Round, RoundErrors},
-    commands::{self, StreamInfo, run_each},
+    commands::{self, run_each},
     config::{AclRole, AclRules, Trim},
     error::Result,
     metrics::{TrimCounters, TrimReason},
     net::Connection,
     runtime::{Deadline, LogThrottle, clock, log},
-    scripts::TRIM_PROCESSED,
     topic::{ActiveTopics, ConsumerScan, RetentionLimits, ServedTopic, Topic, TopicStates},
-    wire::StreamId,
 };
 
 /// A scan for unregistered consumers is reused for at least this long, and longer in a large keyspace.
@@ -239,33 +237,4 @@ fn is_reachable(topic: &Topic, partition: u32) -> bool {
             .for_key(topic.stream(partition).as_bytes())
             .outage())
         .is_none()
-}
-
-/// Deletes the entries before `low` that exceed the length limit, and returns their number. `timeout` is for each
-/// round trip.
-pub(crate) fn trim_processed(
-    c: &mut Connection,
-    stream: &[u8],
-    low: StreamId,
-    limits: &RetentionLimits,
-    timeout: Duration,
-) -> Result<u64> {
-    let operator = match limits.trim {
-        _ if low == StreamId::MIN => return Ok(0),
-        Trim::None => return Ok(0),
-        Trim::Approx => "~",
-        Trim::Exact => {
-            // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
-            let info = StreamInfo::without_bodies(c, stream, timeout)?;
-            if info.deleted >= info.first { "~" } else { "=" }
-        }
-    };
-    let mut deleted = 0;
-    loop {
-        let args = (low.to_string(), limits.max_len, operator);
-        match TRIM_PROCESSED.invoke::<u64>(c, stream, args, timeout)? {
-            0 => return Ok(deleted),
-            n => deleted += n,
-        }
-    }
 }

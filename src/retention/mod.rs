@@ -22,8 +22,8 @@ mod trimmer;
 
 pub use self::sweep::RetentionReport;
 pub(crate) use self::{
-    backlog::{FULL_POLL_INTERVAL, Holders, admit, measure, renew_small},
-    keeper::{BacklogKeeper, trim_processed},
+    backlog::{FULL_POLL_INTERVAL, Holders, admit, measure, renew_small, trim_processed},
+    keeper::BacklogKeeper,
     low_watermark::{LowWatermark, PartitionReader, low_watermark, readers, slowest},
     sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
     trimmer::Trimmer,

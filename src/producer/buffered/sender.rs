@@ -67,11 +67,14 @@ enum SendResult {
 
 impl SendResult {
     fn from_error(e: Error) -> Self {
-        use ServerErrorKind::{Auth, NoPermission, WrongType};
+        use ServerErrorKind::{Auth, NoPermission, UnknownCommand, WrongType};
         // These errors are not specific to a message and can be fixed while it waits. Interrupted
         // messages are kept so that `close` can return them.
         let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
-            || matches!(e.server_error_kind(), Some(Auth | NoPermission | WrongType));
+            || matches!(
+                e.server_error_kind(),
+                Some(Auth | NoPermission | UnknownCommand | WrongType)
+            );
         if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
             Self::Retry(e)
         } else {
