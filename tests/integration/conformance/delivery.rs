@@ -166,7 +166,9 @@ pub fn missing_payload_fails_without_a_call_or_retry(mode: Mode) {
             1
         );
         assert_eq!(bodies(&case.calls.all()), ["first", "last"]);
-        case.only_line(&["ERROR", "2000 bytes", "PayloadTtlSeconds"]);
+        // The test consumer stores no dead letter, so it logs the failure only at debug level.
+        let level = if mode.is_double { "" } else { "ERROR" };
+        case.only_line(&[level, "2000 bytes", "PayloadTtlSeconds"]);
         for letter in case.dead_letters() {
             assert_eq!(
                 (letter.reason, letter.body()),

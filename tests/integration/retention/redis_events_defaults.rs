@@ -49,9 +49,10 @@ fn trimming_by_age_keeps_a_backlog_until_it_reaches_80_percent_of_max_len() {
     sleep_trim_intervals();
     assert_eq!(stream_len(&server, "t", 0), 79);
     send(&publisher, 2);
+    // The two newest messages may not have expired yet, and are then protected again.
     wait_for_trim("the backlog to be released", || {
         let mut stats = streams.trim_stats().into_iter();
-        stats.any(|t| t.released.contains_key("slow")) && stream_len(&server, "t", 0) == 0
+        stats.any(|t| t.released.contains_key("slow")) && stream_len(&server, "t", 0) <= 2
     });
 }
 
