@@ -416,7 +416,13 @@ fn failed_forward_leaves_no_mark_or_marker() {
 #[test]
 fn acl_denial_publishes_nothing_and_lists_required_permissions() {
     let server = server();
-    publish(&open(&server.url(), "shipping", 2), "shipping", 0..1);
+    // Measuring a backlog would find the invalid key before the script runs.
+    let of_topic = crate::support::retention::dropping().partitions(2);
+    publish(
+        &open_with_topic(&server.url(), "shipping", of_topic),
+        "shipping",
+        0..1,
+    );
     // The second message fails, so the script has to undo the first.
     command_text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
     let before = stream_len(&server, "shipping", 0);
