@@ -3,7 +3,7 @@
 use streamlane::{
     ErrorKind, Message, Outcome, Settings, Streams,
     admin::reset::{PendingPolicy, ResetTo},
-    config::{Delivery, Persist, TopicSettings},
+    config::{Delivery, Persist, TopicSettings, WhenFull},
     health::Status,
     producer::{Publish, Record},
     testing::{PrivateCluster, PrivateServer, eventually},
@@ -188,6 +188,7 @@ in_modes!(every_publisher_works_across_nodes: ordered, work_queue, pool, leased_
 fn expired_entries_are_trimmed_on_every_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let aged = retention_settings(HOUR)
+        .when_full(WhenFull::DropOldest)
         .partitions(PARTITIONS)
         .co_locate_partitions(false);
     let (streams, _publisher) = open_trimmer(&cluster.url(), "aged", aged.clone(), "pod");

@@ -100,8 +100,9 @@ impl SpanHooks for Recorder {
 }
 
 fn traced(server: &PrivateServer, topic: &str) -> (Streams, Recorder) {
-    // Make the buffered publisher send only on flush.
+    // Make the buffered publisher send only on flush, and only once.
     let buffered = ProducerSettings::new(topic).max_wait(Duration::from_mins(1));
+    let buffered = buffered.retry_for(Duration::ZERO);
     let settings = settings(&server.url(), topic, 2).with_producer(buffered);
     let streams = Streams::open(settings).unwrap();
     let recorder = Recorder::default();
