@@ -26,6 +26,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request timeout marks the server as down, unless a connection succeeds or a reply
 /// arrives first.
 const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
+/// After this long without a connection attempt, a reply on an open connection ends an outage.
+const ABANDONED_OUTAGE: Duration = Duration::from_secs(10);
 /// How long attempts are unrestricted after a success.
 const HEALTHY_WINDOW: Duration = Duration::from_secs(1);
 
@@ -136,6 +138,8 @@ pub(in crate::net) struct CircuitBreaker {
     is_private: bool,
     /// Whether any reply ends `last_timeout`.
     awaits_reply: AtomicBool,
+    /// Whether `limiter` may have an outage.
+    may_be_down: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -193,6 +197,7 @@ impl CircuitBreaker {
             demotions: AtomicU64::new(0),
             is_private: false,
             awaits_reply: AtomicBool::new(false),
+            may_be_down: AtomicBool::new(false),
         }
     }
 
@@ -258,6 +263,19 @@ impl CircuitBreaker {
             self.awaits_reply.store(false, Ordering::Relaxed);
             self.state.lock().last_timeout = None;
         }
+        if self.may_be_down.load(Ordering::Relaxed) {
+            self.end_abandoned_outage(clock::now());
+        }
+    }
+
+    /// If the open connections suffice, no further attempt is made that could end the outage.
+    #[cold]
+    fn end_abandoned_outage(&self, now: Instant) {
+        let mut state = self.state.lock();
+        if now >= state.last_attempt + ABANDONED_OUTAGE {
+            state.limiter.down = None;
+        }
+        (self.may_be_down).store(state.limiter.down.is_some(), Ordering::Relaxed);
     }
 
     /// Records that a request reported to [`Self::on_stall`] got its reply. That also ends an outage
@@ -415,6 +433,7 @@ impl DialPermit<'_> {
             {
                 return;
             }
+            self.breaker.may_be_down.store(true, Ordering::Relaxed);
             state.log.permit().filter(|_| !self.breaker.is_private)
         };
         match permit {
@@ -459,6 +478,21 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
     const TICK: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn reply_ends_an_outage_once_nothing_tries_to_connect() {
+        let breaker = CircuitBreaker::new("a:1", clock::now());
+        drop(
+            breaker
+                .acquire(&Arc::default(), clock::after(LONG))
+                .unwrap(),
+        );
+        breaker.on_reply();
+        assert!(breaker.outage().is_some());
+        breaker.state.lock().last_attempt -= ABANDONED_OUTAGE;
+        breaker.on_reply();
+        assert_eq!(breaker.outage(), None);
+    }
 
     /// The result of a simulated connection attempt.
     enum Dial {
