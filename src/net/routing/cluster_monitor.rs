@@ -17,7 +17,7 @@ use crate::{
     net::{
         connection::{Connection, Connector},
         handshake::{CredentialsCache, RequiredRole::AnyNode},
-        transport::Interrupt,
+        transport::{CircuitBreaker, Interrupt},
     },
     runtime::{Deadline, clock, log},
 };
@@ -60,6 +60,7 @@ pub(super) fn start(
             let polled = monitor.poll().filter(|view| !view.is_down);
             if let Some(view) = polled.or_else(|| monitor.find_node()) {
                 monitor.apply(view);
+                monitor.retry_abandoned_node();
             }
             if interrupt.next_round(POLL_INTERVAL, 0).is_none() {
                 return;
@@ -90,6 +91,22 @@ impl ClusterMonitor<'_> {
         let view = view.filter(|view| self.cluster.includes(view))?;
         (self.node, self.connection) = (Some(node), Some(connection));
         Some(view)
+    }
+
+    /// Connects to a primary that counts as down although nothing tries to reach it. Only an attempt ends its outage.
+    fn retry_abandoned_node(&self) {
+        let options = self.connector.options;
+        let mut nodes = self.cluster.nodes().into_iter();
+        if let Some(node) =
+            nodes.find(|node| CircuitBreaker::of(node, options).has_abandoned_outage())
+        {
+            let shared = Connector {
+                is_probe: false,
+                ..self.connector.clone()
+            };
+            // The circuit breaker records the result.
+            let _ = shared.connect(&node, AnyNode, REPLY_TIMEOUT);
+        }
     }
 
     /// Selects the node to poll, and returns its view unless the cluster is down.

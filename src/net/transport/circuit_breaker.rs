@@ -268,6 +268,12 @@ impl CircuitBreaker {
         }
     }
 
+    /// Returns `true` if the server counts as down, but nothing has tried to connect for a while.
+    pub(in crate::net) fn has_abandoned_outage(&self) -> bool {
+        let state = self.state.lock();
+        state.limiter.down.is_some() && clock::now() >= state.last_attempt + ABANDONED_OUTAGE
+    }
+
     /// If the open connections suffice, no further attempt is made that could end the outage.
     #[cold]
     fn end_abandoned_outage(&self, now: Instant) {
