@@ -81,7 +81,6 @@ impl Admin {
     ///
     /// ```no_run
     /// use streamlane::Streams;
-    /// use streamlane::admin::dead_letters::ReplayTo;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -90,7 +89,7 @@ impl Admin {
     ///     letters < 1000 // stop after 1000
     /// });
     /// let letters = admin.dead_letters("orders", "billing");
-    /// println!("{:?}", letters.replay_all(ReplayTo::AllConsumers, 50)?);
+    /// println!("{:?}", letters.replay_all(50)?);
     /// # Ok(()) }
     /// ```
     #[must_use]

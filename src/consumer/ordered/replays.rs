@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use super::tracker::PositionTracker;
 use crate::{
     commands::{self, StreamEntry},
     config::ConsumerSettings,
@@ -145,7 +144,8 @@ impl Replay {
     /// Delivers the message and removes it from the retry stream. No read may be outstanding.
     pub(super) fn deliver(
         &self,
-        lane: &mut PositionTracker,
+        lane: &mut impl Tracker,
+        lease_args: (&str, &str),
         dispatcher: &mut Dispatcher,
         io: &mut LaneIo,
         batch: &mut FetchedBatch,
@@ -153,6 +153,7 @@ impl Replay {
     ) -> Step {
         let mut tracker = ReplayTracker {
             lane,
+            lease_args,
             entry: self.entry,
             unfinished: 0,
             is_counted: false,
@@ -188,9 +189,11 @@ impl Replay {
 }
 
 /// Commits one replayed message, and counts its deliveries for `MaxDeliveries`.
-struct ReplayTracker<'a> {
+struct ReplayTracker<'a, T> {
     /// Manages the connection.
-    lane: &'a mut PositionTracker,
+    lane: &'a mut T,
+    /// The lease token and the expiry mode.
+    lease_args: (&'a str, &'a str),
     entry: StreamId,
     /// Earlier deliveries that ended without a result.
     unfinished: u32,
@@ -199,7 +202,7 @@ struct ReplayTracker<'a> {
     is_processed: bool,
 }
 
-impl ReplayTracker<'_> {
+impl<T: Tracker> ReplayTracker<'_, T> {
     /// Runs an operation of the script that takes only the entry's ID, until it succeeds or is interrupted.
     fn update(&mut self, io: &mut LaneIo, control: &Control, operation: &str) -> Step<Vec<u8>> {
         self.update_with(io, control, operation, &[self.entry.to_string().into()])
@@ -239,13 +242,13 @@ impl ReplayTracker<'_> {
             &k.dead_letters,
             records,
         );
-        let args = (self.lane.lease_args(), control.partition(), operation, args);
+        let args = (self.lease_args, control.partition(), operation, args);
         (UPDATE_REPLAY.invoke(connection, keys, args, timeout))
             .map_err(|e| control.error_at(k.retries.as_bytes(), e.with_operation(OPERATION)))
     }
 }
 
-impl Tracker for ReplayTracker<'_> {
+impl<T: Tracker> Tracker for ReplayTracker<'_, T> {
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         self.lane.connect(io, control)
     }

@@ -64,11 +64,6 @@ impl PositionTracker {
         }
     }
 
-    /// Returns the lease token and the expiry mode, as script arguments.
-    pub(super) fn lease_args(&mut self) -> (&str, &'static str) {
-        self.committer.store().lease_args()
-    }
-
     /// Moves the position to `id`, the `nth` entry of the last read.
     #[inline(always)]
     fn advance_to(&mut self, id: StreamId, nth: u32) {
@@ -261,7 +256,10 @@ impl Reader for PositionTracker {
             (tracker.replays.step(connection, env, control.partition()))
                 .map_err(|e| control.error_at(env.keys.retries.as_bytes(), e))
         })?;
-        found.map_or(Ok(()), |r| r.deliver(self, dispatcher, io, batch, control))
+        let Some(replay) = found else { return Ok(()) };
+        let (token, mode) = self.committer.store().lease_args();
+        let token = token.to_owned();
+        replay.deliver(self, (&token, mode), dispatcher, io, batch, control)
     }
 
     #[inline]
