@@ -141,7 +141,7 @@ impl LookupJob {
                 "the name has no address",
             ));
         }
-        let _ = self.result.set((clock::now(), result));
+        self.result.get_or_init(|| (clock::now(), result));
         for waiter in self.waiting.lock().drain(..) {
             waiter.wake();
         }
