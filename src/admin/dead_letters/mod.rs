@@ -438,10 +438,11 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     ///
-    /// A replay to the topic returns [`ErrorKind::Argument`] if a consumer's backlog in the partition
-    /// has reached half of `MaxLen`, because publishers could then trim unread messages. If the
-    /// stream is that long, the call needs `SCAN` to find RedisEvents consumers. This handle reuses
-    /// the result of the scan for one minute.
+    /// A replay to the topic returns [`ErrorKind::TopicFull`] if the partition is full. With
+    /// `WhenFull: DropOldest`, it returns [`ErrorKind::Argument`] once a consumer's backlog has
+    /// reached half of `MaxLen`, because publishers could then trim unread messages. Either check
+    /// can need `SCAN` to find RedisEvents consumers. This handle reuses the result of the scan for
+    /// one minute.
     pub fn replay(&self, id: StreamId) -> Result<ReplayResult> {
         let Some(letter) = self.get(id)? else {
             return Ok(ReplayResult::NotFound);
