@@ -4,7 +4,7 @@
 //! outcome through an idempotent API stores exactly one copy, in order.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     env, fmt, fs,
     io::{self, BufRead},
     panic::{self, AssertUnwindSafe},
@@ -20,7 +20,7 @@ use streamlane::{
     testing::{
         Aof,
         Direction::{Replies, Requests},
-        Fault, Kind, Line, PrivateServer, Recorder, Relay, Rules, eventually,
+        Fault, PrivateServer, Relay, eventually,
     },
 };
 
@@ -30,6 +30,7 @@ use crate::{
     serial_guard,
     support::{
         event_logs::{Logs, by_id, numbered, numbered_entries},
+        harness::{Kind, Line, Recorder, Rules},
         number_from_env,
         process::Process,
         rng::Rng,
@@ -419,11 +420,25 @@ impl PublishLogs {
 
     fn check_api(&self, api: PublishApi, server: &PrivateServer) {
         let topic = api.topic();
+        // A request on a closed connection can still be in the server's socket buffer, and be executed
+        // after the next request on another connection. Its outcome is unknown.
+        let mut may_be_late = HashSet::new();
+        self.numbers.each_published(|e| match e.kind {
+            _ if e.topic != topic || api.is_idempotent() => {}
+            Kind::Unknown => _ = may_be_late.insert(e.id.0),
+            _ => _ = may_be_late.remove(&e.id.0),
+        });
         let (mut numbers, mut ids, mut by_number) = (vec![], vec![], vec![]);
         for p in 0..PARTITIONS {
             let here = numbered_entries(server, &api.stream(p));
-            let wrong = here.windows(2).find(|w| w[0].1 >= w[1].1);
-            assert_eq!(wrong, None, "{api:?} in partition {p}");
+            let mut highest = None;
+            for (id, n) in &here {
+                assert!(
+                    highest < Some(n) || may_be_late.contains(n),
+                    "{api:?} in partition {p}: {n} ({id}) follows {highest:?}"
+                );
+                highest = highest.max(Some(n));
+            }
             numbers.extend(here.iter().map(|(_, n)| *n));
             for (id, n) in here {
                 ids.push(by_id(Kind::Handled, &topic, id, n));
