@@ -6,11 +6,11 @@ use streamlane::{
     Message, Settings, Streams,
     config::{Delivery, TopicSettings, WhenFull},
     producer::Record,
-    testing::PrivateCluster,
 };
 
 use crate::{
     Bench, BenchResult, TYPE, drain,
+    harness::PrivateCluster,
     machine::ClockSample,
     report::{Case, compare},
     setup,

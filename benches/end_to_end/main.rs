@@ -15,6 +15,8 @@ mod baseline;
 mod cluster;
 mod contention;
 mod drain;
+#[path = "../../tests/support/harness/mod.rs"]
+mod harness;
 mod lanes;
 mod large_messages;
 mod latency;

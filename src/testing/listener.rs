@@ -14,8 +14,6 @@ use std::{
 
 use socket2::{Domain, Socket, Type};
 
-use super::{io_error, sleep};
-
 const PORTS: Range<u16> = 20_000..22_700;
 
 /// A loopback TCP port, reserved across processes even while nothing listens on it. Otherwise
@@ -53,7 +51,7 @@ impl Port {
                 });
             }
         }
-        Err(io_error(format!("no free port in {PORTS:?}")))
+        Err(io::Error::other(format!("no free port in {PORTS:?}")))
     }
 
     pub(super) fn number(&self) -> u16 {
@@ -96,7 +94,7 @@ impl Listener {
                         accepted(peer);
                     }
                     // Avoid a busy loop, for example when out of file descriptors.
-                    Err(_) => sleep(Duration::from_millis(10)),
+                    Err(_) => _ = crossbeam_channel::after(Duration::from_millis(10)).recv(),
                 }
             }
         })?;
@@ -120,44 +118,5 @@ impl Drop for Listener {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn listener_can_restart_on_same_port() {
-        let (tx, rx) = crossbeam_channel::unbounded();
-        let again = tx.clone();
-        let port = Port::free().unwrap();
-        let l = Listener::start(&port, "listen", move |s| tx.send(s).unwrap()).unwrap();
-        let _first = TcpStream::connect(port.addr()).unwrap();
-        rx.recv_timeout(Duration::from_secs(10)).unwrap();
-        drop(l);
-        assert!(TcpStream::connect(port.addr()).is_err());
-        let _l = Listener::start(&port, "listen", move |s| again.send(s).unwrap()).unwrap();
-        let _second = TcpStream::connect(port.addr()).unwrap();
-        rx.recv_timeout(Duration::from_secs(10)).unwrap();
-    }
-
-    #[test]
-    fn reserved_ports_are_unique_without_listeners() {
-        let mut ports: Vec<_> = (0..200).map(|_| Port::free().unwrap()).collect();
-        ports.sort_by_key(Port::number);
-        assert!(
-            ports
-                .windows(2)
-                .all(|two| two[0].number() < two[1].number())
-        );
-    }
-
-    #[test]
-    fn released_ports_are_not_reused_soon() {
-        let numbers: BTreeSet<_> = (0..300).map(|_| Port::free().unwrap().number()).collect();
-        assert_eq!(numbers.len(), 300);
     }
 }

@@ -11,43 +11,35 @@
 //!
 //! - [`PrivateServer`]: a temporary Redis or Valkey server that can be killed, paused and
 //!   restarted.
-//! - [`PrivateCluster`]: a temporary Redis Cluster.
 //! - [`Relay`]: a TCP proxy that injects network faults.
-//! - [`Stub`]: a server with scripted replies.
-//! - [`Recorder`] logs published and handled messages. [`Checker`] then reports losses, duplicates,
-//!   reordering and overlapping owners. The `streamlane-check` binary (feature `cli`) runs it from
-//!   the command line.
 //!
 //! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
 //! These tools have their own protocol code, so a bug in the library cannot hide itself.
 
-mod checker;
-mod cluster;
 mod consumer;
-mod event_log;
 mod listener;
 mod message;
 mod publisher;
 mod relay;
-mod report;
 mod resp;
 mod server;
-mod stub;
+#[cfg(test)]
+#[path = "../../tests/support/harness/stub.rs"]
+#[allow(dead_code, unreachable_pub)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
+pub(crate) mod stub;
+#[cfg(test)]
+mod tests;
 
 use std::{io, time::Duration};
 
 pub use self::{
-    checker::Checker,
-    cluster::PrivateCluster,
     consumer::{DeliveryReport, Disposition, TestConsumer},
-    event_log::{Event, Kind, Line, Recorder, now_ns},
     message::{TestBatch, TestMessage},
     publisher::MemoryPublisher,
     relay::{Direction, Fault, Relay},
-    report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
     resp::{Client, Reply},
     server::{Aof, Engine, PrivateServer, ServerBuilder},
-    stub::{ReceivedCommand, Stub, StubResponse},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome},

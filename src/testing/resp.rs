@@ -73,8 +73,12 @@ impl Reply {
         }
     }
 
-    /// Reads one reply. Fails if the stream ends before it is complete.
-    pub(super) fn read(from: &mut impl BufRead) -> io::Result<Self> {
+    /// Reads one reply, blocking until it is complete.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stream ends early or is not valid RESP.
+    pub fn read(from: &mut impl BufRead) -> io::Result<Self> {
         let mut line = String::new();
         if from.read_line(&mut line)? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use streamlane::{
     Message, Streams,
-    testing::{PrivateCluster, Reply, eventually},
+    testing::{Reply, eventually},
 };
 
-use crate::support::{CliOutput, program};
+use crate::{
+    harness::PrivateCluster,
+    support::{CliOutput, program},
+};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// These two topics and the topic registry are on three different nodes.

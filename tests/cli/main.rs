@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod cancellation;
-mod check;
 mod cluster;
 mod consumers;
 mod dead_letters;
@@ -25,5 +24,7 @@ mod untrusted;
 #[allow(dead_code, unreachable_pub)]
 #[path = "../support/tls.rs"]
 mod certificates;
+#[path = "../support/harness/mod.rs"]
+mod harness;
 #[path = "../support/cli.rs"]
 mod support;

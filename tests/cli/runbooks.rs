@@ -5,10 +5,10 @@ use std::{process::Command, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Streams,
-    testing::{PrivateCluster, PrivateServer, Reply, eventually},
+    testing::{PrivateServer, Reply, eventually},
 };
 
-use crate::support::*;
+use crate::{harness::PrivateCluster, support::*};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const OPERATIONS: &str = include_str!("../../src/docs/operations.md");

@@ -5,14 +5,19 @@ use std::{collections::BTreeMap, time::Duration};
 use streamlane::{
     Message,
     config::Persist,
-    testing::{PrivateServer, Report, Rules, eventually},
+    testing::{PrivateServer, eventually},
 };
 
 use crate::{
     CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
     load::Load,
     open, positions_key, serial_guard,
-    support::{event_logs::Logs, number_from_env, rng::Rng},
+    support::{
+        event_logs::Logs,
+        harness::{Report, Rules},
+        number_from_env,
+        rng::Rng,
+    },
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

@@ -4,14 +4,14 @@ use std::{collections::BTreeSet, time::Duration};
 
 use streamlane::{
     StreamId,
-    testing::{PrivateServer, Reply, Rules},
+    testing::{PrivateServer, Reply},
 };
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC,
     load::Load,
     open, positions_key, serial_guard,
-    support::{event_logs::Logs, number_from_env, rng::Rng},
+    support::{event_logs::Logs, harness::Rules, number_from_env, rng::Rng},
     worker::{CommitPolicy, Worker, WorkerConfig, fails},
 };
 

@@ -15,13 +15,14 @@ use std::{
 use streamlane::{
     Publisher, Result, Settings, Streams,
     idempotency::{ClaimResult, Idempotency},
-    testing::{Aof, Kind, Line, PrivateServer, Recorder, Rules, eventually},
+    testing::{Aof, PrivateServer, eventually},
 };
 
 use crate::{
     WAIT_TIMEOUT, serial_guard,
     support::{
         event_logs::{Logs, numbered, numbered_entries},
+        harness::{Kind, Line, Recorder, Rules},
         number_from_env,
         process::Process,
         rng::Rng,

@@ -6,12 +6,13 @@ use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 use streamlane::{
     Publisher, StreamId,
     admin::dead_letters::{DeadLetter, DeadLetterReason},
-    testing::{Event, Kind, PrivateServer, Recorder, Rules, eventually},
+    testing::{PrivateServer, eventually},
 };
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key, serial_guard,
     support::event_logs::Logs,
+    support::harness::{Event, Kind, Recorder, Rules},
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

@@ -13,16 +13,19 @@ use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, StreamId,
     config::Delivery,
-    testing::{
-        Aof, Direction, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules, eventually,
-    },
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, eventually},
 };
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT,
     load::Load,
     open, serial_guard,
-    support::{event_logs::Logs, key_audit, number_from_env, rng::Rng},
+    support::{
+        event_logs::Logs,
+        harness::{Event, Kind, Report, Rules},
+        key_audit, number_from_env,
+        rng::Rng,
+    },
     worker::{CommitPolicy, HandlerOutcome, QueueMode, RETRIES, Worker, WorkerConfig},
 };
 

@@ -11,14 +11,20 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use streamlane::{
     Consumer, Message, Publisher, StreamId, Streams,
-    testing::{Aof, Event, Kind, PrivateServer, Recorder, Rules, eventually},
+    testing::{Aof, PrivateServer, eventually},
 };
 
 use crate::{
     CONSUMER, PARTITIONS, TOPIC, WAIT_TIMEOUT,
     load::{Load, publish},
     positions_key, serial_guard, settings,
-    support::{event_logs::Logs, number_from_env, process::run_isolated, rng::Rng},
+    support::{
+        event_logs::Logs,
+        harness::{Event, Kind, Recorder, Rules},
+        number_from_env,
+        process::run_isolated,
+        rng::Rng,
+    },
 };
 
 /// Documented time limit for lanes to resume once the server is reachable.

@@ -4,12 +4,13 @@ use std::{fs, time::Duration};
 
 use streamlane::{
     Message, Publisher, StreamId,
-    testing::{PrivateServer, Recorder, Rules, eventually},
+    testing::{PrivateServer, eventually},
 };
 
 use crate::{
     CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key, serial_guard,
     support::event_logs::Logs,
+    support::harness::{Recorder, Rules},
     worker::{CommitPolicy, Worker, WorkerConfig},
 };
 

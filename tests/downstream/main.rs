@@ -20,9 +20,13 @@ use streamlane::{
     handler::Codec,
     message::{Json, MessagePack},
     outbox::{Command, Reply},
-    testing::{PrivateServer, Stub, StubResponse},
+    testing::PrivateServer,
 };
 
+use crate::harness::{Stub, StubResponse};
+
+#[path = "../support/harness/mod.rs"]
+mod harness;
 #[path = "../support/tls.rs"]
 #[allow(dead_code)]
 mod tls;

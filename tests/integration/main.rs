@@ -16,6 +16,7 @@ mod delay;
 #[cfg(feature = "event-sourcing")]
 mod event_sourcing;
 mod handler;
+mod harness;
 mod health;
 mod idempotency;
 mod metrics;

@@ -6,9 +6,10 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use streamlane::testing::{Duplicate, Kind, Overlap, Owner, Report, Rules};
-
-use crate::support::event_logs::Logs;
+use crate::support::{
+    event_logs::Logs,
+    harness::{Duplicate, Kind, Overlap, Owner, Report, Rules},
+};
 
 /// Instance, epoch, partition and entry ID.
 type DeliveryKey = (String, u64, u32, (u64, u64));

@@ -3,9 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use streamlane::testing::Kind;
-
-use crate::{aof, fleet::Fleet};
+use crate::{aof, fleet::Fleet, support::harness::Kind};
 
 /// Identifies a lane by its instance and the creation time of its handler.
 type LaneId = (String, u64);

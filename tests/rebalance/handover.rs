@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use streamlane::testing::{Kind, Rules, now_ns};
-
 use crate::{
     aof,
     fleet::{Fleet, RENEW},
     leases::LeaseTable,
+    support::harness::{Kind, Rules, now_ns},
     workload::{SLACK, serial_guard, worker::CommitPolicy},
 };
 

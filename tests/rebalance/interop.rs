@@ -6,14 +6,13 @@ use std::{
     time::Duration,
 };
 
-use streamlane::testing::{Event, Recorder};
-
 use crate::{
     PARTITIONS,
     allowed_duplicates::AllowedDuplicates,
     aof, exclusive_ownership,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
     leases::LeaseTable,
+    support::harness::{Event, Recorder},
     support::process::Process,
     workload::{CONSUMER, SLACK, TOPIC, serial_guard, worker::CommitPolicy},
 };

@@ -5,13 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::testing::{Kind, Rules, eventually, now_ns};
+use streamlane::testing::eventually;
 
 use crate::{
     PARTITIONS,
     allowed_duplicates::AllowedDuplicates,
     aof, exclusive_ownership,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
+    support::harness::{Kind, Rules, now_ns},
     workload::{WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
 };
 

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::testing::{Kind, Rules, eventually, now_ns};
+use streamlane::testing::eventually;
 
 use crate::{
     PARTITIONS,
@@ -15,6 +15,7 @@ use crate::{
     aof,
     fleet::{Fleet, INTERVAL, RENEW, TTL, WINDOW},
     leases::LeaseTable,
+    support::harness::{Kind, Rules, now_ns},
     workload::{SLACK, WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
 };
 
@@ -175,6 +176,6 @@ fn resumed_instance_and_its_replacement_both_log_the_conflict() {
         ..Rules::default()
     });
     assert!(report.counts.handled > 1000);
-    let of_others = |d: &&streamlane::testing::Duplicate| d.message.partition < HALF;
+    let of_others = |d: &&crate::support::harness::Duplicate| d.message.partition < HALF;
     assert_eq!(report.duplicates.iter().filter(of_others).count(), 0);
 }

@@ -10,10 +10,13 @@ use std::{
 use streamlane::{
     Settings, Streams,
     config::{Delivery, TopicSettings},
-    testing::{PrivateCluster, PrivateServer},
+    testing::PrivateServer,
 };
 
-use super::{Seen, TestMessage, capture_logs, publish_apis, recording, sorted, wait_until};
+use super::{
+    Seen, TestMessage, capture_logs, harness::PrivateCluster, publish_apis, recording, sorted,
+    wait_until,
+};
 
 pub const LONG: Duration = Duration::from_mins(1);
 

@@ -7,8 +7,10 @@ use std::{
 
 use streamlane::{
     StreamId,
-    testing::{Checker, Event, Kind, Line, PrivateServer, Recorder, Reply, Report, Rules},
+    testing::{PrivateServer, Reply},
 };
+
+use crate::support::harness::{Checker, Event, Kind, Line, Recorder, Report, Rules};
 
 /// Event logs in the server's directory, which is deleted with the server.
 pub struct Logs {

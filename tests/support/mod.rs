@@ -22,6 +22,7 @@ mod time;
 
 pub mod cluster;
 pub mod event_logs;
+pub mod harness;
 pub mod key_audit;
 pub mod leases;
 pub mod process;

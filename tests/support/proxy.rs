@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use streamlane::testing::{Client, PrivateServer, Reply, Stub, StubResponse};
+use streamlane::testing::{Client, PrivateServer, Reply};
+
+use crate::support::harness::{Stub, StubResponse};
 
 /// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the
 /// proxy.

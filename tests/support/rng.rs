@@ -2,9 +2,7 @@
 
 use std::{ops::Range, thread, time::Duration};
 
-use streamlane::testing::now_ns;
-
-use super::number_from_env;
+use super::{harness::now_ns, number_from_env};
 
 pub struct Rng(fastrand::Rng);
 

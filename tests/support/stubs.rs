@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use streamlane::testing::{Reply, Stub, StubResponse};
+use streamlane::testing::Reply;
+
+use crate::support::harness::{Stub, StubResponse};
 
 /// Returns the `HMGET` reply for the metadata of a single-partition topic.
 pub fn one_partition_metadata(args: &[Vec<u8>]) -> Reply {

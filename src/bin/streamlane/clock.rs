@@ -1,12 +1,19 @@
-//! The wall clock and sleeping.
+//! Clocks and sleeping.
 
 use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::bounded;
 use jiff::Timestamp;
+use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) fn now() -> SystemTime {
     SystemTime::try_from(Timestamp::now()).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// Returns the monotonic clock in nanoseconds.
+pub(crate) fn now_ns() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 
 pub(crate) fn sleep(time: Duration) {

@@ -9,11 +9,14 @@ use std::{
 use streamlane::{
     config::{Delivery, Instances, OnError, Persist},
     consumer::LaneState,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 /// Starts a stub server with one partition and two messages. `other` can override any reply.
 fn two_messages(

@@ -8,11 +8,11 @@ use std::{
 
 use streamlane::{
     config::{Delivery, Instances, TopicSettings},
-    testing::{PrivateCluster, PrivateServer},
+    testing::PrivateServer,
     *,
 };
 
-use crate::support::{process::run_isolated, *};
+use crate::support::{harness::PrivateCluster, process::run_isolated, *};
 
 const PARTITIONS: usize = 4;
 const TTL: Duration = Duration::from_secs(3);

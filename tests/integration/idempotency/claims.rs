@@ -8,11 +8,14 @@ use std::{
 
 use streamlane::{
     idempotency::{Claim, ClaimResult, Completion, Idempotency},
-    testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 const MARKER: &str = "re:dedupe:{bets}:id";
 

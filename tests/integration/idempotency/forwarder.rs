@@ -13,11 +13,14 @@ use streamlane::{
     config::TopicSettings,
     idempotency::{ForwardResult, Forwarder, SourcePosition},
     producer::Record,
-    testing::{PrivateServer, Stub, StubResponse},
+    testing::PrivateServer,
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 const MARKS: &str = "re:{shipping}:state:forward:high-water";
 

@@ -6,11 +6,14 @@ use streamlane::{
     config::{Delivery, Persist},
     consumer::LaneState,
     health::Rule,
-    testing::{Aof, PrivateServer, Reply, Stub, StubResponse},
+    testing::{Aof, PrivateServer, Reply},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 #[track_caller]
 fn assert_rejected(e: &Error, class: ServerErrorKind, code: &str, retryable: bool) {

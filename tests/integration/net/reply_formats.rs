@@ -13,11 +13,14 @@ use std::{
 use streamlane::{
     consumer::LaneState,
     health::{Rule, Status},
-    testing::{Client, PrivateServer, Reply, Stub, StubResponse, eventually},
+    testing::{Client, PrivateServer, Reply, eventually},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 /// Starts a proxy. `script` receives each command and a function that forwards it, and returns
 /// `None` to pass it through. `BLOCK` is removed from reads.

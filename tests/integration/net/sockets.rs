@@ -9,11 +9,14 @@ use std::{
 use streamlane::{
     config::{Instances, StartFrom},
     producer::Record,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 /// Returns the body of an entry in partition 0.
 fn body_of(server: &PrivateServer, topic: &str, id: StreamId) -> String {

@@ -7,10 +7,10 @@ use streamlane::{
     ErrorKind, Outcome, Settings, Streams,
     config::Credentials,
     producer::Record,
-    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay, ServerBuilder},
+    testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder},
 };
 
-use crate::support::{tls::Pki, *};
+use crate::support::{harness::PrivateCluster, tls::Pki, *};
 
 fn with_identity(settings: Settings, pki: &Pki) -> Settings {
     let (certificate, key) = pki.issue(&["client"], 2999);

@@ -15,11 +15,14 @@ use streamlane::{
     config::TopicSettings,
     outbox::{Command, CommitResult, Committed, Condition, Outbox, Reply, Transaction},
     producer::Record,
-    testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 const STATE: &str = "re:{orders}:state:o1";
 

@@ -14,11 +14,11 @@ use std::{
 use streamlane::{
     config::{ProducerSettings, TopicSettings},
     producer::{FlushReport, Receipt, Record, Undelivered},
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
-use crate::support::{process::run_isolated, *};
+use crate::support::{harness::StubResponse, process::run_isolated, *};
 
 /// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
@@ -582,7 +582,7 @@ fn transient_rejections_are_retried_in_order() {
 }
 
 /// Returns a server that rejects most attempts for every third message.
-fn flapping_server() -> streamlane::testing::Stub {
+fn flapping_server() -> crate::support::harness::Stub {
     let mut n = 0u64;
     xadd_stub(move |args| {
         let body = args

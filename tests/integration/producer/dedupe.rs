@@ -10,11 +10,14 @@ use std::{
 use streamlane::{
     config::TopicSettings,
     producer::{PublishAck, Record},
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 /// Returns a command's total and failed call counts.
 fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {

@@ -2,12 +2,12 @@
 
 use std::{collections::HashMap, time::SystemTime};
 
-use streamlane::{
-    testing::{PrivateServer, Stub, StubResponse},
+use streamlane::{testing::PrivateServer, *};
+
+use crate::support::{
+    harness::{Stub, StubResponse},
     *,
 };
-
-use crate::support::*;
 
 const STREAM: &str = "re:s:{orders}:0";
 
@@ -41,7 +41,7 @@ fn all_publish_apis_use_server_generated_ids() {
     }
     assert_eq!(entries(&server, "orders", 0).len(), apis);
     let seen = stub.received();
-    let adds = |s: &&testing::ReceivedCommand| {
+    let adds = |s: &&crate::support::harness::ReceivedCommand| {
         let script = ["EVAL", "EVALSHA"].contains(&&*s.name());
         s.name() == "XADD" || script && s.args.iter().any(|a| a == STREAM.as_bytes())
     };

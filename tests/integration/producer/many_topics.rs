@@ -5,11 +5,14 @@ use std::{mem, thread};
 use streamlane::{
     config::{TopicSettings, Trim},
     producer::Record,
-    testing::{PrivateCluster, PrivateServer, Reply, Stub, StubResponse},
+    testing::{PrivateServer, Reply},
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{PrivateCluster, Stub, StubResponse},
+    *,
+};
 
 /// Publishes to each of the topics `t0`, `t1` and so on, alone and in a batch.
 fn publishers(streams: &Streams, count: u32) -> Vec<Publisher> {

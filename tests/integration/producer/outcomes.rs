@@ -7,11 +7,11 @@ use std::{
 
 use streamlane::{
     producer::Record,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
-use crate::support::*;
+use crate::support::{harness::StubResponse, *};
 
 /// Allowed overrun of a deadline on a slow machine.
 const MARGIN: Duration = Duration::from_secs(5);

@@ -5,21 +5,24 @@ use std::{collections::BTreeMap, thread, time::Duration};
 use streamlane::{
     config::{TopicSettings, Trim},
     producer::Record,
-    testing::{Reply, Stub, StubResponse},
+    testing::Reply,
     *,
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 /// Returns the received commands, except the handshake and configuration checks.
 fn commands(stub: &Stub) -> Vec<String> {
     let seen = stub.received();
-    let own = |s: &&testing::ReceivedCommand| {
+    let own = |s: &&crate::support::harness::ReceivedCommand| {
         !["HELLO", "CLIENT", "PING", "CONFIG"].contains(&&*s.name()) && s.text() != "INFO"
     };
     seen.iter()
         .filter(own)
-        .map(testing::ReceivedCommand::text)
+        .map(crate::support::harness::ReceivedCommand::text)
         .collect()
 }
 

@@ -7,11 +7,11 @@ use streamlane::{
     health::{Rule, Status},
     metrics::Value,
     producer::Record,
-    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
-use crate::support::{retention::*, *};
+use crate::support::{harness::PrivateCluster, retention::*, *};
 
 const LIMIT: u64 = 100;
 

@@ -9,11 +9,11 @@ use streamlane::{
         trim::TrimTo,
     },
     config::{AckDelete, Delivery, TopicSettings},
-    testing::{PrivateCluster, PrivateServer},
+    testing::PrivateServer,
     *,
 };
 
-use crate::support::*;
+use crate::support::{harness::PrivateCluster, *};
 
 fn xadd(server: &PrivateServer, key: &str, fields: &str) {
     let mut client = redis::Client::open(server.tcp_url()).unwrap();

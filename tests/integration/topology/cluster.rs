@@ -8,10 +8,10 @@ use streamlane::{
     health::Status,
     outbox::Command,
     producer::Record,
-    testing::{PrivateCluster, PrivateServer, eventually},
+    testing::{PrivateServer, eventually},
 };
 
-use crate::support::{cluster::*, *};
+use crate::support::{cluster::*, harness::PrivateCluster, *};
 
 #[test]
 fn topics_are_routed_to_their_slot_owners() {

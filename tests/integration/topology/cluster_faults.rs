@@ -9,10 +9,10 @@ use streamlane::{
     Outcome, Settings, Streams,
     outbox::Command,
     producer::Record,
-    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
+    testing::{Direction, Fault, PrivateServer, Relay},
 };
 
-use crate::support::{cluster::*, retention::*, *};
+use crate::support::{cluster::*, harness::PrivateCluster, retention::*, *};
 
 /// Returns `total_connections_received`.
 fn accepted(server: &PrivateServer) -> u64 {

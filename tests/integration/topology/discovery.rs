@@ -4,11 +4,11 @@ use std::{thread, time::Instant};
 
 use streamlane::{
     health::{Rule, Status},
-    testing::{PrivateCluster, PrivateServer},
+    testing::PrivateServer,
     *,
 };
 
-use crate::support::{cluster::*, replication::*, *};
+use crate::support::{cluster::*, harness::PrivateCluster, replication::*, *};
 
 /// A topic in the lowest third of the slots, which the first node of a cluster serves.
 const TOPIC: &str = "b";

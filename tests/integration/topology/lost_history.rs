@@ -386,7 +386,7 @@ fn position_on_another_cluster_node_is_moved_back_by_a_new_owner() {
 }
 
 fn roll_back_spread_stream(has_new_owner: bool) {
-    let cluster = testing::PrivateCluster::start(2, 0).unwrap();
+    let cluster = crate::support::harness::PrivateCluster::start(2, 0).unwrap();
     let positions = cluster.owner(&positions_key("split")).unwrap();
     let key = |p| format!("re:s:split:{p}");
     let owner = |p| cluster.owner(&key(p)).unwrap();

@@ -6,10 +6,10 @@ use streamlane::{
     config::{Delivery, Persist, TopicSettings, WhenFull},
     health::Status,
     producer::{Publish, Record},
-    testing::{PrivateCluster, PrivateServer, eventually},
+    testing::{PrivateServer, eventually},
 };
 
-use crate::support::{cluster::*, retention::*, *};
+use crate::support::{cluster::*, harness::PrivateCluster, retention::*, *};
 
 const PARTITIONS: u32 = 4;
 

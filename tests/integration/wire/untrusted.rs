@@ -11,10 +11,13 @@ use streamlane::{
     handler::Codec,
     message::{Json, MessagePack, Scratch},
     outbox::Command,
-    testing::{PrivateServer, Reply, Stub, StubResponse},
+    testing::{PrivateServer, Reply},
 };
 
-use crate::support::*;
+use crate::support::{
+    harness::{Stub, StubResponse},
+    *,
+};
 
 const HOSTILE: &str = "a\nERROR forged \u{1b}[2J\u{9b}\u{2028}\u{202e}z";
 const ESCAPED: &str = r"a\nERROR forged \u{1b}[2J\u{9b}\u{2028}\u{202e}z";

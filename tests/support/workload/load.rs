@@ -13,15 +13,17 @@ use std::{
 };
 
 use streamlane::{
-    Outcome, Publisher, Result, StreamId, Streams,
-    producer::Record,
-    testing::{Event, Kind, Recorder, eventually},
+    Outcome, Publisher, Result, StreamId, Streams, producer::Record, testing::eventually,
 };
 
 use super::{TOPIC, WAIT_TIMEOUT};
 use crate::{
     PARTITIONS,
-    support::{event_logs::Logs, number_from_env},
+    support::{
+        event_logs::Logs,
+        harness::{Event, Kind, Recorder},
+        number_from_env,
+    },
 };
 
 /// Keys per partition.

@@ -15,13 +15,17 @@ use serde::{Deserialize, Serialize};
 use streamlane::{
     Batch, Consumer, HandlerResult, Message, OrAction, Streams,
     config::{Delivery, Persist},
-    testing::{Event, Kind, PrivateServer, Recorder, eventually, now_ns},
+    testing::{PrivateServer, eventually},
 };
 
 use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, settings};
 use crate::{
     PARTITIONS,
-    support::{event_logs::Logs, process::Process},
+    support::{
+        event_logs::Logs,
+        harness::{Event, Kind, Recorder, now_ns},
+        process::Process,
+    },
 };
 
 /// Environment variable that holds the [`WorkerConfig`] as JSON.

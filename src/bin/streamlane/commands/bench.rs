@@ -8,12 +8,12 @@ use streamlane::{
     HandlerResult, Message, Publisher, Streams,
     config::{TopicSettings, WhenFull},
     producer::Record,
-    testing::{eventually, now_ns},
+    testing::eventually,
 };
 
 use crate::{
     args::GlobalArgs,
-    clock::per_second,
+    clock::{now_ns, per_second},
     exit::{CliError, Exit, Result},
     output::{Output, format::with_commas, progress, table::Table},
     topic_keys,

@@ -5,7 +5,10 @@ use crate::{
     config::ConsumerSettings,
     consumer::lane::batch::SHRINK_AFTER_REPLIES,
     message::{Arena, ArenaPool, BodyLocation},
-    testing::{Reply, Stub, StubResponse},
+    testing::{
+        Reply,
+        stub::{Stub, StubResponse},
+    },
 };
 
 const LONG: Duration = Duration::from_secs(20);

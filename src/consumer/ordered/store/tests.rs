@@ -6,7 +6,10 @@ use crate::{
     assignment::AssignmentContext,
     net::Target,
     position::Position,
-    testing::{PrivateServer, Reply, Stub, StubResponse},
+    testing::{
+        PrivateServer, Reply,
+        stub::{Stub, StubResponse},
+    },
     wire::{DeadLetterMetadata, DeadLetterReason, LeaseHolder, ParsedDeadLetter},
 };
 

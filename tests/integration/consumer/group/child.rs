@@ -12,11 +12,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 use streamlane::{
     config::Delivery,
-    testing::{PrivateServer, eventually, now_ns},
+    testing::{PrivateServer, eventually},
     *,
 };
 
-use crate::support::{process::Process, *};
+use crate::support::{harness::now_ns, process::Process, *};
 
 /// Environment variable that holds the [`ChildConfig`] as JSON.
 const JOB: &str = "STREAMLANE_MEMBER_JOB";

@@ -13,11 +13,11 @@ use streamlane::{
     },
     consumer::{ConsumerBuilder, Gap, GapCause},
     health::{PartitionStatus, Rule},
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, StubResponse, eventually},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
     *,
 };
 
-use crate::support::*;
+use crate::support::{harness::StubResponse, *};
 
 /// Stream length after `flood`.
 const KEPT: u32 = 100;

@@ -9,13 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{
-    consumer::ConsumerBuilder,
-    testing::{Reply, StubResponse},
-    *,
-};
+use streamlane::{consumer::ConsumerBuilder, testing::Reply, *};
 
 use crate::support::{
+    harness::StubResponse,
     proxy::{forward, intercepting_proxy, is_command},
     queue::*,
     *,

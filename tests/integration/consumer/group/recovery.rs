@@ -12,11 +12,12 @@ use std::{
 use streamlane::{
     config::{Delivery, Persist},
     consumer::{ConsumerBuilder, LaneState},
-    testing::{Direction, Fault, Relay, Reply, StubResponse},
+    testing::{Direction, Fault, Relay, Reply},
     *,
 };
 
 use crate::support::{
+    harness::StubResponse,
     proxy::{has_arg, intercepting_proxy, is_command, strip_block},
     queue::*,
     *,

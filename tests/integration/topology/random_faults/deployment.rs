@@ -2,9 +2,9 @@
 
 use std::{net::Ipv4Addr, thread};
 
-use streamlane::testing::{PrivateCluster, PrivateServer, Relay, ServerBuilder, eventually};
+use streamlane::testing::{PrivateServer, Relay, ServerBuilder, eventually};
 
-use crate::support::{replication::*, *};
+use crate::support::{harness::PrivateCluster, replication::*, *};
 
 pub(super) const PASSWORD: &str = "marked-fault-password";
 /// The settings that point other hosts to the relay.

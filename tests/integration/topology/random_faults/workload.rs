@@ -13,12 +13,14 @@ use streamlane::{
     health::Rule,
     idempotency::SourcePosition,
     producer::{Publish, Record},
-    testing::{Checker, Event, Kind, Report, Rules, now_ns},
     *,
 };
 
 use super::deployment::{Deployment, Topology};
-use crate::support::*;
+use crate::support::{
+    harness::{Checker, Event, Kind, Report, Rules, now_ns},
+    *,
+};
 
 /// The time between two rounds of a publisher. A round has one message for each partition.
 const ROUND_INTERVAL: Duration = ms(400);

@@ -2,9 +2,10 @@
 
 use crossbeam_channel::Sender;
 use indicatif::ProgressBar;
-use streamlane::{HandlerResult, Message, StreamId, handler::MessageHandler, testing::now_ns};
+use streamlane::{HandlerResult, Message, StreamId, handler::MessageHandler};
 
 use super::workload::{BATCH, MessageTag, PARTITIONS, Workload};
+use crate::clock::now_ns;
 
 /// The record of one handler call.
 #[derive(Clone, Copy, Debug)]

@@ -17,7 +17,7 @@ use crossbeam_channel::{Receiver, unbounded};
 use streamlane::{
     Consumer, Settings, Streams,
     config::{TopicSettings, WhenFull},
-    testing::{PrivateServer, now_ns},
+    testing::PrivateServer,
 };
 
 use self::{
@@ -28,6 +28,7 @@ use self::{
     workload::{PARTITIONS, Phase, Workload},
 };
 use crate::{
+    clock::now_ns,
     exit::{CliError, Exit, Result},
     output::{Output, progress, stderr::print_err},
     topic_keys,

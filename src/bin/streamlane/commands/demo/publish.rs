@@ -9,12 +9,12 @@ use indicatif::ProgressBar;
 use streamlane::{
     Error, Publisher, Result, StreamId,
     producer::{DedicatedPublisher, Record},
-    testing::now_ns,
 };
 
 use super::workload::{
     BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,
 };
+use crate::clock::now_ns;
 
 const MESSAGE_TYPE: &str = "Demo";
 

@@ -9,7 +9,6 @@ use streamlane::__private::MAX_PARTITIONS;
 use streamlane::{
     admin::Session,
     outbox::{Command, Reply},
-    testing::now_ns,
 };
 
 use super::{
@@ -17,7 +16,10 @@ use super::{
     acl::Permission,
     scope::{DoctorScope, try_call},
 };
-use crate::{clock::now, exit::Result};
+use crate::{
+    clock::{now, now_ns},
+    exit::Result,
+};
 
 /// Sample counts for `PING` and for blocking reads.
 const PINGS: usize = 300;

@@ -10,10 +10,7 @@ use std::{
 };
 
 use ratatui::crossterm::event;
-use streamlane::{
-    admin::{Admin, consumers::ConsumerProgress},
-    testing::now_ns,
-};
+use streamlane::admin::{Admin, consumers::ConsumerProgress};
 
 use self::{
     rates::RateTracker,
@@ -22,7 +19,7 @@ use self::{
 use super::status;
 use crate::{
     args::{GlobalArgs, time::parse_duration},
-    clock::{now, sleep},
+    clock::{now, now_ns, sleep},
     exit::{CliError, Exit, Result},
     output::{Output, format::format_time, stderr::print_err},
 };

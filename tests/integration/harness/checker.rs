@@ -1,7 +1,8 @@
-use std::fs;
+//! The delivery checker finds each kind of fault.
 
-use super::*;
-use crate::testing::Recorder;
+use std::{fs, time::Duration};
+
+use crate::support::harness::{Checker, Event, Kind, Recorder, Report, Rules};
 
 /// Builds an event for partition 0 at `t` milliseconds.
 fn at(t: u64, kind: Kind, id: u64, key: &'static str, who: (&'static str, u64)) -> Event<'static> {

@@ -1,8 +1,8 @@
 //! A cluster of private servers.
 
-use std::{io, time::Duration};
+use std::{io, thread, time::Duration};
 
-use super::{PrivateServer, Reply, ServerBuilder, eventually, info_field, io_error};
+use streamlane::testing::{PrivateServer, Reply, ServerBuilder, eventually};
 
 /// The timeout for the nodes to converge, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -22,19 +22,11 @@ impl PrivateCluster {
     ///
     /// Blocks until the cluster is ready, for up to a minute per setup step. A primary that is
     /// unresponsive for one second fails over.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a server does not start or the cluster does not converge.
     pub fn start(primaries: usize, replicas: usize) -> io::Result<Self> {
         Self::start_with(&PrivateServer::builder(), primaries, replicas)
     }
 
     /// Like [`start`](Self::start), but configures each node with `builder`, for example for TLS.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a server does not start or the cluster does not converge.
     pub fn start_with(
         builder: &ServerBuilder,
         primaries: usize,
@@ -134,10 +126,6 @@ impl PrivateCluster {
     }
 
     /// Waits until all slots are served, for example after a [`kill`](PrivateServer::kill).
-    ///
-    /// # Errors
-    ///
-    /// Times out after one minute.
     pub fn wait_healthy(&self) -> io::Result<()> {
         self.wait_converged(|info| info.contains("cluster_slots_ok:16384\r"))
     }
@@ -145,7 +133,8 @@ impl PrivateCluster {
     /// Returns a `redis:` or `rediss:` URL that lists all nodes.
     pub fn url(&self) -> String {
         let addresses = self.nodes.iter().map(|n| format!("127.0.0.1:{}", n.port()));
-        let scheme = self.nodes[0].scheme();
+        let first = self.nodes[0].tcp_url();
+        let scheme = first.split(':').next().unwrap_or_default();
         format!("{scheme}://{}", addresses.collect::<Vec<_>>().join(","))
     }
 
@@ -155,10 +144,6 @@ impl PrivateCluster {
     }
 
     /// Returns the primary that currently serves `key`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no node serves the key within one minute.
     pub fn owner(&self, key: &str) -> io::Result<&PrivateServer> {
         let probe = ["EXISTS", key];
         let owns = |n: &&PrivateServer| matches!(n.command(&probe), Ok(Reply::Int(_)));
@@ -167,33 +152,21 @@ impl PrivateCluster {
             owner = self.nodes.iter().find(owns);
             owner.is_some()
         });
-        owner.ok_or_else(|| io_error(format!("no node serves {key}")))
+        owner.ok_or_else(|| io::Error::other(format!("no node serves {key}")))
     }
 
     /// Sends a command to the node that serves `key`.
-    ///
-    /// # Errors
-    ///
-    /// See [`owner`](Self::owner) and [`PrivateServer::command`].
     pub fn command<A: AsRef<[u8]>>(&self, key: &str, args: &[A]) -> io::Result<Reply> {
         self.owner(key)?.command(args)
     }
 
     /// Migrates the slot of `key` to another node, one key at a time.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a node is unreachable or rejects a command.
     pub fn move_slot(&self, key: &str, to: &PrivateServer) -> io::Result<()> {
         self.move_slot_while(key, to, || ())
     }
 
     /// Like [`move_slot`](Self::move_slot), but calls `halfway` when half of the keys have moved.
     /// Multi-key commands can fail with `TRYAGAIN` at that point.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a node is unreachable or rejects a command.
     pub fn move_slot_while(
         &self,
         key: &str,
@@ -245,11 +218,17 @@ fn node_id(node: &PrivateServer) -> io::Result<String> {
 fn wait(activity: &str, mut is_done: impl FnMut() -> bool) -> io::Result<()> {
     // Each check connects to every node, so frequent checks would slow the nodes down.
     let poll = || {
-        super::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(20));
         is_done()
     };
     if eventually(TIMEOUT, poll) {
         return Ok(());
     }
-    Err(io_error(format!("timed out {activity}")))
+    Err(io::Error::other(format!("timed out {activity}")))
+}
+
+/// Returns a field of an `INFO` or `CLUSTER INFO` reply.
+fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }

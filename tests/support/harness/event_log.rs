@@ -9,9 +9,7 @@ use std::{
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use rustix::time::{ClockId, clock_gettime};
-
-use super::io_error;
-use crate::wire::{StreamId, decimal};
+use streamlane::StreamId;
 
 /// Returns the monotonic clock in nanoseconds.
 ///
@@ -49,7 +47,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [(Self, &'static str); 8] = [
+    pub const ALL: [(Self, &'static str); 8] = [
         (Self::Published, "published"),
         (Self::Unknown, "unknown"),
         (Self::Started, "started"),
@@ -89,17 +87,6 @@ pub struct Event<'a> {
 impl<'a> Event<'a> {
     /// Creates an event with the current time. Set `instance` and `epoch` with struct update
     /// syntax.
-    ///
-    /// ```
-    /// use streamlane::testing::{Event, Kind};
-    ///
-    /// let e = Event {
-    ///     instance: "node-a".into(),
-    ///     epoch: 3,
-    ///     ..Event::now(Kind::Handled, "orders", 0, (1_700_000_000_000, 0), b"order-1")
-    /// };
-    /// assert_eq!(e.partition, 0);
-    /// ```
     pub fn now(kind: Kind, topic: &'a str, partition: u32, id: (u64, u64), key: &'a [u8]) -> Self {
         Self {
             kind,
@@ -123,7 +110,7 @@ impl<'a> Event<'a> {
 
     /// Appends `>`, eight space-separated fields and ` .`. The delimiters reveal a torn line, even
     /// if another process appends directly after it.
-    fn write(&self, out: &mut Vec<u8>) {
+    pub fn write(&self, out: &mut Vec<u8>) {
         let (word, time, (ms, seq)) = (self.kind.word(), self.time_ns, self.id);
         // Writing to a Vec cannot fail.
         let _ = write!(out, ">{word} {time} ");
@@ -142,13 +129,17 @@ impl<'a> Event<'a> {
         let word = next()?;
         let event = Self {
             kind: Kind::ALL.iter().find(|k| k.1.as_bytes() == word)?.0,
-            time_ns: decimal::parse(next()?)?,
+            time_ns: number(next()?)?,
             topic: utf8(unescape(next()?)?)?,
-            partition: decimal::parse(next()?)?.try_into().ok()?,
-            id: StreamId::parse(next()?).map(|id| (id.ms(), id.seq()))?,
+            partition: number(next()?)?.try_into().ok()?,
+            id: str::from_utf8(next()?)
+                .ok()?
+                .parse()
+                .ok()
+                .map(|id: StreamId| (id.ms(), id.seq()))?,
             key: unescape(next()?)?,
             instance: utf8(unescape(next()?)?)?,
-            epoch: decimal::parse(next()?)?,
+            epoch: number(next()?)?,
         };
         fields.next().is_none().then_some(event)
     }
@@ -165,10 +156,6 @@ pub enum Line<'a> {
 
 impl<'a> Line<'a> {
     /// Parses a line, with or without its newline. Yields one item, or several after a torn write.
-    ///
-    /// # Errors
-    ///
-    /// Yields an error for each part that is not in the [`Recorder`] format.
     pub fn parse(line: &'a [u8]) -> impl Iterator<Item = io::Result<Self>> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut parts = line.split(|b| *b == b'>');
@@ -186,7 +173,7 @@ impl<'a> Line<'a> {
 
 fn invalid_event(part: &[u8]) -> io::Error {
     let part = &part[..part.len().min(200)];
-    io_error(format!("not an event: {:?}", String::from_utf8_lossy(part)))
+    io::Error::other(format!("not an event: {:?}", String::from_utf8_lossy(part)))
 }
 
 /// Appends events to a log file.
@@ -198,29 +185,17 @@ pub struct Recorder(File);
 
 impl Recorder {
     /// Opens a log for appending, creating it if needed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be opened.
     pub fn append(path: impl AsRef<Path>) -> io::Result<Self> {
         let file = File::options().create(true).append(true).open(path)?;
         Ok(Self(file))
     }
 
     /// Records one event.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn record(&self, event: &Event<'_>) -> io::Result<()> {
         self.record_all([event])
     }
 
     /// Records several events with a single write.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn record_all<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event<'a>>,
@@ -231,6 +206,11 @@ impl Recorder {
         }
         (&self.0).write_all(&lines)
     }
+}
+
+fn number(digits: &[u8]) -> Option<u64> {
+    let text = str::from_utf8(digits).ok()?;
+    text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
 fn utf8(bytes: Cow<'_, [u8]>) -> Option<Cow<'_, str>> {
@@ -257,98 +237,4 @@ fn unescape(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let is_escape = |s: &[u8]| s.iter().take_while(|b| b.is_ascii_hexdigit()).count() >= 2;
     let is_valid = !text.is_empty() && text.split(|b| *b == b'%').skip(1).all(is_escape);
     is_valid.then(|| percent_decode(text).into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn event() -> Event<'static> {
-        Event {
-            instance: "node a".into(),
-            epoch: 7,
-            ..Event::now(Kind::Handled, "orders", 3, (1_700_000_000_000, 2), b"k-1")
-        }
-    }
-
-    fn line(event: &Event<'_>) -> Vec<u8> {
-        let mut out = Vec::new();
-        event.write(&mut out);
-        out
-    }
-
-    fn parse(line: &[u8]) -> io::Result<Vec<Line<'_>>> {
-        Line::parse(line).collect()
-    }
-
-    #[test]
-    fn events_survive_a_round_trip() {
-        let all: Vec<u8> = (0..=255).collect();
-        for key in [&b""[..], b"-", b"--", b"a b>c%\n", &all, b"%41"] {
-            for (kind, _) in Kind::ALL {
-                let e = Event {
-                    kind,
-                    key: key.into(),
-                    topic: "bestellungen/ä".into(),
-                    id: (u64::MAX, u64::MAX),
-                    time_ns: u64::MAX,
-                    ..event()
-                };
-                assert_eq!(parse(&line(&e)).unwrap(), [Line::Event(e)]);
-            }
-        }
-    }
-
-    #[test]
-    fn the_format_is_stable_and_readable() {
-        let e = Event {
-            time_ns: 5,
-            ..event()
-        };
-        let text = ">handled 5 orders 3 1700000000000-2 k-1 node%20a 7 .\n";
-        assert_eq!(String::from_utf8(line(&e)).unwrap(), text);
-        let e = Event {
-            time_ns: 6,
-            ..Event::killed("b")
-        };
-        assert_eq!(
-            String::from_utf8(line(&e)).unwrap(),
-            ">killed 6 - 0 0-0 - b 0 .\n"
-        );
-    }
-
-    #[test]
-    fn torn_line_is_detected_and_next_event_survives() {
-        let e = event();
-        let whole = line(&e);
-        for n in 1..whole.len() - 1 {
-            assert_eq!(parse(&whole[..n]).unwrap(), [Line::Torn], "{n}");
-            let glued = [&whole[..n], &whole].concat();
-            assert_eq!(parse(&glued).unwrap(), [Line::Torn, Line::Event(e.clone())]);
-        }
-        let glued = [&whole[..whole.len() - 1], &whole].concat();
-        assert_eq!(parse(&glued).unwrap().len(), 2);
-    }
-
-    #[test]
-    fn rejects_invalid_lines() {
-        for bad in [
-            "hello",
-            "handled 5 orders 3 1-0 k a 7 .",
-            ">handled 5 orders 3 1-0 k a .",
-            ">handled 5 orders 3 1-0 k a 7 8 .",
-            ">eaten 5 orders 3 1-0 k a 7 .",
-            ">handled +5 orders 3 1-0 k a 7 .",
-            ">handled 5 orders 4294967296 1-0 k a 7 .",
-            ">handled 5 orders 3 10 k a 7 .",
-            ">handled 5 orders 3 1-0  a 7 .",
-            ">handled 5 orders 3 1-0 %4 a 7 .",
-            ">handled 5 orders 3 1-0 %+1 a 7 .",
-            ">handled 5 %FF 3 1-0 k a 7 .",
-            ">handled 99999999999999999999 orders 3 1-0 k a 7 .",
-        ] {
-            assert!(parse(bad.as_bytes()).is_err(), "{bad}");
-        }
-        assert_eq!(parse(b"\n").unwrap(), []);
-    }
 }

@@ -10,14 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use socket2::Socket;
 
 use super::{
+    Reply,
     listener::{Listener, Port},
-    resp::Reply,
 };
-use crate::runtime::{clock, fork::Condvar};
 
 /// A [`Stub`]'s response to a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,20 +65,6 @@ impl ReceivedCommand {
 type Script = dyn FnMut(&[Vec<u8>], u64) -> StubResponse + Send;
 
 /// A server on a loopback port that sends scripted replies and records the commands it receives.
-///
-/// ```
-/// use streamlane::testing::{StubResponse, Client, Reply, Stub};
-///
-/// let stub = Stub::start(|args, _connection| match &args[0][..] {
-///     b"XADD" => StubResponse::Reply(Reply::Error("OOM command not allowed".into())),
-///     _ => StubResponse::Default,
-/// })?;
-/// let mut client = Client::connect(stub.addr())?;
-/// assert_eq!(client.command(&["PING"])?.text(), "PONG");
-/// assert!(client.command(&["XADD", "s", "*", "k", "v"]).is_err());
-/// assert_eq!(stub.received()[1].text(), "XADD s * k v");
-/// # Ok::<(), std::io::Error>(())
-/// ```
 pub struct Stub {
     shared: Arc<StubState>,
     listener: Option<Listener>,
@@ -106,10 +91,6 @@ impl Stub {
     ///
     /// `script` receives each command's arguments and its connection number (from 1). Calls are
     /// serialized, so it must not block; use [`StubResponse::Delay`] instead.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no port is available or the thread cannot be spawned.
     pub fn start(
         script: impl FnMut(&[Vec<u8>], u64) -> StubResponse + Send + 'static,
     ) -> io::Result<Self> {
@@ -214,7 +195,7 @@ impl StubState {
             // Record under the script lock, so that both see the same order.
             let mut script = self.script.lock();
             self.received.lock().push(ReceivedCommand {
-                at: clock::now(),
+                at: Instant::now(),
                 connection,
                 args: args.clone(),
             });
@@ -225,7 +206,7 @@ impl StubState {
                 StubResponse::Reply(reply) => socket.write_all(&reply.to_bytes())?,
                 StubResponse::Bytes(bytes) => socket.write_all(&bytes)?,
                 StubResponse::Delay(d, bytes) => {
-                    self.wait(clock::now() + d);
+                    self.wait(Instant::now() + d);
                     socket.write_all(&bytes)?;
                 }
                 StubResponse::Half(bytes) => return socket.write_all(&bytes[..bytes.len() / 2]),
@@ -237,7 +218,7 @@ impl StubState {
 
     fn wait(&self, until: Instant) {
         let mut c = self.connections.lock();
-        while !c.stopping && clock::now() < until {
+        while !c.stopping && Instant::now() < until {
             self.stopping.wait_until(&mut c, until);
         }
     }
@@ -295,76 +276,4 @@ fn hello(version: Option<&Vec<u8>>, id: i64) -> Vec<u8> {
         out.extend(value.to_bytes());
     }
     out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::{Client, eventually};
-
-    const LONG: Duration = Duration::from_secs(20);
-
-    #[test]
-    fn default_response_supports_handshake() {
-        let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
-        let mut c = Client::connect(stub.addr()).unwrap();
-        for hello in [&["HELLO"][..], &["hello", "3", "AUTH", "u", "p"]] {
-            let reply = c.command(hello).unwrap();
-            assert_eq!(reply.items().len(), 14);
-            assert_eq!(reply.items()[11].text(), "master");
-        }
-        assert_eq!(c.command(&["select", "5"]).unwrap().text(), "OK");
-        assert_eq!(c.command(&["CLIENT", "SETNAME", "x"]).unwrap().text(), "OK");
-        assert_eq!(c.command(&["CLIENT", "ID"]).unwrap().int(), Some(1));
-        let unknown = c.command(&["XADD"]).unwrap_err().to_string();
-        assert_eq!(unknown, "ERR unknown command 'XADD'");
-        let mut second = Client::connect(stub.addr()).unwrap();
-        assert_eq!(second.command(&["CLIENT", "ID"]).unwrap().int(), Some(2));
-        assert_eq!((stub.accepted(), stub.open()), (2, 2));
-        assert_eq!(stub.count("client"), 3);
-        assert_eq!(stub.received()[6].connection, 2);
-        drop((c, second));
-        assert!(eventually(LONG, || stub.open() == 0));
-    }
-
-    #[test]
-    fn script_can_delay_truncate_and_drop_replies() {
-        let mut gets = 0;
-        let stub = Stub::start(move |args, _| match &args[0][..] {
-            b"GET" => {
-                gets += 1;
-                StubResponse::Reply(Reply::Int(gets))
-            }
-            b"SLOW" => StubResponse::Delay(Duration::from_millis(50), b"+late\r\n".to_vec()),
-            b"NEVER" => StubResponse::Delay(Duration::from_hours(1), vec![]),
-            b"HALF" => StubResponse::Half(b"+half\r\n".to_vec()),
-            b"MUTE" => StubResponse::Nothing,
-            b"NOISE" => StubResponse::Bytes(b"noise\r\n".to_vec()),
-            b"BYE" => StubResponse::Close,
-            _ => StubResponse::Default,
-        })
-        .unwrap();
-        let connect = || Client::connect(stub.addr()).unwrap();
-        let mut c = connect();
-        assert_eq!(c.command(&["GET"]).unwrap().int(), Some(1));
-        let start = clock::now();
-        assert_eq!(c.command(&["SLOW"]).unwrap().text(), "late");
-        assert!(start.elapsed() >= Duration::from_millis(50));
-        c.send(&["MUTE"]).unwrap();
-        assert_eq!(c.command(&["GET"]).unwrap().int(), Some(2));
-        assert!(c.command(&["NOISE"]).is_err());
-        let mut half = connect();
-        half.send(&["HALF"]).unwrap();
-        for want in [Some(b'+'), Some(b'h'), Some(b'a'), None] {
-            assert_eq!(half.byte().unwrap(), want);
-        }
-        let mut closed = connect();
-        closed.send(&["BYE"]).unwrap();
-        assert_eq!(closed.byte().unwrap(), None);
-        // Dropping the stub interrupts a pending delay.
-        connect().send(&["NEVER"]).unwrap();
-        assert!(eventually(LONG, || stub.count("NEVER") == 1));
-        drop(stub);
-        assert!(start.elapsed() < LONG * 10);
-    }
 }

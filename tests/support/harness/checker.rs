@@ -16,7 +16,6 @@ use std::{
 
 use super::{
     event_log::{Event, Kind, Line},
-    io_error,
     report::{Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
 };
 
@@ -24,18 +23,6 @@ use super::{
 ///
 /// A checker covers one consumer. To check two consumers, use two checkers and add the publish
 /// events to both. It uses 24 to 40 bytes per event, plus each distinct key.
-///
-/// # Examples
-///
-/// ```
-/// use streamlane::testing::{Checker, Event, Kind, Rules};
-///
-/// let mut checker = Checker::new(Rules::default());
-/// for kind in [Kind::Published, Kind::Handled] {
-///     checker.add(&Event::now(kind, "orders", 0, (1, 0), b"order-1"));
-/// }
-/// assert!(checker.finish().is_clean());
-/// ```
 #[derive(Debug, Default)]
 pub struct Checker {
     report: Report,
@@ -136,13 +123,9 @@ impl Checker {
     }
 
     /// Adds all events of a log file. Incomplete lines are counted in [`Report::torn`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be read, has an invalid line or contains no events.
     pub fn add_file(&mut self, path: impl AsRef<Path>) -> io::Result<()> {
         let path = path.as_ref();
-        let at = |n: u64, e: &io::Error| io_error(format!("{}:{n}: {e}", path.display()));
+        let at = |n: u64, e: &io::Error| io::Error::other(format!("{}:{n}: {e}", path.display()));
         let mut file = BufReader::with_capacity(1 << 18, File::open(path).map_err(|e| at(0, &e))?);
         let (mut line, mut n, mut events) = (Vec::new(), 0, 0);
         while file.read_until(b'\n', &mut line).map_err(|e| at(n, &e))? > 0 {
@@ -159,7 +142,7 @@ impl Checker {
             line.clear();
         }
         if events == 0 {
-            return Err(at(n, &io_error("the file contains no events")));
+            return Err(at(n, &io::Error::other("the file contains no events")));
         }
         Ok(())
     }
@@ -346,6 +329,3 @@ where
         Arc::clone(&self.names[number as usize])
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,0 +1,23 @@
+//! Temporary clusters, a scripted server, and a checker for lost, duplicated and reordered messages.
+
+// Each binary uses a subset.
+#![allow(dead_code, unreachable_pub, unused_imports)]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod checker;
+mod cluster;
+mod event_log;
+#[path = "../../../src/testing/listener.rs"]
+mod listener;
+mod report;
+mod stub;
+
+use streamlane::testing::Reply;
+
+pub use self::{
+    checker::Checker,
+    cluster::PrivateCluster,
+    event_log::{Event, Kind, Line, Recorder, now_ns},
+    report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
+    stub::{ReceivedCommand, Stub, StubResponse},
+};
