@@ -31,6 +31,8 @@ pub(super) struct StoredProgress {
     pub(super) read: Option<u64>,
     /// The group's number of pending entries.
     pub(super) pending: Option<u64>,
+    /// The group's number of members.
+    pub(super) members: u64,
 }
 
 /// Loads consumers for consecutive partitions. Reads the data that they share only once.
@@ -148,6 +150,7 @@ impl<'a> ConsumerLoader<'a> {
                 }),
                 read: g.read,
                 pending: Some(g.pending),
+                members: g.members,
             })
         };
         Ok(groups.iter().zip(ordinals).map(progress).collect())

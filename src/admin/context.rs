@@ -22,6 +22,8 @@ pub(super) struct AdminContext {
     pub(super) trims: Arc<TrimCounters>,
     /// Counters of replayed and deleted dead letters.
     pub(super) dead_letters: Arc<DeadLetterStats>,
+    /// The time limit of a call, or of each of its round trips.
+    pub(super) timeout: Duration,
     /// Whether external payloads are fetched with their entries.
     pub(super) fetch_payloads: bool,
     /// Whether an incomplete scan for consumers is an error.
@@ -35,6 +37,10 @@ type ProgressCallback = dyn Fn(u64) -> bool + Send + Sync;
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl AdminContext {
+    pub(super) fn deadline(&self) -> Deadline {
+        Deadline::after(self.timeout)
+    }
+
     /// Reports progress. Returns `false` if the operation is cancelled.
     pub(super) fn report_progress(&self, done: u64) -> bool {
         self.on_progress

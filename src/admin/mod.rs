@@ -29,10 +29,10 @@ pub mod topics;
 pub mod trim;
 mod unprocessed;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use self::context::AdminContext;
-pub use self::session::Session;
+use self::context::{AdminContext, DEFAULT_TIMEOUT};
+pub use self::{paging::Page, session::Session};
 use crate::{context::Context, wire::client_name};
 
 /// Inspects and manages topics and consumers, whether or not they are running.
@@ -64,11 +64,21 @@ impl Admin {
                 client_name: client_name(&["streams-admin", &client.pod]),
                 trims: Arc::clone(&client.counters.trims),
                 dead_letters: Arc::clone(&client.counters.dead_letters),
+                timeout: DEFAULT_TIMEOUT,
                 fetch_payloads: true,
                 require_complete_scan: false,
                 on_progress: None,
             }),
         }
+    }
+
+    /// Returns an `Admin` with another time limit for its calls. Default: 30 s.
+    ///
+    /// Calls that read pages or scan the keyspace can take any number of round trips. For those that say so, the
+    /// limit applies to each round trip. A preview stops counting entries after half of this time.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        self.with(|context| context.timeout = timeout)
     }
 
     /// Returns an `Admin` that reports the progress of long operations and can cancel them.

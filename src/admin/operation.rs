@@ -2,10 +2,9 @@
 
 use std::{fmt, time::Duration};
 
-use super::{Admin, client::TopicClient, context::DEFAULT_TIMEOUT};
+use super::{Admin, client::TopicClient};
 use crate::{
     error::Result,
-    runtime::Deadline,
     wire::{check_consumer, check_topic},
 };
 
@@ -17,8 +16,7 @@ pub(super) struct Operation {
     consumer: Option<String>,
     /// Whether to skip the safety checks.
     pub(super) force: bool,
-    pub(super) timeout: Duration,
-    /// Whether `timeout` applies to each round trip instead of the whole call.
+    /// Whether the timeout applies to each round trip instead of the whole call.
     per_round_trip: bool,
 }
 
@@ -29,7 +27,6 @@ impl Operation {
             topic: topic.into(),
             consumer: None,
             force: false,
-            timeout: DEFAULT_TIMEOUT,
             per_round_trip: false,
         }
     }
@@ -42,6 +39,10 @@ impl Operation {
     pub(super) fn per_round_trip(mut self) -> Self {
         self.per_round_trip = true;
         self
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.admin.context.timeout
     }
 
     pub(super) fn consumer(&self) -> &str {
@@ -57,7 +58,7 @@ impl Operation {
         let topic = &self.topic;
         check_topic(topic)?;
         self.consumer.as_deref().map(check_consumer).transpose()?;
-        let (context, deadline) = (&self.admin.context, Deadline::after(self.timeout));
+        let (context, deadline) = (&self.admin.context, self.admin.context.deadline());
         let result = context.connect(topic, deadline).and_then(|mut c| {
             let mut client =
                 TopicClient::new(context, topic, &mut c, deadline, self.per_round_trip);

@@ -1,4 +1,16 @@
-//! Size limits that keep admin reads from blocking the server or exhausting memory.
+//! Pages, and the size limits that keep admin reads from blocking the server or exhausting memory.
+
+use crate::wire::StreamId;
+
+/// A part of a listing, with a cursor of type `C` for the rest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Page<T, C = StreamId> {
+    /// The items, in the order of the listing.
+    pub items: Vec<T>,
+    /// The cursor of the next page, or `None` on the last page.
+    pub next: Option<C>,
+}
 
 /// A page ends early once it reaches this size.
 pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;

@@ -6,7 +6,6 @@
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use super::{Admin, client::TopicClient, operation::Operation};
-pub use crate::retention::RetentionReport;
 use crate::{
     commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     error::{Error, ErrorKind, Result},
@@ -36,13 +35,13 @@ impl Admin {
     ///
     /// Deletes entries older than `RetentionSeconds`. Unread entries are kept unless
     /// `ClampReleaseThreshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
-    /// Blocks for at most 30 s.
+    /// Blocks for at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
     /// Fails if the topic has no `RetentionSeconds` or has `Trim` `None`, the scan times out, or
     /// Redis is unreachable or returns an error. Some partitions may already be trimmed.
-    pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<RetentionReport>> {
+    pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionTrim>> {
         let topic = topic.as_ref();
 
         let context = &*self.context;
@@ -77,7 +76,16 @@ impl Admin {
                     should_continue: &mut |_| !deadline.remaining().is_zero(),
                 };
                 let swept = sweep(&mut job, &policy, cutoff);
-                done.push(swept.map_err(|e| e.with_key(stream.as_bytes()))?);
+                let swept = swept.map_err(|e| e.with_key(stream.as_bytes()))?;
+                done.push(PartitionTrim {
+                    partition,
+                    length: swept.length + swept.trimmed,
+                    trimmed: swept.trimmed,
+                    exact: true,
+                    unread: Some(swept.unread),
+                    committed: swept.low_watermark,
+                    held_by: swept.held_by,
+                });
             }
             Ok(done)
         })
@@ -134,6 +142,8 @@ pub struct PartitionTrim {
     pub trimmed: u64,
     /// Whether `trimmed` is exact. In a preview it may be a lower bound.
     pub exact: bool,
+    /// How many of the deleted messages a consumer had not read. Counted only by [`Admin::trim_now`].
+    pub unread: Option<u64>,
     /// The lowest committed position of all consumers. `None` if no consumer stores progress or the
     /// trim is forced.
     pub committed: Option<StreamId>,
@@ -185,12 +195,6 @@ impl TrimTopic {
         self
     }
 
-    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
-        self
-    }
-
     /// Reports how many entries would be deleted, without deleting them.
     ///
     /// Blocks for at most the timeout. After half of it, counting stops and the counts are lower
@@ -202,7 +206,7 @@ impl TrimTopic {
     /// unreachable or returns an error.
     pub fn preview(&self) -> Result<Vec<PartitionTrim>> {
         self.operation.run("preview a trim", |client| {
-            let until = Deadline::after(self.operation.timeout / 2);
+            let until = Deadline::after(self.operation.timeout() / 2);
             let mut all = Vec::new();
             for plan in self.plan(client, SCAN_HINT)? {
                 let upto = plan.from.before();
@@ -379,6 +383,7 @@ impl TrimBounds {
             length: self.info.length(),
             trimmed,
             exact,
+            unread: None,
             committed: self.low_watermark,
             held_by: if is_held { self.held_by } else { Vec::new() },
         }

@@ -178,8 +178,8 @@ pub(super) fn failed_messages(
         found.push(format!("{retries} retries of {consumer:?}"));
     }
     if dead_letters {
-        let unreplayed = admin.dead_letters(topic, consumer).unreplayed();
-        let count = unreplayed.timeout(client.timeout()).count()?;
+        let admin = admin.timeout(client.timeout());
+        let count = admin.dead_letters(topic, consumer).unreplayed().count()?;
         if count > 0 {
             found.push(format!("{count} unreplayed dead letters of {consumer:?}"));
         }

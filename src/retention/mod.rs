@@ -20,7 +20,6 @@ mod sweep;
 mod trim_bound;
 mod trimmer;
 
-pub use self::sweep::RetentionReport;
 pub(crate) use self::{
     backlog::{FULL_POLL_INTERVAL, Holders, admit, measure, renew_small, trim_processed},
     keeper::BacklogKeeper,

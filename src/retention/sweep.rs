@@ -54,24 +54,23 @@ pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
 
 /// The result of applying retention to one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct RetentionReport {
+pub(crate) struct RetentionReport {
     /// The partition.
-    pub partition: u32,
+    pub(crate) partition: u32,
     /// Messages before this ID are older than the retention period.
-    pub cutoff: StreamId,
+    pub(crate) cutoff: StreamId,
     /// How many messages were deleted.
-    pub trimmed: u64,
+    pub(crate) trimmed: u64,
     /// How many of the deleted messages a consumer had not read.
-    pub unread: u64,
+    pub(crate) unread: u64,
     /// How many messages remain.
-    pub length: u64,
+    pub(crate) length: u64,
     /// The ID up to which all consumers have processed; `None` if none stores its progress.
-    pub low_watermark: Option<StreamId>,
+    pub(crate) low_watermark: Option<StreamId>,
     /// The slowest consumers, if they had unread expired messages; otherwise empty.
-    pub held_by: Vec<String>,
+    pub(crate) held_by: Vec<String>,
     /// Whether `ClampReleaseThreshold` was reached, so that unread messages were not protected.
-    pub released: bool,
+    pub(crate) released: bool,
 }
 
 /// A stream that is being trimmed.

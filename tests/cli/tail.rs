@@ -213,25 +213,24 @@ fn external_payloads_are_shown_or_reported_missing() {
     let states: Vec<_> = lines.iter().map(|l| l["payload"].as_str()).collect();
     assert_eq!(
         states,
-        [None, Some("fetched"), Some("not_fetched"), Some("missing")]
+        [None, Some("fetched"), Some("fetched"), Some("missing")]
     );
     let bodies: Vec<_> = lines.iter().map(|l| l["body"].as_str()).collect();
     let (small, large) = (body(0, 5), body(1, 70_000));
-    assert_eq!(bodies, [Some(&*small), Some(&*large), None, None]);
+    let huge = body(2, 2_000_000);
+    assert!(bodies == [Some(&*small), Some(&*large), Some(&*huge), None]);
     let text = run(&server, &["tail", "apart", "--from", "start"]).stdout(0);
     let lines: Vec<_> = text.lines().collect();
     assert!(lines[1].ends_with(&format!(" T k {large}")), "{}", lines[1]);
-    assert!(lines[2].ends_with("(2000000 bytes, stored externally, not fetched)"));
+    assert!(lines[2].ends_with(&huge));
     assert!(lines[3].ends_with("(missing: 80000 bytes, stored externally, expired or deleted)"));
     let raw = run(&server, &["tail", "apart", "--from", "start", "--raw"]);
     assert_eq!(
         (raw.status, raw.out),
-        (0, format!("{small}\n{large}\n\n\n"))
+        (0, format!("{small}\n{large}\n{huge}\n\n"))
     );
-    for (id, expected) in [(ids[2], "not fetched"), (ids[3], "missing")] {
-        let line = raw.err.lines().find(|l| l.contains(&id.to_string()));
-        assert!(line.unwrap().contains(expected), "{}", raw.err);
-    }
+    let line = raw.err.lines().find(|l| l.contains(&ids[3].to_string()));
+    assert!(line.unwrap().contains("missing"), "{}", raw.err);
 
     // `entry` fetches payloads of any size.
     let one = |n: usize, flag| run(&server, &["entry", "apart", "0", &ids[n].to_string(), flag]);

@@ -113,7 +113,7 @@ fn pipeline_processes_or_dead_letters_every_message() {
             let letters = admin.dead_letters(topic, "stage").page(None, 1000).unwrap();
             dead.extend(
                 letters
-                    .entries
+                    .items
                     .iter()
                     .map(|letter| number(letter.body().unwrap())),
             );

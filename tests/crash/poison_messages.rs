@@ -263,7 +263,7 @@ impl Fixture {
     fn letters(&self) -> Vec<DeadLetter> {
         let admin = open(&self.server.url()).admin();
         let page = admin.dead_letters(TOPIC, CONSUMER).page(None, 1000);
-        page.unwrap().entries
+        page.unwrap().items
     }
 
     /// Returns the stored delivery count record of a partition.

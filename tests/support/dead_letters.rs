@@ -1,13 +1,19 @@
 //! Reads the dead letters of consumer `c`.
 
 use streamlane::{
-    admin::dead_letters::{DeadLetter, DeadLetters, ReplayTo},
+    admin::dead_letters::{DeadLetter, DeadLetters},
     *,
 };
 
 use super::wait_until;
 
-pub const TO_ALL: ReplayTo = ReplayTo::AllConsumers;
+pub fn replaying(letters: DeadLetters, to_all: bool) -> DeadLetters {
+    if to_all {
+        letters.to_all_consumers()
+    } else {
+        letters
+    }
+}
 
 pub fn dead_letter_admin(streams: &Streams, topic: &str) -> DeadLetters {
     streams.admin().dead_letters(topic, "c")
@@ -19,8 +25,8 @@ pub fn wait_for_dead_letters(streams: &Streams, topic: &str, n: usize) -> Vec<De
     let all = dead_letter_admin(streams, topic);
     wait_until("dead letters", || all.count().unwrap() >= n as u64);
     let page = all.page(None, 10_000).unwrap();
-    assert_eq!(page.entries.len(), n, "{:?}", page.entries);
-    page.entries
+    assert_eq!(page.items.len(), n, "{:?}", page.items);
+    page.items
 }
 
 /// All dead letters of consumer `c`.
@@ -28,5 +34,5 @@ pub fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
     let page = streams.admin().dead_letters(topic, "c").page(None, 10_000);
     let page = page.unwrap();
     assert_eq!(page.next, None);
-    page.entries
+    page.items
 }

@@ -1,6 +1,6 @@
 //! Deletes the stored state of a consumer.
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use crate::{
     admin::{
@@ -124,12 +124,6 @@ impl DeleteConsumer {
     /// A running consumer stores its progress again at its next commit.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
-        self
-    }
-
-    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
         self
     }
 

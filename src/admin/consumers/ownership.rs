@@ -13,7 +13,7 @@ use crate::{
 impl Admin {
     /// Returns the current owner of each partition, according to the consumer's leases.
     ///
-    /// Blocks for a few round trips, at most 30 s.
+    /// Blocks for a few round trips, at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///

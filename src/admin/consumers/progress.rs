@@ -6,14 +6,19 @@ use crate::{
     admin::{
         Admin,
         client::{ENTRY_PIPELINE_SIZE, TopicClient},
-        consumer_state::{ConsumerLoader, StoredProgress},
+        consumer_state::{ConsumerLoader, ConsumerState, StoredProgress},
+        members::MAX_LISTED_MEMBERS,
         operation::Operation,
         unprocessed,
     },
     assignment::Member,
     commands::{self, StreamInfo},
     error::Result,
-    runtime::Deadline,
+    runtime::{
+        Deadline,
+        clock::{self, parse_timestamp},
+    },
+    topic::CommitMode,
     wire::StreamId,
 };
 
@@ -23,6 +28,19 @@ const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than another process needs to take over from a crashed scheduler.
 const MIN_OVERDUE: Duration = Duration::from_secs(10);
 
+/// How a consumer stores its progress.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum ConsumerKind {
+    /// In positions. Used by [`Delivery::Ordered`](crate::config::Delivery::Ordered) and RedisEvents
+    /// consumers.
+    Positions,
+    /// In a Redis consumer group.
+    Group,
+    /// Progress is not stored ([`Persist::None`](crate::config::Persist::None)).
+    Ephemeral,
+}
+
 /// The progress of a consumer, returned by [`Admin::progress`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -31,8 +49,12 @@ pub struct ConsumerProgress {
     pub topic: String,
     /// The consumer.
     pub consumer: String,
-    /// Whether progress is stored in a consumer group rather than in positions.
-    pub is_group: bool,
+    /// How the consumer stores its progress.
+    pub kind: ConsumerKind,
+    /// Whether the consumer is in the topic's consumer registry. All streamlane consumers are.
+    pub registered: bool,
+    /// The time of the last position commit or group read.
+    pub last_seen: Option<SystemTime>,
     /// The server time of the query.
     pub at: SystemTime,
     /// The partitions in ascending order. Empty if the topic does not exist.
@@ -41,11 +63,53 @@ pub struct ConsumerProgress {
     pub members: Vec<Member>,
     /// The number of messages awaiting retry, whether scheduled or due. Consumer groups only.
     pub retries: u64,
+    /// How many of the [`retries`](Self::retries) are not yet due.
+    pub scheduled_retries: u64,
     /// The number of dead letters.
     pub dead_letters: u64,
     /// How long the topic's earliest delayed message has been due, if for at least 10 s. Delayed
     /// messages are published only while a streamlane publisher or consumer of the topic is running.
     pub overdue: Option<Duration>,
+}
+
+impl ConsumerProgress {
+    /// Returns the number of unread messages in all partitions, if known.
+    pub fn lag(&self) -> Option<u64> {
+        self.non_empty().map(|p| p.lag).sum()
+    }
+
+    /// Returns the number of delivered but unacknowledged messages in all partitions. Consumer groups only.
+    pub fn pending(&self) -> u64 {
+        self.partitions.iter().filter_map(|p| p.pending).sum()
+    }
+
+    /// Returns the lowest committed ID among the non-empty partitions. `None` if one of them has no stored progress
+    /// or all partitions are empty.
+    pub fn committed(&self) -> Option<StreamId> {
+        let committed = |p: &PartitionProgress| match p.oldest {
+            Some(oldest) if p.pending > Some(0) => Some(oldest.before()),
+            _ => p.position,
+        };
+        self.non_empty().map(committed).min().flatten()
+    }
+
+    /// Returns the longest time between the oldest unprocessed message and the newest message of a partition.
+    /// `None` if a non-empty partition has no stored progress, or IDs that are not times.
+    pub fn time_lag(&self) -> Option<Duration> {
+        self.non_empty().try_fold(Duration::ZERO, |longest, p| {
+            p.position?;
+            let Some(oldest) = p.oldest else {
+                return (p.position >= p.tail).then_some(longest);
+            };
+            let newest = p.tail?.checked_timestamp()?;
+            let lag = newest.duration_since(oldest.timestamp());
+            Some(longest.max(lag.unwrap_or_default()))
+        })
+    }
+
+    fn non_empty(&self) -> impl Iterator<Item = &PartitionProgress> {
+        self.partitions.iter().filter(|p| p.tail.is_some())
+    }
 }
 
 /// An empty value dated at the Unix epoch, for use in tests.
@@ -54,11 +118,14 @@ impl Default for ConsumerProgress {
         Self {
             topic: String::new(),
             consumer: String::new(),
-            is_group: false,
+            kind: ConsumerKind::Positions,
+            registered: false,
+            last_seen: None,
             at: SystemTime::UNIX_EPOCH,
             partitions: Vec::new(),
             members: Vec::new(),
             retries: 0,
+            scheduled_retries: 0,
             dead_letters: 0,
             overdue: None,
         }
@@ -180,6 +247,12 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     ))?;
     let retries = scheduled + due;
     let state = ConsumerLoader::new(client, 0, &streams)?.load(client, consumer)?;
+    let last_seen = last_seen(client, consumer, &state, &streams)?;
+    let kind = match state.mode {
+        CommitMode::Untracked => ConsumerKind::Ephemeral,
+        CommitMode::Group | CommitMode::DeletingGroup => ConsumerKind::Group,
+        CommitMode::Positions => ConsumerKind::Positions,
+    };
     let (is_group, leases, stored) = (state.mode.is_group(), state.leases, state.partitions);
     let members: Vec<_> = leases.members.iter().map(Member::from).collect();
     let infos = client.stream_infos(&streams)?;
@@ -210,16 +283,43 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     Ok(ConsumerProgress {
         topic: topic.into(),
         consumer: consumer.into(),
-        is_group,
+        kind,
+        registered: state.is_registered,
+        last_seen,
         at: StreamId::new(now, 0).timestamp(),
         partitions,
         members,
         retries,
+        scheduled_retries: scheduled,
         dead_letters,
         overdue: first_due
             .map(|due| Duration::from_millis(now.saturating_sub(due)))
             .filter(|late| *late >= MIN_OVERDUE),
     })
+}
+
+/// Returns the time of a consumer's last position commit or group read.
+fn last_seen(
+    client: &mut TopicClient<'_>,
+    name: &str,
+    state: &ConsumerState,
+    streams: &[String],
+) -> Result<Option<SystemTime>> {
+    if streams.is_empty() {
+        return Ok(None);
+    }
+    if state.mode.is_group() {
+        // A group with very many members would block the server.
+        let partitions = streams.iter().zip(&state.partitions);
+        let small = partitions.filter(|(_, stored)| stored.members <= MAX_LISTED_MEMBERS);
+        let streams: Vec<_> = small.map(|(key, _)| key).collect();
+        let members = client.run_all(&streams, |key| commands::xinfo_consumers(key, name))?;
+        let idle = members.iter().flatten().map(|member| member.idle).min();
+        return Ok(idle.and_then(|idle| clock::wall().checked_sub(idle)));
+    }
+    let parse = |text: &[u8]| parse_timestamp(str::from_utf8(text).ok()?).ok();
+    let updated = client.position_metadata(name, 0..streams.len() as u32, "updatedUtc", parse)?;
+    Ok(updated.into_iter().flatten().max())
 }
 
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
@@ -345,8 +445,7 @@ mod tests {
         StoredProgress {
             position: Some(id(n)),
             ordinal: ordinal.into(),
-            read: None,
-            pending: None,
+            ..StoredProgress::default()
         }
     }
 

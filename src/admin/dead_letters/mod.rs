@@ -10,10 +10,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use self::replay::ReplayBudget;
-pub use self::replay::{ReplayRecord, ReplayResult, ReplayTo};
+use self::replay::{ReplayBudget, ReplayResult, ReplayTo};
 use super::{
-    Admin,
+    Admin, Page,
     client::TopicClient,
     entries::PayloadState,
     operation::Operation,
@@ -52,7 +51,7 @@ impl Admin {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let letters = streams.admin().dead_letters("orders", "billing");
     /// let page = letters.page(None, 20)?; // oldest first; continue with page.next
-    /// for letter in &page.entries {
+    /// for letter in &page.items {
     ///     println!("{letter}");
     /// }
     /// // After fixing the cause, redeliver the messages to this consumer.
@@ -79,7 +78,7 @@ impl Admin {
 
 /// A filtered view of a consumer's dead letters, created by [`Admin::dead_letters`].
 ///
-/// Each call opens its own connection, and the timeout (default 30 s) applies to each round trip.
+/// Each call opens its own connection, and the [timeout](Admin::timeout) applies to each round trip.
 /// Only a [replay](Self::replay) to the topic can scan the keyspace.
 #[derive(Clone, Debug)]
 #[must_use = "this handle does nothing until one of its methods is called"]
@@ -152,8 +151,8 @@ pub struct DeadLetter {
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// The number of fields dropped because the message had more than 3000.
     pub omitted: usize,
-    /// The replay record, if the dead letter was replayed.
-    pub replayed: Option<ReplayRecord>,
+    /// The ID of the new message, if the dead letter was replayed. Its timestamp is the time of the replay.
+    pub replayed: Option<StreamId>,
     /// Whether the body was stored externally.
     had_external_payload: bool,
     /// Set if the topic consists of existing streams.
@@ -219,7 +218,7 @@ impl DeadLetter {
             omitted: letter.omitted,
             had_external_payload: letter.had_external_payload,
             existing: None,
-            replayed: replay_record.and_then(ReplayRecord::parse),
+            replayed: replay_record.and_then(replayed_id),
         }
     }
 }
@@ -240,40 +239,42 @@ impl fmt::Display for DeadLetter {
             Escaped(&self.error),
         )?;
         match &self.replayed {
-            Some(replayed) => write!(f, "  replayed as {}", replayed.id),
+            Some(replayed) => write!(f, "  replayed as {replayed}"),
             None => Ok(()),
         }
     }
 }
 
-/// A page of dead letters.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct DeadLetterPage {
-    /// The dead letters, oldest first.
-    pub entries: Vec<DeadLetter>,
-    /// The cursor of the next page, or `None` on the last page.
-    pub next: Option<StreamId>,
-}
-
-/// The counts returned by [`DeadLetters::replay_all`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// The result of [`DeadLetters::replay`] and [`DeadLetters::replay_all`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct ReplaySummary {
     /// Dead letters replayed by this call.
     pub replayed: u64,
-    /// Dead letters skipped because they were already replayed, or were deleted concurrently.
+    /// Dead letters skipped because they were already replayed.
     pub already_replayed: u64,
-    /// Dead letters skipped because the message is malformed.
+    /// Dead letters skipped because the message is malformed and would fail again.
     pub malformed: u64,
     /// Dead letters skipped because the external payload was lost. See
     /// [`DeadLetters::allow_missing_payload`].
     pub payload_missing: u64,
+    /// The requested IDs that do not exist.
+    pub not_found: Vec<StreamId>,
 }
 
 impl ReplaySummary {
     fn total(&self) -> u64 {
-        self.replayed + self.already_replayed + self.malformed + self.payload_missing
+        let skipped = self.already_replayed + self.malformed + self.payload_missing;
+        self.replayed + skipped + self.not_found.len() as u64
+    }
+
+    fn add(&mut self, result: ReplayResult) {
+        *match result {
+            ReplayResult::Replayed => &mut self.replayed,
+            ReplayResult::AlreadyReplayed => &mut self.already_replayed,
+            ReplayResult::Malformed => &mut self.malformed,
+            ReplayResult::PayloadMissing => &mut self.payload_missing,
+        } += 1;
     }
 }
 
@@ -314,12 +315,6 @@ impl DeadLetters {
         self
     }
 
-    /// Sets the timeout of each round trip. Default: 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
-        self
-    }
-
     /// Returns up to `limit` matching dead letters, oldest first.
     ///
     /// `from` is the previous page's `next`, or `None` for the first page. A page ends early after
@@ -329,7 +324,7 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error, or if an entry is not a valid dead
     /// letter.
-    pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<DeadLetterPage> {
+    pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<Page<DeadLetter>> {
         self.operation.run("list dead letters", |client| {
             let (mut entries, mut bytes) = (Vec::new(), 0);
             let mut cursor = self.cursor(from);
@@ -342,7 +337,10 @@ impl DeadLetters {
                     next => break next.map(|letter| letter.id),
                 }
             };
-            Ok(DeadLetterPage { entries, next })
+            Ok(Page {
+                items: entries,
+                next,
+            })
         })
     }
 
@@ -421,8 +419,12 @@ impl DeadLetters {
         })
     }
 
-    /// Redelivers the message of a dead letter to the consumer that failed, or to those that
-    /// [`replay_to`](Self::replay_to) selects.
+    /// Redelivers the messages of these dead letters to the consumer that failed, or
+    /// [to all consumers](Self::to_all_consumers). Ignores filters.
+    ///
+    /// A message keeps its ID, and its attempt count is reset. In an ordered consumer, the owner of the partition
+    /// delivers it between two batches, within about 6 s by default. See
+    /// [`Message::replay_id`](crate::Message::replay_id).
     ///
     /// One script appends the message with its original fields and marks the dead letter as
     /// replayed, so retrying after a lost reply does not replay it twice. The dead letter remains
@@ -443,13 +445,19 @@ impl DeadLetters {
     /// reached half of `MaxLen`, because publishers could then trim unread messages. Either check
     /// can need `SCAN` to find RedisEvents consumers. This handle reuses the result of the scan for
     /// one minute.
-    pub fn replay(&self, id: StreamId) -> Result<ReplayResult> {
-        let Some(letter) = self.get(id)? else {
-            return Ok(ReplayResult::NotFound);
-        };
-
+    pub fn replay(&self, ids: &[StreamId]) -> Result<ReplaySummary> {
         self.operation.run("replay a dead letter", |client| {
-            self.replay_counted(client, &letter, &mut ReplayBudget::default())
+            let (mut done, mut budget) = (ReplaySummary::default(), ReplayBudget::default());
+            for id in ids {
+                if !client.context.report_progress(done.total()) {
+                    break;
+                }
+                match self.read(client, (*id, *id), 1)?.pop() {
+                    Some(letter) => done.add(self.replay_counted(client, &letter, &mut budget)?),
+                    None => done.not_found.push(*id),
+                }
+            }
+            Ok(done)
         })
     }
 
@@ -489,17 +497,11 @@ impl DeadLetters {
                     done.already_replayed += 1;
                     continue;
                 }
-                match self.replay_counted(client, &letter, &mut budget)? {
-                    ReplayResult::Replayed(_) => {
-                        done.replayed += 1;
-                        due = clock::now().max(due) + interval;
-                    }
-                    ReplayResult::AlreadyReplayed(_) | ReplayResult::NotFound => {
-                        done.already_replayed += 1;
-                    }
-                    ReplayResult::Malformed => done.malformed += 1,
-                    ReplayResult::PayloadMissing => done.payload_missing += 1,
+                let result = self.replay_counted(client, &letter, &mut budget)?;
+                if result == ReplayResult::Replayed {
+                    due = clock::now().max(due) + interval;
                 }
+                done.add(result);
             }
             Ok(done)
         })
@@ -575,6 +577,11 @@ impl DeadLetters {
         client.run(&commands::hdel(records, commands::id_args(ids)))?;
         Ok(n)
     }
+}
+
+/// Returns the ID in a replay record, which is `<unix ms> <id>`.
+fn replayed_id(record: &[u8]) -> Option<StreamId> {
+    StreamId::parse(record.split(|b| *b == b' ').nth(1)?)
 }
 
 /// A paging cursor over the matching dead letters, oldest first.

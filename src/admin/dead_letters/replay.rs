@@ -1,6 +1,6 @@
 //! Republishes dead letters.
 
-use std::{borrow::Cow, collections::BTreeMap, time::SystemTime};
+use std::{borrow::Cow, collections::BTreeMap};
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
@@ -27,57 +27,21 @@ const REPLAY_MARKER_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 const MAX_UNCHECKED_REPLAYS: u64 = 1000;
 
 /// The recipients of a replayed dead letter.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-#[non_exhaustive]
-pub enum ReplayTo {
-    /// Redeliver only to the consumer that failed. The message keeps its ID, and its attempt count is reset.
-    ///
-    /// In an ordered consumer, the owner of the partition delivers it between two batches, within about
-    /// `TopicRefreshMs` plus `BlockMs` (6 s). See [`Message::replay_id`](crate::Message::replay_id).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum ReplayTo {
     #[default]
     ThisConsumer,
-    /// Publish a new message to the original partition. Every consumer receives it, including those
-    /// that already processed the original. Fails on an [existing stream](crate::guide::existing_streams) whose IDs are not
-    /// times, because the new ID could collide with the owner's next one.
     AllConsumers,
 }
 
 /// The result of replaying one dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum ReplayResult {
-    /// The message was republished with this ID.
-    Replayed(StreamId),
-    /// The dead letter was skipped because it was already replayed.
-    AlreadyReplayed(ReplayRecord),
-    /// The dead letter does not exist.
-    NotFound,
-    /// The message is malformed and would fail again. Publish a corrected message instead.
+pub(super) enum ReplayResult {
+    Replayed,
+    /// It was replayed before, or deleted since it was read.
+    AlreadyReplayed,
     Malformed,
-    /// The external payload was lost and [`DeadLetters::allow_missing_payload`] is not set.
     PayloadMissing,
-}
-
-/// The record of a dead letter's replay.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ReplayRecord {
-    /// The ID of the new message.
-    pub id: StreamId,
-    /// The server time of the replay.
-    pub at: SystemTime,
-}
-
-impl ReplayRecord {
-    /// Parses `<unix ms> <id>`.
-    pub(super) fn parse(record: &[u8]) -> Option<Self> {
-        let mut parts = record.split(|b| *b == b' ');
-        let ms = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
-        Some(Self {
-            id: StreamId::parse(parts.next()?)?,
-            at: StreamId::new(ms, 0).timestamp(),
-        })
-    }
 }
 
 /// The number of replays that each partition accepts before its backlog is checked again.
@@ -104,9 +68,13 @@ impl ReplayBudget {
 }
 
 impl DeadLetters {
-    /// Sets the recipients of replays. Default: [`ReplayTo::ThisConsumer`].
-    pub fn replay_to(mut self, to: ReplayTo) -> Self {
-        self.replay_to = to;
+    /// Replays by publishing a new message to the original partition.
+    ///
+    /// Every consumer receives it, including those that already processed the original. The replay fails on an
+    /// [existing stream](crate::guide::existing_streams) whose IDs are not times, because the new ID could collide with
+    /// the owner's next one.
+    pub fn to_all_consumers(mut self) -> Self {
+        self.replay_to = ReplayTo::AllConsumers;
         self
     }
 
@@ -134,11 +102,11 @@ impl DeadLetters {
         let since = clock::now();
         let done = self.replay_one(client, letter, budget);
         match done {
-            Ok(ReplayResult::Replayed(_)) => {
+            Ok(ReplayResult::Replayed) => {
                 let took = since.elapsed().as_nanos() as u64;
                 self.update_metrics(|counts| counts.replayed.add(&DURATION_BOUNDS, took));
             }
-            Ok(ReplayResult::AlreadyReplayed(_) | ReplayResult::NotFound) => {}
+            Ok(ReplayResult::AlreadyReplayed) => {}
             Ok(ReplayResult::Malformed | ReplayResult::PayloadMissing) | Err(_) => {
                 self.update_metrics(|counts| counts.replay_failures += 1);
             }
@@ -263,9 +231,8 @@ impl DeadLetters {
         };
         let reply: Vec<u8> = reply.map_err(|e| e.with_key(&stream))?;
         let result = match reply.split_first() {
-            Some((b'd', id)) => StreamId::parse(id).map(ReplayResult::Replayed),
-            Some((b'a', record)) => ReplayRecord::parse(record).map(ReplayResult::AlreadyReplayed),
-            Some((b'g', _)) => Some(ReplayResult::NotFound),
+            Some((b'd', _)) => Some(ReplayResult::Replayed),
+            Some((b'a' | b'g', _)) => Some(ReplayResult::AlreadyReplayed),
             Some((b'n', _)) => {
                 let message = "the partition has no stream under this key";
                 return Err(Error::config(message).with_key(&*stream));

@@ -8,7 +8,7 @@ mod payloads;
 mod stored;
 mod tail;
 
-use std::{cmp::Reverse, time::Duration};
+use std::cmp::Reverse;
 
 pub use self::{payload_fetch::PayloadState, stored::StoredEntry, tail::Tail};
 use self::{
@@ -16,9 +16,8 @@ use self::{
     stored::parse_entry,
 };
 use super::{
-    Admin,
+    Admin, Page,
     client::{StoredLayout, TopicClient},
-    context::DEFAULT_TIMEOUT,
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
@@ -31,21 +30,11 @@ use crate::{
 const MAX_PAGE_LEN: usize = 10_000;
 const MAX_RECENT: usize = 1000;
 
-/// A page of stream entries.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct EntryPage {
-    /// The entries, in the requested order.
-    pub entries: Vec<StoredEntry>,
-    /// The cursor of the next page, or `None` on the last page.
-    pub next: Option<StreamId>,
-}
-
 impl Admin {
     /// Returns the entry with this ID, if it exists.
     ///
     /// Fetches an external payload (`ClaimCheck`) of any size. Blocks for a few round trips plus
-    /// one per MiB of payload, each at most 30 s.
+    /// one per MiB of payload, each at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
@@ -59,11 +48,12 @@ impl Admin {
     ) -> Result<Option<StoredEntry>> {
         let query = self.entries(topic, partition).since(id).until(id);
         query.operation.run("read an entry", |client| {
-            let mut entry = query.read_page(client, None, 1)?.entries.pop();
-            let payload = entry.as_mut().and_then(|entry| entry.payload.as_mut());
-            if let Some(payload) = payload.filter(|payload| payload.is_unfetched()) {
-                payload_fetch::fetch(client.connection, vec![payload], DEFAULT_TIMEOUT)?;
-            }
+            let mut entry = query.read_page(client, None, 1)?.items.pop();
+            fetch_page(
+                client.connection,
+                entry.as_mut_slice(),
+                self.context.timeout,
+            )?;
             Ok(entry)
         })
     }
@@ -79,7 +69,7 @@ impl Admin {
     /// let newest = streams.admin().entries("orders", 0).newest_first();
     /// let mut page = newest.page(None, 20)?;
     /// loop {
-    ///     page.entries.iter().for_each(|entry| println!("{entry}"));
+    ///     page.items.iter().for_each(|entry| println!("{entry}"));
     ///     let Some(next) = page.next else { break };
     ///     page = newest.page(Some(next), 20)?;
     /// }
@@ -98,7 +88,7 @@ impl Admin {
     /// Returns the newest entries across all partitions, newest first.
     ///
     /// `limit` is clamped to `1..=1000`, and the result ends early after 16 MiB. Blocks for a few
-    /// round trips per partition, at most 30 s.
+    /// round trips per partition, at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
@@ -114,8 +104,7 @@ impl Admin {
 /// A query for the entries of a partition, created by [`Admin::entries`].
 ///
 /// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
-/// server, and has its own timeout (default 30 s). External payloads (`ClaimCheck`) are included
-/// unless they [exceed 1 MiB](crate::admin::entries::PayloadState::NotFetched).
+/// server, and has its own [timeout](Admin::timeout). External payloads (`ClaimCheck`) are included.
 #[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {
@@ -145,12 +134,6 @@ impl Entries {
         self
     }
 
-    /// Sets the timeout of each round trip. Default: 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
-        self
-    }
-
     /// Returns up to `limit` entries.
     ///
     /// `from` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
@@ -160,7 +143,7 @@ impl Entries {
     ///
     /// Fails if the topic name is invalid, the topic or partition does not exist, or Redis is
     /// unreachable or returns an error.
-    pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<EntryPage> {
+    pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<Page<StoredEntry>> {
         self.operation.run("read entries", |client| {
             self.read_page(client, from, limit.clamp(1, MAX_PAGE_LEN))
         })
@@ -171,7 +154,7 @@ impl Entries {
         client: &mut TopicClient<'_>,
         from: Option<StreamId>,
         limit: usize,
-    ) -> Result<EntryPage> {
+    ) -> Result<Page<StoredEntry>> {
         let layout = client.layout()?;
         client.select(layout.partitions, Some(self.partition))?;
         let source = (&layout, self.partition);
@@ -182,9 +165,9 @@ impl Entries {
         };
         let mut page = read_range(client, source, range, self.newest_first, limit)?;
         if client.context.fetch_payloads {
-            let n = fetch_page(client.connection, &mut page.entries, self.operation.timeout)?;
-            page.next = page.entries.get(n).map(|e| e.id).or(page.next);
-            page.entries.truncate(n);
+            let n = fetch_page(client.connection, &mut page.items, self.operation.timeout())?;
+            page.next = page.items.get(n).map(|e| e.id).or(page.next);
+            page.items.truncate(n);
         }
         Ok(page)
     }
@@ -209,7 +192,7 @@ fn read_range(
     (mut since, mut until): (StreamId, StreamId),
     newest_first: bool,
     limit: usize,
-) -> Result<EntryPage> {
+) -> Result<Page<StoredEntry>> {
     let (key, field_map) = (
         &*layout.streams[partition as usize],
         layout.field_map.as_ref(),
@@ -241,7 +224,12 @@ fn read_range(
         };
         entries.extend(reply.into_iter().map(parse));
         match next.filter(|_| entries.len() < limit && bytes < MAX_PAGE_BYTES) {
-            None => return Ok(EntryPage { entries, next }),
+            None => {
+                return Ok(Page {
+                    items: entries,
+                    next,
+                });
+            }
             Some(next) if newest_first => until = next,
             Some(next) => since = next,
         }
@@ -266,7 +254,7 @@ fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredE
             break;
         }
         let source = (&layout, p);
-        newest.extend(read_range(client, source, (min_id, StreamId::MAX), true, limit)?.entries);
+        newest.extend(read_range(client, source, (min_id, StreamId::MAX), true, limit)?.items);
         newest.sort_by_key(|e| Reverse((e.id, e.partition)));
         let n = page_len(&newest, client.context.fetch_payloads).min(limit);
         if n == limit || n < newest.len() {

@@ -9,9 +9,6 @@ use crate::{
     wire::PayloadRef,
 };
 
-/// Pages omit payloads larger than this.
-const MAX_PAGED_PAYLOAD: usize = 1 << 20;
-
 /// Bytes requested per round trip.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -21,10 +18,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub enum PayloadState {
     /// The payload was fetched.
     Fetched,
-    /// The payload was not fetched. Contains its size in bytes.
-    ///
-    /// Either it exceeds 1 MiB and must be read with [`Admin::entry`](crate::admin::Admin::entry), or
-    /// [`Admin::without_payloads`](crate::admin::Admin::without_payloads) was used. In the second case its existence was not checked.
+    /// The payload was not fetched, because of [`Admin::without_payloads`](crate::admin::Admin::without_payloads).
+    /// Contains its size in bytes.
     NotFetched(usize),
     /// The payload expired (`PayloadTtlSeconds`), was deleted or was overwritten. Contains its
     /// original size in bytes.
@@ -83,9 +78,9 @@ impl PayloadFetch {
         &self.key
     }
 
-    /// Returns the size if the payload is unfetched and small enough to include in a page.
-    pub(super) fn paged_len(&self) -> Option<usize> {
-        (self.is_unfetched() && self.len <= MAX_PAGED_PAYLOAD).then_some(self.len)
+    /// Returns the size if the payload is unfetched, and otherwise 0.
+    pub(super) fn unfetched_len(&self) -> usize {
+        if self.is_unfetched() { self.len } else { 0 }
     }
 
     pub(super) fn is_unfetched(&self) -> bool {
@@ -139,24 +134,6 @@ pub(super) fn fetch(
             }
         }
         left.retain(|payload| payload.is_unfetched());
-    }
-    Ok(())
-}
-
-/// Checks that each payload exists by reading its last byte.
-pub(super) fn check_exist(
-    c: &mut Connection,
-    payloads: Vec<&mut PayloadFetch>,
-    timeout: Duration,
-) -> Result<()> {
-    let cmds: Vec<_> = payloads.iter().map(|p| p.range(p.len - 1, 1)).collect();
-    for (payload, reply) in payloads
-        .into_iter()
-        .zip(commands::run_each(c, cmds, timeout)?)
-    {
-        if payload.bytes_of(reply, 1)?.is_none() {
-            payload.fetched = None;
-        }
     }
     Ok(())
 }

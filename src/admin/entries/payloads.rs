@@ -7,10 +7,9 @@ use super::{
     payload_fetch::{self, PayloadFetch},
 };
 use crate::{
-    admin::{Admin, context::DEFAULT_TIMEOUT, paging::MAX_PAGE_BYTES},
+    admin::{Admin, paging::MAX_PAGE_BYTES},
     error::Result,
     net::Connection,
-    runtime::Deadline,
 };
 
 /// Returns how many leading entries fit in a page, optionally counting unfetched payloads.
@@ -19,14 +18,14 @@ pub(super) fn page_len(entries: &[StoredEntry], with_payloads: bool) -> usize {
     let fits = |entry: &&StoredEntry| {
         let has_room = bytes < MAX_PAGE_BYTES;
         let payload = entry.payload.as_ref().filter(|_| with_payloads);
-        bytes += entry.size() + payload.and_then(PayloadFetch::paged_len).unwrap_or(0);
+        bytes += entry.size() + payload.map_or(0, PayloadFetch::unfetched_len);
         has_room
     };
     entries.iter().take_while(fits).count()
 }
 
 /// Fetches the payloads of the leading entries that fit in a page, and returns the number of those
-/// entries. Large payloads are only checked for existence.
+/// entries.
 pub(super) fn fetch_page(
     c: &mut Connection,
     entries: &mut [StoredEntry],
@@ -35,11 +34,7 @@ pub(super) fn fetch_page(
     let n = page_len(entries, true);
     let page = entries[..n].iter_mut();
     let payloads = page.filter_map(|entry| entry.payload.as_mut());
-    let (small, large) = payloads
-        .filter(|p| p.is_unfetched())
-        .partition(|p| p.paged_len().is_some());
-    payload_fetch::fetch(c, small, timeout)?;
-    payload_fetch::check_exist(c, large, timeout)?;
+    payload_fetch::fetch(c, payloads.filter(|p| p.is_unfetched()).collect(), timeout)?;
     Ok(n)
 }
 
@@ -56,7 +51,7 @@ impl Admin {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let admin = streams.admin().without_payloads();
     /// let mut entries = admin.recent("orders", 1000)?;
-    /// entries.retain(|entry| entry.key() == Some(b"customer-7"));
+    /// entries.retain(|entry| entry.key() == "customer-7");
     /// while !entries.is_empty() {
     ///     let page = admin.fetch_payloads(&mut entries)?;
     ///     for entry in entries.drain(..page) {
@@ -70,12 +65,11 @@ impl Admin {
         self.with(|context| context.fetch_payloads = false)
     }
 
-    /// Fetches the [unfetched](super::PayloadState::NotFetched) payloads of the leading entries, up to 16 MiB in
-    /// total.
+    /// Fetches the [unfetched](super::PayloadState::NotFetched) payloads of the leading entries, until their total
+    /// reaches 16 MiB.
     ///
     /// All entries must belong to one topic. Returns the number of entries covered, which is at
-    /// least 1 for a non-empty slice. Payloads over 1 MiB are skipped; read them with
-    /// [`entry`](Self::entry). Blocks for one round trip per MiB, each at most 30 s.
+    /// least 1 for a non-empty slice. Blocks for one round trip per MiB, each at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
@@ -87,9 +81,9 @@ impl Admin {
         };
         let key = first.key().to_vec();
         let mut fetch = || {
-            let deadline = Deadline::after(DEFAULT_TIMEOUT);
+            let deadline = self.context.deadline();
             let mut c = self.context.connect_for_key(&key, deadline)?;
-            fetch_page(&mut c, entries, DEFAULT_TIMEOUT)
+            fetch_page(&mut c, entries, self.context.timeout)
         };
         fetch().map_err(|e| e.with_operation("fetch external payloads"))
     }

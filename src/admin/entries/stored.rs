@@ -1,12 +1,15 @@
 //! Raw stream entries, as returned by the admin API.
 
-use std::fmt;
+use std::{fmt, time::SystemTime};
+
+use serde::de::DeserializeOwned;
 
 use super::{PayloadState, payload_fetch::PayloadFetch};
 use crate::{
     admin::paging::fields_size,
     commands::StreamEntry,
-    error::Result,
+    error::{Error, ErrorKind, Result},
+    message::{Scratch, Text},
     runtime::{Escaped, clock::IsoTimestamp},
     wire::{
         DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
@@ -17,18 +20,13 @@ use crate::{
 /// The number of body bytes that `Display` prints.
 const PREVIEW_BYTES: usize = 48;
 
-/// A raw stream entry. Displays as a multi-line summary.
+/// A stored stream entry, with the accessors of a [`Message`](crate::Message). Displays as a multi-line summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct StoredEntry {
-    /// The topic.
-    pub topic: String,
-    /// The partition.
-    pub partition: u32,
-    /// The entry ID.
-    pub id: StreamId,
-    /// All field names and values, in stored order.
-    pub fields: Vec<(Vec<u8>, Vec<u8>)>,
+    topic: String,
+    pub(super) partition: u32,
+    pub(super) id: StreamId,
+    fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// The external payload, if any.
     pub(super) payload: Option<PayloadFetch>,
     field_map: Option<FieldMap>,
@@ -63,19 +61,89 @@ pub(super) fn parse_entry(
 }
 
 impl StoredEntry {
-    /// Returns the message type, if present.
-    pub fn message_type(&self) -> Option<&[u8]> {
-        self.standard_field(b"t")
+    /// Returns the stream ID, which is unique within the partition.
+    pub fn id(&self) -> StreamId {
+        self.id
     }
 
-    /// Returns the message key, or `None` if it is absent or empty.
-    pub fn key(&self) -> Option<&[u8]> {
-        self.standard_field(b"k").filter(|key| !key.is_empty())
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.topic
     }
 
-    /// Returns the body, or `None` if it is absent or is an [external payload](Self::payload) that
+    /// Returns the partition number.
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Returns the time in the ID. See [`Message::timestamp`](crate::Message::timestamp).
+    pub fn timestamp(&self) -> SystemTime {
+        self.id.timestamp()
+    }
+
+    /// Returns the message type set by the publisher.
+    pub fn message_type(&self) -> Text<'_> {
+        self.standard_field(b"t").unwrap_or_default().into()
+    }
+
+    /// Returns the partitioning key, which is empty if none was set.
+    pub fn key(&self) -> Text<'_> {
+        self.standard_field(b"k").unwrap_or_default().into()
+    }
+
+    /// Returns the correlation ID, which is empty if none was set.
+    pub fn correlation_id(&self) -> Text<'_> {
+        self.standard_field(b"c").unwrap_or_default().into()
+    }
+
+    /// Returns the publisher's W3C trace context, if any.
+    pub fn traceparent(&self) -> Option<Text<'_>> {
+        self.standard_field(b"p").map(Text::from)
+    }
+
+    /// Returns the body, even if it was stored externally. It is empty unless [`has_body`](Self::has_body) is `true`.
+    pub fn body(&self) -> &[u8] {
+        self.available_body().unwrap_or_default()
+    }
+
+    /// Returns `false` if the entry has no body field, or if its [external payload](Self::payload) is missing or
     /// was not fetched.
-    pub fn body(&self) -> Option<&[u8]> {
+    pub fn has_body(&self) -> bool {
+        self.available_body().is_some()
+    }
+
+    /// Decodes the body as JSON.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        Scratch::default().decode(self.body()).map_err(|e| {
+            let (id, bytes) = (self.id, self.body().len());
+            let description = format!("entry {id}: cannot decode JSON of {bytes} bytes");
+            Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
+        })
+    }
+
+    /// Returns the retry limit set by the publisher.
+    pub fn max_attempts(&self) -> Option<u32> {
+        self.headers().max_attempts()
+    }
+
+    /// Returns the reason the entry is not a valid message in the standard format, if any. Always `None` for an
+    /// [existing stream](crate::guide::existing_streams).
+    pub fn malformed(&self) -> Option<DecodeError> {
+        self.message()
+            .err()
+            .filter(|_| !self.is_from_existing_stream())
+    }
+
+    /// Returns the raw fields in stored order, including unknown and repeated ones.
+    pub fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.fields.iter().map(|(n, v)| (&n[..], &v[..]))
+    }
+
+    fn available_body(&self) -> Option<&[u8]> {
         match &self.payload {
             Some(payload) => payload.body(),
             None => self
@@ -100,8 +168,8 @@ impl StoredEntry {
     }
 
     /// Returns the last field with this name, which is the one that consumers use.
-    pub fn field(&self, name: &[u8]) -> Option<&[u8]> {
-        FieldMap::find(None, &self.fields, name)
+    pub fn field(&self, name: impl AsRef<[u8]>) -> Option<Text<'_>> {
+        FieldMap::find(None, &self.fields, name.as_ref()).map(Text::from)
     }
 
     /// Returns `true` if the entry is from an [existing stream](crate::guide::existing_streams).
@@ -133,8 +201,7 @@ impl StoredEntry {
 
     /// Decodes the message and counts its headers.
     fn message(&self) -> Result<(Entry<'_>, usize), DecodeError> {
-        let pairs = self.fields.iter().map(|(n, v)| (&n[..], &v[..]));
-        let message = Entry::from_pairs(pairs)?;
+        let message = Entry::from_pairs(self.fields())?;
         if self
             .reference()
             .is_some_and(|r| PayloadRef::parse(r).is_none())
@@ -176,7 +243,7 @@ impl fmt::Display for StoredEntry {
             let shown = format_args!("{:?}", Headers::new(message.headers));
             write!(f, "\n{:<9} {headers}  {}", "headers", Escaped(shown))?;
         }
-        match (self.payload(), self.body()) {
+        match (self.payload(), self.available_body()) {
             (Some(payload), None) => write!(f, "\n{:<9} {payload}", "body")?,
             (_, body) => {
                 let body = HexPreview(body.unwrap_or(message.body));
@@ -278,7 +345,7 @@ mod tests {
         assert!(exact.ends_with(&x), "{exact}");
         let external = b"0123456789abcdef0123456789abcdef 65537";
         let external = entry(&[("b", b""), ("t", b"T"), ("x", external)]);
-        assert!(external.has_external_payload() && external.body().is_none());
+        assert!(external.has_external_payload() && !external.has_body());
         let text = external.to_string();
         assert!(
             text.ends_with(

@@ -7,7 +7,7 @@ use crate::{
     admin::{
         Admin,
         client::{StoredLayout, TopicClient},
-        context::{AdminContext, DEFAULT_TIMEOUT},
+        context::AdminContext,
         paging::next_count,
         reset::ResetTo,
     },
@@ -28,7 +28,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 impl Admin {
     /// Starts tailing all partitions of a topic at `from`.
     ///
-    /// Writes no position, consumer group or lease. Blocks for a few round trips, at most 30 s.
+    /// Writes no position, consumer group or lease. Blocks for a few round trips, at most the [timeout](Admin::timeout).
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -54,7 +54,7 @@ impl Admin {
         let topic = topic.into();
         check_topic(&topic)?;
         let begin = || -> Result<Tail> {
-            let deadline = Deadline::after(DEFAULT_TIMEOUT);
+            let deadline = self.context.deadline();
             let mut c = self.context.connect(&topic, deadline)?;
             let mut client = TopicClient::new(&self.context, &topic, &mut c, deadline, false);
             let StoredLayout {
@@ -109,8 +109,7 @@ impl Tail {
     /// Returns the next entries of all partitions, sorted by ID.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
-    /// most `wait` plus 30 s for the reply. External payloads (`ClaimCheck`) are included unless
-    /// they [exceed 1 MiB](crate::admin::entries::PayloadState::NotFetched).
+    /// most `wait` plus the [timeout](Admin::timeout). External payloads (`ClaimCheck`) are included.
     ///
     /// # Errors
     ///
@@ -138,13 +137,10 @@ impl Tail {
     fn read(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => none.insert(
-                self.context
-                    .connect(&self.topic, Deadline::after(DEFAULT_TIMEOUT))?,
-            ),
+            none => none.insert(self.context.connect(&self.topic, self.context.deadline())?),
         };
         if self.next_refresh.remaining().is_zero() {
-            let deadline = Deadline::after(DEFAULT_TIMEOUT);
+            let deadline = self.context.deadline();
             let mut client =
                 TopicClient::new(&self.context, &self.topic, connection, deadline, false);
             let streams = client.layout()?.streams.into_iter();
@@ -160,6 +156,7 @@ impl Tail {
             (&self.streams, &self.positions),
             self.count,
             wait,
+            self.context.timeout,
         )? {
             if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
                 let source = PartitionStream {
@@ -174,7 +171,7 @@ impl Tail {
         }
         entries.sort_by_key(|e| (e.id, e.partition));
         if self.context.fetch_payloads {
-            let n = fetch_page(connection, &mut entries, DEFAULT_TIMEOUT)?;
+            let n = fetch_page(connection, &mut entries, self.context.timeout)?;
             entries.truncate(n); // the next call rereads the rest
         }
         for entry in &entries {
@@ -202,10 +199,11 @@ fn read_streams(
     (streams, after): (&[String], &[StreamId]),
     count: usize,
     wait: Duration,
+    timeout: Duration,
 ) -> Result<Vec<(String, Vec<commands::StreamEntry>)>> {
     let slot = |key: &String| slot_of(key.as_bytes());
     if !c.is_in_cluster() || streams.iter().all(|key| slot(key) == slot(&streams[0])) {
-        match commands::xread(streams, after, count, wait).run(c, wait + DEFAULT_TIMEOUT) {
+        match commands::xread(streams, after, count, wait).run(c, wait + timeout) {
             Err(e) if e.server_code() == Some("TRYAGAIN") => {}
             entries => return entries,
         }
@@ -214,7 +212,7 @@ fn read_streams(
         .chunks(1)
         .zip(after.chunks(1))
         .map(|(key, id)| commands::xread(key, id, count, Duration::ZERO));
-    let entries: Vec<_> = commands::run_all(c, requests, DEFAULT_TIMEOUT)?
+    let entries: Vec<_> = commands::run_all(c, requests, timeout)?
         .into_iter()
         .flatten()
         .collect();

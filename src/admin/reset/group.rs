@@ -10,9 +10,8 @@ use crate::{
 };
 
 /// How a reset treats the delivered but unacknowledged messages of a consumer group.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub enum PendingPolicy {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PendingPolicy {
     /// Keep them pending. They are processed in addition to the messages after the new position.
     Keep,
     /// Acknowledge them without processing them.

@@ -6,12 +6,10 @@
 mod group;
 mod preview;
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-pub use self::{
-    group::PendingPolicy,
-    preview::{PartitionPreview, ResetDirection, ResetPreview},
-};
+use self::group::PendingPolicy;
+pub use self::preview::{PartitionPreview, ResetPreview};
 use super::{
     Admin,
     client::TopicClient,
@@ -110,7 +108,8 @@ impl Admin {
 /// committed, so the reset survives a crash.
 ///
 /// A consumer group (see [`Delivery`](crate::config::Delivery)) is moved immediately, one partition at a
-/// time, and [`pending`](Self::pending) controls its unacknowledged messages. A consumer with
+/// time, and [`keep_pending`](Self::keep_pending) or
+/// [`drop_pending`](Self::drop_pending) controls its unacknowledged messages. A consumer with
 /// `Persist: None` ignores resets.
 #[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
@@ -177,20 +176,19 @@ impl Reset {
         self
     }
 
-    /// Sets how to treat the pending messages of a consumer group (see
-    /// [`Delivery`](crate::config::Delivery)).
+    /// Keeps the pending messages of a consumer group. They are processed in addition to the messages after the new
+    /// position.
     ///
-    /// Required if any messages are pending; the preview reports how many. Scheduled retries are
-    /// not affected.
-    pub fn pending(mut self, policy: PendingPolicy) -> Self {
-        self.pending = Some(policy);
+    /// If any messages are pending, either this or [`drop_pending`](Self::drop_pending) is required. The preview
+    /// reports how many. Scheduled retries are not affected.
+    pub fn keep_pending(mut self) -> Self {
+        self.pending = Some(PendingPolicy::Keep);
         self
     }
 
-    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s. A
-    /// preview stops counting entries after half of this time.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
+    /// Acknowledges the pending messages of a consumer group without processing them.
+    pub fn drop_pending(mut self) -> Self {
+        self.pending = Some(PendingPolicy::Drop);
         self
     }
 
@@ -203,7 +201,7 @@ impl Reset {
     /// `Now`, or Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<ResetPreview> {
         self.run("preview a reset", |client| {
-            let half = Deadline::after(self.operation.timeout / 2);
+            let half = Deadline::after(self.operation.timeout() / 2);
             let (resets, _) = self.plan(client)?;
             let partitions = resets
                 .into_iter()
@@ -397,9 +395,8 @@ impl Reset {
         Ok(PartitionPreview {
             partition: reset.partition,
             current: reset.current,
-            assumed: reset.current.is_none().then_some(baseline),
+            from: baseline,
             target,
-            direction: ResetDirection::from_to(baseline, target),
             entries,
             exact,
             oldest: stream.first,
@@ -510,7 +507,7 @@ fn target(to: ResetTo, stream: &StreamInfo) -> StreamId {
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
 

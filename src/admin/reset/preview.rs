@@ -1,6 +1,6 @@
 //! The result of a reset dry run.
 
-use std::fmt;
+use std::{cmp::Ordering, fmt};
 
 use super::ResetTo;
 use crate::{runtime::Escaped, runtime::clock::IsoTimestamp, wire::StreamId};
@@ -27,14 +27,12 @@ pub struct PartitionPreview {
     pub partition: u32,
     /// The stored position, or `None` if it is missing or invalid.
     pub current: Option<StreamId>,
-    /// The assumed start position. Set only if no position is stored.
-    pub assumed: Option<StreamId>,
+    /// The position that the reset moves from. This is an assumed position if none is stored, or if the stored one
+    /// is beyond the end of the stream.
+    pub from: StreamId,
     /// The new position. The consumer resumes after this ID.
     pub target: StreamId,
-    /// The direction in which the position moves. A stored position beyond the end of the stream
-    /// counts as missing.
-    pub direction: ResetDirection,
-    /// The number of entries that would be reprocessed or skipped.
+    /// The number of entries that would be reprocessed (if `target` is before `from`) or skipped.
     pub entries: u64,
     /// Whether `entries` is exact rather than a lower bound.
     pub exact: bool,
@@ -48,45 +46,24 @@ pub struct PartitionPreview {
     /// entries were trimmed or deleted.
     pub target_trimmed: bool,
     /// The number of pending entries, for a consumer group. If nonzero, the reset requires
-    /// [`Reset::pending`](crate::admin::reset::Reset::pending).
+    /// [`keep_pending`](crate::admin::reset::Reset::keep_pending) or
+    /// [`drop_pending`](crate::admin::reset::Reset::drop_pending).
     pub pending: Option<u64>,
     /// The lease holder or a live group member, as `<instance>|<pod>`. If set, the reset requires
     /// [`force`](crate::admin::reset::Reset::force).
     pub owner: Option<String>,
 }
 
-/// The direction in which a reset moves a position.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub enum ResetDirection {
-    /// The position does not change.
-    None,
-    /// Backward: messages are reprocessed.
-    Rewind,
-    /// Forward: messages are skipped.
-    Skip,
-}
-
-impl ResetDirection {
-    pub(super) fn from_to(baseline: StreamId, target: StreamId) -> Self {
-        match target.cmp(&baseline) {
-            std::cmp::Ordering::Less => Self::Rewind,
-            std::cmp::Ordering::Equal => Self::None,
-            std::cmp::Ordering::Greater => Self::Skip,
-        }
-    }
-}
-
 impl ResetPreview {
     /// Returns the total number of entries to reprocess. This is a lower bound if any count is
     /// inexact.
     pub fn total_to_reprocess(&self) -> u64 {
-        self.total(ResetDirection::Rewind)
+        self.total(|p| p.target < p.from)
     }
 
     /// Returns the total number of entries to skip. This is a lower bound if any count is inexact.
     pub fn total_to_skip(&self) -> u64 {
-        self.total(ResetDirection::Skip)
+        self.total(|p| p.target > p.from)
     }
 
     /// Returns `true` if entries after the target may be missing in any partition.
@@ -94,8 +71,8 @@ impl ResetPreview {
         self.partitions.iter().any(|p| p.target_trimmed)
     }
 
-    fn total(&self, direction: ResetDirection) -> u64 {
-        let matching = self.partitions.iter().filter(|p| p.direction == direction);
+    fn total(&self, select: impl Fn(&&PartitionPreview) -> bool) -> u64 {
+        let matching = self.partitions.iter().filter(select);
         matching.map(|p| p.entries).sum()
     }
 }
@@ -126,15 +103,14 @@ impl fmt::Display for ResetPreview {
 impl fmt::Display for PartitionPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "  p{}  current ", self.partition)?;
-        match (self.current, self.assumed) {
-            (Some(id), _) => write!(f, "{id}")?,
-            (None, Some(id)) => write!(f, "(none, assuming {id})")?,
-            (None, None) => f.write_str("(none)")?,
+        match self.current {
+            Some(id) => write!(f, "{id}")?,
+            None => write!(f, "(none, assuming {})", self.from)?,
         }
-        let direction = match self.direction {
-            ResetDirection::None => "none",
-            ResetDirection::Rewind => "rewind",
-            ResetDirection::Skip => "skip",
+        let direction = match self.target.cmp(&self.from) {
+            Ordering::Equal => "none",
+            Ordering::Less => "rewind",
+            Ordering::Greater => "skip",
         };
         let at_least = if self.exact { "" } else { "≥" };
         let (target, entries, length) = (self.target, self.entries, self.length);
@@ -167,9 +143,8 @@ mod tests {
         let first = PartitionPreview {
             partition: 0,
             current: Some(id(90)),
-            assumed: None,
             target: id(30),
-            direction: ResetDirection::from_to(id(90), id(30)),
+            from: id(90),
             entries: 250_000,
             exact: false,
             oldest: Some(id(40)),
@@ -182,8 +157,7 @@ mod tests {
         let second = PartitionPreview {
             partition: 1,
             current: None,
-            assumed: Some(StreamId::MIN),
-            direction: ResetDirection::from_to(StreamId::MIN, id(30)),
+            from: StreamId::MIN,
             entries: 2,
             exact: true,
             target_trimmed: false,
@@ -193,8 +167,7 @@ mod tests {
         let third = PartitionPreview {
             partition: 2,
             current: Some(id(30)),
-            assumed: None,
-            direction: ResetDirection::from_to(id(30), id(30)),
+            from: id(30),
             entries: 0,
             oldest: None,
             length: 0,

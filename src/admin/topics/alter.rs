@@ -124,12 +124,6 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
-        self
-    }
-
     /// Reports what the change would delete, without changing anything. Blocks for at most the timeout.
     ///
     /// # Errors
@@ -179,9 +173,10 @@ impl AlterTopic {
             }
             // The check above has passed, but consumers may have fallen behind since.
             let Operation { admin, force, .. } = &self.operation;
+            let admin = admin.timeout(client.timeout());
             let trim = admin.trim(topic, TrimTo::Length(after.max_len));
             let trim = if *force { trim.force() } else { trim };
-            let partitions = trim.timeout(client.timeout()).apply()?;
+            let partitions = trim.apply()?;
             Ok(partitions.iter().map(|p| p.trimmed).sum())
         })
     }

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    time::Duration,
 };
 
 use super::partition_list::PartitionList;
@@ -133,12 +132,6 @@ impl DeleteTopic {
     /// Running consumers then recreate the topic or fail.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
-        self
-    }
-
-    /// Sets the timeout of each round trip. Default: 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.operation.timeout = timeout;
         self
     }
 
@@ -313,7 +306,7 @@ impl DeleteTopic {
 
     /// Deletes the metadata last, so that an interrupted deletion can be retried.
     fn delete_keys(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
-        let (context, keys, timeout) = (client.context, client.keys, self.operation.timeout);
+        let (context, keys, timeout) = (client.context, client.keys, self.operation.timeout());
         let mut n = 0;
         let completed = scan_keys(client, layout, |c, ours| {
             let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);

@@ -7,10 +7,7 @@ mod alter;
 mod delete;
 mod partition_list;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::SystemTime,
-};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use self::partition_list::PartitionList;
 pub use self::{
@@ -18,11 +15,7 @@ pub use self::{
     delete::{DeletePreview, DeleteTopic},
 };
 use super::{
-    Admin,
-    client::TopicClient,
-    context::{AdminContext, DEFAULT_TIMEOUT},
-    operation::Operation,
-    unprocessed,
+    Admin, Page, client::TopicClient, context::AdminContext, operation::Operation, unprocessed,
 };
 pub use crate::topic::RetentionLimits;
 use crate::{
@@ -31,25 +24,15 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::Backlog,
     net::Connection,
-    runtime::{Deadline, log},
-    topic::{ClientRole, TopicRef, ensure_topic},
+    runtime::log,
+    topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic},
     wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
 };
 
 const MAX_PAGE_LEN: usize = 1000;
 
-/// A page of topic names.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct TopicPage {
-    /// The names, in ascending byte order.
-    pub topics: Vec<String>,
-    /// The cursor of the next page, or `None` on the last page.
-    pub next: Option<String>,
-}
-
 /// The state of a topic, returned by [`Admin::describe`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct TopicDescription {
     /// The topic name.
@@ -68,24 +51,12 @@ pub struct TopicDescription {
     /// The partitioner name. `None` if no streamlane publisher has recorded one, which implies
     /// `xxh3`.
     pub partitioner: Option<String>,
-    /// The recorded `MaxLen`. [`Admin::alter`] previews and changes all retention limits.
+    /// The recorded length limit. `None` if no streamlane process has recorded one.
     pub max_len: Option<u64>,
+    /// The retention limits in effect. [`Admin::alter`] changes them.
+    pub limits: RetentionLimits,
     /// The number of delayed messages ([`PublishBuilder::deliver_after`](crate::producer::PublishBuilder::deliver_after)).
     pub delayed: u64,
-    /// The consumers, sorted by name, that [`Admin::consumers`] lists.
-    pub consumers: Vec<TopicConsumer>,
-}
-
-/// A consumer of a topic.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct TopicConsumer {
-    /// The consumer name.
-    pub name: String,
-    /// Whether the consumer stores its progress in a consumer group.
-    pub is_group: bool,
-    /// Whether the consumer is registered. Others are found by their groups, positions or leases.
-    pub registered: bool,
 }
 
 /// The state of one partition's stream.
@@ -131,13 +102,13 @@ impl Admin {
     ///
     /// `after` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
     /// `1..=1000`. Lists only topics that streamlane has used or [adopted](Self::adopt), without
-    /// scanning the keyspace. Blocks for one round trip, at most 30 s.
+    /// scanning the keyspace. Blocks for one round trip, at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error.
-    pub fn topics(&self, after: Option<&str>, limit: usize) -> Result<TopicPage> {
-        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+    pub fn topics(&self, after: Option<&str>, limit: usize) -> Result<Page<String, String>> {
+        let deadline = self.context.deadline();
         let limit = limit.clamp(1, MAX_PAGE_LEN);
         let mut c = self.context.connect_to_registry(deadline)?;
         let found = commands::zrange_by_lex(&self.context.keys.topics(), after, limit + 1)
@@ -148,13 +119,15 @@ impl Admin {
         let is_more = topics.len() > limit;
         topics.truncate(limit);
         let next = topics.last().filter(|_| is_more).cloned();
-        Ok(TopicPage { topics, next })
+        Ok(Page {
+            items: topics,
+            next,
+        })
     }
 
     /// Describes a topic, or returns `None` if it has neither metadata nor a stream.
     ///
-    /// Blocks for up to 30 s, usually for a few round trips for every 64 partitions and a `SCAN` for
-    /// [consumers](Self::consumers).
+    /// Blocks for at most the [timeout](Admin::timeout), usually for a few round trips for every 64 partitions.
     ///
     /// # Errors
     ///
@@ -171,7 +144,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or if Redis is unreachable, returns an error or takes more than 30 s.
+    /// Fails if the topic name is invalid, or if Redis is unreachable, returns an error or times out.
     pub fn backlogs(&self, topic: impl AsRef<str>) -> Result<Vec<Backlog>> {
         Operation::new(self, topic.as_ref()).run("measure the backlog", |client| {
             let limits = client.retention()?.limits();
@@ -190,7 +163,7 @@ impl Admin {
     /// Creates a topic, with [2 partitions](TopicSettings::partitions) by default.
     ///
     /// Returns `false` and leaves the topic unchanged if it already exists. Publishers and
-    /// consumers also create topics automatically. Blocks for a few round trips, at most 30 s.
+    /// consumers also create topics automatically. Blocks for a few round trips, at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
@@ -219,9 +192,9 @@ impl Admin {
     ///
     /// Running publishers and consumers detect the change within `TopicRefreshMs`. Keys that move
     /// to another partition lose their ordering across the change. Services configured with fewer
-    /// `Partitions` are rejected afterwards. Blocks for at most 30 s.
+    /// `Partitions` are rejected afterwards. Blocks for at most the [timeout](Admin::timeout).
     ///
-    /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take another 30 s.
+    /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take as long again.
     ///
     /// # Errors
     ///
@@ -273,14 +246,14 @@ impl Admin {
     /// their names.
     ///
     /// Blocks during a throttled `SCAN`, which takes a few seconds per million keys. Each round
-    /// trip takes at most 30 s.
+    /// trip takes at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn adopt(&self) -> Result<Vec<String>> {
         let AdminContext { keys, .. } = &*self.context;
-        let deadline = || Deadline::after(DEFAULT_TIMEOUT);
+        let deadline = || self.context.deadline();
         let mut registry = self.context.connect_to_registry(deadline())?;
         let mut adopted = BTreeSet::new();
         let pattern = format!("{}[ms]:*", escape_glob(keys.prefix()));
@@ -289,7 +262,7 @@ impl Admin {
             topics.sort_unstable();
             topics.dedup();
             let requests = topics.iter().map(|topic| register_topic(keys, topic));
-            let added = commands::run_all(&mut registry, requests, DEFAULT_TIMEOUT)?;
+            let added = commands::run_all(&mut registry, requests, self.context.timeout)?;
             for (topic, added) in topics.iter().zip(added) {
                 if added > 0 {
                     adopted.insert((*topic).to_owned());
@@ -300,7 +273,7 @@ impl Admin {
         let mut scan_nodes = || -> Result<()> {
             for node in self.context.target.nodes() {
                 let mut c = self.context.connect_to(&node, deadline())?;
-                commands::scan(&mut c, &pattern, DEFAULT_TIMEOUT, &mut adopt)?;
+                commands::scan(&mut c, &pattern, self.context.timeout, &mut adopt)?;
             }
             Ok(())
         };
@@ -334,7 +307,6 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
     if layout.partitions == 0 {
         return Ok(None);
     }
-    let registry = client.registered()?;
     let infos = client.stream_infos(&layout.streams)?;
     let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
     let memory = client.run_each(&layout.streams, commands::memory_usage)?;
@@ -353,20 +325,6 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
             memory: memory.ok(),
         }
     });
-    // Later sources override earlier ones.
-    let scanned = client.discover_consumers()?.into_iter();
-    let mut is_group: BTreeMap<_, _> = scanned.map(|name| (name, false)).collect();
-    is_group.extend(groups.iter().flatten().map(|g| (g.display_name(), true)));
-    is_group.extend(
-        registry
-            .iter()
-            .map(|(name, mode)| (name.clone(), mode.is_group())),
-    );
-    let consumers = is_group.into_iter().map(|(name, is_group)| TopicConsumer {
-        registered: registry.contains_key(&name),
-        name,
-        is_group,
-    });
     let score = commands::zscore(client.keys.topics(), client.topic);
     let listed = match client.run_on_registry(&score) {
         Err(e) if e.is_connection_reusable() => false, // this field is only informational
@@ -382,6 +340,11 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
         created: layout.created,
         partitioner: layout.partitioner,
         max_len: layout.max_len,
-        consumers: consumers.collect(),
+        // Corrupt metadata counts as missing, as in the layout.
+        limits: if layout.has_metadata {
+            client.retention()?.limits()
+        } else {
+            RetentionRecord::default().limits()
+        },
     }))
 }

@@ -71,9 +71,9 @@ fn main() -> support::Result {
 
     let dead_letters = streams.admin().dead_letters(&sandbox.topic, "mailer");
     assert_eq!(dead_letters.count()?, 1);
-    for failed in dead_letters.page(None, 100)?.entries {
-        let result = dead_letters.replay(failed.id)?;
-        println!("{}: {result:?}", failed.error);
+    for failed in dead_letters.page(None, 100)?.items {
+        println!("replaying after: {}", failed.error);
+        dead_letters.replay(&[failed.id])?;
     }
 
     // The mailbox now accepts the replayed email.

@@ -4,12 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use streamlane::{
-    admin::{
-        Admin,
-        dead_letters::ReplayTo,
-        reset::{PendingPolicy, ResetTo},
-        trim::TrimTo,
-    },
+    admin::{Admin, reset::ResetTo, trim::TrimTo},
     config::{Delivery, StartFrom},
     testing::PrivateServer,
     *,
@@ -70,11 +65,10 @@ fn dead_letter_replay_and_delete_stop_when_cancelled() {
     let server = server();
     let admin = with_dead_letters(&server, "off-letters", 1200);
     let progress = ProgressLog::default();
-    let all = ReplayTo::AllConsumers;
     for (round, replayed, before) in [(1, 3, 0), (2, 2, 3)] {
         let letters = progress.cancelling_at(&admin, before + replayed);
         let letters = letters.dead_letters("off-letters", "c");
-        let done = letters.clone().replay_to(all).replay_all(1000).unwrap();
+        let done = letters.to_all_consumers().replay_all(1000).unwrap();
         assert_eq!(
             (done.replayed, done.already_replayed),
             (replayed, before),
@@ -169,7 +163,7 @@ fn reset_stops_when_cancelled() {
             .reset("off-reset", consumer, ResetTo::End)
             .create()
             .force();
-        let moved = reset.pending(PendingPolicy::Drop).apply().unwrap();
+        let moved = reset.drop_pending().apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
     };
     // An ordered consumer is reset atomically across partitions.
@@ -190,11 +184,11 @@ fn reset_stops_when_cancelled() {
         .drain(WAIT_TIMEOUT)
         .unwrap();
     let start = admin.reset("off-reset", "queue", ResetTo::Start);
-    start.force().pending(PendingPolicy::Drop).apply().unwrap();
+    start.force().drop_pending().apply().unwrap();
     let admin = progress.cancelling_at(&admin, 2);
     progress.0.lock().clear();
     let end = admin.reset("off-reset", "queue", ResetTo::End).force();
-    let moved = end.pending(PendingPolicy::Drop).apply().unwrap();
+    let moved = end.drop_pending().apply().unwrap();
     assert_eq!(moved.len(), 2);
     assert_eq!(progress.take(), [0, 1, 2]);
     let at = |p: u32| {

@@ -3,17 +3,13 @@
 use std::time::Duration;
 
 use streamlane::{
-    admin::consumers::{ConsumerInfo, ConsumerKind},
+    admin::consumers::ConsumerKind,
     config::{Delivery, OnError, Persist, StartFrom},
     testing::PrivateServer,
     *,
 };
 
 use crate::support::{retention::*, *};
-
-fn find(all: Vec<ConsumerInfo>, name: &str) -> ConsumerInfo {
-    all.into_iter().find(|c| c.name == name).unwrap()
-}
 
 fn keys(server: &PrivateServer, topic: &str) -> Vec<String> {
     let all = server
@@ -68,16 +64,14 @@ fn all_consumer_kinds_are_listed_with_progress() {
         .command(&["HSET", "re:p:{listed}:stranger", "0", &position])
         .unwrap();
     let admin = streams.admin();
-    let list = || admin.consumers("listed").unwrap();
+    let of = |name| admin.progress("listed", name).unwrap();
     wait_until("both consumers to catch up", || {
-        ["through", "work"]
+        [of("through"), of("work")]
             .iter()
-            .all(|n| find(list(), n).lag == Some(0))
+            .all(|c| c.lag() == Some(0) && c.pending() == 0)
     });
-    let all = list();
-    let names: Vec<_> = all.iter().map(|c| &*c.name).collect();
-    assert_eq!(names, ["foreign", "nothing", "stranger", "through", "work"]);
-    let of = |name| find(all.clone(), name);
+    let names = ["foreign", "nothing", "stranger", "through", "work"];
+    assert_eq!(admin.consumers("listed").unwrap(), names);
     for (name, kind) in [
         ("through", ConsumerKind::Positions),
         ("work", ConsumerKind::Group),
@@ -86,27 +80,32 @@ fn all_consumer_kinds_are_listed_with_progress() {
         assert_eq!(
             (c.kind, c.registered, c.members.len()),
             (kind, true, 1),
-            "{c}"
+            "{c:?}"
         );
-        assert_eq!((c.time_lag, c.pending), (Some(Duration::ZERO), 0), "{c}");
-        assert!(c.last_seen.is_some() && c.committed.is_some(), "{c}");
+        assert_eq!(
+            (c.time_lag(), c.pending()),
+            (Some(Duration::ZERO), 0),
+            "{c:?}"
+        );
+        assert!(c.last_seen.is_some() && c.committed().is_some(), "{c:?}");
     }
     let c = of("nothing");
     assert_eq!(
-        (c.kind, c.time_lag, c.lag),
+        (c.kind, c.time_lag(), c.lag()),
         (ConsumerKind::Ephemeral, None, None)
     );
     let c = of("foreign");
     assert_eq!(
-        (c.kind, c.registered, c.pending),
+        (c.kind, c.registered, c.pending()),
         (ConsumerKind::Group, false, 2)
     );
-    assert_eq!((c.lag, c.committed), (None, Some(StreamId::MIN)));
-    assert!(c.members.is_empty() && c.time_lag.is_some_and(|b| b < HOUR));
+    assert_eq!((c.lag(), c.committed()), (Some(4), Some(StreamId::MIN)));
+    assert!(c.members.is_empty() && c.time_lag().is_some_and(|b| b < HOUR));
     let all = admin.require_complete_scan().consumers("listed").unwrap();
-    let c = find(all, "stranger");
+    assert_eq!(all, names);
+    let c = of("stranger");
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));
-    assert_eq!((c.committed, c.lag, c.last_seen), (None, None, None));
+    assert_eq!((c.committed(), c.lag(), c.last_seen), (None, None, None));
     let e = admin.consumers("unheard").unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
     drop((through, group, nothing));
@@ -202,8 +201,8 @@ fn consumer_progress_ignores_empty_partitions() {
     let ids = publish_to(&streams, "sparse", 1, &["a", "b"]);
     let consumer = recording(streams.consumer("sparse").name("c"), &Seen::default());
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    let c = find(streams.admin().consumers("sparse").unwrap(), "c");
-    assert_eq!((c.committed, c.lag), (Some(ids[1]), Some(0)), "{c}");
+    let c = streams.admin().progress("sparse", "c").unwrap();
+    assert_eq!((c.committed(), c.lag()), (Some(ids[1]), Some(0)), "{c:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::dead_letters::{DeadLetter, DeadLetterReason, DeadLetters, ReplayResult},
+    admin::dead_letters::{DeadLetter, DeadLetterReason, DeadLetters},
     config::TopicSettings,
     consumer::{ConsumerBuilder, HasHandler},
     testing::PrivateServer,
@@ -67,8 +67,8 @@ fn by_pages(letters: &DeadLetters, page_size: usize) -> Vec<DeadLetter> {
     let (mut all, mut from) = (Vec::new(), None);
     loop {
         let page = letters.page(from, page_size).unwrap();
-        assert!(page.entries.len() <= page_size);
-        all.extend(page.entries);
+        assert!(page.items.len() <= page_size);
+        all.extend(page.items);
         from = page.next;
         if from.is_none() {
             return all;
@@ -156,13 +156,13 @@ fn dead_letters_are_deleted_by_id_or_filter() {
         (handler.count().unwrap(), all.count().unwrap()),
         (0, 48 - n)
     );
-    all.clone().replay_to(TO_ALL).replay_all(1000).unwrap();
+    all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!(all.delete_all().unwrap(), 48 - n);
     assert_eq!((all.count().unwrap(), all.delete_all().unwrap()), (0, 0));
     // One metadata field per partition remains.
     let meta_fields = server.command(&["HLEN", "re:d:{deletes}:c:meta"]).unwrap();
     assert_eq!(meta_fields.int(), Some(2));
-    assert!(all.page(None, 10).unwrap().entries.is_empty());
+    assert!(all.page(None, 10).unwrap().items.is_empty());
 }
 
 #[test]
@@ -172,22 +172,14 @@ fn replay_keeps_partition_and_original_id() {
     let before = read_dead_letters(&streams, "again-comes");
     assert_eq!(bodies(&before), [1, 3]);
     let letter = &before[0];
-    let ReplayResult::Replayed(new) = all.clone().replay_to(TO_ALL).replay(letter.id).unwrap()
-    else {
-        panic!("expected Replayed");
-    };
-    let shown = all.get(letter.id).unwrap().unwrap();
-    let replayed = shown.replayed.unwrap();
-    assert_eq!(replayed.id, new);
-    assert_eq!(replayed.at.max(new.timestamp()), replayed.at);
-    assert_eq!(
-        all.clone().replay_to(TO_ALL).replay(letter.id).unwrap(),
-        ReplayResult::AlreadyReplayed(replayed)
-    );
+    let to_all = all.clone().to_all_consumers();
+    assert_eq!(to_all.replay(&[letter.id]).unwrap().replayed, 1);
+    let new = all.get(letter.id).unwrap().unwrap().replayed.unwrap();
+    assert_eq!(to_all.replay(&[letter.id]).unwrap().already_replayed, 1);
     assert_eq!(all.clone().unreplayed().count().unwrap(), 1);
     assert_eq!(
-        all.replay(StreamId::new(1, 1)).unwrap(),
-        ReplayResult::NotFound
+        all.replay(&[StreamId::new(1, 1)]).unwrap().not_found,
+        [StreamId::new(1, 1)]
     );
 
     let seen = Seen::default();
@@ -228,10 +220,14 @@ fn replay_keeps_partition_and_original_id() {
         let last = matching.last().unwrap();
         assert!(matching.iter().all(|l| l.first_id == letter.first_id));
         assert!(last.last_id > letter.last_id && last.replayed.is_none());
-        assert!(matches!(
-            all.clone().replay_to(TO_ALL).replay(last.id).unwrap(),
-            ReplayResult::Replayed(_)
-        ));
+        assert_eq!(
+            all.clone()
+                .to_all_consumers()
+                .replay(&[last.id])
+                .unwrap()
+                .replayed,
+            1
+        );
     }
 }
 
@@ -245,7 +241,7 @@ fn concurrent_replays_publish_once() {
     };
     assert_eq!(length(0) + length(1), 200);
     let done: Vec<_> = thread::scope(|scope| {
-        let run = || all.clone().replay_to(TO_ALL).replay_all(100_000).unwrap();
+        let run = || all.clone().to_all_consumers().replay_all(100_000).unwrap();
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(run)).collect();
         threads.into_iter().map(|t| t.join().unwrap()).collect()
     });
@@ -259,7 +255,7 @@ fn concurrent_replays_publish_once() {
         "{done:?}"
     );
     assert_eq!(length(0) + length(1), 300);
-    let again = all.clone().replay_to(TO_ALL).replay_all(100_000).unwrap();
+    let again = all.clone().to_all_consumers().replay_all(100_000).unwrap();
     assert_eq!((again.replayed, again.already_replayed), (0, 100));
 }
 
@@ -269,7 +265,7 @@ fn replay_respects_rate_and_filter() {
     let all = streams.admin().dead_letters("rates", "c");
     let begun = Instant::now();
     let second = all.clone().partition(1);
-    let done = second.clone().replay_to(TO_ALL).replay_all(20).unwrap();
+    let done = second.clone().to_all_consumers().replay_all(20).unwrap();
     assert_eq!(
         (done.replayed, done.already_replayed, done.malformed),
         (10, 0, 0)
@@ -280,7 +276,7 @@ fn replay_respects_rate_and_filter() {
     );
     let unreplayed = by_pages(&all.clone().unreplayed(), 100);
     assert!(unreplayed.len() == 10 && unreplayed.iter().all(|l| l.partition == 0));
-    let e = all.clone().replay_to(TO_ALL).replay_all(0).unwrap_err();
+    let e = all.clone().to_all_consumers().replay_all(0).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
 }
 
@@ -298,8 +294,12 @@ fn invalid_replays_are_rejected() {
     let listed = read_dead_letters(&streams, "cannot");
     assert_eq!(listed[0].reason, Some(DeadLetterReason::Malformed));
     assert_eq!(
-        all.clone().replay_to(TO_ALL).replay(listed[0].id).unwrap(),
-        ReplayResult::Malformed
+        all.clone()
+            .to_all_consumers()
+            .replay(&[listed[0].id])
+            .unwrap()
+            .malformed,
+        1
     );
     // The target stream is missing.
     server
@@ -307,15 +307,15 @@ fn invalid_replays_are_rejected() {
         .unwrap();
     let e = all
         .clone()
-        .replay_to(TO_ALL)
-        .replay(listed[1].id)
+        .to_all_consumers()
+        .replay(&[listed[1].id])
         .unwrap_err();
     assert!(e.to_string().contains("re:s:{cannot}:0"), "{e}");
     assert_eq!(all.clone().unreplayed().count().unwrap(), 2);
     server
         .command(&["RENAME", "away", "re:s:{cannot}:0"])
         .unwrap();
-    let done = all.clone().replay_to(TO_ALL).replay_all(1000).unwrap();
+    let done = all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (1, 1));
 
     // An entry that is not a valid dead letter.
@@ -354,7 +354,7 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     let done = streams
         .admin()
         .dead_letters("ours", "c")
-        .replay_to(TO_ALL)
+        .to_all_consumers()
         .replay_all(10);
     assert_eq!(done.unwrap().replayed, 1);
     assert_eq!(length("x:s:{ours}:0"), Some(2));

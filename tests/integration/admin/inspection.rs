@@ -10,10 +10,7 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{
-    admin::groups::PendingOrder, config::Delivery, health::PartitionStatus, testing::PrivateServer,
-    *,
-};
+use streamlane::{config::Delivery, health::PartitionStatus, testing::PrivateServer, *};
 
 use crate::support::*;
 
@@ -52,8 +49,8 @@ fn entries_are_paginated_in_both_directions() {
         let (mut seen, mut from, mut pages) = (Vec::new(), None, 0);
         loop {
             let page = entries.page(from, 60).unwrap();
-            assert!(page.entries.len() <= 60);
-            seen.extend(page.entries.iter().map(|e| e.id));
+            assert!(page.items.len() <= 60);
+            seen.extend(page.items.iter().map(|e| e.id()));
             pages += 1;
             from = page.next;
             if from.is_none() {
@@ -67,7 +64,7 @@ fn entries_are_paginated_in_both_directions() {
         assert_eq!((seen, pages), (expected, 5));
         let some = entries.since(id(10)).until(id(19));
         let page = some.page(None, 4).unwrap();
-        let ids: Vec<_> = page.entries.iter().map(|e| e.id).collect();
+        let ids: Vec<_> = page.items.iter().map(|e| e.id()).collect();
         let (expected, next) = if newest_first {
             ([19, 18, 17, 16], id(15))
         } else {
@@ -75,14 +72,14 @@ fn entries_are_paginated_in_both_directions() {
         };
         assert_eq!(ids, expected.map(id));
         let rest = some.page(page.next, 100).unwrap();
-        assert_eq!(rest.entries.len(), 6);
+        assert_eq!(rest.items.len(), 6);
         if !newest_first {
-            assert_eq!(rest.entries[0].id, next);
+            assert_eq!(rest.items[0].id(), next);
         }
         assert_eq!(rest.next, None);
     }
     let none = admin.entries("paged", 0).page(None, 10).unwrap();
-    assert_eq!((none.entries.len(), none.next), (0, None));
+    assert_eq!((none.items.len(), none.next), (0, None));
     let e = admin.entries("paged", 2).page(None, 1).unwrap_err();
     assert!(e.to_string().contains("partition 2 does not exist"), "{e}");
     let e = admin.entries("paged-never", 0).page(None, 1).unwrap_err();
@@ -103,10 +100,16 @@ fn entry_lookup_and_recent_entries_across_partitions() {
         .unwrap();
     let admin = streams.admin();
     let entry = admin.entry("lookup", 2, stored).unwrap().unwrap();
-    assert_eq!((entry.id, entry.partition), (stored, 2));
-    assert_eq!(entry.message_type(), Some(&b"OrderPlaced"[..]));
-    assert_eq!(entry.key(), Some(&b"k-1"[..]));
+    assert_eq!((entry.id(), entry.partition()), (stored, 2));
+    assert_eq!(entry.message_type(), "OrderPlaced");
+    assert_eq!(entry.key(), "k-1");
     assert_eq!(entry.headers().get("source"), Ok(Some(&b"web"[..])));
+    assert_eq!(
+        entry.json::<serde_json::Value>().unwrap(),
+        serde_json::json!({})
+    );
+    assert_eq!((entry.body(), entry.malformed()), (&b"{}"[..], None));
+    assert!(entry.correlation_id().is_empty() && entry.traceparent().is_none());
     let lines = entry.to_string();
     for line in [
         "type      OrderPlaced",
@@ -128,12 +131,12 @@ fn entry_lookup_and_recent_entries_across_partitions() {
         server.command(&["XADD", &key, &id, "b", ""]).unwrap();
     }
     let recent = admin.recent("lookup", 40).unwrap();
-    let ids: Vec<_> = recent.iter().map(|e| e.id.ms() - far).collect();
+    let ids: Vec<_> = recent.iter().map(|e| e.id().ms() - far).collect();
     assert_eq!(ids, (50..90).rev().collect::<Vec<_>>());
     assert!(
         recent
             .iter()
-            .all(|e| u64::from(e.partition) == (e.id.ms() - far) % 3)
+            .all(|e| u64::from(e.partition()) == (e.id().ms() - far) % 3)
     );
     assert!(recent[0].to_string().contains("malformed:"));
     assert_eq!(admin.recent("lookup", 1000).unwrap().len(), 91);
@@ -151,14 +154,9 @@ fn page_size_is_limited_by_bytes() {
     let (mut n, mut from) = (0, None);
     loop {
         let page = entries.page(from, 1000).unwrap();
-        let bytes: usize = page
-            .entries
-            .iter()
-            .filter_map(|e| e.body())
-            .map(<[u8]>::len)
-            .sum();
+        let bytes: usize = page.items.iter().map(|e| e.body().len()).sum();
         assert!(bytes <= 33 << 20, "{bytes}");
-        n += page.entries.len();
+        n += page.items.len();
         from = page.next;
         if from.is_none() {
             break;
@@ -173,9 +171,8 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let admin = admin_with_topic(&server, "stuck", 2);
     let key = |p: u32| format!("re:s:{{stuck}}:{p}");
     let none = admin.pending("stuck", "g");
-    assert_eq!(none.page(None, 10).unwrap().messages, []);
+    assert_eq!(none.page(None, 10).unwrap().items, []);
     assert_eq!(none.count().unwrap(), 0);
-    assert_eq!(admin.group("stuck", "g").unwrap(), None);
     for p in 0..2 {
         add_many(&server, &key(p), 0..1300);
         server
@@ -206,8 +203,8 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let (mut seen, mut from) = (Vec::new(), None);
     loop {
         let page = all.page(from, 450).unwrap();
-        assert!(page.messages.len() == 450 || page.next.is_none());
-        seen.extend(page.messages.into_iter().map(|m| (m.partition, m.id)));
+        assert!(page.items.len() == 450 || page.next.is_none());
+        seen.extend(page.items.into_iter().map(|m| (m.partition, m.id)));
         from = page.next;
         if from.is_none() {
             break;
@@ -220,44 +217,34 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
 
     let of_b = all.clone().member("b");
     let page = of_b.page(None, 10_000).unwrap();
-    assert_eq!(page.messages.len(), 600);
-    assert!(page.messages.iter().all(|m| m.member == "b"));
+    assert_eq!(page.items.len(), 600);
+    assert!(page.items.iter().all(|m| m.member == "b"));
     let there = of_b.partition(1);
-    assert_eq!(there.page(None, 10_000).unwrap().messages.len(), 100);
+    assert_eq!(there.page(None, 10_000).unwrap().items.len(), 100);
     assert_eq!(there.count().unwrap(), 100);
     let idle = all.clone().min_idle(Duration::from_mins(30));
     let page = idle.page(None, 10).unwrap();
-    assert_eq!((page.messages.len(), page.next), (1, None));
-    let m = &page.messages[0];
+    assert_eq!((page.items.len(), page.next), (1, None));
+    let m = &page.items[0];
     assert_eq!((m.id, m.deliveries, &*m.member), (id(3), 9, "a"));
     assert!(m.idle >= Duration::from_hours(1));
-    let mut page = all.page(None, 10).unwrap();
-    page.sort_by(PendingOrder::Idle);
-    assert_eq!(page.messages[0].id, id(3));
-    page.sort_by(PendingOrder::Id);
-    assert_eq!(page.messages[0].id, id(0));
     let e = all.partition(7).page(None, 1).unwrap_err();
     assert!(e.to_string().contains("partition 7 does not exist"), "{e}");
 
-    let g = admin.group("stuck", "g").unwrap().unwrap();
+    let g = admin.progress("stuck", "g").unwrap();
     assert_eq!((g.partitions.len(), g.pending()), (2, 1300));
     let p = &g.partitions[0];
-    assert_eq!(p.delivered, Some(id(1199)));
-    assert_eq!((p.lag, p.lag_exact, p.pending), (100, true, 1200));
-    assert_eq!(p.oldest.as_ref().map(|m| m.id), Some(id(0)));
-    assert_eq!(p.members, 2);
-    assert_eq!(g.partitions[1].lag, 1200);
-    let members = g.members.unwrap();
-    let of: Vec<_> = members.iter().map(|m| (&*m.name, m.pending)).collect();
-    assert_eq!(of, [("a", 700), ("b", 600)]);
+    assert_eq!((p.position, p.oldest), (Some(id(1199)), Some(id(0))));
+    assert_eq!((p.lag, p.pending), (Some(100), Some(1200)));
+    assert_eq!(g.partitions[1].lag, Some(1200));
     // The lag in XINFO GROUPS is unreliable after XDEL.
     let ids: Vec<_> = (1250..1300).map(|n| id(n).to_string()).collect();
     let key = key(0);
     let mut delete = vec!["XDEL", &key];
     delete.extend(ids.iter().map(String::as_str));
     server.command(&delete).unwrap();
-    let g = admin.group("stuck", "g").unwrap().unwrap();
-    assert_eq!(g.partitions[0].lag, 50);
+    let g = admin.progress("stuck", "g").unwrap();
+    assert_eq!(g.partitions[0].lag, Some(50));
 }
 
 #[test]
@@ -296,19 +283,18 @@ fn group_inspection_includes_retries() {
     entered.wait_for(3);
     let admin = streams.admin();
     wait_until("the second retry to be scheduled", || {
-        let group = admin.group("retrying", "c").unwrap().unwrap();
+        let group = admin.progress("retrying", "c").unwrap();
         group.scheduled_retries > 0
     });
     let page = admin.pending("retrying", "c").page(None, 10).unwrap();
-    let of: BTreeSet<_> = page.messages.iter().map(|m| m.partition).collect();
+    let of: BTreeSet<_> = page.items.iter().map(|m| m.partition).collect();
     assert!(of.contains(&PartitionStatus::RETRIES), "{page:?}");
-    assert!(page.messages.iter().all(|m| m.member.starts_with("svc-0#")));
-    let g = admin.group("retrying", "c").unwrap().unwrap();
-    let last = g.partitions.last().unwrap();
-    assert_eq!(
-        (last.partition, last.pending),
-        (PartitionStatus::RETRIES, 1)
-    );
+    assert!(page.items.iter().all(|m| m.member.starts_with("svc-0#")));
+    let g = admin.progress("retrying", "c").unwrap();
+    let retries = admin
+        .pending("retrying", "c")
+        .partition(PartitionStatus::RETRIES);
+    assert_eq!(retries.count().unwrap(), 1);
     assert_eq!((g.scheduled_retries, g.dead_letters), (1, 0));
     gate.store(true, Relaxed);
     seen.wait_for(1);
@@ -355,10 +341,8 @@ fn group_lag_is_counted_after_trim_or_delete() {
     // Counting stops at 10,000 entries, or earlier at the time limit.
     let lag = read_lag();
     assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
-    // This call has no separate time limit for counting.
     let before = call_count(&server, "xrange");
-    let p = &admin.group("behind", "g").unwrap().unwrap().partitions[0];
-    assert_eq!((p.lag, p.lag_exact), (10_000, false));
+    read_lag();
     let reads = call_count(&server, "xrange") - before;
     assert!(
         reads <= 15,

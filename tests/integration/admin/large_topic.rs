@@ -3,13 +3,7 @@
 use std::{collections::BTreeSet, env, fs, time::Duration};
 
 use streamlane::{
-    admin::{
-        Admin,
-        consumers::ConsumerInfo,
-        dead_letters::{ReplayResult, ReplayTo},
-        reset::ResetTo,
-        trim::TrimTo,
-    },
+    admin::{Admin, reset::ResetTo, trim::TrimTo},
     config::StartFrom,
     testing::{PrivateServer, Reply},
     *,
@@ -89,40 +83,38 @@ fn fill(server: &PrivateServer) {
 fn inspect(admin: &Admin) {
     let d = admin.describe("million").unwrap().unwrap();
     assert!(d.entries() > MILLION && d.partitions[0].groups == 1);
-    assert_eq!(admin.topics(None, 10).unwrap().topics.len(), 2);
-    let names = |found: Vec<ConsumerInfo>| found.iter().map(|c| c.name.clone()).collect::<Vec<_>>();
-    assert_eq!(names(admin.consumers("million").unwrap()), ["g", "o"]);
+    assert_eq!(admin.topics(None, 10).unwrap().items.len(), 2);
+    assert_eq!(admin.consumers("million").unwrap(), ["g", "o"]);
     assert_eq!(
-        names(admin.require_complete_scan().consumers("million").unwrap()),
+        admin.require_complete_scan().consumers("million").unwrap(),
         ["g", "o"]
     );
     assert_eq!(admin.ownership("million", "o").unwrap().owners, [None]);
     admin.progress("million", "o").unwrap();
 
-    let g = admin.group("million", "g").unwrap().unwrap();
-    let p = &g.partitions[0];
-    assert_eq!((p.pending, p.lag_exact), (PENDING, false));
-    assert!(p.lag >= 10_000);
+    let g = admin.progress("million", "g").unwrap();
+    assert_eq!(g.pending(), PENDING);
+    assert!(g.lag() > Some(MILLION - PENDING));
     let pending = admin.pending("million", "g");
     assert_eq!(pending.count().unwrap(), PENDING);
-    assert_eq!(pending.page(None, 10_000).unwrap().messages.len(), 10_000);
+    assert_eq!(pending.page(None, 10_000).unwrap().items.len(), 10_000);
     let nothing = pending.clone().min_idle(Duration::from_hours(10));
-    assert_eq!(nothing.page(None, 10).unwrap().messages, []);
-    assert_eq!(pending.member("x").page(None, 10).unwrap().messages, []);
+    assert_eq!(nothing.page(None, 10).unwrap().items, []);
+    assert_eq!(pending.member("x").page(None, 10).unwrap().items, []);
 
     let letters = admin.dead_letters("million", "o");
     assert_eq!(letters.count().unwrap(), DEAD_LETTERS + 1);
     let page = letters.page(None, 1000).unwrap();
-    assert!(page.entries.len() == 1000 && page.next.is_some());
-    for letter in &page.entries[..100] {
-        let to = ReplayTo::AllConsumers;
-        let replay = letters.clone().replay_to(to).replay(letter.id).unwrap();
-        assert!(matches!(
-            replay,
-            ReplayResult::Replayed(_) | ReplayResult::AlreadyReplayed(_)
-        ));
+    assert!(page.items.len() == 1000 && page.next.is_some());
+    for letter in &page.items[..100] {
+        let done = letters
+            .clone()
+            .to_all_consumers()
+            .replay(&[letter.id])
+            .unwrap();
+        assert_eq!(done.replayed + done.already_replayed, 1);
     }
-    let late = page.entries[0].id.timestamp() + Duration::from_secs(80);
+    let late = page.items[0].id.timestamp() + Duration::from_secs(80);
     let others = letters.since(late).partition(1);
     assert_eq!(
         others.count().unwrap(),
@@ -134,12 +126,12 @@ fn inspect(admin: &Admin) {
     let middle = admin.entries("million", 0).since(id(MILLION / 2));
     for entries in [middle.clone(), middle.newest_first()] {
         let page = entries.page(None, 10_000).unwrap();
-        assert_eq!(page.entries.len(), 10_000);
+        assert_eq!(page.items.len(), 10_000);
     }
     assert!(admin.entry("million", 0, id(700_000)).unwrap().is_some());
     let reset = admin
-        .reset("million", "o", ResetTo::Id(id(MILLION / 2)))
-        .timeout(HOUR); // Counting stops after half of the timeout.
+        .timeout(HOUR) // Counting stops after half of the timeout.
+        .reset("million", "o", ResetTo::Id(id(MILLION / 2)));
     let preview = reset.preview().unwrap();
     let p = &preview.partitions[0];
     assert!(p.entries >= 250_000 && !p.exact, "{preview}");

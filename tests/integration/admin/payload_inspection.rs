@@ -31,22 +31,22 @@ fn read_with_each_api(admin: &Admin, topic: &str) -> [Vec<StoredEntry>; 4] {
     let mut recent = admin.recent(topic, 100).unwrap();
     recent.reverse();
     let mut backwards = entries.clone().newest_first().page(None, 100).unwrap();
-    backwards.entries.reverse();
+    backwards.items.reverse();
     let mut follow = admin.tail(topic, ResetTo::Start).unwrap();
     let followed = std::iter::from_fn(|| {
         let next = follow.next(Duration::ZERO).unwrap();
         (!next.is_empty()).then_some(next)
     });
     [
-        entries.page(None, 100).unwrap().entries,
-        backwards.entries,
+        entries.page(None, 100).unwrap().items,
+        backwards.items,
         recent,
         followed.flatten().collect(),
     ]
 }
 
 fn key_of(server: &PrivateServer, entry: &StoredEntry) -> String {
-    let reference = String::from_utf8(entry.field(b"x").unwrap().to_vec()).unwrap();
+    let reference = String::from_utf8(entry.field("x").unwrap().as_bytes().to_vec()).unwrap();
     let id = reference.split(' ').next().unwrap();
     let keys = server.command(&["KEYS", &format!("*:{id}")]).unwrap();
     keys.items()[0].text()
@@ -72,34 +72,24 @@ fn external_payload_is_fetched_or_reported_missing() {
         let ids = publish_docs(&streams, topic, &sizes);
         let admin = streams.admin();
         for entries in read_with_each_api(&admin, topic) {
-            assert_eq!(entries.iter().map(|e| e.id).collect::<Vec<_>>(), ids);
+            assert_eq!(entries.iter().map(|e| e.id()).collect::<Vec<_>>(), ids);
             for (n, (entry, bytes)) in entries.iter().zip(sizes).enumerate() {
                 let body = json_document(n, bytes);
-                let state = match (bytes > INLINE, bytes > MB) {
-                    (false, _) => None,
-                    (_, false) => Some(PayloadState::Fetched),
-                    (_, true) => Some(PayloadState::NotFetched(bytes)),
-                };
+                let state = (bytes > INLINE).then_some(PayloadState::Fetched);
                 assert_eq!(
                     (entry.payload(), entry.has_external_payload()),
                     (state, n > 0)
                 );
-                let here = !matches!(state, Some(PayloadState::NotFetched(_)));
-                assert_eq!(entry.body(), here.then_some(body.as_bytes()), "{n}");
+                assert!(entry.body() == body.as_bytes(), "{n}");
                 if n > 0 {
                     let key = key_of(&server, entry);
                     assert_eq!(server.command(&["GET", &key]).unwrap().text(), body);
                 }
             }
         }
-        // A single-entry lookup has no size limit.
         let one = |n: usize| admin.entry(topic, 0, ids[n]).unwrap().unwrap();
         for (n, bytes) in sizes.into_iter().enumerate() {
-            assert_eq!(
-                one(n).body(),
-                Some(json_document(n, bytes).as_bytes()),
-                "{n}"
-            );
+            assert_eq!(one(n).body(), json_document(n, bytes).as_bytes(), "{n}");
         }
         assert!(one(4).to_string().contains("body      3145735 bytes\n"));
 
@@ -116,14 +106,14 @@ fn external_payload_is_fetched_or_reported_missing() {
         for (n, bytes) in sizes.into_iter().enumerate().skip(4) {
             let entry = one(n);
             let gone = Some(PayloadState::Missing(bytes));
-            assert_eq!((entry.payload(), entry.body()), (gone, None), "{n}");
+            assert_eq!((entry.payload(), entry.has_body()), (gone, false), "{n}");
             let expected = format!("body      missing: {bytes} bytes");
             assert!(entry.to_string().contains(&expected), "{entry}");
         }
         for entries in read_with_each_api(&admin, topic) {
             let state = |n: usize| entries[n].payload();
             assert_eq!(state(2), Some(PayloadState::Fetched));
-            assert_eq!(state(3), Some(PayloadState::NotFetched(sizes[3])));
+            assert_eq!(state(3), Some(PayloadState::Fetched));
             for (n, bytes) in sizes.into_iter().enumerate().skip(4) {
                 assert_eq!(state(n), Some(PayloadState::Missing(bytes)));
             }
@@ -141,16 +131,16 @@ fn payload_fetches_are_paged_and_optional() {
     let admin = streams.admin();
     let mut seen = Vec::new();
     let mut check_page = |entries: Vec<StoredEntry>| {
-        let bodies = entries.iter().map(|e| e.body().unwrap().len());
+        let bodies = entries.iter().map(|e| e.body().len());
         assert!(bodies.sum::<usize>() <= PAGE);
-        seen.extend(entries.iter().map(|e| e.id));
+        seen.extend(entries.iter().map(|e| e.id()));
         seen.len()
     };
     let entries = admin.entries("apart-many", 0);
     let mut from = None;
     loop {
         let page = entries.page(from, 1000).unwrap();
-        check_page(page.entries);
+        check_page(page.items);
         from = page.next;
         if from.is_none() {
             break;
@@ -160,7 +150,7 @@ fn payload_fetches_are_paged_and_optional() {
     while check_page(follow.next(Duration::ZERO).unwrap()) < 2 * N {}
     assert_eq!(seen, [&ids[..], &ids].concat());
     let recent = admin.recent("apart-many", 1000).unwrap();
-    let newest: Vec<_> = recent.iter().rev().map(|e| e.id).collect();
+    let newest: Vec<_> = recent.iter().rev().map(|e| e.id()).collect();
     assert_eq!(newest, ids[N - newest.len()..]);
     assert!((16..=17).contains(&newest.len()), "{}", newest.len());
 
@@ -176,11 +166,11 @@ fn payload_fetches_are_paged_and_optional() {
     assert_eq!(call_count(&server, "getrange"), before);
     assert_eq!(heads.fetch_payloads(&mut all[..3]).unwrap(), 3);
     assert_eq!(call_count(&server, "getrange"), before + 3);
-    assert_eq!(all[2].body(), Some(json_document(N - 3, MB).as_bytes()));
-    assert_eq!(all[3].body(), None);
+    assert_eq!(all[2].body(), json_document(N - 3, MB).as_bytes());
+    assert!(!all[3].has_body());
     let page = heads.fetch_payloads(&mut all).unwrap();
     assert!((16..=17).contains(&page), "{page}");
-    assert!(all[page - 1].body().is_some() && all[page].body().is_none());
+    assert!(all[page - 1].has_body() && !all[page].has_body());
     // A single-entry lookup always fetches the payload.
     let one = heads.entry("apart-many", 0, ids[0]).unwrap().unwrap();
     assert_eq!(one.payload(), Some(PayloadState::Fetched));

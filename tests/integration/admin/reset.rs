@@ -1,9 +1,12 @@
 //! Position resets and raw sessions through the admin API.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    cmp::Ordering,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use streamlane::{
-    admin::reset::{PartitionPreview, ResetDirection, ResetPreview, ResetTo},
+    admin::reset::{PartitionPreview, ResetPreview, ResetTo},
     config::{Persist, StartFrom},
     outbox::Command,
     testing::PrivateServer,
@@ -92,8 +95,8 @@ fn reset_to_date_previews_and_replays_entries() {
     let before = fields(&server, &positions_key("dated"));
     let preview = reset.preview().unwrap();
     let p = single_partition(&preview);
-    assert_eq!(p.direction, ResetDirection::Rewind);
-    assert_eq!((p.current, p.assumed), (Some(id(59)), None));
+    assert_eq!(p.target.cmp(&p.from), Ordering::Less);
+    assert_eq!((p.current, p.from), (Some(id(59)), id(59)));
     assert_eq!(p.target, id(30).before());
     assert_eq!((p.entries, p.exact, p.length), (30, true, 60));
     assert_eq!((p.oldest, p.newest), (Some(id(0)), Some(id(59))));
@@ -194,13 +197,9 @@ fn preview_counts_entries_up_to_limit() {
         let reset = admin.reset("counted", "c", to).count_limit(cap);
         let preview = reset.preview().unwrap();
         let p = single_partition(&preview);
-        (p.direction, p.entries, p.exact)
+        (p.target.cmp(&p.from), p.entries, p.exact)
     };
-    let [none, rewind, skip] = [
-        ResetDirection::None,
-        ResetDirection::Rewind,
-        ResetDirection::Skip,
-    ];
+    let [none, rewind, skip] = [Ordering::Equal, Ordering::Less, Ordering::Greater];
     // Every second entry in 100..1100 is deleted; 275 of those follow entry 549.
     assert_eq!(count(ResetTo::Id(id(549)), 0), (rewind, 1951 - 275, true));
     assert_eq!(count(ResetTo::Start, 0), (rewind, 2501 - 500, true));
@@ -264,7 +263,7 @@ fn preview_reports_assumed_position_when_none_is_stored() {
         .create();
     let preview = reset.preview().unwrap();
     let p = single_partition(&preview);
-    assert_eq!((p.direction, p.entries), (ResetDirection::Skip, 1));
+    assert_eq!((p.target.cmp(&p.from), p.entries), (Ordering::Greater, 1));
     assert!(
         preview.to_string().contains("current (none, assuming 0-0)"),
         "{preview}"
@@ -275,8 +274,8 @@ fn preview_reports_assumed_position_when_none_is_stored() {
         .preview()
         .unwrap();
     let p = single_partition(&preview);
-    assert_eq!((p.direction, p.entries), (ResetDirection::Rewind, 3));
-    assert_eq!((p.current, p.assumed), (None, Some(id(3))));
+    assert_eq!((p.target.cmp(&p.from), p.entries), (Ordering::Less, 3));
+    assert_eq!((p.current, p.from), (None, id(3)));
     for other in [StartFrom::Stored, StartFrom::Date] {
         let e = reset.clone().when_missing(other).preview().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Argument, "{e}");

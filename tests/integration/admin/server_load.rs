@@ -1,11 +1,6 @@
 //! Admin operations use bounded commands, and reading changes nothing.
 
-use streamlane::{
-    admin::{dead_letters::ReplayTo, reset::ResetTo},
-    config::Trim,
-    testing::Reply,
-    *,
-};
+use streamlane::{admin::reset::ResetTo, config::Trim, testing::Reply, *};
 
 use crate::support::*;
 
@@ -36,12 +31,8 @@ fn admin_operations_do_not_scan_keyspace() {
     consumer.stop();
     run_command(&server, &["CONFIG", "RESETSTAT"]);
     let (admin, all) = (streams.admin(), dead_letter_admin(&streams, "no-key-scan"));
-    all.replay(dead[0].id).unwrap();
-    let replayed = all
-        .clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay_all(1000)
-        .unwrap();
+    all.replay(&[dead[0].id]).unwrap();
+    let replayed = all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!((replayed.replayed, replayed.already_replayed), (2, 1));
     assert_eq!(all.delete_all().unwrap(), 3);
     admin.ownership("no-key-scan", "c").unwrap();
@@ -123,8 +114,8 @@ fn reading_dead_letters_does_not_modify_them() {
     let stored = || run_command(&server, &["XINFO", "STREAM", "re:d:{peek-dlq}:c", "FULL"]);
     let (before, all) = (stored(), dead_letter_admin(&streams, "peek-dlq"));
     for _ in 0..3 {
-        assert_eq!(all.page(None, 100).unwrap().entries, first);
-        assert_eq!(all.page(Some(first[1].id), 1).unwrap().entries, first[1..2]);
+        assert_eq!(all.page(None, 100).unwrap().items, first);
+        assert_eq!(all.page(Some(first[1].id), 1).unwrap().items, first[1..2]);
         assert_eq!(all.get(first[2].id).unwrap().as_ref(), Some(&first[2]));
     }
     // This also holds if one of them is corrupt.

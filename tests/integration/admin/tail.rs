@@ -11,7 +11,7 @@ use streamlane::{
 use crate::support::*;
 
 fn bodies(entries: &[StoredEntry]) -> Vec<String> {
-    let text = |e: &StoredEntry| String::from_utf8_lossy(e.body().unwrap()).into_owned();
+    let text = |e: &StoredEntry| String::from_utf8_lossy(e.body()).into_owned();
     entries.iter().map(text).collect()
 }
 
@@ -58,7 +58,7 @@ fn tail_starts_at_requested_position() {
     let from = |to| {
         let mut follow = admin.tail("followed-from", to).unwrap();
         let entries = follow.next(Duration::ZERO).unwrap();
-        let last = entries.last().map(|e| e.id);
+        let last = entries.last().map(|e| e.id());
         assert!(last.is_none() || follow.position(0) == last);
         assert_eq!(follow.position(1), None);
         bodies(&entries)
@@ -67,8 +67,8 @@ fn tail_starts_at_requested_position() {
         .entries("followed-from", 0)
         .page(None, 1)
         .unwrap()
-        .entries[0]
-        .id;
+        .items[0]
+        .id();
     assert_eq!(from(ResetTo::Start), ["0", "1", "2"]);
     assert_eq!(from(ResetTo::Id(first)), ["1", "2"]);
     assert_eq!(from(ResetTo::Date(first.timestamp())), ["0", "1", "2"]);
@@ -94,7 +94,7 @@ fn tail_reads_new_partitions_from_start() {
     let stored = publish_to(&streams, "followed-grown", 2, &["a", "b"]);
     let fetched = follow.next(WAIT_TIMEOUT).unwrap();
     assert_eq!(bodies(&fetched), ["a", "b"]);
-    assert!(fetched.iter().all(|e| e.partition == 2));
+    assert!(fetched.iter().all(|e| e.partition() == 2));
     assert_eq!(follow.position(2), stored.last().copied());
     assert_eq!(follow.position(1), Some(StreamId::MIN));
     publish_to(&streams, "followed-grown", 1, &["c"]);

@@ -47,8 +47,8 @@ fn topics_are_registered_once_and_listed_in_order() {
     let (mut all, mut after, mut pages) = (Vec::new(), None, 0);
     loop {
         let page = admin.topics(after.as_deref(), 10).unwrap();
-        assert!(page.topics.len() <= 10);
-        all.extend(page.topics);
+        assert!(page.items.len() <= 10);
+        all.extend(page.items);
         pages += 1;
         after = page.next;
         if after.is_none() {
@@ -59,8 +59,8 @@ fn topics_are_registered_once_and_listed_in_order() {
     expected.push("listed-read".into());
     assert_eq!((all, pages), (expected, 3));
     let exact = admin.topics(Some("listed-15"), 10).unwrap();
-    assert_eq!((exact.topics.len(), exact.next), (10, None));
-    assert_eq!(admin.topics(Some("m"), 10).unwrap().topics.len(), 0);
+    assert_eq!((exact.items.len(), exact.next), (10, None));
+    assert_eq!(admin.topics(Some("m"), 10).unwrap().items.len(), 0);
     assert_eq!(call_count(&server, "scan"), 0, "listing must not use SCAN");
     drop(consumer);
 }
@@ -175,11 +175,16 @@ fn describe_matches_server_state() {
     assert_eq!(p.memory, Some(memory.cast_unsigned()));
     assert_eq!(d.memory(), d.partitions.iter().map(|p| p.memory).sum());
     assert_eq!((d.partitions[1].length, d.partitions[1].first), (0, None));
-    let consumers: Vec<_> = d
-        .consumers
-        .iter()
-        .map(|c| (&*c.name, c.is_group, c.registered))
-        .collect();
+    let names = admin.consumers("described").unwrap();
+    let consumers = names.iter().map(|name| {
+        let c = admin.progress("described", name).unwrap();
+        (
+            &**name,
+            c.kind == admin::consumers::ConsumerKind::Group,
+            c.registered,
+        )
+    });
+    let consumers: Vec<_> = consumers.collect();
     assert_eq!(
         consumers,
         [

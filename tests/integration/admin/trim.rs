@@ -127,12 +127,12 @@ fn trim_now_applies_retention_settings() {
     let [done] = &done[..] else {
         panic!("one partition");
     };
-    assert_eq!((done.trimmed, done.unread, done.length), (9, 0, 22));
-    assert_eq!(done.low_watermark.unwrap().to_string(), old_id(9));
-    assert!(done.held_by == ["slow"] && !done.released);
+    assert_eq!((done.trimmed, done.unread, done.length), (9, Some(0), 31));
+    assert_eq!(done.committed.unwrap().to_string(), old_id(9));
+    assert_eq!(done.held_by, ["slow"]);
     server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
     let done = streams.admin().trim_now("byhand").unwrap();
-    assert_eq!((done[0].trimmed, done[0].length), (21, 1));
+    assert_eq!((done[0].trimmed, done[0].length), (21, 22));
     assert_eq!(
         command_int(&server, &["EXISTS", "re:tr:{byhand}"]),
         0,
@@ -173,29 +173,24 @@ fn million_entries_are_trimmed_in_small_steps() {
     assert_eq!(stream_len(&server, "million", 0), 1_000_000);
     client.command(&["CONFIG", "RESETSTAT"]).unwrap();
     let admin = connect_admin(&server);
+    let admin = admin.timeout(WAIT_TIMEOUT * 3);
     let listed = admin.consumers("million").unwrap();
-    assert_eq!((listed.len(), listed[0].pending), (1, 200_000));
+    assert_eq!(listed, ["old"]);
+    assert_eq!(admin.progress("million", "old").unwrap().pending(), 200_000);
     let to = admin.trim("million", TrimTo::Length(500_000));
     let planned = only(to.preview().unwrap());
     assert_eq!(
         (planned.trimmed, &planned.held_by[..]),
         (0, &["old".into()][..])
     );
-    assert!(to.timeout(WAIT_TIMEOUT * 3).apply().unwrap()[0].trimmed == 0);
-    let forget = admin
-        .delete_consumer("million", "old")
-        .force()
-        .timeout(WAIT_TIMEOUT * 3);
+    assert!(to.apply().unwrap()[0].trimmed == 0);
+    let forget = admin.delete_consumer("million", "old").force();
     assert_eq!(forget.apply().unwrap().pending, 200_000);
-    let to = admin
-        .trim("million", TrimTo::Length(500_000))
-        .timeout(WAIT_TIMEOUT * 3);
+    let to = admin.trim("million", TrimTo::Length(500_000));
     let planned = only(to.preview().unwrap());
     assert!(planned.exact && planned.trimmed == 500_000, "{planned}");
     assert_eq!(only(to.force().apply().unwrap()).trimmed, 500_000);
-    let to = admin
-        .trim("million", TrimTo::Age(HOUR))
-        .timeout(WAIT_TIMEOUT * 3);
+    let to = admin.trim("million", TrimTo::Age(HOUR));
     assert_eq!(only(to.force().apply().unwrap()).trimmed, 500_000);
     // Count commands instead of timing them, to be independent of machine speed.
     let stats = client.command(&["INFO", "commandstats"]).unwrap().text();

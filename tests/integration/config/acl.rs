@@ -4,11 +4,7 @@ use std::{env, fs};
 
 use streamlane::{
     __private::acl_table,
-    admin::{
-        dead_letters::ReplayTo,
-        reset::{PendingPolicy, ResetTo},
-        trim::TrimTo,
-    },
+    admin::{reset::ResetTo, trim::TrimTo},
     config::{AckDelete, AclRole, Delivery, TopicSettings},
     testing::{PrivateServer, Reply},
     *,
@@ -136,11 +132,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     let letters = admin.dead_letters(topic, "c");
     wait_until("a dead letter", || letters.count().unwrap() == 1);
     run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
-    letters
-        .clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay_all(100)
-        .unwrap();
+    letters.clone().to_all_consumers().replay_all(100).unwrap();
     wait_until("the replay", || letters.count().unwrap() == 2);
     fresh_sample(&streams, topic, 0);
     admin.consumers(topic).unwrap();
@@ -152,7 +144,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     let reset = if is_ordered {
         reset
     } else {
-        reset.pending(PendingPolicy::Drop)
+        reset.drop_pending()
     };
     reset.apply().unwrap();
     admin

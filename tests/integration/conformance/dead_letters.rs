@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use streamlane::{
-    admin::dead_letters::{DeadLetterReason, ReplayTo},
+    admin::dead_letters::DeadLetterReason,
     config::OnError,
     consumer::LaneState,
     health::{Rule, Status},
@@ -71,22 +71,21 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
 }
 
 pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode) {
-    for to in [ReplayTo::AllConsumers, ReplayTo::ThisConsumer] {
+    for to_all in [true, false] {
         for policy in retrying_policies(mode) {
             let case = Case::for_replays(mode, 2);
             let id = case.publish(1, &["fail"])[0];
             let _instance = case.start(retrying(policy, 1));
             let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
-            dead_letter_admin(&case.streams, &case.topic)
-                .replay_to(to)
-                .replay(letter.id)
+            replaying(dead_letter_admin(&case.streams, &case.topic), to_all)
+                .replay(&[letter.id])
                 .unwrap();
             let again = wait_for_dead_letters(&case.streams, &case.topic, 2).remove(1);
             assert_eq!(case.attempts("fail"), [1, 2, 1, 2]);
             assert_eq!(
                 (again.partition, again.first_id),
                 (1, id),
-                "{to:?} {policy:?}"
+                "{to_all} {policy:?}"
             );
         }
     }

@@ -9,10 +9,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::{
-        dead_letters::DeadLetterReason,
-        reset::{PendingPolicy, ResetTo},
-    },
+    admin::{dead_letters::DeadLetterReason, reset::ResetTo},
     config::{OnError, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, GapCause, LaneState},
     health::Rule,
@@ -304,7 +301,7 @@ pub fn running_consumer_follows_a_reset(mode: Mode) {
     let reset = |to| {
         let reset = case.streams.admin().reset(&case.topic, "c", to).force();
         let reset = if mode.is_queue() {
-            reset.pending(PendingPolicy::Keep)
+            reset.keep_pending()
         } else {
             reset
         };
@@ -335,7 +332,7 @@ pub fn reset_during_a_call_is_not_undone_by_its_commit(mode: Mode) {
         .reset(&case.topic, "c", ResetTo::Start)
         .force();
     let reset = if mode.is_queue() {
-        reset.pending(PendingPolicy::Keep)
+        reset.keep_pending()
     } else {
         reset
     };

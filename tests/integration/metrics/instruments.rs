@@ -11,7 +11,6 @@ use std::{
 };
 
 use streamlane::{
-    admin::dead_letters::ReplayTo,
     config::{ProducerSettings, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},
@@ -299,7 +298,7 @@ fn dead_letters(peaks: &mut Peaks) {
     let _short_retention = dead_lettering("d", ms(1000));
     dead_lettering("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
     let dead_letters = streams.admin().dead_letters(topic, "c");
-    let all = dead_letters.page(None, 10).unwrap().entries;
+    let all = dead_letters.page(None, 10).unwrap().items;
     assert_eq!(all.len(), 2);
     // Approximate trimming removes whole nodes of 100 entries.
     publish_to(&streams, "m-many", 0, &["park"; 250]);
@@ -311,11 +310,10 @@ fn dead_letters(peaks: &mut Peaks) {
     let many = many.handler(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
     for letter in &all {
-        let to = ReplayTo::AllConsumers;
         dead_letters
             .clone()
-            .replay_to(to)
-            .replay(letter.id)
+            .to_all_consumers()
+            .replay(&[letter.id])
             .unwrap();
     }
     dead_letters.delete(&[all[0].id]).unwrap();

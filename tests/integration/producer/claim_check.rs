@@ -12,7 +12,7 @@ use std::{
 
 use serde::Deserialize;
 use streamlane::{
-    admin::dead_letters::{DeadLetterReason, ReplayResult, ReplayTo},
+    admin::dead_letters::DeadLetterReason,
     config::{Delivery, OnError, Persist},
     consumer::LaneState,
     handler::{Action, Schema, typed},
@@ -400,7 +400,7 @@ fn forged_reference_cannot_read_other_keys() {
     let all = streams.admin().dead_letters("forged", "c");
     assert_eq!(
         all.clone()
-            .replay_to(TO_ALL)
+            .to_all_consumers()
             .replay_all(1000)
             .unwrap()
             .malformed,
@@ -655,7 +655,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         let done = all
             .clone()
             .unreplayed()
-            .replay_to(TO_ALL)
+            .to_all_consumers()
             .replay_all(1000)
             .unwrap();
         assert_eq!(done.replayed, 5, "{done:?}");
@@ -684,7 +684,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     assert_eq!(
         plain
             .clone()
-            .replay_to(TO_ALL)
+            .to_all_consumers()
             .replay_all(1000)
             .unwrap()
             .replayed,
@@ -700,7 +700,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         "{ttls:?}"
     );
     // A replay to a missing stream fails without leaving a payload.
-    let lost = all.page(None, 1).unwrap().entries.remove(0);
+    let lost = all.page(None, 1).unwrap().items.remove(0);
     server
         .command(&["RENAME", "re:s:{letters}:0", "away"])
         .unwrap();
@@ -708,12 +708,19 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     server
         .command(&["HDEL", "re:d:{letters}:c:meta", &last.id.to_string()])
         .unwrap();
-    all.clone().replay_to(TO_ALL).replay(last.id).unwrap_err();
+    all.clone()
+        .to_all_consumers()
+        .replay(&[last.id])
+        .unwrap_err();
     assert_eq!(scan(&server, "re:x:*").len(), 6);
-    assert!(matches!(
-        all.clone().replay_to(TO_ALL).replay(lost.id).unwrap(),
-        ReplayResult::AlreadyReplayed(_)
-    ));
+    assert_eq!(
+        all.clone()
+            .to_all_consumers()
+            .replay(&[lost.id])
+            .unwrap()
+            .already_replayed,
+        1
+    );
 }
 
 #[test]
@@ -725,19 +732,28 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
     let all = streams.admin().dead_letters("gone", "c");
     let first = read_dead_letters(&streams, "gone")[0].id;
     assert_eq!(
-        all.clone().replay_to(TO_ALL).replay(first).unwrap(),
-        ReplayResult::PayloadMissing
+        all.clone()
+            .to_all_consumers()
+            .replay(&[first])
+            .unwrap()
+            .payload_missing,
+        1
     );
-    let done = all.clone().replay_to(TO_ALL).replay_all(1000).unwrap();
+    let done = all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!((done.replayed, done.payload_missing), (0, 2));
     let requested = all.clone().allow_missing_payload();
-    assert!(matches!(
-        requested.clone().replay_to(TO_ALL).replay(first).unwrap(),
-        ReplayResult::Replayed(_)
-    ));
+    assert_eq!(
+        requested
+            .clone()
+            .to_all_consumers()
+            .replay(&[first])
+            .unwrap()
+            .replayed,
+        1
+    );
     let done = requested
         .clone()
-        .replay_to(TO_ALL)
+        .to_all_consumers()
         .replay_all(1000)
         .unwrap();
     assert_eq!((done.replayed, done.already_replayed), (1, 1));
@@ -971,11 +987,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         for key in payloads(&server, topic) {
             server.command(&["DEL", &key]).unwrap();
         }
-        let to = ReplayTo::ThisConsumer;
-        assert!(matches!(
-            all.clone().replay_to(to).replay(failed.id).unwrap(),
-            ReplayResult::Replayed(_)
-        ));
+        assert_eq!(all.replay(&[failed.id]).unwrap().replayed, 1);
         assert_eq!(
             payloads(&server, topic).len(),
             1,
@@ -983,8 +995,8 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         );
         let replayed = seen.wait_for(12).pop().unwrap();
         assert_eq!(replayed.0, json_document(2, 2000));
-        let lost = lost.map(|l| all.clone().replay_to(to).replay(l.id).unwrap());
-        assert!(lost.into_iter().all(|r| r == ReplayResult::PayloadMissing));
+        let lost = lost.map(|l| all.replay(&[l.id]).unwrap());
+        assert!(lost.into_iter().all(|r| r.payload_missing == 1));
         drop(consumer);
     }
 }

@@ -544,7 +544,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
     let hole = stream_key("loadable-rdb-hole", 0);
     server.command(&["XDEL", &hole, &last]).unwrap();
     let trim_report = others.admin().trim_now("loadable-rdb-hole").unwrap();
-    assert_eq!((trim_report[0].trimmed, trim_report[0].length), (120, 0));
+    assert_eq!((trim_report[0].trimmed, trim_report[0].length), (120, 120));
     let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();
     let nodes = info
         .items()

@@ -194,7 +194,7 @@ fn unprocessed_messages_do_not_expire() {
             .max_len(10)
             .when_full(WhenFull::Reject);
         let streams = open_with_topic(&server.url(), &topic, of_topic);
-        assert_eq!(streams.admin().trim_now(&topic).unwrap()[0].unread, 0);
+        assert_eq!(streams.admin().trim_now(&topic).unwrap()[0].unread, Some(0));
         assert_eq!(
             stream_len(&server, &topic, 0),
             if has_consumer { 91 } else { 100 }

@@ -3,11 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use streamlane::{
-    admin::{
-        dead_letters::{DeadLetterReason, ReplayTo},
-        reset::ResetTo,
-        trim::TrimTo,
-    },
+    admin::{dead_letters::DeadLetterReason, reset::ResetTo, trim::TrimTo},
     config::{AckDelete, Delivery, TopicSettings},
     testing::PrivateServer,
     *,
@@ -58,16 +54,13 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
             .delivery(mode)
             .block(SHORT)
     };
-    let (retrying, replay_to) = match mode {
-        Delivery::WorkQueue => (
-            builder().retry(1).retry_delays(SHORT, SHORT),
-            ReplayTo::ThisConsumer,
-        ),
+    let (retrying, to_all) = match mode {
+        Delivery::WorkQueue => (builder().retry(1).retry_delays(SHORT, SHORT), false),
         _ => (
             builder()
                 .dead_letter_after(1)
                 .dead_letter_delays(SHORT, SHORT),
-            TO_ALL,
+            true,
         ),
     };
     let seen = Seen::default();
@@ -98,9 +91,8 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     let letter = wait_for_dead_letters(&operator, topic, 1).remove(0);
     let parts = [letter.key(), letter.message_type(), letter.body()];
     assert_eq!(parts, ["2", "u", "fail"].map(|part| Some(part.as_bytes())));
-    dead_letter_admin(&operator, topic)
-        .replay_to(replay_to)
-        .replay(letter.id)
+    replaying(dead_letter_admin(&operator, topic), to_all)
+        .replay(&[letter.id])
         .unwrap();
     assert_eq!(
         seen.wait_for(4)[1..],
@@ -114,7 +106,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
 
     let mut tail = operator.admin().tail(topic, ResetTo::End).unwrap();
     xadd(keys[1], "value new op c");
-    assert_eq!(tail.next(WAIT_TIMEOUT).unwrap()[0].body().unwrap(), b"new");
+    assert_eq!(tail.next(WAIT_TIMEOUT).unwrap()[0].body(), b"new");
     assert_eq!(drain(builder()).unwrap(), ["new"]);
     operator
         .admin()
@@ -554,7 +546,10 @@ fn lag_is_not_derived_from_other_ids(Mode { delivery, .. }: Mode) {
     let lag = || partition_status(&streams, topic, 0)?.lag;
     wait_until("the lag to grow", || lag() >= Some(SECOND));
     assert!(lag() < Some(HOUR), "{:?}", lag());
-    assert_eq!(streams.admin().consumers(topic).unwrap()[0].time_lag, None);
+    assert_eq!(
+        streams.admin().progress(topic, "c").unwrap().time_lag(),
+        None
+    );
 }
 in_modes!(lag_is_not_derived_from_other_ids: ordered, work_queue, leased_queue);
 
@@ -569,8 +564,8 @@ fn replay_leaves_the_next_id_to_the_owner() {
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let letter = wait_for_dead_letters(&streams, "t", 1).remove(0);
         let replayed = dead_letter_admin(&streams, "t")
-            .replay_to(TO_ALL)
-            .replay(letter.id);
+            .to_all_consumers()
+            .replay(&[letter.id]);
         assert_eq!(replayed.is_ok(), is_time, "{replayed:?}");
         let length = command_int(&server, &["XLEN", "cdc"]);
         assert_eq!(length, 1 + i64::from(is_time));

@@ -39,7 +39,7 @@ fn topics_are_routed_to_their_slot_owners() {
     }
     let mut topics = TOPICS.to_vec();
     topics.sort_unstable();
-    assert_eq!(streams.admin().topics(None, 10).unwrap().topics, topics);
+    assert_eq!(streams.admin().topics(None, 10).unwrap().items, topics);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use streamlane::{
     ErrorKind, Message, Outcome, Settings, Streams,
-    admin::reset::{PendingPolicy, ResetTo},
+    admin::reset::ResetTo,
     config::{Delivery, Persist, TopicSettings, WhenFull},
     health::Status,
     producer::{Publish, Record},
@@ -129,7 +129,7 @@ fn every_publisher_works_across_nodes(
     for count in [4, 0] {
         assert_eq!(
             dead_letter_admin(&streams, topic)
-                .replay_to(TO_ALL)
+                .to_all_consumers()
                 .replay_all(1000)
                 .unwrap()
                 .replayed,
@@ -166,7 +166,7 @@ fn every_publisher_works_across_nodes(
     let reset = if mode == Delivery::Ordered {
         reset
     } else {
-        reset.pending(PendingPolicy::Keep)
+        reset.keep_pending()
     };
     assert_eq!(reset.apply().unwrap().len(), 4);
     assert_eq!(admin.grow(topic, 6).unwrap(), 4);

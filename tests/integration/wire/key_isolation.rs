@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use streamlane::{
-    admin::dead_letters::ReplayTo,
     config::{AckDelete, Delivery, TopicSettings},
     *,
 };
@@ -67,7 +66,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
     for ((topic, name), (consumer, seen)) in all.iter().zip(consumers) {
         let of = streams.admin().dead_letters(*topic, *name);
         wait_until("the dead letter", || of.count().unwrap() == 1);
-        let letter = of.page(None, 2).unwrap().entries.remove(0);
+        let letter = of.page(None, 2).unwrap().items.remove(0);
         assert_eq!(letter.body(), Some(topic.as_bytes()), "{topic} {name}");
         assert!(letter.error.contains("no such account"), "{letter}");
         consumer.stop();
@@ -104,10 +103,10 @@ fn all_keys_use_configured_prefix() {
     let dead = wait_for_dead_letters(&streams, "own-prefix", 2);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "own-prefix");
-    all.replay(dead[0].id).unwrap();
+    all.replay(&[dead[0].id]).unwrap();
     all.clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay(dead[1].id)
+        .to_all_consumers()
+        .replay(&[dead[1].id])
         .unwrap();
     assert_eq!(seen.wait_for(6).len(), 6);
     assert_eq!(command_int(&server, &["XLEN", "own:s:{own-prefix}:0"]), 3);

@@ -9,7 +9,7 @@ use std::{
 
 use streamlane::{
     __private::{DocumentedKey, keys_of, keys_table},
-    admin::{dead_letters::ReplayResult, reset::ResetTo},
+    admin::reset::ResetTo,
     config::{Delivery, TopicSettings},
     idempotency::{ForwardResult, SourcePosition},
     outbox::{AppendResult, Command},
@@ -215,12 +215,9 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         wait_until("dead letters", || letters.count().unwrap() >= n);
     }
     let letters = streams.admin().dead_letters("used", "queue");
-    let id = letters.page(None, 1).unwrap().entries[0].id;
-    let replayed = letters.replay(id).unwrap();
-    assert!(
-        matches!(replayed, ReplayResult::Replayed(_)),
-        "{replayed:?}"
-    );
+    let id = letters.page(None, 1).unwrap().items[0].id;
+    let replayed = letters.replay(&[id]).unwrap();
+    assert_eq!(replayed.replayed, 1, "{replayed:?}");
     wait_until("the delayed messages to be published", || {
         let all = [streams.publish_stats(), spread.publish_stats()].concat();
         all.iter().map(|p| p.moved).sum::<u64>() >= 2

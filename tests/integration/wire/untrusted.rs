@@ -313,7 +313,7 @@ fn extreme_numbers_stop_neither_consumers_nor_admin_calls(mode: Mode) {
             assert_eq!(admin.ownership(topic, "c").unwrap().owners.len(), 1);
             assert_eq!(admin.progress(topic, "c").unwrap().partitions.len(), 1);
             admin.consumers(topic).unwrap();
-            admin.group(topic, "c").unwrap();
+            admin.pending(topic, "c").count().unwrap();
             admin.alter(topic).max_len(100).preview().unwrap();
         };
         inspect();
@@ -388,8 +388,8 @@ fn entry_released_by_another_client_has_no_idle_time_and_is_delivered() {
         .pending("released", "c")
         .page(None, 1)
         .unwrap();
-    assert_eq!(page.messages[0].member.is_empty(), is_released);
-    assert!(page.messages[0].idle < HOUR, "{}", page.messages[0]);
+    assert_eq!(page.items[0].member.is_empty(), is_released);
+    assert!(page.items[0].idle < HOUR, "{}", page.items[0]);
 
     let seen = Seen::default();
     let _consumer = recording(leased_worker(&streams, "released"), &seen)

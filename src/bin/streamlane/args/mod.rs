@@ -115,7 +115,7 @@ impl GlobalArgs {
     }
 
     pub(crate) fn admin(&self) -> Result<Admin> {
-        Ok(self.open()?.admin())
+        Ok(self.open()?.admin().timeout(self.timeout))
     }
 }
 

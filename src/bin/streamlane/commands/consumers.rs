@@ -3,7 +3,7 @@
 use serde_json::json;
 use streamlane::admin::{
     Admin,
-    consumers::{ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport},
+    consumers::{ConsumerKind, ConsumerProgress, DeleteConsumer, DeleteConsumerReport},
 };
 
 use crate::{
@@ -34,8 +34,8 @@ pub(crate) enum Consumers {
 ///   streamlane consumers list orders
 ///
 /// `committed` is the lowest committed ID of any partition. `behind` is the
-/// largest time difference between a committed ID and the newest message. `lag`
-/// is the number of unprocessed messages.
+/// largest time difference between an unprocessed message and the newest message.
+/// `lag` is the number of unread messages.
 ///
 /// JSON output: one line per consumer with "consumer", "kind" (positions, group
 /// or ephemeral), "registered", "members" (live instances), "committed",
@@ -89,24 +89,28 @@ impl Consumers {
 
 impl List {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let found = if self.all {
+        let names = if self.all {
             progress::with_spinner("scanning keys", || {
                 admin.require_complete_scan().consumers(&self.topic)
             })?
         } else {
             admin.consumers(&self.topic)?
         };
+        let found = names.iter().map(|name| admin.progress(&self.topic, name));
+        let found = found.collect::<streamlane::Result<Vec<_>>>()?;
         for c in &found {
             out.object(&to_json(c))?;
         }
         let table = Table::new(&found)
-            .left("consumer", |c| &c.name)
+            .left("consumer", |c| &c.consumer)
             .left("kind", |c| kind_name(c.kind))
             .right("members", |c| c.members.len())
-            .left("committed", |c| format_id(c.committed))
-            .right("behind", |c| c.time_lag.map_or("?".into(), format_duration))
-            .right("lag", |c| format_count(c.lag))
-            .right("pending", |c| with_commas(c.pending))
+            .left("committed", |c| format_id(c.committed()))
+            .right("behind", |c| {
+                c.time_lag().map_or("?".into(), format_duration)
+            })
+            .right("lag", |c| format_count(c.lag()))
+            .right("pending", |c| with_commas(c.pending()))
             .right("dead letters", |c| with_commas(c.dead_letters))
             .left("last seen", |c| c.last_seen.map_or("?".into(), format_time));
         out.lines(table)?;
@@ -122,16 +126,16 @@ fn kind_name(kind: ConsumerKind) -> &'static str {
     }
 }
 
-fn to_json(c: &ConsumerInfo) -> serde_json::Value {
+fn to_json(c: &ConsumerProgress) -> serde_json::Value {
     json!({
-        "consumer": c.name,
+        "consumer": c.consumer,
         "kind": kind_name(c.kind),
         "registered": c.registered,
         "members": c.members.len(),
-        "committed": json::id(c.committed),
-        "behind_ms": c.time_lag.map(json::millis),
-        "lag": c.lag,
-        "pending": c.pending,
+        "committed": json::id(c.committed()),
+        "behind_ms": c.time_lag().map(json::millis),
+        "lag": c.lag(),
+        "pending": c.pending(),
         "last_seen": c.last_seen.map(format_time),
         "dead_letters": c.dead_letters,
     })
@@ -141,7 +145,6 @@ impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let delete = admin
             .delete_consumer(&self.topic, &self.consumer)
-            .timeout(global.timeout)
             .flag(self.dead_letters, DeleteConsumer::with_dead_letters)
             .flag(self.force, DeleteConsumer::force);
         let preview = delete.preview()?;

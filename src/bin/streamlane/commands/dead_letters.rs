@@ -6,10 +6,7 @@ use streamlane::{
     StreamId,
     admin::{
         Admin,
-        dead_letters::{
-            DeadLetter, DeadLetterReason, DeadLetters as DeadLetterQuery, ReplayResult,
-            ReplaySummary, ReplayTo,
-        },
+        dead_letters::{DeadLetter, DeadLetterReason, DeadLetters as DeadLetterQuery},
     },
 };
 
@@ -54,15 +51,14 @@ struct ConsumerArgs {
 impl ConsumerArgs {
     /// Rejects unknown names, so that a typo does not look like an empty dead-letter stream.
     fn check(&self, admin: &Admin) -> Result<()> {
-        if super::topics::consumer_names(admin, &self.topic)?.contains(&self.consumer) {
+        if admin.consumers(&self.topic)?.contains(&self.consumer) {
             return Ok(());
         }
         Err(CliError::no_consumer(&self.topic, &self.consumer))
     }
 
-    fn query(&self, admin: &Admin, global: &GlobalArgs) -> DeadLetterQuery {
-        let query = admin.dead_letters(&self.topic, &self.consumer);
-        query.timeout(global.timeout)
+    fn query(&self, admin: &Admin) -> DeadLetterQuery {
+        admin.dead_letters(&self.topic, &self.consumer)
     }
 }
 
@@ -126,13 +122,13 @@ struct Selection {
 
 impl Selection {
     /// Returns the filtered query and the number of selected dead letters.
-    fn resolve(&self, admin: &Admin, global: &GlobalArgs) -> Result<(DeadLetterQuery, u64)> {
+    fn resolve(&self, admin: &Admin) -> Result<(DeadLetterQuery, u64)> {
         if !self.all && self.filter != FilterArgs::default() {
             return Err(CliError::usage(
                 "filters require --all and cannot be combined with IDs",
             ));
         }
-        let query = self.filter.apply(self.source.query(admin, global));
+        let query = self.filter.apply(self.source.query(admin));
         let count = if self.all {
             query.count()?
         } else {
@@ -243,8 +239,8 @@ impl DeadLetters {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
         match self {
-            Self::List(list) => list.run(&admin, global, out),
-            Self::Show(show) => show.run(&admin, global, out),
+            Self::List(list) => list.run(&admin, out),
+            Self::Show(show) => show.run(&admin, out),
             Self::Replay(replay) => replay.run(&admin, global, out),
             Self::Delete(delete) => delete.run(&admin, global, out),
         }
@@ -252,8 +248,8 @@ impl DeadLetters {
 }
 
 impl List {
-    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let query = self.filter.apply(self.source.query(admin, global));
+    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
+        let query = self.filter.apply(self.source.query(admin));
         if self.count {
             let count = query.count()?;
             if count == 0 {
@@ -266,8 +262,8 @@ impl List {
         let mut found = Vec::new();
         loop {
             let page = query.page(from, left.min(PAGE_LEN))?;
-            left -= page.entries.len().min(left);
-            for mut letter in page.entries {
+            left -= page.items.len().min(left);
+            for mut letter in page.items {
                 out.object(&to_json(&letter))?;
                 // Keep only the fields of the table, because bodies can be large.
                 // Existing streams have their own field names, so compare the values.
@@ -297,8 +293,8 @@ impl List {
 }
 
 impl Show {
-    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let Some(letter) = self.source.query(admin, global).get(self.id)? else {
+    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
+        let Some(letter) = self.source.query(admin).get(self.id)? else {
             report_not_found(self.id);
             return Ok(Exit::CheckFailed);
         };
@@ -313,26 +309,27 @@ impl Show {
 impl ReplayArgs {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let (mut query, n) = self.selection.resolve(&job.attach(admin), global)?;
+        let (mut query, n) = self.selection.resolve(&job.attach(admin))?;
         if self.allow_missing_payload {
             query = query.allow_missing_payload();
         }
-        let (to, recipients) = match self.to {
-            Recipient::Everyone => (ReplayTo::AllConsumers, "to every consumer of the topic"),
-            Recipient::Consumer => (ReplayTo::ThisConsumer, "to this consumer only"),
+        let (query, recipients) = match self.to {
+            Recipient::Everyone => (query.to_all_consumers(), "to every consumer of the topic"),
+            Recipient::Consumer => (query, "to this consumer only"),
         };
-        let query = query.replay_to(to);
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
         out.confirm(global.yes, &action)?;
-        let (done, not_found) = job.run("replaying", (n, "dead letters"), || {
+        let done = job.run("replaying", (n, "dead letters"), || {
             if self.selection.all {
-                query.replay_all(self.rate).map(|done| (done, 0))
+                query.replay_all(self.rate)
             } else {
-                self.replay_each(&query, &job)
+                query.replay(&self.selection.ids)
             }
         })?;
+        done.not_found.iter().copied().for_each(report_not_found);
+        let not_found = done.not_found.len() as u64;
         let text = format!(
             "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
                  found {}",
@@ -349,37 +346,12 @@ impl ReplayArgs {
         let succeeded = done.malformed + done.payload_missing + not_found == 0;
         Ok(job.exit_status(Exit::success_if(succeeded)))
     }
-
-    /// Also returns the number of IDs that were not found.
-    fn replay_each(
-        &self,
-        query: &DeadLetterQuery,
-        job: &Job,
-    ) -> streamlane::Result<(ReplaySummary, u64)> {
-        let (mut done, mut not_found) = (ReplaySummary::default(), 0);
-        for (n, id) in (0..).zip(&self.selection.ids) {
-            if !job.report_progress(n) {
-                break;
-            }
-            match query.replay(*id)? {
-                ReplayResult::Replayed(_) => done.replayed += 1,
-                ReplayResult::AlreadyReplayed(_) => done.already_replayed += 1,
-                ReplayResult::Malformed => done.malformed += 1,
-                ReplayResult::PayloadMissing => done.payload_missing += 1,
-                _ => {
-                    not_found += 1;
-                    report_not_found(*id);
-                }
-            }
-        }
-        Ok((done, not_found))
-    }
 }
 
 impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let (query, n) = self.selection.resolve(&job.attach(admin), global)?;
+        let (query, n) = self.selection.resolve(&job.attach(admin))?;
         if !self.force {
             self.refuse_unreplayed(&query)?;
         }
@@ -433,7 +405,7 @@ fn report_not_found(id: StreamId) {
 
 fn table(letters: &[DeadLetter]) -> Table<'_, DeadLetter> {
     let text = |bytes: Option<&[u8]>| truncate(&escape(bytes.unwrap_or_default()), 24);
-    let replayed = |l: &DeadLetter| l.replayed.map_or(String::new(), |r| r.id.to_string());
+    let replayed = |l: &DeadLetter| l.replayed.map_or(String::new(), |r| r.to_string());
     Table::new(letters)
         .right("partition", |l| l.partition)
         .left("id", |l| l.id)
@@ -467,9 +439,9 @@ fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {
         ("headers", headers(letter)),
         (
             "replayed",
-            letter
-                .replayed
-                .map_or("no".into(), |r| format!("{} {}", r.id, format_time(r.at))),
+            letter.replayed.map_or("no".into(), |r| {
+                format!("{r} {}", format_time(r.timestamp()))
+            }),
         ),
         (
             "body",
@@ -507,7 +479,7 @@ fn to_json(letter: &DeadLetter) -> serde_json::Value {
         "deliveries": letter.deliveries,
         "reason": letter.reason.map(DeadLetterReason::as_str),
         "error": letter.error,
-        "replayed": letter.replayed.map(|r| r.id.to_string()),
+        "replayed": letter.replayed.map(|r| r.to_string()),
         "payload": entry::payload(letter.payload()),
         "headers": entry::headers_json(letter.headers()),
     });

@@ -53,7 +53,7 @@ impl Entry {
             out.raw(entry::raw_body(&entry))?;
         } else {
             let mut object = entry::to_json(&entry);
-            let fields = entry.fields.iter().map(|(n, v)| entry::pair(n, v));
+            let fields = entry.fields().map(|(n, v)| entry::pair(n, v));
             object["fields"] = fields.collect();
             out.show(&object, &entry)?;
         }

@@ -1,10 +1,13 @@
 //! `streamlane pending`: lists unacknowledged messages.
 
-use std::time::Duration;
+use std::{cmp::Reverse, time::Duration};
 
 use serde_json::json;
 use streamlane::{
-    admin::groups::{PendingMessage, PendingMessages, PendingOrder},
+    admin::{
+        consumers::ConsumerKind,
+        groups::{PendingMessage, PendingMessages},
+    },
     health::PartitionStatus,
 };
 
@@ -70,39 +73,39 @@ enum SortBy {
 impl Pending {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
-        let Some(group) = admin.group(&self.topic, &self.consumer)? else {
+        let all = admin.pending(&self.topic, &self.consumer);
+        let total = all.count()?;
+        let group = admin.progress(&self.topic, &self.consumer)?;
+        if group.kind != ConsumerKind::Group {
             print_err(format_args!(
                 "topic {} has no consumer group {}",
                 self.topic, self.consumer
             ));
             return Ok(Exit::CheckFailed);
-        };
-        let pending = admin
-            .pending(&self.topic, &self.consumer)
-            .timeout(global.timeout)
+        }
+        let pending = all
             .option(self.partition, PendingMessages::partition)
             .option(self.member.as_deref(), PendingMessages::member)
             .option(self.min_idle, PendingMessages::min_idle);
-        let order = match self.by {
-            SortBy::Id => PendingOrder::Id,
-            SortBy::Idle => PendingOrder::Idle,
-            SortBy::Deliveries => PendingOrder::Deliveries,
-        };
         // Redis lists by partition and ID, so the top entries can be on any page.
         let mut page = pending.page(None, PAGE_LEN)?;
         let mut is_truncated = false;
         loop {
-            page.sort_by(order);
-            is_truncated |= page.messages.len() > self.limit;
-            page.messages.truncate(self.limit);
+            match self.by {
+                SortBy::Id => page.items.sort_by_key(|m| (m.id, m.partition)),
+                SortBy::Idle => page.items.sort_by_key(|m| (Reverse(m.idle), m.id)),
+                SortBy::Deliveries => page.items.sort_by_key(|m| (Reverse(m.deliveries), m.id)),
+            }
+            is_truncated |= page.items.len() > self.limit;
+            page.items.truncate(self.limit);
             if page.next.is_none() {
                 break;
             }
             let next = pending.page(page.next, PAGE_LEN)?;
-            page.messages.extend(next.messages);
+            page.items.extend(next.items);
             page.next = next.next;
         }
-        for m in &page.messages {
+        for m in &page.items {
             out.object(&json!({
                 "partition": if m.partition == PartitionStatus::RETRIES { json!("retry") } else { json!(m.partition) },
                 "id": m.id.to_string(),
@@ -111,7 +114,7 @@ impl Pending {
                 "deliveries": m.deliveries,
             }))?;
         }
-        let table = Table::new(&page.messages)
+        let table = Table::new(&page.items)
             .right("partition", partition_name)
             .left("id", |m| m.id)
             .left("member", |m| &m.member)
@@ -121,7 +124,7 @@ impl Pending {
         if is_truncated {
             out.line("output truncated; raise --limit to see more")?;
         }
-        let (total, retries) = (group.pending(), group.scheduled_retries);
+        let retries = group.scheduled_retries;
         out.line(format_args!("{total} pending, {retries} scheduled retries"))?;
         Ok(Exit::Success)
     }

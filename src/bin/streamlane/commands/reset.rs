@@ -1,13 +1,12 @@
 //! `streamlane reset`: resets the positions of a consumer.
 
+use std::cmp::Ordering;
+
 use serde_json::{Value, json};
 use streamlane::{
     admin::{
         Admin,
-        reset::{
-            PartitionPreview, PendingPolicy, Reset as ResetBuilder, ResetDirection, ResetPreview,
-            ResetTo,
-        },
+        reset::{PartitionPreview, Reset as ResetBuilder, ResetPreview, ResetTo},
     },
     config::StartFrom,
 };
@@ -93,12 +92,12 @@ fn to_json(p: &PartitionPreview, applied: bool) -> Value {
     json!({
         "partition": p.partition,
         "position": json::id(p.current),
-        "assumed": json::id(p.assumed),
+        "assumed": json::id(p.current.is_none().then_some(p.from)),
         "target": p.target.to_string(),
-        "direction": match p.direction {
-            ResetDirection::Rewind => "rewind",
-            ResetDirection::Skip => "skip",
-            _ => "none",
+        "direction": match p.target.cmp(&p.from) {
+            Ordering::Less => "rewind",
+            Ordering::Greater => "skip",
+            Ordering::Equal => "none",
         },
         "entries": p.entries,
         "exact": p.exact,
@@ -115,7 +114,7 @@ fn to_json(p: &PartitionPreview, applied: bool) -> Value {
 impl Reset {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let reset = self.build(&job.attach(&global.admin()?), global);
+        let reset = self.build(&job.attach(&global.admin()?));
         let preview = progress::with_spinner("counting", || reset.preview())?;
         out.lines(&preview)?;
         let mut moved = Vec::new();
@@ -157,14 +156,9 @@ impl Reset {
         )))
     }
 
-    fn build(&self, admin: &Admin, global: &GlobalArgs) -> ResetBuilder {
-        let pending = self.pending.map(|policy| match policy {
-            PendingArg::Keep => PendingPolicy::Keep,
-            PendingArg::Drop => PendingPolicy::Drop,
-        });
+    fn build(&self, admin: &Admin) -> ResetBuilder {
         admin
             .reset(&self.topic, &self.consumer, self.to)
-            .timeout(global.timeout)
             .when_missing(match self.when_missing {
                 WhenMissing::Beginning => StartFrom::Beginning,
                 WhenMissing::Now => StartFrom::Now,
@@ -172,7 +166,10 @@ impl Reset {
             .option(self.partition, ResetBuilder::partition)
             .flag(self.force, ResetBuilder::force)
             .flag(self.create, ResetBuilder::create)
-            .option(pending, ResetBuilder::pending)
+            .option(self.pending, |reset, policy| match policy {
+                PendingArg::Keep => reset.keep_pending(),
+                PendingArg::Drop => reset.drop_pending(),
+            })
     }
 }
 

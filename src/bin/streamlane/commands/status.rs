@@ -3,7 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use streamlane::admin::consumers::{ConsumerProgress, PartitionProgress, ProgressState};
+use streamlane::admin::consumers::{
+    ConsumerKind, ConsumerProgress, PartitionProgress, ProgressState,
+};
 
 use super::topics;
 use crate::{
@@ -97,7 +99,7 @@ impl Status {
         for topic in topics {
             let consumers = match &self.consumer {
                 Some(consumer) => vec![consumer.clone()],
-                None => topics::consumer_names(&admin, &topic)?,
+                None => admin.consumers(&topic)?,
             };
             if consumers.is_empty() {
                 out.line(format_args!("{topic}: no consumers"))?;
@@ -193,11 +195,10 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
         with_commas(known),
         with_commas(progress.dead_letters)
     );
-    if progress.is_group {
-        let pending: u64 = progress.partitions.iter().filter_map(|p| p.pending).sum();
+    if progress.kind == ConsumerKind::Group {
         let more = format!(
             ", pending {}, retries {}",
-            with_commas(pending),
+            with_commas(progress.pending()),
             with_commas(progress.retries)
         );
         text += &more;

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use streamlane::admin::{
-    Admin,
-    entries::{StoredEntry, Tail as TailReader},
-    reset::ResetTo,
+use streamlane::{
+    admin::{
+        Admin,
+        entries::{StoredEntry, Tail as TailReader},
+        reset::ResetTo,
+    },
+    message::Text,
 };
 
 use crate::{
@@ -32,8 +35,8 @@ const MAX_RECENT: usize = 1000;
 /// consumers. Messages of a partition are in order, and partitions are merged by
 /// timestamp.
 ///
-/// External payloads (ClaimCheck) are fetched up to 1 MiB; use `entry` for larger
-/// ones. Expired payloads are shown as missing.
+/// External payloads (ClaimCheck) are fetched. Expired payloads are shown as
+/// missing.
 ///
 /// JSON output: one line per message, as for `entry`. Only entries of existing
 /// streams have "fields".
@@ -98,7 +101,7 @@ impl Tail {
             let ends = admin.tail(&self.topic, ResetTo::End)?;
             while left > 0 {
                 let mut entries = reader.next(Duration::ZERO)?;
-                entries.retain(|e| Some(e.id) <= ends.position(e.partition));
+                entries.retain(|e| Some(e.id()) <= ends.position(e.partition()));
                 if entries.is_empty() {
                     break;
                 }
@@ -136,7 +139,7 @@ impl Tail {
                 wanted
             },
         )?;
-        recent.retain(|e| Some(e.id) <= reader.position(e.partition) && self.matches(e));
+        recent.retain(|e| Some(e.id()) <= reader.position(e.partition()) && self.matches(e));
         recent.truncate(wanted);
         recent.reverse();
         self.show(admin, recent, &mut usize::MAX.clone(), out)
@@ -177,12 +180,10 @@ impl Tail {
     }
 
     fn matches(&self, e: &StoredEntry) -> bool {
-        let same = |wanted: &Option<String>, actual: Option<&[u8]>| {
-            wanted
-                .as_ref()
-                .is_none_or(|w| actual == Some(w.as_bytes()) || w.is_empty() && actual.is_none())
+        let same = |wanted: &Option<String>, actual: Text<'_>| {
+            wanted.as_deref().is_none_or(|wanted| actual == wanted)
         };
-        self.partition.is_none_or(|p| p == e.partition)
+        self.partition.is_none_or(|p| p == e.partition())
             && same(&self.key, e.key())
             && same(&self.message_type, e.message_type())
             && self.headers.iter().all(|(name, value)| {

@@ -65,7 +65,6 @@ impl Trim {
         let trim = job
             .attach(&global.admin()?)
             .trim(&self.topic, to)
-            .timeout(global.timeout)
             .option(self.partition, TrimTopic::partition)
             .flag(self.force, TrimTopic::force);
         let preview = progress::with_spinner("counting", || trim.preview())?;

@@ -1,7 +1,10 @@
 //! Formats stream entries as text and JSON.
 
 use serde_json::{Value, json};
-use streamlane::admin::entries::{PayloadState, StoredEntry};
+use streamlane::{
+    admin::entries::{PayloadState, StoredEntry},
+    message::Text,
+};
 
 use crate::output::{
     format::{escape, format_time},
@@ -11,13 +14,15 @@ use crate::output::{
 
 /// Returns the body, or an empty slice after reporting on stderr why it is unavailable.
 pub(crate) fn raw_body(entry: &StoredEntry) -> &[u8] {
-    if let (None, Some(payload)) = (entry.body(), entry.payload()) {
+    if let Some(payload) = entry.payload().filter(|_| !entry.has_body()) {
         print_err(format_args!(
             "body unavailable: {payload} (topic={} partition={} id={})",
-            entry.topic, entry.partition, entry.id
+            entry.topic(),
+            entry.partition(),
+            entry.id()
         ));
     }
-    entry.body().unwrap_or_default()
+    entry.body()
 }
 
 /// Returns the JSON name of a payload state.
@@ -31,28 +36,31 @@ pub(crate) fn payload(state: Option<PayloadState>) -> Option<&'static str> {
 
 pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     let mut object = json!({
-        "topic": entry.topic,
-        "partition": entry.partition,
-        "id": entry.id.to_string(),
-        "at": entry.id.checked_timestamp().map(format_time),
+        "topic": entry.topic(),
+        "partition": entry.partition(),
+        "id": entry.id().to_string(),
+        "at": entry.id().checked_timestamp().map(format_time),
         "external": entry.has_external_payload(),
         "payload": payload(entry.payload()),
     });
-    json::insert(&mut object, "type", entry.message_type());
-    json::insert(&mut object, "key", entry.key());
-    let standard = |name| {
-        entry
-            .field(name)
-            .filter(|_| !entry.is_from_existing_stream())
-    };
-    json::insert(&mut object, "correlation_id", standard(b"c"));
-    json::insert(&mut object, "traceparent", standard(b"p"));
-    json::insert(&mut object, "body", entry.body());
+    for (name, value) in [
+        ("type", non_empty(entry.message_type())),
+        ("key", non_empty(entry.key())),
+        ("correlation_id", non_empty(entry.correlation_id())),
+        ("traceparent", entry.traceparent().and_then(non_empty)),
+        ("body", entry.has_body().then(|| entry.body())),
+    ] {
+        json::insert(&mut object, name, value);
+    }
     object["headers"] = headers_json(entry.headers());
     if entry.is_from_existing_stream() {
-        object["fields"] = entry.fields.iter().map(|(n, v)| pair(n, v)).collect();
+        object["fields"] = entry.fields().map(|(n, v)| pair(n, v)).collect();
     }
     object
+}
+
+fn non_empty(text: Text<'_>) -> Option<&[u8]> {
+    (!text.is_empty()).then(|| text.as_bytes())
 }
 
 pub(crate) fn headers_json(headers: streamlane::message::Headers<'_>) -> Value {
@@ -68,14 +76,13 @@ pub(crate) fn pair(name: &[u8], value: &[u8]) -> Value {
 
 /// Formats an entry as one line of text.
 pub(crate) fn line(entry: &StoredEntry) -> String {
-    let text = |bytes: Option<&[u8]>| bytes.map_or("-".into(), escape);
-    let body = match (entry.body(), entry.payload()) {
+    let text = |text| non_empty(text).map_or("-".into(), escape);
+    let body = match (entry.has_body().then(|| entry.body()), entry.payload()) {
         (Some(body), _) => escape(body),
         (None, Some(payload)) => format!("({payload})"),
         (None, None) if entry.is_from_existing_stream() => {
             let fields = entry
-                .fields
-                .iter()
+                .fields()
                 .map(|(n, v)| format!("{}={}", escape(n), escape(v)));
             fields.collect::<Vec<_>>().join(" ")
         }
@@ -83,9 +90,12 @@ pub(crate) fn line(entry: &StoredEntry) -> String {
     };
     format!(
         "{} p{} {} {} {} {body}",
-        entry.id.checked_timestamp().map_or("-".into(), format_time),
-        entry.partition,
-        entry.id,
+        entry
+            .id()
+            .checked_timestamp()
+            .map_or("-".into(), format_time),
+        entry.partition(),
+        entry.id(),
         text(entry.message_type()),
         text(entry.key()),
     )

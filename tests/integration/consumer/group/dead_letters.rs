@@ -143,7 +143,7 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     let _consumer = builder.handler(handle).start().unwrap();
     let letter = wait_for_dead_letters(&streams, "malformed-entry", 1).remove(0);
     let all = dead_letter_admin(&streams, "malformed-entry");
-    all.replay(letter.id).unwrap();
+    all.replay(&[letter.id]).unwrap();
     wait_for_dead_letters(&streams, "malformed-entry", 2);
     // A replay preserves all fields.
     for call in seen.all() {
@@ -196,7 +196,7 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
             .dead_letters("many-fields", "c")
             .page(None, 10)
             .unwrap()
-            .entries
+            .items
     };
     wait_until("the dead letter", || letters().len() == 1);
     assert_eq!(

@@ -9,7 +9,7 @@ use std::{
 use streamlane::{
     admin::{
         consumers::ProgressState,
-        reset::{PendingPolicy, ResetTo},
+        reset::{Reset, ResetTo},
     },
     consumer::{ConsumerBuilder, Gap, GapCause},
     health::{PartitionStatus, Rule},
@@ -204,10 +204,10 @@ fn loss_is_counted_from_reset_position() {
     let member = start();
     wait_until_running(&member.consumer);
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
-    for pending in [PendingPolicy::Keep, PendingPolicy::Drop] {
+    for pending in [Reset::keep_pending, Reset::drop_pending] {
         let to = ResetTo::Id(ids[39]);
         let reset = streams.admin().reset("moved-back", "c", to);
-        reset.pending(pending).apply().unwrap();
+        pending(reset).apply().unwrap();
         trim_to(&server, "moved-back", 20);
         assert_eq!(lost_after_drain(&start(), 20), 0);
     }

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use streamlane::{
-    admin::dead_letters::{ReplayResult, ReplayTo},
-    *,
-};
+use streamlane::*;
 
 use crate::support::{queue::*, *};
 
@@ -36,10 +33,7 @@ fn large_body_reaches_every_group_and_replay() {
     let d = d.start().unwrap();
     let all = dead_letter_admin(&streams, "large-body");
     late.wait_for(2);
-    all.clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay(letter.id)
-        .unwrap();
+    all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     let calls = late.wait_for(3);
     assert_eq!(bodies(&calls), [large(0), large(1), large(1)]);
     d.stop();
@@ -91,10 +85,7 @@ fn replay_keeps_key_and_headers() {
     let letter = wait_for_dead_letters(&streams, "replay-fields", 1).remove(0);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "replay-fields");
-    all.clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay(letter.id)
-        .unwrap();
+    all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     let received = received.wait_for(2);
     let texts = ["k", "T", "c-1", trace].map(str::to_owned);
     assert_eq!(received[0], (texts.clone(), Some(b"v".to_vec()), None));
@@ -133,19 +124,15 @@ fn failed_replay_writes_nothing() {
     {
         let before = keys();
         run_command(&server, &["CONFIG", "SET", config, refuses]);
-        for to in [ReplayTo::ThisConsumer, ReplayTo::AllConsumers] {
-            let e = all.clone().replay_to(to).replay(letter.id).unwrap_err();
+        for letters in [all.clone(), all.clone().to_all_consumers()] {
+            let e = letters.replay(&[letter.id]).unwrap_err();
             assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
         }
         run_command(&server, &["CONFIG", "SET", config, allows]);
         assert_eq!(keys(), before, "{config}");
     }
-    let done = all
-        .clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay(letter.id)
-        .unwrap();
-    assert!(matches!(done, ReplayResult::Replayed(_)), "{done:?}");
+    let done = all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
+    assert_eq!(done.replayed, 1, "{done:?}");
     assert_eq!(stream_len(&server, "replay-atomic", 0), 2);
 }
 
@@ -166,10 +153,7 @@ fn dead_letter_is_replayed_to_original_partition() {
         (2, 1)
     );
     let all = dead_letter_admin(&streams, "same-partition");
-    all.clone()
-        .replay_to(ReplayTo::AllConsumers)
-        .replay(letter.id)
-        .unwrap();
+    all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     assert_eq!(stream_len(&server, "same-partition", 2), 2);
     let calls = seen.wait_for(3);
     assert!(calls.iter().all(|call| call.partition == 2), "{calls:?}");
@@ -190,7 +174,7 @@ fn failed_replay_keeps_dead_letter() {
     let first = wait_for_dead_letters(&streams, "replay-fails", 1)[0].id;
     let all = dead_letter_admin(&streams, "replay-fails");
     run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
-    let e = all.replay(first).unwrap_err();
+    let e = all.replay(&[first]).unwrap_err();
     assert_eq!(
         e.server_error_kind(),
         Some(ServerErrorKind::OutOfMemory),
@@ -202,16 +186,13 @@ fn failed_replay_keeps_dead_letter() {
         None
     );
     // The replayed message fails again and creates a second dead letter.
-    let replayed = all.replay(first).unwrap();
-    assert!(
-        matches!(replayed, ReplayResult::Replayed(_)),
-        "{replayed:?}"
-    );
+    let replayed = all.replay(&[first]).unwrap();
+    assert_eq!(replayed.replayed, 1, "{replayed:?}");
     let both = wait_for_dead_letters(&streams, "replay-fails", 2);
     assert!(both[0].replayed.is_some() && both[1].replayed.is_none());
     assert_eq!(both[0].first_id, both[1].first_id);
     fixed.turn_on();
-    all.replay(both[1].id).unwrap();
+    all.replay(&[both[1].id]).unwrap();
     seen.wait_for(3);
     wait_until_drained(&server, "replay-fails", 1);
     assert_eq!(
@@ -252,14 +233,8 @@ fn retry_or_replay_creates_one_copy() {
     );
     assert_eq!(stream_len(&server, "one-copy", 0), 2);
     let all = dead_letter_admin(&streams, "one-copy");
-    let to_all = all.clone().replay_to(TO_ALL);
-    assert!(matches!(
-        to_all.replay(letter.id),
-        Ok(ReplayResult::Replayed(_))
-    ));
-    assert!(matches!(
-        to_all.replay(letter.id),
-        Ok(ReplayResult::AlreadyReplayed(_))
-    ));
+    let to_all = all.clone().to_all_consumers();
+    assert_eq!(to_all.replay(&[letter.id]).unwrap().replayed, 1);
+    assert_eq!(to_all.replay(&[letter.id]).unwrap().already_replayed, 1);
     assert_eq!(stream_len(&server, "one-copy", 0), 3);
 }

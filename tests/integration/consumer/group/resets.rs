@@ -1,6 +1,7 @@
 //! Resetting a consumer group.
 
 use std::{
+    cmp::Ordering,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -10,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::reset::{PendingPolicy, ResetDirection, ResetTo},
+    admin::reset::ResetTo,
     config::Delivery,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
@@ -50,21 +51,15 @@ fn group_reset_keeps_or_drops_pending_entries() {
     let preview = reset(ResetTo::Start).preview().unwrap();
     let p = &preview.partitions[0];
     assert_eq!(
-        (p.pending, p.entries, p.direction),
-        (Some(5), 15, ResetDirection::Rewind)
+        (p.pending, p.entries, p.target.cmp(&p.from)),
+        (Some(5), 15, Ordering::Less)
     );
     assert!(preview.to_string().contains("pending 5"), "{preview}");
     let e = reset(ResetTo::Start).apply().unwrap_err();
     assert!(e.to_string().contains("--pending keep"), "{e}");
-    reset(ResetTo::End)
-        .pending(PendingPolicy::Keep)
-        .apply()
-        .unwrap();
+    reset(ResetTo::End).keep_pending().apply().unwrap();
     assert_eq!(pending_count(&server, &key), 5);
-    reset(ResetTo::Start)
-        .pending(PendingPolicy::Drop)
-        .apply()
-        .unwrap();
+    reset(ResetTo::Start).drop_pending().apply().unwrap();
     assert_eq!(pending_count(&server, &key), 0);
     let (again, seen) = (Seen::default(), seen.len());
     assert_eq!(seen, 10);
@@ -105,7 +100,7 @@ fn reset_does_not_drop_entries_delivered_after_it() {
     let proxied = open(&relay.url(), topic, 1);
     relay.fault(Direction::Replies, Fault::Delay(5 * SHORT));
     let reset = proxied.admin().reset(topic, "c", ResetTo::Start);
-    reset.pending(PendingPolicy::Drop).force().apply().unwrap();
+    reset.drop_pending().force().apply().unwrap();
     seen.wait_for(11);
     assert!(
         pending_count(&server, &key) > 0,
@@ -185,18 +180,14 @@ fn reset_with_pending_entries_requires_policy() {
     wait_until("five pending entries", || pending_count(&server, &key) == 5);
     let admin = streams.admin();
     let reset = || admin.reset(topic, "c", ResetTo::End);
-    let e = reset().pending(PendingPolicy::Drop).apply().unwrap_err();
+    let e = reset().drop_pending().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
     refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
     let e = reset().apply().unwrap_err();
     assert!(e.to_string().contains("--pending drop"), "{e}");
     assert_eq!(pending_count(&server, &key), 5, "nothing was changed");
-    reset()
-        .force()
-        .pending(PendingPolicy::Drop)
-        .apply()
-        .unwrap();
+    reset().force().drop_pending().apply().unwrap();
     let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 5..7);
@@ -205,7 +196,7 @@ fn reset_with_pending_entries_requires_policy() {
 
     // A forced reset works while a member is running.
     let again = admin.reset(topic, "c", ResetTo::Start).force();
-    again.pending(PendingPolicy::Keep).apply().unwrap();
+    again.keep_pending().apply().unwrap();
     seen.wait_for(9);
     assert_drained(&server, topic, 1);
     assert_eq!(seen.all()[2..], numbers(0..7));
@@ -302,8 +293,8 @@ fn ids_are_compared_numerically() {
         let ends = (partition.oldest, partition.newest, partition.length);
         assert_eq!(ends, (Some(id(9, 9)), Some(id(100, 0)), 5));
         assert_eq!(
-            (partition.direction, partition.entries),
-            (ResetDirection::Rewind, entries)
+            (partition.target.cmp(&partition.from), partition.entries),
+            (Ordering::Less, entries)
         );
     }
     let refused = ["XADD", &key, "99-0", "b", "", "t", "T"];

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::dead_letters::{DeadLetterReason, ReplayResult},
+    admin::dead_letters::DeadLetterReason,
     config::{Delivery, OnError, Trim},
     health::PartitionStatus,
     testing::{Aof, PrivateServer, Reply, eventually},
@@ -111,8 +111,8 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
 
     // A replay restarts the count.
     let all = streams.admin().dead_letters(topic, "c");
-    let replay = all.replay(letter.id).unwrap();
-    assert!(matches!(replay, ReplayResult::Replayed(_)), "{replay:?}");
+    let replay = all.replay(&[letter.id]).unwrap();
+    assert_eq!(replay.replayed, 1, "{replay:?}");
     wait_until("another dead letter", || {
         read_dead_letters(&streams, topic).len() == 2
     });

@@ -257,7 +257,7 @@ fn retry_and_replay_keep_id_and_timestamp() {
         (id, true)
     );
     let all = dead_letter_admin(&streams, "same-identity");
-    all.replay(letter.id).unwrap();
+    all.replay(&[letter.id]).unwrap();
     assert_eq!(
         wait_for_dead_letters(&streams, "same-identity", 2)[1].first_id,
         id
@@ -335,7 +335,7 @@ fn empty_and_absent_key_stay_distinct() {
         let key = (letter.body() == Some(b"empty")).then_some(&b""[..]);
         assert_eq!(letter.key(), key, "{letter}");
         dead_letter_admin(&streams, "empty-key")
-            .replay(letter.id)
+            .replay(&[letter.id])
             .unwrap();
     }
     let calls = seen.wait_for(12);
@@ -413,7 +413,7 @@ fn headers_survive_retry_dead_letter_and_replay() {
     let letter = wait_for_dead_letters(&streams, "control-chars", 1).remove(0);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "control-chars");
-    all.replay(letter.id).unwrap();
+    all.replay(&[letter.id]).unwrap();
     let calls = seen.wait_for(3);
     assert_eq!(letter.fields, calls[0].fields);
     assert!(

@@ -105,7 +105,7 @@ fn parse_fraction(text: &str) -> std::result::Result<f64, &'static str> {
 
 impl Alter {
     pub(super) fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let alter = self.build(admin).timeout(global.timeout);
+        let alter = self.build(admin);
         let preview = progress::with_spinner("counting", || alter.preview())?;
         out.lines(&preview)?;
         let has_changes = self.max_len.is_some()
@@ -171,7 +171,7 @@ impl Alter {
     }
 }
 
-fn to_json(limits: RetentionLimits) -> serde_json::Value {
+pub(super) fn to_json(limits: RetentionLimits) -> serde_json::Value {
     json!({
         "max_len": limits.max_len,
         "trim": format!("{:?}", limits.trim),

@@ -6,6 +6,7 @@ use serde_json::json;
 use streamlane::{
     admin::{
         Admin,
+        consumers::{ConsumerKind, ConsumerProgress},
         topics::{DeleteTopic, TopicDescription},
     },
     config::TopicSettings,
@@ -64,8 +65,9 @@ pub(crate) struct List {}
 /// Exits with status 1 if the topic does not exist.
 ///
 /// JSON output: one object with "topic", "has_metadata", "registered",
-/// "co_located", "created", "partitioner", "max_len", "delayed", "entries",
-/// "memory", "consumers" (each with "name", "is_group", "registered"),
+/// "co_located", "created", "partitioner", "max_len", "limits" (as for `topics
+/// alter`), "delayed", "entries", "memory",
+/// "consumers" (each with "name", "is_group", "registered"),
 /// "partitions" (each with "partition", "key", "exists", "length", "first",
 /// "tail", "added", "groups", "memory").
 #[derive(Debug, clap::Args)]
@@ -190,7 +192,7 @@ pub(crate) fn list_names(admin: &Admin) -> Result<Vec<String>> {
     let (mut topics, mut after) = (Vec::new(), None);
     loop {
         let page = admin.topics(after.as_deref(), PAGE_LEN)?;
-        topics.extend(page.topics);
+        topics.extend(page.items);
         after = page.next;
         if after.is_none() {
             return Ok(topics);
@@ -205,21 +207,15 @@ fn print_names(topics: &[String], out: &mut Output) -> Result {
     Ok(Exit::Success)
 }
 
-pub(super) fn consumer_names(admin: &Admin, topic: &str) -> Result<Vec<String>> {
-    let found = describe(admin, topic)?;
-    Ok(found.consumers.into_iter().map(|c| c.name).collect())
-}
-
-fn describe(admin: &Admin, topic: &str) -> Result<TopicDescription> {
-    let found = admin.describe(topic)?;
-    found.ok_or_else(|| CliError::no_topic(topic))
-}
-
 impl Describe {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let topic = describe(admin, &self.topic)?;
-        out.object(&to_json(&topic))?;
-        print_description(&topic, out)?;
+        let topic = admin.describe(&self.topic)?;
+        let topic = topic.ok_or_else(|| CliError::no_topic(&self.topic))?;
+        let names = admin.consumers(&self.topic)?;
+        let consumers = names.iter().map(|name| admin.progress(&self.topic, name));
+        let consumers = consumers.collect::<streamlane::Result<Vec<_>>>()?;
+        out.object(&to_json(&topic, &consumers))?;
+        print_description(&topic, &consumers, out)?;
         Ok(Exit::Success)
     }
 }
@@ -267,7 +263,6 @@ impl Delete {
         let job = Job::new()?;
         let delete = job.attach(admin).delete(&self.topic);
         let delete = delete
-            .timeout(global.timeout)
             .flag(self.dead_letters, DeleteTopic::dead_letters)
             .flag(self.force, DeleteTopic::force);
         let preview = progress::with_spinner("scanning keys", || delete.preview())?;
@@ -309,7 +304,7 @@ impl Delete {
     }
 }
 
-fn to_json(t: &TopicDescription) -> serde_json::Value {
+fn to_json(t: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::Value {
     let partition = |p: &streamlane::admin::topics::PartitionDescription| {
         json!({
             "partition": p.partition,
@@ -323,7 +318,7 @@ fn to_json(t: &TopicDescription) -> serde_json::Value {
             "memory": p.memory,
         })
     };
-    let consumer = |c: &streamlane::admin::topics::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
+    let consumer = |c: &ConsumerProgress| json!({ "name": c.consumer, "is_group": c.kind == ConsumerKind::Group, "registered": c.registered });
     json!({
         "topic": t.topic,
         "has_metadata": t.has_metadata,
@@ -332,15 +327,20 @@ fn to_json(t: &TopicDescription) -> serde_json::Value {
         "created": t.created.map(format_time),
         "partitioner": t.partitioner,
         "max_len": t.max_len,
+        "limits": alter::to_json(t.limits),
         "delayed": t.delayed,
         "entries": t.entries(),
         "memory": t.memory(),
-        "consumers": t.consumers.iter().map(consumer).collect::<Vec<_>>(),
+        "consumers": consumers.iter().map(consumer).collect::<Vec<_>>(),
         "partitions": t.partitions.iter().map(partition).collect::<Vec<_>>(),
     })
 }
 
-fn print_description(t: &TopicDescription, out: &mut Output) -> Result<()> {
+fn print_description(
+    t: &TopicDescription,
+    consumers: &[ConsumerProgress],
+    out: &mut Output,
+) -> Result<()> {
     let note = |applies, text| if applies { text } else { "" };
     out.line(format_args!(
         "{}: {} partitions, {} entries, {} bytes of memory, {} delayed",
@@ -358,8 +358,10 @@ fn print_description(t: &TopicDescription, out: &mut Output) -> Result<()> {
         note(!t.has_metadata, ", metadata missing"),
         note(!t.listed, ", not registered (run `topics adopt`)")
     ))?;
-    let consumers: Vec<_> = (t.consumers.iter())
-        .map(|c| c.name.clone() + note(c.is_group, " (group)"))
+    out.line(format_args!("limits: {}", t.limits))?;
+    let consumers: Vec<_> = consumers
+        .iter()
+        .map(|c| c.consumer.clone() + note(c.kind == ConsumerKind::Group, " (group)"))
         .collect();
     let none = note(consumers.is_empty(), "none");
     out.line(format_args!("consumers: {}{none}", consumers.join(", ")))?;

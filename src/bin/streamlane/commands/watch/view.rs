@@ -13,7 +13,9 @@ use ratatui::{
     text::{Line, Text},
     widgets::{Row, Table},
 };
-use streamlane::admin::consumers::{ConsumerProgress, PartitionProgress, ProgressState};
+use streamlane::admin::consumers::{
+    ConsumerKind, ConsumerProgress, PartitionProgress, ProgressState,
+};
 
 use super::rates::Rates;
 use crate::commands::status::{lag, owner, state_name, summary};
@@ -121,7 +123,7 @@ fn table(screen: &Screen<'_>, partitions: &[&PartitionProgress], width: u16) -> 
     column("partition", Length(9), right, &|p| p.partition.to_string());
     column("state", Length(10), left, &|p| state_name(p.state).into());
     column("lag", Length(11), right, &|p| truncate(&lag(p), 11));
-    if screen.progress.is_group {
+    if screen.progress.kind == ConsumerKind::Group {
         column("pending", Length(9), right, &|p| {
             truncate(&format_count(p.pending), 9)
         });

@@ -32,7 +32,9 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
     let mut all = ConsumerProgress::default();
     all.topic = "orders".into();
     all.consumer = "billing".into();
-    all.is_group = is_group;
+    if is_group {
+        all.kind = ConsumerKind::Group;
+    }
     all.dead_letters = 12;
     all.retries = 3 * u64::from(is_group);
     all.partitions = (0..partitions)
