@@ -3,10 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    config::{
-        ConsumerSettings, Defaults, Delivery, OnError, Persist, ReadMode, Section as _, Settings,
-        TopicSettings,
-    },
+    config::{Commit, ConsumerSettings, Delivery, Section as _, Settings, TopicSettings},
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
@@ -26,7 +23,7 @@ pub(crate) struct ConsumerEnv {
     pub(crate) member: String,
     /// Every field has its effective value, including the defaults that depend on other settings.
     pub(crate) settings: ConsumerSettings,
-    /// Whether `OnError` was left unset.
+    /// Whether `on_error` was left unset.
     pub(crate) has_default_policy: bool,
     /// Whether a retryable error of this library blocks a message, regardless of the policy.
     pub(crate) blocks_on_retryable_errors: bool,
@@ -48,21 +45,19 @@ pub(crate) struct ConsumerEnv {
 impl ConsumerEnv {
     pub(crate) fn new(
         client: &Settings,
-        mut settings: ConsumerSettings,
+        settings: &ConsumerSettings,
         holder: &LeaseHolder,
         key_names: Keys,
         target: Arc<Target>,
         trims: Arc<TrimCounters>,
     ) -> Self {
         let is_queue = settings.delivery.is_queue();
-        let has_default_policy = !settings.is_set("OnError");
-        settings.resolve_error_policy(client.defaults);
-        settings.lease_ttl = settings.effective_lease_ttl();
-        settings.lease_renew = settings.effective_lease_renew();
+        let has_default_policy = !settings.is_set("on_error");
+        let mut settings = settings.resolved(client.has_redis_events_defaults);
         settings.max_deliveries = match settings.max_deliveries {
             // Redis counts the first read even if the handler never saw the entry.
             1 if is_queue => 2,
-            _ if settings.persist == Persist::None => 0,
+            _ if settings.commit == Commit::Never => 0,
             max => max,
         };
         let (topic, name) = (&*settings.topic, client.name_of(&settings));
@@ -82,7 +77,7 @@ impl ConsumerEnv {
             filter: Filter::new(&settings.filter).with_fields(topic, fields),
             settings,
             has_default_policy,
-            blocks_on_retryable_errors: client.defaults == Defaults::Lossless,
+            blocks_on_retryable_errors: !client.has_redis_events_defaults,
             topic_settings,
             timeout: client.connect_timeout,
             max_entry_bytes: client.max_message_bytes as usize,
@@ -96,15 +91,19 @@ impl ConsumerEnv {
 
     /// Describes a consumer named `c`, with the default key prefix.
     #[cfg(test)]
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "tests build the settings in the call"
+    )]
     pub(crate) fn for_test(url: &str, settings: ConsumerSettings) -> Self {
-        let client = Settings::default().consumer("c");
+        let client = Settings::default().consumer_name("c");
         let holder = LeaseHolder::new(InstanceId::derive("test"), "test");
         let target = Arc::new(Target::parse(url).expect("the URL is valid"));
         Self {
             timeout: Duration::from_secs(20),
             ..Self::new(
                 &client,
-                settings,
+                &settings,
                 &holder,
                 Keys::default(),
                 target,
@@ -125,7 +124,7 @@ impl ConsumerEnv {
 
     pub(crate) fn commit_mode(&self) -> CommitMode {
         let settings = &self.settings;
-        CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete)
+        CommitMode::from_settings(settings.delivery, settings.commit, settings.ack_delete)
     }
 
     pub(crate) fn stream_key(&self, partition: u32) -> String {
@@ -135,12 +134,15 @@ impl ConsumerEnv {
 
     /// Returns the `BLOCK` timeout, or `None` if the lanes poll.
     pub(crate) fn block(&self) -> Option<Duration> {
-        (self.settings.read_mode == ReadMode::Block).then_some(self.settings.block)
+        self.settings
+            .poll_interval
+            .is_none()
+            .then_some(self.settings.block_timeout)
     }
 
     /// Returns how long a lane waits for the reply to a read.
     pub(crate) fn reply_timeout(&self) -> Duration {
-        self.block().unwrap_or_default() + self.settings.read_slack
+        self.block().unwrap_or_default() + self.settings.read_timeout
     }
 
     /// Returns the normal arena size: the target reply size plus headroom for the last entry.
@@ -151,10 +153,7 @@ impl ConsumerEnv {
 
     /// Returns how often the error policy retries a message.
     pub(crate) fn max_retries(&self) -> u32 {
-        match self.settings.on_error {
-            OnError::Retry => self.settings.retry_attempts,
-            _ => self.settings.dead_letter_attempts,
-        }
+        self.settings.retries
     }
 }
 

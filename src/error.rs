@@ -28,21 +28,21 @@ pub enum ErrorKind {
     Protocol,
     /// A stream entry is not a valid message: a field is missing or its headers are corrupt.
     Malformed,
-    /// The externally stored body of a message (`ClaimCheck`) no longer exists.
+    /// The externally stored body of a message (`claim_check_above`) no longer exists.
     PayloadMissing,
     /// The message exceeds the server's or the configured size limit. Nothing was sent.
     TooLarge,
     /// A queue was full, so the message was rejected or dropped.
     Full,
-    /// The backlog of the partition has reached `MaxBacklog` or `MaxBacklogBytes`. Nothing was sent. Publishing
+    /// The backlog of the partition has reached `max_backlog` or `max_backlog_bytes`. Nothing was sent. Publishing
     /// succeeds again once the slowest consumer has made progress; see [retention](crate::guide::retention).
     TopicFull,
     /// The handle, consumer or partition was stopped.
     Stopped,
     /// A handler failed and the error policy stopped the consumer.
     Handler,
-    /// The primary executed the write, but the wait for replicas (`WaitForReplicas`) or disk
-    /// (`WaitForFsync`) failed. [`Unconfirmed::of`](crate::producer::Unconfirmed::of) returns the IDs.
+    /// The primary executed the write, but the wait for replicas (`wait_for_replicas`) or disk
+    /// (`wait_for_fsync`) failed. [`Unconfirmed::of`](crate::producer::Unconfirmed::of) returns the IDs.
     NotDurable,
     /// Other writers kept changing the state that [`Outbox::update`](crate::outbox::Outbox::update)
     /// read. Nothing was applied.

@@ -18,7 +18,7 @@ use streamlane::{
         Admin,
         reset::{PartitionPreview, Reset, ResetPreview, ResetTo},
     },
-    config::{ConnectionString, ConsumerSettings, ProducerSettings, Secret, TopicSettings},
+    config::{ConnectionString, ConsumerSettings, PublisherSettings, Secret, TopicSettings},
     consumer::{
         ConsumerBuilder, Gap, GapCause, HasHandler, LaneState, NoHandler, Position, ShutdownReport,
     },
@@ -65,7 +65,7 @@ fn public_types_implement_expected_traits() {
     owned::<Settings>();
     owned::<ConsumerSettings>();
     owned::<TopicSettings>();
-    owned::<ProducerSettings>();
+    owned::<PublisherSettings>();
     owned::<ConnectionString>();
     owned::<Secret>();
     owned::<OwnedMessage>();

@@ -1,4 +1,4 @@
-//! Checks that the documented log events match the library's source code.
+//! Checks that the documented log events match the library's source code, and that settings have one name.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -12,14 +12,14 @@ const LOG_EVENTS: &str = include_str!("../src/docs/log-events.md");
 /// Calls whose message, including its event name, is formatted elsewhere.
 const PREFORMATTED: [&str; 1] = [r#"log::warn!("{warning}")"#];
 
-/// Returns the path and contents of every Rust file in `src`.
-fn sources() -> Vec<(PathBuf, String)> {
+/// Returns the path and contents of every file in `src` with the extension `kind`.
+fn sources(kind: &str) -> Vec<(PathBuf, String)> {
     let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+        } else if path.extension().is_some_and(|extension| extension == kind) {
             let code = fs::read_to_string(&path).unwrap();
             files.push((path, code));
         }
@@ -38,7 +38,7 @@ fn event_names(code: &str) -> impl Iterator<Item = &str> {
 }
 
 fn events_in_source() -> BTreeSet<String> {
-    sources()
+    sources("rs")
         .iter()
         .flat_map(|(_, code)| event_names(code))
         .map(String::from)
@@ -86,7 +86,7 @@ fn every_documented_event_exists() {
 #[test]
 fn every_warning_and_error_has_an_event_name() {
     let (mut calls, mut unnamed) = (0, Vec::new());
-    for (path, code) in sources() {
+    for (path, code) in sources("rs") {
         for name in [
             "log::warn!(",
             "log::error!(",
@@ -109,4 +109,42 @@ fn every_warning_and_error_has_an_event_name() {
     }
     assert!(calls > 50, "found only {calls} log calls");
     assert!(unnamed.is_empty(), "no event name: {unnamed:#?}");
+}
+
+#[test]
+fn only_the_importer_has_the_setting_names_of_redis_events() {
+    // Words that are also Rust types or plain English are left out.
+    let table = include_str!("../src/config/redis_events/names.rs");
+    let rows = table
+        .lines()
+        .filter_map(|line| line.strip_prefix("    (\"")?.split('"').next());
+    let is_compound = |name: &&str| name.matches(char::is_uppercase).count() > 1;
+    let types = [
+        "ConnectionString",
+        "DropOldest",
+        "MaxLen",
+        "OnError",
+        "StartFrom",
+    ];
+    let mut names: Vec<_> = rows
+        .filter(is_compound)
+        .filter(|name| !types.contains(name))
+        .collect();
+    assert!(names.len() > 30, "{names:?}");
+    names.extend([
+        "ASPNETCORE",
+        "DOTNET_",
+        "STREAMS_",
+        "Streams__",
+        "Streams:Topics",
+    ]);
+    let readme = ("README.md".into(), include_str!("../README.md").into());
+    let mut found = Vec::new();
+    for (path, text) in [sources("rs"), sources("md"), vec![readme]].concat() {
+        if !path.iter().any(|part| part == "redis_events") {
+            let mentioned = names.iter().filter(|name| text.contains(**name));
+            found.extend(mentioned.map(|name| format!("{}: {name}", path.display())));
+        }
+    }
+    assert!(found.is_empty(), "{found:#?}");
 }

@@ -52,7 +52,7 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
         .max_len(100_000_000);
     let streams = Streams::open(
         Settings::default()
-            .connection_string(cluster.url())
+            .url(cluster.url())
             .with_topic(TOPIC, topic),
     )?;
     let (publisher, body) = (streams.publisher(TOPIC)?, drain::body(BODY));

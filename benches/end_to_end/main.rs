@@ -38,7 +38,7 @@ use std::{error::Error, io, process::ExitCode};
 
 use streamlane::{
     Settings, Streams,
-    config::{ProducerSettings, TopicSettings, WhenFull},
+    config::{PublisherSettings, TopicSettings, WhenFull},
     testing::PrivateServer,
 };
 
@@ -101,8 +101,8 @@ impl Bench {
             .fold(settings, |s, name| {
                 s.with_topic(name, topic().max_len(100_000_000))
             });
-        let buffer = ProducerSettings::new(publish::TOPIC).max_queue(publish::QUEUE);
-        let settings = settings.with_producer(buffer).connection_string(url);
+        let buffer = PublisherSettings::new(publish::TOPIC).buffer_size(publish::QUEUE);
+        let settings = settings.with_publisher(buffer).url(url);
         let streams = Streams::open(match &pki {
             Some(pki) => pki.trust(settings),
             None => settings,

@@ -36,7 +36,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 /// Publishes to every partition and reads the server-side commit cost from `SLOWLOG`.
 fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     let consumer = setup::reader(bench, TOPIC)
-        .persist_interval(INTERVAL)
+        .commit_interval(INTERVAL)
         .messages(|_| |_: &Message<'_>| Ok(()))
         .start()?;
     let publisher = bench.streams.publisher(TOPIC)?;

@@ -50,7 +50,7 @@ struct IdleService {
 }
 
 impl IdleService {
-    /// Starts consumers with this delivery mode and `BlockMs`, or only publishers.
+    /// Starts consumers with this delivery mode and `block_timeout`, or only publishers.
     fn start(bench: &Bench, mode: Option<(Delivery, Duration)>) -> BenchResult<Self> {
         let threads = || fs::read_dir("/proc/self/task").map(Iterator::count);
         let server = PrivateServer::builder().start()?;
@@ -192,7 +192,7 @@ fn start_consumers(
             .consumer(topic(n))
             .name("idle")
             .delivery(delivery)
-            .block(block);
+            .block_timeout(block);
         consumers.push(builder.handler(|_: &Message<'_>| Ok(())).start()?);
     }
     let is_running = |c: &Consumer| {

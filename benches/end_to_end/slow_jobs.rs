@@ -6,7 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{Message, Settings, Streams, config::Delivery, producer::Record};
+use streamlane::{
+    Message, Settings, Streams,
+    config::{Delivery, OnError},
+    producer::Record,
+};
 
 use crate::{
     Bench, BenchResult,
@@ -71,8 +75,8 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
     let (topic, (sender, finished)) = (setup::group(), mpsc::channel());
     let mut instances = Vec::new();
     for n in 0..workload.instances {
-        let settings = Settings::default().connection_string(bench.server.url());
-        let streams = Streams::open(settings.pod_name(format!("pod-{n}")))?;
+        let settings = Settings::default().url(bench.server.url());
+        let streams = Streams::open(settings.instance_name(format!("pod-{n}")))?;
         let mut builder = streams
             .consumer(&*topic)
             .name("jobs")
@@ -82,7 +86,11 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         }
         if workload.is_retried {
             let delay = Duration::from_millis(10);
-            builder = builder.retry(1).retry_delays(delay, delay);
+            builder = builder
+                .on_error(OnError::Retry)
+                .retries(1)
+                .retry_backoff(delay)
+                .retry_backoff_max(delay);
         }
         let sender = sender.clone();
         let builder = builder.handler(move |job: &Message<'_>| {

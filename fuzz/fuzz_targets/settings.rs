@@ -6,12 +6,13 @@ use streamlane::Settings;
 
 fuzz_target!(|text: &str| {
     let variables = text.lines().filter_map(|line| line.split_once('='));
-    let variables = variables.map(|(name, value)| (format!("Streams__{name}"), value));
+    let variables = variables.map(|(name, value)| (format!("Streams__{name}"), value.to_owned()));
     for loaded in [
-        Settings::from_json(text),
-        Settings::from_env_with(variables),
+        serde_json::from_str::<Settings>(text).ok(),
+        Settings::import_redis_events_with(text, []).ok(),
+        Settings::import_redis_events_with("{}", variables).ok(),
     ] {
-        let Ok(settings) = loaded else { continue };
+        let Some(settings) = loaded else { continue };
         let _ = settings.check();
         assert!(!settings.summary().contains('\n'));
     }

@@ -69,7 +69,7 @@ pub struct PendingMessage {
     pub partition: u32,
     /// The ID in that stream.
     pub id: StreamId,
-    /// The member that owns the message: a pod name, `#` and a suffix that is unique to each start.
+    /// The member that owns the message: an instance name, `#` and a suffix that is unique to each start.
     /// Empty if another client released
     /// the message with `XNACK`.
     pub member: String,

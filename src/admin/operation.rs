@@ -3,10 +3,7 @@
 use std::{fmt, time::Duration};
 
 use super::{Admin, client::TopicClient};
-use crate::{
-    error::Result,
-    wire::{check_consumer, check_topic},
-};
+use crate::{error::Result, wire::check_consumer};
 
 /// The subject and options of an admin call.
 #[derive(Clone, Debug)]
@@ -56,7 +53,7 @@ impl Operation {
         f: impl FnOnce(&mut TopicClient<'_>) -> Result<T>,
     ) -> Result<T> {
         let topic = &self.topic;
-        check_topic(topic)?;
+        self.admin.context.settings.check_topic(topic)?;
         self.consumer.as_deref().map(check_consumer).transpose()?;
         let (context, deadline) = (&self.admin.context, self.admin.context.deadline());
         let result = context.connect(topic, deadline).and_then(|mut c| {

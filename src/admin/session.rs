@@ -15,7 +15,7 @@ impl Admin {
     /// Opens a dedicated connection for arbitrary Redis [commands](Command).
     ///
     /// In a cluster, each command is routed by its first [key](Command::key), and keyless commands
-    /// all go to one node. Blocks for at most `ConnectTimeoutMs` (default 5 s).
+    /// all go to one node. Blocks for at most `connect_timeout` (default 5 s).
     ///
     /// ```no_run
     /// use std::time::Duration;

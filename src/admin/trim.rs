@@ -33,13 +33,13 @@ pub enum TrimTo {
 impl Admin {
     /// Runs one retention pass on a topic, regardless of which instance holds the trimmer lease.
     ///
-    /// Deletes entries older than `RetentionSeconds`. Unread entries are kept unless
-    /// `ClampReleaseThreshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
+    /// Deletes entries older than `retention`. Unread entries are kept unless
+    /// `clamp_release_threshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
     /// Blocks for at most the [timeout](Admin::timeout).
     ///
     /// # Errors
     ///
-    /// Fails if the topic has no `RetentionSeconds` or has `Trim` `None`, the scan times out, or
+    /// Fails if the topic has no `retention` or has `trim = "none"`, the scan times out, or
     /// Redis is unreachable or returns an error. Some partitions may already be trimmed.
     pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionTrim>> {
         let topic = topic.as_ref();
@@ -49,7 +49,7 @@ impl Admin {
         let limits = LimitsCache::new(&context.keys, topic, &settings).read_only();
         let no_age_limit = || {
             Error::config(format!(
-                "Streams:Topics:{topic}:RetentionSeconds: topic {topic:?} has no retention \
+                "topics.{topic}.retention: topic {topic:?} has no retention \
                  period; set one, or trim to an explicit age or length"
             ))
         };

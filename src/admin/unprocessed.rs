@@ -64,7 +64,7 @@ pub(super) fn partitions(
 }
 
 /// Returns how many messages can be replayed to a partition before its backlog is full or, if
-/// publishers trim it, reaches half of `MaxLen`. Fails instead of returning 0.
+/// publishers trim it, reaches half of `max_len`. Fails instead of returning 0.
 pub(super) fn replay_allowance(
     client: &mut TopicClient<'_>,
     partition: u32,
@@ -105,7 +105,7 @@ pub(super) fn replay_allowance(
     }
     let message = format!(
         "replaying more could trim unread messages (topic={} partition={partition} consumer={} \
-         backlog={backlog} max_len={max_len}); let the consumer catch up or raise MaxLen, then \
+         backlog={backlog} max_len={max_len}); let the consumer catch up or raise max_len, then \
          repeat the replay",
         client.topic,
         names.join(",")
@@ -113,7 +113,7 @@ pub(super) fn replay_allowance(
     Err(Error::new(ErrorKind::Argument, "replay", message))
 }
 
-/// Counts the messages beyond `MaxLen` that the topic keeps because `consumer` has not processed them.
+/// Counts the messages beyond `max_len` that the topic keeps because `consumer` has not processed them.
 pub(super) fn kept_for(
     client: &mut TopicClient<'_>,
     streams: &[String],

@@ -14,7 +14,7 @@ use super::{
     ownership::{LeaseState, Ownership},
 };
 use crate::{
-    config::Instances,
+    config::Assignment,
     net::{Interrupt, STOP},
     runtime::clock,
     wire::LeaseHolder,
@@ -87,7 +87,7 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(context: &AssignmentContext, mode: Instances, me: &LeaseHolder) -> Self {
+    pub(super) fn new(context: &AssignmentContext, mode: Assignment, me: &LeaseHolder) -> Self {
         let (topic, consumer) = (&context.env.topic, &context.env.name);
         let ownership = Ownership::initial(topic, consumer, mode, Some(me), context.renew());
         Self {

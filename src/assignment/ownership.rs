@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    config::Instances,
+    config::Assignment,
     runtime::Escaped,
     wire::{LeaseHolder, PRESENCE, topic::parse_partition},
 };
@@ -25,7 +25,7 @@ pub struct Ownership {
     /// The consumer's name.
     pub consumer: Arc<str>,
     /// The assignment mode.
-    pub mode: Instances,
+    pub mode: Assignment,
     /// This instance, or `None` if the process is not a member, as in admin queries.
     pub me: Option<Member>,
     /// The state of this instance's leases.
@@ -104,7 +104,7 @@ impl Ownership {
     pub(crate) fn initial(
         topic: &Arc<str>,
         consumer: &Arc<str>,
-        mode: Instances,
+        mode: Assignment,
         me: Option<&LeaseHolder>,
         unowned_threshold: Duration,
     ) -> Self {
@@ -133,7 +133,7 @@ impl Ownership {
     /// expire. This happens if an instance stops while a handler is still running.
     pub fn orphaned(&self) -> Vec<u32> {
         let is_gone =
-            |owner: &Member| self.mode == Instances::Lease && owner.is_gone(&self.members);
+            |owner: &Member| self.mode == Assignment::Lease && owner.is_gone(&self.members);
         let all = (0..).zip(&self.owners);
         all.filter_map(|(p, o)| is_gone(o.as_ref()?).then_some(p))
             .collect()
@@ -230,7 +230,7 @@ mod tests {
         let mut map = Ownership::initial(
             &names[0],
             &names[1],
-            Instances::Lease,
+            Assignment::Lease,
             Some(&me),
             Duration::ZERO,
         );

@@ -4,7 +4,7 @@
 //! of them to the error of a denied command.
 
 use super::{
-    consumer::{AckDelete, ConsumerSettings, Instances},
+    consumer::{AckDelete, Assignment, ConsumerSettings},
     topic::TopicSettings,
 };
 use crate::{
@@ -53,18 +53,18 @@ roles! {
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
     Database, "A database other than 0": "select";
-    Markers, "Dedupe IDs, `Idempotency`, and publishing with `ClaimCheck`": "del eval evalsha get set";
+    Markers, "Dedupe IDs, `Idempotency`, and publishing with `claim_check_above`": "del eval evalsha get set";
     Delay, "Every client of a topic with delayed messages":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
     Outbox, "Outbox and state store, in addition to your own commands":
         "discard exec get hexists multi unwatch watch";
     Forwarder, "Forwarder": "del hdel set xdel";
-    Trimming, "Trimming by age, `DeadLetters:MaxAgeSeconds` and `AckDelete`":
+    Trimming, "Trimming by age, `dead_letters_max_age` and `ack_delete`":
         "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     StaticAssignment, "Static assignment": "exec multi unwatch watch";
-    WaitForReplicas, "`WaitForReplicas`": "set wait";
-    WaitForFsync, "`WaitForFsync`, on Redis 7.2 or later and Valkey": "set waitaof";
+    WaitForReplicas, "`wait_for_replicas`": "set wait";
+    WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
     ServerCheck, "Optional checks of persistence. Also reveals passwords in the server's configuration":
         "config|get";
@@ -123,7 +123,7 @@ impl AclRules {
 
     pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
         self.with(AclRole::Publisher, true)
-            .with(AclRole::Markers, topic.claim_check)
+            .with(AclRole::Markers, topic.claim_check_above.is_some())
             .with(
                 AclRole::WaitForReplicas,
                 topic.is_durable() && !topic.wait_for_fsync,
@@ -136,7 +136,7 @@ impl AclRules {
             .with(AclRole::QueueConsumer, is_queue)
             .with(
                 AclRole::StaticAssignment,
-                consumer.instances == Instances::Static,
+                consumer.assignment != Assignment::Lease,
             )
             .with(AclRole::Trimming, consumer.ack_delete != AckDelete::None)
             .with(AclRole::Trimming, !consumer.dead_letters_max_age.is_zero())
@@ -166,7 +166,7 @@ impl AclRules {
         }
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
             .with(AclRole::WaitForFsync, topic.wait_for_fsync)
-            .with(AclRole::Trimming, !topic.background_trim_interval.is_zero())
+            .with(AclRole::Trimming, topic.is_trimmed_by_age())
     }
 
     /// Adds a placeholder for the keys of a topic, for a service that handles many.

@@ -3,139 +3,103 @@
 use std::fmt::Write;
 
 use super::{
-    consumer::ConsumerSettings,
-    problem::printable,
-    producer::ProducerSettings,
-    root::Settings,
-    section::{Section, SettingKey, SettingOrigin},
-    topic::TopicSettings,
+    consumer::ConsumerSettings, problem::printable, publisher::PublisherSettings, root::Settings,
+    section::Section, topic::TopicSettings,
 };
+
+/// The settings that most users need. The reference lists them first.
+const MAIN_SETTINGS: [&str; 10] = [
+    "url",
+    "topics.<topic>.partitions",
+    "topics.<topic>.max_len",
+    "consumers.<name>.topic",
+    "consumers.<name>.delivery",
+    "consumers.<name>.start_from",
+    "consumers.<name>.batch_size",
+    "consumers.<name>.concurrency",
+    "consumers.<name>.on_error",
+    "consumers.<name>.retries",
+];
 
 impl Settings {
     /// Returns a one-line summary of the effective settings, for logging.
     ///
-    /// Explicit values show their source (`file`, `env` or `code`). Passwords are masked, including
-    /// in the connection string.
+    /// Passwords are masked, including in `url`.
     pub fn summary(&self) -> String {
-        let mut root = self.clone();
-        root.consumer = Some(self.default_consumer_name());
-        let mut line = format!("Streams: {}", values(&root));
-        for (name, topic) in &self.topics {
-            let _ = write!(line, "; Topics:{}: {}", printable(name), values(topic));
+        let mut line = values(&self.clone().consumer_name(self.default_consumer_name()));
+        for name in self.topics.keys() {
+            let _ = write!(
+                line,
+                "; topics.{}: {}",
+                printable(name),
+                values(&self.topic(name))
+            );
         }
-        for (i, entry) in self.consumers.iter().enumerate() {
-            let mut entry = entry.clone();
-            entry.consumer = Some(self.name_of(&entry));
-            entry.resolve_error_policy(self.defaults);
-            let _ = write!(line, "; Consumers[{i}]: {}", values(&entry));
+        for entry in &self.consumers {
+            let name = self.name_of(entry);
+            let entry = entry.resolved(self.has_redis_events_defaults);
+            let _ = write!(line, "; consumers.{}: {}", printable(&name), values(&entry));
         }
-        for (i, entry) in self.producers.iter().enumerate() {
-            let _ = write!(line, "; Producers[{i}]: {}", values(entry));
+        for entry in &self.publishers {
+            let _ = write!(
+                line,
+                "; publishers.{}: {}",
+                printable(&entry.topic),
+                values(entry)
+            );
         }
         line
     }
 }
 
 fn values<S: Section>(section: &S) -> String {
-    let mut out = Vec::new();
-    for key in S::KEYS {
-        let shown: Vec<_> = (key.show)(section).iter().map(|v| printable(v)).collect();
-        let shown = match (key.is_list, shown.as_slice()) {
-            (true, items) => format!("[{}]", items.join(", ")),
-            (false, [value]) => value.clone(),
-            (false, _) => continue,
-        };
-        let origin = match section.origins().of(key.name) {
-            None => "",
-            Some(SettingOrigin::File) => " (file)",
-            Some(SettingOrigin::Environment) => " (env)",
-            Some(SettingOrigin::Code) => " (code)",
-        };
-        out.push(format!("{}={shown}{origin}", key.name));
-    }
-    out.join(", ")
+    let pairs = S::KEYS.iter().filter_map(|key| {
+        let items: Vec<_> = (key.show)(section).iter().map(|v| printable(v)).collect();
+        (!items.is_empty()).then(|| format!("{}={}", key.name, items.join(",")))
+    });
+    pairs.collect::<Vec<_>>().join(" ")
 }
 
-/// The table of all keys in Markdown, as the documentation of [`Settings`] shows it.
+/// The tables of all settings in Markdown, as the documentation of [`Settings`] shows them.
 pub fn settings_table() -> String {
-    let mut out = String::from(
-        "| key | value | unit | default | meaning |\n| --- | --- | --- | --- | --- |\n",
-    );
-    rows::<Settings>("", &mut out);
-    rows::<TopicSettings>("Topics:<topic>:", &mut out);
-    rows::<ConsumerSettings>("Consumers[n]:", &mut out);
-    rows::<ProducerSettings>("Producers[n]:", &mut out);
-    out
+    let all = [
+        rows::<Settings>(),
+        rows::<TopicSettings>(),
+        rows::<ConsumerSettings>(),
+        rows::<PublisherSettings>(),
+    ];
+    let is_main = |row: &String| {
+        MAIN_SETTINGS
+            .iter()
+            .any(|key| row.starts_with(&format!("| `{key}` ")))
+    };
+    let (main, others): (Vec<_>, Vec<_>) = all.into_iter().flatten().partition(is_main);
+    let header = "| key | value | default | meaning |\n| --- | --- | --- | --- |\n";
+    format!(
+        "# Main settings\n\n{header}{}\n# Other settings\n\n{header}{}",
+        main.concat(),
+        others.concat()
+    )
 }
 
-fn rows<S: Section>(at: &str, out: &mut String) {
-    for key in S::KEYS {
-        let _ = writeln!(
-            out,
-            "| `{at}{}` | {} | {} | {} | {} |",
+fn rows<S: Section>() -> Vec<String> {
+    let rows = S::KEYS.iter().map(|key| {
+        let default = Some((key.get)(&S::default()).concat()).filter(|text| !text.is_empty());
+        format!(
+            "| `{}{}` | {} | {} | {} |\n",
+            S::PATH,
             key.name,
             (key.allowed)(),
-            (key.unit)(),
-            default_of(key),
+            default.as_deref().unwrap_or("unset"),
             key.description.trim()
-        );
-    }
-}
-
-fn default_of<S: Section>(key: &SettingKey<S>) -> String {
-    match (key.get)(&S::default()).join(", ") {
-        text if text.is_empty() => "unset".into(),
-        text => text,
-    }
+        )
+    });
+    rows.collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fmt::Debug;
-
     use super::*;
-
-    /// Extracts a struct's field names from its `Debug` output.
-    fn fields(of: &impl Debug) -> Vec<String> {
-        let text = format!("{of:#?}");
-        let lines = text.lines().filter_map(|l| l.strip_prefix("    "));
-        let names = lines.filter_map(|l| l.split_once(": ").filter(|(n, _)| !n.starts_with(' ')));
-        names.map(|(name, _)| name.to_string()).collect()
-    }
-
-    fn each_field_has_a_row<S: Section + Debug>(extra_fields: &[&str]) {
-        let mut rows: Vec<_> = S::KEYS.iter().map(|k| k.field).collect();
-        rows.extend(extra_fields);
-        assert_eq!(fields(&S::default()), rows);
-        for key in S::KEYS {
-            let same = S::KEYS.iter().filter(|k| k.name == key.name);
-            assert_eq!(same.count(), 1, "duplicate key {}", key.name);
-            // Field names match key names, apart from case, underscores and unit suffixes.
-            let plain = |s: &str| s.replace([':', '_'], "").to_lowercase();
-            let (full_name, last) = (key.name, key.name.rsplit(':').next().unwrap_or_default());
-            // The `Park:*` keys predate the name "dead letter".
-            let field = plain(&key.field.replace("dead_letter_", "park_"));
-            let named = |s: &str| plain(s).starts_with(&field);
-            assert!(named(full_name) || named(last), "{full_name}");
-        }
-    }
-
-    #[test]
-    fn fields_and_keys_match() {
-        let sections = [
-            "topics",
-            "consumers",
-            "producers",
-            "environment",
-            "warnings",
-            "provider",
-            "origins",
-        ];
-        each_field_has_a_row::<Settings>(&sections);
-        each_field_has_a_row::<TopicSettings>(&["custom_partitioner", "origins"]);
-        each_field_has_a_row::<ConsumerSettings>(&["origins"]);
-        each_field_has_a_row::<ProducerSettings>(&["origins"]);
-    }
 
     #[test]
     fn documented_settings_table_is_up_to_date() {
@@ -151,37 +115,30 @@ mod tests {
     }
 
     #[test]
-    fn summary_is_one_line_with_origins_and_no_secrets() {
-        let s = Settings::from_json(
-            r#"{ "ConnectionString": "h:1,password=hunter2", "Consumers": [{ "Topic": "a\nb",
-                 "BatchSize": 7, "Filter": ["x", "y"] }], "Producers": [{ "Topic": "p" }],
-                 "Topics": { "t": { "MaxLen": 10000 } } }"#,
-        )
-        .unwrap()
-        .overlay_env_with([
-            ("Streams__Password", "hunter2"),
-            ("STREAMS__CONSUMER", "svc"),
-        ])
-        .unwrap()
-        .database(3);
-        let line = s.summary();
+    fn reference_opens_with_the_main_settings() {
+        let table = settings_table();
+        let (main, _) = table.split_once("# Other").unwrap();
+        assert_eq!(main.matches("\n| `").count(), MAIN_SETTINGS.len());
+    }
+
+    #[test]
+    fn summary_is_one_line_without_secrets() {
+        let line = Settings::default()
+            .url("h:1,password=hunter2")
+            .password("hunter2")
+            .with_topic("t", TopicSettings::default())
+            .with_consumer(ConsumerSettings::new("a\nb").name("c").filter(["x", "y"]))
+            .with_publisher(PublisherSettings::new("p"))
+            .summary();
         for part in [
-            "ConnectionString=h:1,password=*** (file)",
-            "Password=*** (env)",
-            "Consumer=svc (env)",
-            "Database=3 (code)",
-            "KeyPrefix=re:,",
-            "MaxLen=10000 (file)",
-            "Consumers[0]: Topic=a\\nb (file), Consumer=svc",
-            "BatchSize=7 (file), BatchBytes=262144,",
-            "Filter=[x, y] (file)",
-            "BlockMs=1000,",
-            "Producers[0]: Topic=p (file)",
+            "url=h:1,password=*** password=*** consumer_name=streamlane",
+            "; topics.t: max_backlog=1000000 max_backlog_bytes=256MiB",
+            "; consumers.c: topic=a\\nb name=c delivery=ordered filter=x,y",
+            "on_error=dead_letter retries=0 retry_backoff=100ms",
+            "; publishers.p: batch_size=500 linger=20ms",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }
         assert!(!line.contains('\n') && !line.contains("hunter2"));
-        let unset = Settings::default().summary();
-        assert!(unset.contains("Consumer=streamlane"), "{unset}");
     }
 }

@@ -1,32 +1,31 @@
 //! The sections and values of [`Settings`].
 //!
 //! [`TopicSettings`] configures partitions and retention, [`ConsumerSettings`] a consumer, and
-//! [`ProducerSettings`] a publisher. The most important choices are [`Delivery`], [`OnError`] and
-//! [`Persist`].
+//! [`PublisherSettings`] a buffered publisher. The most important choices are [`Delivery`], [`OnError`] and
+//! [`Commit`].
 //!
-//! Settings come from JSON, environment variables or code. See the [configuration
+//! Settings come from code, or from any format that Serde reads. See the [configuration
 //! guide](crate::guide::configuration).
 
-// Declarations: `root`, `topic`, `consumer` and `producer`, written with `section` and `codec`.
-// Loading: `load` flattens a `source` and `bind`s it; `compat` covers RedisEvents-only keys.
+// Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section` and `codec`.
+// Loading: `load` reads a `document`, and `redis_events` imports that library's files.
 // Security: `tls`, `credentials`, `secret` and `acl`.
 // Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
 
 #[macro_use]
 mod section;
 pub(crate) mod acl;
-mod bind;
 mod codec;
-mod compat;
 mod consumer;
 mod credentials;
 pub(crate) mod display;
+mod document;
 mod load;
 mod problem;
-mod producer;
+mod publisher;
+mod redis_events;
 pub(crate) mod root;
 mod secret;
-mod source;
 mod tls;
 mod topic;
 mod url;
@@ -38,13 +37,9 @@ pub(crate) use self::display::settings_table;
 pub(crate) use self::tls::TlsOptions;
 pub use self::{
     acl::AclRole,
-    compat::Defaults,
-    consumer::{
-        AckDelete, ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead,
-        ReadMode, StartFrom,
-    },
+    consumer::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, OnError, StartFrom},
     credentials::Credentials,
-    producer::ProducerSettings,
+    publisher::PublisherSettings,
     secret::Secret,
     tls::PemSource,
     topic::{TopicSettings, Trim, WhenFull},
@@ -52,9 +47,10 @@ pub use self::{
 };
 pub(crate) use self::{
     acl::AclRules,
-    codec::{Named, is_list, is_secret},
+    codec::{FormattedDuration, FormattedSize},
+    consumer::PartitionFilter,
     credentials::CredentialsProvider,
     root::Settings,
-    section::{Origins, Section, SectionKind, SettingKey, SettingOrigin},
+    section::Section,
     url::{Address, ConnectOptions},
 };

@@ -2,17 +2,15 @@
 
 use std::collections::HashSet;
 
-use super::{secret::MASK, section::SettingKey};
+use super::section::SettingKey;
 use crate::error::{Error, Result};
 
-/// Validation errors, one per line.
+/// Errors in settings, one per line.
 #[derive(Default)]
 pub(super) struct Problems {
     lines: Vec<String>,
     /// Paths with invalid values. Conflicts that involve them are suppressed as follow-on errors.
-    pub(super) failed: HashSet<String>,
-    /// Paths already set by the current source.
-    pub(super) seen: HashSet<String>,
+    failed: HashSet<String>,
 }
 
 impl Problems {
@@ -25,11 +23,43 @@ impl Problems {
         self.failed.insert(path);
     }
 
+    pub(super) fn reject_value<S>(&mut self, path: String, key: &SettingKey<S>, value: &str) {
+        let (value, allowed) = (printable(value), (key.allowed)());
+        self.reject(
+            path,
+            &format!("\"{value}\" is not allowed; expected {allowed}"),
+        );
+    }
+
+    /// Rejects the key `name` of the section with the path prefix `at`, and suggests the nearest `known` key.
+    pub(super) fn reject_unknown(
+        &mut self,
+        at: &str,
+        name: &str,
+        known: impl Iterator<Item = &'static str>,
+    ) {
+        let given = name.to_ascii_lowercase();
+        let distance = |key: &str| strsim::levenshtein(&given, &key.to_ascii_lowercase());
+        let (edits, nearest) = known
+            .map(|key| (distance(key), key))
+            .min()
+            .unwrap_or_default();
+        let text = if edits * 2 <= nearest.len() {
+            self.failed.insert(format!("{at}{nearest}"));
+            format!("unknown key; did you mean {nearest}?")
+        } else {
+            format!("unknown key; the nearest known key is {nearest}")
+        };
+        self.reject(format!("{at}{}", printable(name)), &text);
+    }
+
     /// Records a conflict between `keys`, under the path of the first.
-    pub(super) fn conflict(&mut self, section: &str, keys: &[&str], text: &str) {
-        let path = |key: &&str| format!("{section}:{key}");
-        if !keys.iter().any(|key| self.failed.contains(&path(key))) {
-            self.lines.push(format!("{section}:{}: {text}", keys[0]));
+    pub(super) fn conflict(&mut self, at: &str, keys: &[&str], text: &str) {
+        if !keys
+            .iter()
+            .any(|key| self.failed.contains(&format!("{at}{key}")))
+        {
+            self.lines.push(format!("{at}{}: {text}", keys[0]));
         }
     }
 
@@ -41,21 +71,32 @@ impl Problems {
     }
 }
 
-/// Formats the error for an invalid value, including the allowed values.
-pub(super) fn not_allowed<S>(key: &SettingKey<S>, value: &str) -> String {
-    let value = if key.is_secret {
-        MASK.into()
-    } else {
-        printable(value)
-    };
-    let unit = match (key.unit)() {
-        "" => String::new(),
-        unit => format!(" ({unit})"),
-    };
-    format!(
-        "\"{value}\" is not allowed; expected {}{unit}",
-        (key.allowed)()
-    )
+/// Returns whether two names differ, but only in case and punctuation, which environment variables do not preserve.
+pub(super) fn are_lookalikes(a: &str, b: &str) -> bool {
+    let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '.', ':'], "_");
+    a != b && plain(a) == plain(b)
+}
+
+/// Fails if `name` has no entry in `section`, but one of the `listed` entries was probably meant for it.
+pub(super) fn check_spelling(
+    section: &str,
+    noun: &str,
+    name: &str,
+    listed: &[String],
+) -> Result<()> {
+    match listed.iter().find(|entry| are_lookalikes(entry, name)) {
+        Some(entry) if !listed.iter().any(|entry| entry == name) => Err(Error::config(format!(
+            "{section}.{}: does not apply to {noun} {name:?}, which is spelled differently; \
+             correct the spelling, or give {name:?} an entry of its own",
+            printable(entry)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the path prefix of an entry's keys, such as `topics.orders.`.
+pub(super) fn entry_path(section: &str, name: &str) -> String {
+    format!("{section}.{}.", printable(name))
 }
 
 /// Escapes and truncates user input for a single-line message.

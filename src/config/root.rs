@@ -4,14 +4,15 @@ use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
     codec::{
-        ADDRESS, FLAG, Integer, Opt, PASSWORD, PEM, PREFIX, STRING, SettingCodec, choice, millis,
+        ADDRESS, DAY, HOUR, MILLISECOND, Opt, PASSWORD, PEM, PREFIX, SECOND, STRING, SettingCodec,
+        duration, size,
     },
-    compat::Defaults,
     consumer::ConsumerSettings,
     credentials::{Credentials, CredentialsProvider},
-    producer::ProducerSettings,
+    problem::check_spelling,
+    publisher::PublisherSettings,
     secret::{Secret, SecretBytes},
-    section::{Section, SettingOrigin},
+    section::Section,
     tls::{PemSource, TlsOptions},
     topic::{TopicSettings, WhenFull},
     url::{Address, ConnectOptions, ConnectionString},
@@ -24,124 +25,95 @@ use crate::{
 section! {
     /// The complete configuration of a service.
     ///
-    /// Settings come from a file ([`from_json_file`](Self::from_json_file)), the environment
-    /// ([`overlay_env`](Self::overlay_env)) and setters. Setters override the environment, which
-    /// overrides the file, regardless of the order in which they are applied. Assigning a field
-    /// directly does not give it this precedence. Opening a connection validates the settings with
+    /// `Settings` implements `Deserialize`, so it can be a field of an application's configuration. Each setting has
+    /// the same name as a key, a field and a setter. Opening a connection validates the settings with
     /// [`check`](Self::check).
     ///
     /// ```
     /// use streamlane::Settings;
-    /// use streamlane::config::ConsumerSettings;
     ///
-    /// let settings = Settings::from_json(r#"{ "Streams": { "ConnectionString": "localhost:6379" } }"#)?
-    ///     .with_consumer(ConsumerSettings::new("orders").batch_size(500));
-    /// assert!(settings.check()?.is_empty());
-    /// # Ok::<(), streamlane::Error>(())
+    /// let settings: Settings = toml::from_str(r#"
+    ///     url = "redis://localhost:6379"
+    ///
+    ///     [consumers.billing]
+    ///     topic = "orders"
+    ///     commit_interval = "250ms"
+    /// "#)?;
+    /// assert!(settings.key_prefix("shop:").check()?.is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     #[doc = include_str!("keys.md")]
-    pub struct Settings in Root {
-        /// The server address: a URL (`redis://host:6379/0`) or
-        /// `host:port,password=...,connectTimeout=1500`. Comma-separated hosts are sentinels, nodes of
-        /// one cluster, or a primary and its replicas. Required. Alias: `Url`.
-        connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ADDRESS),
-            set(text: impl Into<ConnectionString>) Some(text.into());
-        /// The ACL user name. Overrides the connection string.
-        username: Option<String> = None, "Username", Opt(STRING),
-            set(name: impl Into<String>) Some(name.into());
-        /// The password. Overrides the connection string. Never printed.
-        password: Option<Secret> = None, "Password", Opt(PASSWORD),
-            set(text: impl Into<Secret>) Some(text.into());
-        /// The database number. Overrides the connection string. If neither sets it, 0 is used.
-        database: Option<u32> = None, "Database", Opt(Integer("", 0, i32::MAX as u32)),
-            set(n: u32) Some(n);
+    pub struct Settings in "" {
+        /// The server address: a URL (`redis://user:password@host:6379/0`) or `host:port,password=...`.
+        /// Comma-separated hosts are sentinels, nodes of one cluster, or a primary and its replicas. Required.
+        url: Option<ConnectionString> = None, Opt(ADDRESS), set(url: impl Into<ConnectionString>) Some(url.into());
+        /// The password. Overrides the one in `url`, which can then be `redis://user:@host`. Never printed.
+        password: Option<Secret> = None, Opt(PASSWORD), set(text: impl Into<Secret>) Some(text.into());
         /// The CA certificates that TLS servers are verified with. If unset, the system's root
         /// certificates are used.
-        tls_ca: Option<PemSource> = None, "Tls:Ca", Opt(PEM),
-            set(pem: impl Into<PemSource>) Some(pem.into());
+        tls_ca: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
         /// The client certificate for mutual TLS, followed by any intermediate certificates.
-        tls_certificate: Option<PemSource> = None, "Tls:Certificate", Opt(PEM),
-            set(pem: impl Into<PemSource>) Some(pem.into());
+        tls_certificate: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
         /// The unencrypted private key of the client certificate. Never printed.
-        tls_key: Option<PemSource> = None, "Tls:Key", Opt(PEM),
-            set(pem: impl Into<PemSource>) Some(pem.into());
-        /// The name that every server's certificate must have. Overrides the connection string's
-        /// `sslHost`. If neither is set, each server's own host name or IP address is used.
-        tls_server_name: Option<String> = None, "Tls:ServerName", Opt(STRING),
-            set(name: impl Into<String>) Some(name.into());
-        /// The default consumer name. If unset, the executable's name without its extension is
-        /// used.
-        consumer: Option<String> = None, "Consumer", Opt(STRING),
-            set(name: impl Into<String>) Some(name.into());
-        /// The prefix of every Redis key, used verbatim. Must be the same for all services that
-        /// share topics.
-        key_prefix: String = DEFAULT_PREFIX.into(), "KeyPrefix", PREFIX,
-            set(text: impl Into<String>) text.into();
-        /// The defaults for failed messages and full topics. `Lossless` discards no message.
-        /// `RedisEvents` skips failed messages, and selects `DropOldest` for `WhenFull`.
-        defaults: Defaults = Defaults::Lossless, "Defaults", choice::<Defaults>();
-        /// Whether topics may set `Trim` to `None` and grow without limit.
-        allow_untrimmed: bool = false, "AllowUntrimmed", FLAG;
-        /// Timeout for connecting to one server, including the handshake. If unset, the connection
-        /// string's `connectTimeout` is used when present.
-        connect_timeout: Duration = Duration::from_secs(5), "ConnectTimeoutMs", millis(1, 600_000);
-        /// The instance name, shown to operators and stored in leases. It should be unique among a
+        tls_key: Option<PemSource> = None, Opt(PEM), set(pem: impl Into<PemSource>) Some(pem.into());
+        /// The name of consumers that have none of their own. If unset, the executable's name without its extension
+        /// is used.
+        consumer_name: Option<String> = None, Opt(STRING), set(name: impl Into<String>) Some(name.into());
+        /// The name of this process, shown to operators and stored in leases. It should be unique among a
         /// consumer's instances and stable across restarts. Defaults to the `POD_NAME` environment
         /// variable, or else the host name with a random instance ID.
-        pod_name: Option<String> = None, "PodName", Opt(STRING), set(name: impl Into<String>) Some(name.into());
+        instance_name: Option<String> = None, Opt(STRING), set(name: impl Into<String>) Some(name.into());
+        /// The prefix of every Redis key, used verbatim. Must be the same for all services that
+        /// share topics.
+        key_prefix: String = DEFAULT_PREFIX.into(), PREFIX, set(text: impl Into<String>) text.into();
+        /// Timeout for connecting to one server, including the handshake. If unset, the `connectTimeout` option of
+        /// `url` is used when present.
+        connect_timeout: Duration = 5 * SECOND, duration(MILLISECOND, 600 * SECOND);
         /// Total timeout for one publish call. Reconnects are a second apart, so with less than 1.5
         /// s a call just after an outage may fail without an attempt.
-        publish_timeout: Duration = Duration::from_secs(5), "PublishTimeoutMs",
-            millis(1, 3_600_000);
-        /// How long startup waits for a server that is reachable but not ready, for example while
-        /// it loads its data or fails over.
-        start_timeout: Duration = Duration::from_mins(1), "StartTimeoutMs",
-            millis(1, 86_400_000);
-        /// How often each topic's partition count is refreshed. Publishers and consumers start
-        /// using new partitions within this time.
-        topic_refresh: Duration = Duration::from_secs(5), "TopicRefreshMs", millis(10, 3_600_000);
-        /// How often lag and pending entries are sampled for health checks and metrics. Sampling
-        /// slows down if the queries take long, for example with large messages.
-        sample_interval: Duration = Duration::from_secs(15), "SampleIntervalMs", millis(1000, 3_600_000);
+        publish_timeout: Duration = 5 * SECOND, duration(MILLISECOND, HOUR);
         /// Maximum message size. Larger messages are rejected before sending.
-        max_message_bytes: u32 = 64 << 20, "MaxMessageBytes", Integer("bytes", 1, 512 << 20);
+        max_message_bytes: u32 = 64 << 20, size(1u32, 512 << 20);
+    }
+    internal {
+        /// How long startup waits for a server that is reachable but not ready.
+        start_timeout: Duration = 60 * SECOND, duration(MILLISECOND, DAY);
+        /// How often each topic's partition count and limits are refreshed.
+        topic_refresh: Duration = 5 * SECOND, duration(10 * MILLISECOND, HOUR);
+        /// How often lag and pending entries are sampled for health checks and metrics.
+        sample_interval: Duration = 15 * SECOND, duration(SECOND, HOUR);
     }
     plus {
         /// Topics by name. Those not listed have the defaults.
         pub topics: BTreeMap<String, TopicSettings>,
         /// The consumers of this service.
         pub consumers: Vec<ConsumerSettings>,
-        /// The topics this service publishes to.
-        pub producers: Vec<ProducerSettings>,
-        /// The environment name. `Development` allows `Trim` to be `None`. Defaults to
-        /// `ASPNETCORE_ENVIRONMENT`, then `DOTNET_ENVIRONMENT`, then `Production`.
-        pub environment: Option<String>,
-        /// Warnings from loading. [`check`](Self::check) also returns them.
-        pub warnings: Vec<String>,
+        /// The buffered publishers of this service.
+        pub publishers: Vec<PublisherSettings>,
+        /// Set by the importer. Applies to topics and consumers that are not listed too.
+        pub(crate) has_redis_events_defaults: bool,
+        pub(super) import_warnings: Vec<String>,
         provider: Option<CredentialsProvider>,
     }
 }
 
 impl Settings {
-    /// Parses the connection string. `Username`, `Password` and `Database` override its values.
+    /// Parses `url`, and adds the credentials and TLS settings.
     pub(crate) fn connect_options(&self) -> Result<ConnectOptions> {
-        let Some(text) = &self.connection_string else {
+        let Some(text) = &self.url else {
             return Err(Error::config(
-                "Streams:ConnectionString: no server is configured; use redis://host:6379 or \
-                 host:port,password=…",
+                "url: no server is configured; use redis://host:6379 or host:port,password=…",
             ));
         };
         let mut options = ConnectOptions::parse(text.reveal())?;
-        options.username = self.username.clone().or(options.username);
-        options.db = self.database.unwrap_or(options.db);
         if let Some(password) = &self.password {
             options.password = Some(SecretBytes::new(password.reveal().as_bytes()));
         }
         if self.provider.is_some() && options.password.is_some() {
             return Err(Error::config(
-                "a credentials provider and a password are both set; remove the password from \
-                 Streams:Password and Streams:ConnectionString",
+                "a credentials provider and a password are both set; remove the password \
+                 setting and any password in url",
             ));
         }
         options.provider.clone_from(&self.provider);
@@ -151,12 +123,12 @@ impl Settings {
 
     fn tls_options(&self, url: &ConnectOptions) -> Result<Option<TlsOptions>, &'static str> {
         if self.tls_certificate.is_some() != self.tls_key.is_some() {
-            return Err("Streams:Tls:Certificate and Streams:Tls:Key must be set together");
+            return Err("tls_certificate and tls_key must be set together");
         }
         let tls = TlsOptions {
             ca: self.tls_ca.clone(),
             identity: self.tls_certificate.clone().zip(self.tls_key.clone()),
-            server_name: self.tls_server_name.clone().or(url.ssl_host.clone()),
+            server_name: url.ssl_host.clone(),
         };
         match (&url.tls, &url.addresses[0]) {
             (None, _) if tls == TlsOptions::default() => Ok(None),
@@ -164,7 +136,7 @@ impl Settings {
                 Err("TLS is not available on a Unix socket; use a TCP address")
             }
             (None, _) => Err(
-                "Streams:Tls or sslHost is set, but the connection would be plaintext; use \
+                "tls_ca, tls_certificate or sslHost is set, but the connection would be plaintext; use \
                  rediss:// or ssl=true",
             ),
             _ if cfg!(feature = "tls") => Ok(Some(tls)),
@@ -176,7 +148,7 @@ impl Settings {
     ///
     /// The callback runs on a background thread, for each connection attempt and halfway to the
     /// [expiry](Credentials::expires_at) of its result. Cache the token if fetching it is slow. If
-    /// the callback fails, panics or takes over half of `ConnectTimeoutMs`, its previous result is
+    /// the callback fails, panics or takes over half of `connect_timeout`, its previous result is
     /// used until that expires. Its errors are logged, so they must not contain secrets.
     ///
     /// Cannot be combined with a fixed password. See the [security guide](crate::guide::security).
@@ -206,23 +178,16 @@ impl Settings {
         self
     }
 
-    /// Adds a topic this service publishes to.
+    /// Appends a buffered publisher's entry.
     #[must_use]
-    pub fn with_producer(mut self, producer: ProducerSettings) -> Self {
-        self.producers.push(producer);
+    pub fn with_publisher(mut self, publisher: PublisherSettings) -> Self {
+        self.publishers.push(publisher);
         self
     }
 
-    /// Sets the environment name, overriding environment variables.
-    #[must_use]
-    pub fn environment(mut self, name: impl Into<String>) -> Self {
-        self.environment = Some(name.into());
-        self
-    }
-
-    /// Applies the connection string's `connectTimeout`, unless `ConnectTimeoutMs` is set.
+    /// Applies the `connectTimeout` option of `url`, unless `connect_timeout` is set.
     pub(crate) fn apply_connect_timeout(&mut self, configured: Option<Duration>) {
-        if let Some(timeout) = configured.filter(|_| !self.is_set("ConnectTimeoutMs")) {
+        if let Some(timeout) = configured.filter(|_| !self.is_set("connect_timeout")) {
             self.connect_timeout = timeout;
         }
     }
@@ -230,110 +195,57 @@ impl Settings {
     /// Returns a topic's settings, or the defaults if it is not listed.
     pub fn topic(&self, name: &str) -> TopicSettings {
         let mut topic = self.topics.get(name).cloned().unwrap_or_default();
-        if self.defaults == Defaults::RedisEvents && !topic.has_existing_streams() {
+        if self.has_redis_events_defaults && !topic.has_existing_streams() {
             topic.when_full.get_or_insert(WhenFull::DropOldest);
         }
         topic
     }
 
-    /// Returns the `Consumers` entry for `topic`, or the defaults, with the consumer name resolved.
+    /// Returns the consumer entry with this topic and name, or the defaults.
     ///
     /// # Errors
     ///
-    /// Fails if more than one entry reads the topic.
-    pub fn consumer_for(&self, topic: &str) -> Result<ConsumerSettings> {
-        let mut found = self
-            .consumers
-            .iter()
-            .enumerate()
-            .filter(|(_, c)| c.topic == topic);
-        match (found.next(), found.next()) {
-            (Some((i, _)), Some((j, _))) => Err(Error::config(format!(
-                "Streams:Consumers[{i}] and Streams:Consumers[{j}] both read topic {topic:?}: \
-                 choose one by its index or its consumer name"
-            ))),
-            (Some((_, entry)), None) => Ok(self.with_resolved_name(entry.clone())),
-            (None, _) => Ok(self.with_resolved_name(ConsumerSettings::new(topic))),
-        }
-    }
-
-    /// Returns the `Consumers` entry with this topic and name, or the defaults.
-    pub fn consumer_named(&self, topic: &str, name: &str) -> ConsumerSettings {
-        self.consumers
-            .iter()
-            .map(|c| self.with_resolved_name(c.clone()))
-            .find(|c| c.topic == topic && c.consumer.as_deref() == Some(name))
-            .unwrap_or_else(|| ConsumerSettings::new(topic).consumer(name))
-    }
-
-    /// Returns the `Consumers` entry at `index`, with the consumer name resolved.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `index` is out of range.
-    pub fn consumer_at(&self, index: usize) -> Result<ConsumerSettings> {
-        let entry = self.consumers.get(index).ok_or_else(|| {
-            let count = match self.consumers.len() {
-                0 => "no entries".into(),
-                1 => "1 entry".into(),
-                n => format!("{n} entries"),
+    /// Fails if there is no `name` and several entries read the topic, or if an entry's name is a misspelling of `name`.
+    pub(crate) fn consumer_for(&self, topic: &str, name: Option<&str>) -> Result<ConsumerSettings> {
+        let entries: Vec<_> = self.consumers.iter().filter(|c| c.topic == topic).collect();
+        let names: Vec<_> = entries.iter().map(|c| self.name_of(c)).collect();
+        let Some(name) = name else {
+            return match entries[..] {
+                [] => Ok(ConsumerSettings::new(topic)),
+                [entry] => Ok(entry.clone()),
+                _ => Err(Error::config(format!(
+                    "the consumers {names:?} all read topic {topic:?}; choose one with `name`"
+                ))),
             };
-            Error::config(format!(
-                "Streams:Consumers[{index}]: there is no such consumer, Streams:Consumers has {count}"
-            ))
-        })?;
-        Ok(self.with_resolved_name(entry.clone()))
+        };
+        check_spelling("consumers", "consumer", name, &names)?;
+        let entry = names
+            .iter()
+            .position(|n| n == name)
+            .map(|i| entries[i].clone());
+        Ok(entry.unwrap_or_else(|| ConsumerSettings::new(topic).name(name)))
     }
 
-    /// Returns the `Producers` entry for `topic`, or the defaults.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the entry's `Buffered` conflicts with `buffered`. The error names the setting's
-    /// source and `call`.
-    pub(crate) fn producer_for(
-        &self,
-        topic: &str,
-        buffered: bool,
-        call: &str,
-    ) -> Result<ProducerSettings> {
-        let mut entries = self.producers.iter().enumerate();
-        let Some((i, entry)) = entries.find(|(_, p)| p.topic == topic) else {
-            return Ok(ProducerSettings::new(topic));
-        };
-        let configured = match entry.buffered {
-            Some(configured) if configured != buffered => configured,
-            _ => return Ok(entry.clone()),
-        };
-        let source = match entry.origins().of("Buffered") {
-            Some(SettingOrigin::File) => "the settings file",
-            Some(SettingOrigin::Environment) => "the environment",
-            Some(SettingOrigin::Code) | None => "code",
-        };
-        Err(Error::config(format!(
-            "Streams:Producers[{i}]:Buffered is {configured} in {source}, which conflicts with \
-             {call}({topic:?}); change one of them, or remove Buffered to allow both"
-        )))
+    /// Returns the publisher entry for `topic`, or the defaults.
+    pub(crate) fn publisher_for(&self, topic: &str) -> PublisherSettings {
+        let entry = self.publishers.iter().find(|p| p.topic == topic).cloned();
+        entry.unwrap_or_else(|| PublisherSettings::new(topic))
     }
 
-    /// Returns the default consumer name: `Consumer` if set, otherwise the executable's name.
+    /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.
     pub fn default_consumer_name(&self) -> String {
-        let given = self.consumer.clone().filter(|name| !name.trim().is_empty());
+        let given = self
+            .consumer_name
+            .clone()
+            .filter(|name| !name.trim().is_empty());
         given.unwrap_or_else(executable)
     }
 
     /// Returns an entry's effective consumer name.
     pub(crate) fn name_of(&self, entry: &ConsumerSettings) -> String {
-        let own = entry
-            .consumer
-            .clone()
-            .filter(|name| !name.trim().is_empty());
-        own.unwrap_or_else(|| self.default_consumer_name())
-    }
-
-    fn with_resolved_name(&self, mut entry: ConsumerSettings) -> ConsumerSettings {
-        entry.consumer = Some(self.name_of(&entry));
-        entry
+        let own = entry.name.clone().filter(|name| !name.trim().is_empty());
+        own.or_else(|| entry.table_name.clone())
+            .unwrap_or_else(|| self.default_consumer_name())
     }
 }
 
@@ -349,66 +261,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffered_conflict_names_setting_and_call() {
-        let s = Settings::from_json(
-            r#"{ "Streams": { "Producers": [
-                { "Topic": "open", "MaxBatch": 7 }, { "Topic": "direct", "Buffered": false },
-                { "Topic": "waits", "Buffered": true } ] } }"#,
-        )
-        .unwrap()
-        .with_producer(ProducerSettings::new("code").buffered(true));
-        let lookup = |topic: &str, buffered| s.producer_for(topic, buffered, "streams.say");
-        assert_eq!(lookup("open", true).unwrap().max_batch, 7);
-        assert_eq!(
-            lookup("other", true).unwrap(),
-            ProducerSettings::new("other")
-        );
-        for (topic, agreed) in [("direct", false), ("waits", true), ("code", true)] {
-            assert!(lookup(topic, agreed).is_ok(), "{topic}");
-            assert!(lookup("open", agreed).is_ok() && lookup("other", agreed).is_ok());
-        }
-        for (topic, wanted, texts) in [
-            ("direct", true, ["Producers[1]:Buffered is false", "file"]),
-            ("waits", false, ["Producers[2]:Buffered is true", "file"]),
-            ("code", false, ["Producers[3]:Buffered is true", "code"]),
-        ] {
-            let text = lookup(topic, wanted).unwrap_err().to_string();
-            let call = format!("streams.say({topic:?})");
-            for part in [texts[0], texts[1], &call] {
-                assert!(text.contains(part), "{part} in {text}");
-            }
-        }
-    }
-
-    #[test]
-    fn consumers_are_found_by_topic_name_and_index() {
+    fn consumers_are_found_by_topic_and_name() {
         let s = Settings::default()
-            .consumer("svc")
+            .consumer_name("svc")
             .with_consumer(ConsumerSettings::new("a").batch_size(1))
-            .with_consumer(ConsumerSettings::new("b").consumer("x").batch_size(2))
+            .with_consumer(ConsumerSettings::new("b").name("x").batch_size(2))
             .with_consumer(ConsumerSettings::new("b").batch_size(3));
-        let a = s.consumer_for("a").unwrap();
-        assert_eq!((a.batch_size, a.consumer.as_deref()), (1, Some("svc")));
-        let other = s.consumer_for("c").unwrap();
-        assert_eq!((&*other.topic, other.batch_size), ("c", 100));
-        let e = s.consumer_for("b").unwrap_err().to_string();
-        assert!(
-            e.contains("Consumers[1]") && e.contains("Consumers[2]"),
-            "{e}"
-        );
-        assert_eq!(s.consumer_named("b", "x").batch_size, 2);
-        assert_eq!(s.consumer_named("b", "svc").batch_size, 3);
-        assert_eq!(s.consumer_named("b", "y").batch_size, 100);
-        assert_eq!(s.consumer_at(2).unwrap().batch_size, 3);
-        let e = s.consumer_at(3).unwrap_err().to_string();
-        assert!(e.contains("Consumers[3]") && e.contains("3 entries"), "{e}");
+        for (topic, name, found) in [
+            ("a", None, ("svc", 1)),
+            ("c", None, ("svc", 100)),
+            ("b", Some("x"), ("x", 2)),
+            ("b", Some("svc"), ("svc", 3)),
+            ("b", Some("y"), ("y", 100)),
+        ] {
+            let entry = s.consumer_for(topic, name).unwrap();
+            assert_eq!((&*s.name_of(&entry), entry.batch_size), found);
+            assert_eq!(entry.topic, topic);
+        }
+        for (name, text) in [
+            (None, r#"["x", "svc"]"#),
+            (Some("X"), "consumers.x: does not apply"),
+        ] {
+            let e = s.consumer_for("b", name).unwrap_err().to_string();
+            assert!(e.contains(text), "{e}");
+        }
     }
 
     #[test]
     fn consumer_name_defaults_to_executable_name() {
         let s = Settings::default();
         assert!(s.default_consumer_name().starts_with("streamlane"));
-        assert_eq!(s.consumer(" ").default_consumer_name(), executable());
+        assert_eq!(s.consumer_name(" ").default_consumer_name(), executable());
     }
 
     #[test]
@@ -421,7 +304,7 @@ mod tests {
     #[test]
     fn debug_output_hides_secrets() {
         let s = Settings::default()
-            .connection_string("redis://u:hunter2@h")
+            .url("redis://u:hunter2@h")
             .password("hunter2");
         assert!(!format!("{s:?} {s:#?}").contains("hunter2"));
     }

@@ -1,209 +1,188 @@
 //! The [`section!`] macro, which generates a settings struct, its defaults, setters and key table
 //! from one declaration.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-/// The source of a value, in increasing order of precedence.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum SettingOrigin {
-    File,
-    Environment,
-    Code,
-}
-
-/// Records which keys were set and by which source. Always compares equal, so that sections compare
-/// by value.
+/// The keys that were set explicitly. Always compares equal, so that sections compare by value.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Origins(BTreeMap<&'static str, SettingOrigin>);
+pub(crate) struct ExplicitKeys(pub(super) BTreeSet<&'static str>);
 
-impl Origins {
-    pub(crate) fn of(&self, key: &str) -> Option<SettingOrigin> {
-        self.0.get(key).copied()
-    }
-
-    pub(crate) fn clear(&mut self, key: &str) {
-        self.0.remove(key);
-    }
-
-    pub(crate) fn set(&mut self, key: &'static str, origin: SettingOrigin) {
-        self.0.insert(key, origin);
-    }
-}
-
-impl PartialEq for Origins {
+impl PartialEq for ExplicitKeys {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum SectionKind {
-    Root,
-    Topics,
-    Consumers,
-    Producers,
-}
-
-impl SectionKind {
-    /// Returns the section's path, with a placeholder for the topic name or index.
-    pub(crate) fn pattern(self) -> &'static str {
-        match self {
-            Self::Root => "Streams",
-            Self::Topics => "Streams:Topics:<topic>",
-            Self::Consumers => "Streams:Consumers[n]",
-            Self::Producers => "Streams:Producers[n]",
-        }
-    }
-}
-
-/// Metadata and accessors for one setting. Values are strings, to support environment variables and
-/// quoted JSON numbers.
+/// Metadata and accessors for one setting. Values are strings, as they are in environment variables.
 pub(crate) struct SettingKey<S> {
-    /// The name within its section. Colons separate nested names.
+    /// The name of the key, the field and the setter.
     pub(crate) name: &'static str,
-    pub(crate) alias: Option<&'static str>,
-    /// The field of `S` that holds it.
-    #[cfg(test)]
-    pub(crate) field: &'static str,
     pub(crate) description: &'static str,
-    pub(crate) unit: fn() -> &'static str,
     pub(crate) allowed: fn() -> String,
-    pub(crate) is_list: bool,
-    pub(crate) is_secret: bool,
-    /// Sets the value, or the list item at an index. Returns `false` if the value is invalid.
-    pub(crate) put: fn(&mut S, Option<usize>, &str) -> bool,
+    /// Sets the value from one string, or a list from its items. Returns `false` if the value is invalid.
+    pub(crate) put: fn(&mut S, &[String]) -> bool,
     /// Returns one string per value or list item, and none if unset.
     pub(crate) get: fn(&S) -> Vec<String>,
     /// Like `get`, with secrets masked.
     pub(crate) show: fn(&S) -> Vec<String>,
 }
 
-impl<S> SettingKey<S> {
-    /// Returns the name, then the alias.
-    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
-        [self.name].into_iter().chain(self.alias)
-    }
-}
-
 /// A struct of settings made by [`section!`].
 pub(crate) trait Section: Default + 'static {
-    const KIND: SectionKind;
+    /// The prefix of its keys in a file, with a placeholder for the entry's name.
+    const PATH: &'static str;
     const KEYS: &'static [SettingKey<Self>];
+    /// Values that are not settings. This crate's tool and tests, and the RedisEvents importer, change them.
+    const INTERNAL_KEYS: &'static [SettingKey<Self>];
 
-    fn origins(&self) -> &Origins;
-    fn origins_mut(&mut self) -> &mut Origins;
+    fn explicit(&self) -> &ExplicitKeys;
+    fn explicit_mut(&mut self) -> &mut ExplicitKeys;
+
+    fn all_keys() -> impl Iterator<Item = &'static SettingKey<Self>> {
+        Self::KEYS.iter().chain(Self::INTERNAL_KEYS)
+    }
 
     /// Returns whether the key was set explicitly, even to its default.
     fn is_set(&self, name: &str) -> bool {
-        let key = Self::KEYS.iter().find(|k| k.name == name);
+        let key = Self::all_keys().find(|k| k.name == name);
         debug_assert!(key.is_some(), "unknown setting {name}");
         key.is_some_and(|key| {
             let value = (key.get)(self);
-            // A directly assigned field has no recorded origin.
+            // A directly assigned field is not recorded.
             !value.is_empty()
-                && (self.origins().of(name).is_some() || value != (key.get)(&Self::default()))
+                && (self.explicit().0.contains(name) || value != (key.get)(&Self::default()))
         })
+    }
+
+    /// Sets a key explicitly. Returns `false` if the value is invalid.
+    fn put(&mut self, key: &SettingKey<Self>, values: &[String]) -> bool {
+        self.explicit_mut().0.insert(key.name);
+        (key.put)(self, values)
     }
 }
 
 /// Declares a settings struct.
 ///
-/// Each row is `field: Type = default, "Key" | "Alias", codec, set(argument: Type) conversion;`,
-/// where the alias and `set` are optional. A row's doc comment also appears in the settings table.
-/// Fields under `plus` are not settings keys.
+/// Each row is `field: Type = default, codec, set(argument: Type) conversion;`, where `set` is optional. A row's
+/// doc comment also appears in the settings table. Rows under `internal` have a hidden setter and cannot be loaded.
+/// Fields under `plus` have neither a key nor a setter.
 macro_rules! section {
     (
         $(#[$attr:meta])*
-        pub struct $name:ident in $kind:ident {
+        pub struct $name:ident in $path:literal {
             $(
                 $(#[doc = $doc:literal])+
-                $field:ident: $ty:ty = $default:expr, $key:literal $(| $alias:literal)?, $codec:expr
+                $field:ident: $ty:ty = $default:expr, $codec:expr
                     $(, set($arg:ident: $argty:ty) $conv:expr)?;
             )*
         }
-        $(plus { $( $(#[$pattr:meta])* $pvis:vis $pfield:ident: $pty:ty, )* })?
+        internal {
+            $( $(#[doc = $idoc:literal])+ $ifield:ident: $ity:ty = $idefault:expr, $icodec:expr; )*
+        }
+        plus { $( $(#[$pattr:meta])* $pvis:vis $pfield:ident: $pty:ty, )* }
     ) => {
         $(#[$attr])*
         #[derive(Clone, Debug, PartialEq)]
         pub struct $name {
             $( $(#[doc = $doc])+ pub $field: $ty, )*
-            $( $( $(#[$pattr])* $pvis $pfield: $pty, )* )?
-            origins: $crate::config::Origins,
+            $( $(#[doc = $idoc])+ #[doc(hidden)] pub $ifield: $ity, )*
+            $( $(#[$pattr])* $pvis $pfield: $pty, )*
+            explicit: super::section::ExplicitKeys,
         }
 
         impl Default for $name {
             fn default() -> Self {
                 Self {
                     $( $field: $default, )*
-                    $( $( $pfield: Default::default(), )* )?
-                    origins: Default::default(),
+                    $( $ifield: $idefault, )*
+                    $( $pfield: Default::default(), )*
+                    explicit: Default::default(),
                 }
             }
         }
 
         impl $name {
-            $( section!(@setter $key, $field, $ty $(, $arg, $argty, $conv)?); )*
+            $( section!(
+                @setter doc = concat!("Sets [`", stringify!($field), "`](field@Self::", stringify!($field), ")."),
+                $field, $ty $(, $arg, $argty, $conv)?
+            ); )*
+            $( section!(@setter doc(hidden), $ifield, $ity); )*
         }
 
-        impl $crate::config::Section for $name {
-            const KIND: $crate::config::SectionKind = $crate::config::SectionKind::$kind;
-            const KEYS: &'static [$crate::config::SettingKey<Self>] = &[
-                $( $crate::config::SettingKey {
-                    name: $key,
-                    alias: section!(@alias $($alias)?),
-                    #[cfg(test)]
-                    field: stringify!($field),
-                    description: concat!($($doc),+),
-                    unit: || $codec.unit(),
-                    allowed: || $codec.allowed(),
-                    is_list: $crate::config::is_list(&$codec),
-                    is_secret: $crate::config::is_secret(&$codec),
-                    put: |s, item, text| $codec.put(&mut s.$field, item, text),
-                    get: |s| $codec.write(&s.$field),
-                    show: |s| $codec.show(&s.$field),
-                }, )*
-            ];
+        impl super::section::Section for $name {
+            const PATH: &'static str = $path;
+            const KEYS: &'static [super::section::SettingKey<Self>] =
+                &[$( section!(@key $field, $codec, $($doc)+) ),*];
+            const INTERNAL_KEYS: &'static [super::section::SettingKey<Self>] =
+                &[$( section!(@key $ifield, $icodec, $($idoc)+) ),*];
 
-            fn origins(&self) -> &$crate::config::Origins {
-                &self.origins
+            fn explicit(&self) -> &super::section::ExplicitKeys {
+                &self.explicit
             }
 
-            fn origins_mut(&mut self) -> &mut $crate::config::Origins {
-                &mut self.origins
+            fn explicit_mut(&mut self) -> &mut super::section::ExplicitKeys {
+                &mut self.explicit
             }
         }
     };
-    (@alias) => { None };
-    (@alias $alias:literal) => { Some($alias) };
-    (@setter $key:literal, $field:ident, $ty:ty) => {
-        section!(@setter $key, $field, $ty, value, $ty, value);
+    (@key $field:ident, $codec:expr, $($doc:literal)+) => {
+        super::section::SettingKey {
+            name: stringify!($field),
+            description: concat!($($doc),+),
+            allowed: || $codec.allowed(),
+            put: |s, values| $codec.read_all(values).map(|value| s.$field = value).is_some(),
+            get: |s| $codec.write(&s.$field),
+            show: |s| $codec.show(&s.$field),
+        }
     };
-    (@setter $key:literal, $field:ident, $ty:ty, $arg:ident, $argty:ty, $conv:expr) => {
-        #[doc = concat!("Sets `", $key, "`, overriding the settings file and the environment.")]
+    (@setter $doc:meta, $field:ident, $ty:ty) => {
+        section!(@setter $doc, $field, $ty, value, $ty, value);
+    };
+    (@setter $doc:meta, $field:ident, $ty:ty, $arg:ident, $argty:ty, $conv:expr) => {
+        #[$doc]
         #[must_use]
         pub fn $field(mut self, $arg: $argty) -> Self {
             self.$field = $conv;
-            self.origins.set($key, $crate::config::SettingOrigin::Code);
+            self.explicit.0.insert(stringify!($field));
             self
         }
     };
 }
 
-/// Declares an enum whose variant names are the allowed values of a setting.
+/// Declares an enum whose variants are the allowed values of a setting. It displays as, and parses from, their names.
 macro_rules! choices {
     (
         $(#[$attr:meta])*
-        pub enum $name:ident { $( $(#[$vattr:meta])* $variant:ident $(| $alias:literal)?, )+ }
+        pub enum $name:ident { $( $(#[$vattr:meta])* $variant:ident = $text:literal, )+ }
     ) => {
         $(#[$attr])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         #[non_exhaustive]
         pub enum $name { $( $(#[$vattr])* $variant, )+ }
 
-        impl $crate::config::Named for $name {
-            const ALL: &'static [(&'static str, Self)] =
-                &[$( (stringify!($variant), Self::$variant) ),+];
-            const ALIASES: &'static [(&'static str, Self)] = &[$($( ($alias, Self::$variant), )?)+];
+        impl $name {
+            pub(super) const CODEC: super::codec::Scalar<Self> = super::codec::Scalar {
+                allowed: || format!("one of {}", [$($text),+].join(", ")),
+                read: |text| match text.trim() {
+                    $( $text => Some(Self::$variant), )+
+                    _ => None,
+                },
+            };
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(match self { $( Self::$variant => $text, )+ })
+            }
+        }
+
+        impl std::str::FromStr for $name {
+            type Err = crate::Error;
+
+            fn from_str(text: &str) -> crate::Result<Self> {
+                let expected = || crate::Error::config(format!("expected {}", (Self::CODEC.allowed)()));
+                (Self::CODEC.read)(text).ok_or_else(expected)
+            }
         }
     };
 }

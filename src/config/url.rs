@@ -391,12 +391,13 @@ impl ConnectOptions {
                 let password = decode("parameter sentinelPassword", value)?;
                 self.sentinel.password = Some(SecretBytes::new(password));
             }
+            "sslHost" => self.ssl_host = Some(decode_utf8("parameter sslHost", value)?),
             // The client chooses the protocol version itself.
             "protocol" => {}
             _ => {
                 return Err(invalid(
                     "query",
-                    "has an unknown parameter; expected db, user, pass, sentinelUser or \
+                    "has an unknown parameter; expected db, user, pass, sslHost, sentinelUser or \
                      sentinelPassword",
                 ));
             }
@@ -685,12 +686,10 @@ mod tests {
     }
 
     #[test]
-    fn explicit_settings_override_url() {
+    fn password_setting_overrides_url() {
         let t = Settings::default()
-            .connection_string("redis://a:b@h/1")
-            .username("bob")
+            .url("redis://bob:b@h/7")
             .password("p@s#s/%25+:=?&x")
-            .database(7)
             .connect_options()
             .unwrap();
         assert_eq!(t.credentials(), Some(("bob", &b"p@s#s/%25+:=?&x"[..])));

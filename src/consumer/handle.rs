@@ -106,7 +106,7 @@ impl Consumer {
     /// instance of a queue, scheduled retries. Partitions added before the call are included.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
-    /// can take `Instances:LeaseRenewMs` (default 10 s).
+    /// can take a third of `lease_ttl` (default 10 s).
     ///
     /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
     /// others. The partitions of a crashed instance are not reassigned until its leases expire.
@@ -140,7 +140,7 @@ impl Consumer {
 
     /// Pauses one partition. Returns `false` if this instance has no lane for it.
     ///
-    /// In a `WorkQueue`, the partition's retries continue. Pass [`PartitionStatus::RETRIES`] to pause all retries.
+    /// In a `work_queue`, the partition's retries continue. Pass [`PartitionStatus::RETRIES`] to pause all retries.
     pub fn pause_partition(&self, partition: u32) -> bool {
         let lane = self.state().lanes.get(LaneId::from_number(partition));
         lane.map(|l| l.spec.interrupt.set(PAUSE)).is_some()
@@ -152,7 +152,7 @@ impl Consumer {
         lane.map(|l| l.spec.interrupt.clear(PAUSE)).is_some()
     }
 
-    /// Returns the number of handler calls currently running. `Concurrency` or `MaxInFlight` limits it.
+    /// Returns the number of handler calls currently running. `concurrency` or `max_in_flight` limits it.
     pub fn in_flight(&self) -> usize {
         let lanes = self.state().lanes.all();
         lanes
@@ -163,7 +163,7 @@ impl Consumer {
 
     /// Returns a partition's in-memory position, or `None` if this instance has no lane for it.
     ///
-    /// The committed position normally follows within `PersistIntervalMs`.
+    /// The committed position normally follows within `commit_interval`.
     pub fn position(&self, partition: u32) -> Option<Position> {
         let lane = self.state().lanes.get(LaneId::from_number(partition))?;
         Some(self.state().position(lane.spec.id))

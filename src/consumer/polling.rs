@@ -59,7 +59,7 @@ impl PollingConsumer {
     /// Does not allocate. When no batch is ready, it takes no lock and makes no system
     /// call. The first call is an exception, because it wakes the lanes.
     ///
-    /// Waits for Redis only while a lane isolates messages after repeated crashes (`MaxDeliveries`). It then blocks
+    /// Waits for Redis only while a lane isolates messages after repeated crashes (`max_deliveries`). It then blocks
     /// for one round trip, at most 100 ms.
     ///
     /// # Errors
@@ -205,7 +205,7 @@ impl PolledBatch<'_> {
 
     /// Marks all messages as processed. Does not block.
     ///
-    /// The commit reaches Redis as it does after a handler call: by default within `PersistIntervalMs`, and at
+    /// The commit reaches Redis as it does after a handler call: by default within `commit_interval`, and at
     /// shutdown. It is discarded if the partition was lost or reset in the meantime.
     pub fn commit(self) {
         self.commit_first(usize::MAX);

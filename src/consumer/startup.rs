@@ -14,9 +14,9 @@ use super::{
 };
 use crate::{
     assignment::{AssignmentContext, Assignor, InstanceSlot, Lease, StaticAssignor},
-    config::{ConsumerSettings, Delivery, Instances, Settings},
+    config::{Assignment, ConsumerSettings, Delivery, Settings},
     consumer_env::ConsumerEnv,
-    context::{Context, env_var},
+    context::{Context, instance_name},
     error::{Error, ErrorKind, Result},
     net::Connection,
     position::PositionTable,
@@ -25,7 +25,7 @@ use crate::{
         ClientRole, Topic, TopicRef, count_streams, ensure_topic, register_consumer,
         warn_of_stream_with_topic_name,
     },
-    wire::{LeaseHolder, check_consumer, check_topic},
+    wire::LeaseHolder,
 };
 
 /// Starts a consumer. Steps that need Redis are retried while the server is not ready.
@@ -35,9 +35,9 @@ pub(super) fn start(
     handler: HandlerFactory,
     hooks: Hooks,
 ) -> Result<Consumer> {
-    let settings = validate(&context.settings, entry, &hooks)?;
+    validate(&context.settings, entry, &hooks)?;
     let holder = LeaseHolder::new(context.instance, &context.pod);
-    let env = describe(context, settings, &holder);
+    let env = describe(context, entry, &holder);
     let (topic, consumer) = (&*env.topic, &*env.name);
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
     context.consumers.track_start((topic, consumer), || {
@@ -59,10 +59,10 @@ pub(super) fn offline_resources(
     handler: HandlerFactory,
     hooks: Hooks,
 ) -> Result<LaneResources> {
-    let settings = validate(&context.settings, entry, &hooks)?;
+    validate(&context.settings, entry, &hooks)?;
     let env = describe(
         context,
-        settings,
+        entry,
         &LeaseHolder::new(context.instance, &context.pod),
     );
     let fence = Arc::new(crate::runtime::fence::Fence::never_expiring());
@@ -74,10 +74,10 @@ pub(super) fn offline_resources(
 
 fn describe(
     context: &Context,
-    settings: ConsumerSettings,
+    settings: &ConsumerSettings,
     holder: &LeaseHolder,
 ) -> Arc<ConsumerEnv> {
-    let (keys, target) = (context.keys.clone(), context.consumer_target(&settings));
+    let (keys, target) = (context.keys.clone(), context.consumer_target(settings));
     let trims = Arc::clone(&context.counters.trims);
     Arc::new(ConsumerEnv::new(
         &context.settings,
@@ -161,35 +161,27 @@ fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> A
         env: Arc::clone(env),
         tasks: Arc::clone(&context.renewers),
     };
-    if env.settings.instances == Instances::Lease {
-        return Assignor::Lease(Arc::new(Lease::new(assignment, holder)));
-    }
-    let (count, index) = (env.settings.instances_count, env.settings.instances_index);
-    let (slot, notices) =
-        InstanceSlot::resolve(count, index, |name| env_var(&context.settings, name));
-    for (level, message) in notices {
+    let (index, count) = match env.settings.assignment {
+        Assignment::Lease => return Assignor::Lease(Arc::new(Lease::new(assignment, holder))),
+        Assignment::Static { index, count } => (Some(index), count),
+        Assignment::StatefulSet { count } => (None, count),
+    };
+    let (slot, notice) = InstanceSlot::resolve(count, index, instance_name(&context.settings));
+    if let Some((level, message)) = notice {
         log::log!(level, "{message} (event=static_instance_config {env})");
     }
     Assignor::Static(Arc::new(StaticAssignor::new(assignment, slot, holder)))
 }
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
-fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<ConsumerSettings> {
-    all.check_with_consumer(entry)?;
-    check_topic(&entry.topic)?;
-    check_consumer(&all.name_of(entry))?;
+fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
+    all.check_consumer(entry)?;
     if entry.delivery == Delivery::WorkQueue
         && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())
     {
-        let message = "on_assigned and on_revoked have no effect under Delivery WorkQueue, where every \
-                       instance reads every partition; remove them, or use LeasedQueue";
+        let message = "on_assigned and on_revoked have no effect under delivery work_queue, where every \
+                       instance reads every partition; remove them, or use leased_queue";
         return Err(Error::new(ErrorKind::Config, "start", message));
     }
-    let mut entry = entry.clone();
-    // Warnings about configured consumers were logged when the settings were opened.
-    let logged = all.check().unwrap_or_default();
-    for warning in entry.clear_ignored().iter().filter(|w| !logged.contains(w)) {
-        log::warn!("{warning}");
-    }
-    Ok(entry)
+    Ok(())
 }

@@ -39,12 +39,11 @@ pub(super) struct ConsumerState {
 impl ConsumerState {
     /// Returns whether the settings allow this instance to own a partition.
     pub(super) fn is_eligible(&self, partition: u32) -> bool {
-        partition % self.env.settings.partition_modulo.max(1)
-            == self.env.settings.partition_remainder
+        self.env.settings.is_eligible(partition)
     }
 
     pub(super) fn is_stalled(&self, lane: &LaneHandle) -> bool {
-        let limit = self.env.settings.stalled.as_millis() as u64;
+        let limit = self.env.settings.degraded_stalled.as_millis() as u64;
         limit > 0 && lane.spec.stats.in_call_ms().is_some_and(|ms| ms > limit)
     }
 
@@ -199,9 +198,9 @@ impl ConsumerStatus for ConsumerState {
             let is_stalled = self.is_stalled(&lane);
             if !lane.stalled.swap(is_stalled, Relaxed) && is_stalled {
                 log::error!(
-                    "handler has not returned for {} s (StalledSeconds) and blocks its \
+                    "handler has not returned for {} s (degraded_stalled) and blocks its \
                      partition (event=handler_stalled {spec})",
-                    self.env.settings.stalled.as_secs()
+                    self.env.settings.degraded_stalled.as_secs()
                 );
             }
             let (id, position) = (spec.id, self.position(spec.id));

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     assignment::{AssignmentCallbacks, ReadFault, RebalanceListener},
     background::{NextStep, Task, TaskHandle, TaskPool},
-    config::Persist,
+    config::Commit,
     context::{ConsumerStatus, Context, RunningConsumer},
     error::{Error, ErrorKind, Result},
     health::ThreadStatus,
@@ -53,7 +53,7 @@ const GRACE: Duration = Duration::from_millis(500);
 /// Starts and stops a consumer's threads.
 pub(super) struct Supervisor {
     state: ConsumerState,
-    /// Set under `Concurrency`.
+    /// Set under `concurrency`.
     workers: Option<Arc<WorkerPool>>,
     /// The time of the first stop request, from which the shutdown timeout counts.
     stop_requested_at: OnceLock<Instant>,
@@ -71,7 +71,7 @@ pub(super) struct Supervisor {
     /// May omit threads that have exited.
     threads: Mutex<Vec<JoinHandle<()>>>,
     tasks: Mutex<Vec<TaskHandle>>,
-    /// Whether the consumer failed under `OnError: Fail`.
+    /// Whether the consumer failed under `on_error = "fail"`.
     failed: AtomicBool,
     /// Partitions whose final position could not be committed.
     uncommitted: Mutex<Vec<u32>>,
@@ -113,7 +113,7 @@ impl Supervisor {
     pub(super) fn start(self: &Arc<Self>, context: &Context) -> Result<()> {
         let (state, timeout) = (&self.state, self.state.env.timeout);
         match &state.progress {
-            Progress::Positions(_) if state.env.settings.persist == Persist::None => {}
+            Progress::Positions(_) if state.env.settings.commit == Commit::Never => {}
             Progress::Positions(positions) => self.spawn_flusher(&context.flushers, positions)?,
             Progress::Group(group) => {
                 self.spawn_reclaimer(&context.reclaimers, group)?;
@@ -538,15 +538,15 @@ impl Task for FlushTask {
         let (now, timeout) = (clock::now(), settings.shutdown_timeout);
         let until = *supervisor.stop_requested_at.get_or_init(clock::now) + timeout.mul_f64(0.9);
         if now < until && !supervisor.state.lanes.wait_all_exited(now) {
-            if settings.persist.is_sync() {
+            if settings.commit.is_sync() {
                 return Some(NextStep::at(until, LANE_EXITED));
             }
             let due = self
                 .next_flush
-                .get_or_insert(now + settings.persist_interval.min(PROMPT_EXIT));
+                .get_or_insert(now + settings.commit_interval.min(PROMPT_EXIT));
             if now >= *due {
                 self.flusher.flush_all();
-                *due = clock::now() + settings.persist_interval;
+                *due = clock::now() + settings.commit_interval;
             }
             return Some(NextStep::at(until.min(*due), LANE_EXITED));
         }
@@ -586,7 +586,7 @@ impl RunningConsumer for Supervisor {
                     has_exited,
                     state: Some(status.state),
                     handler_elapsed: status.handler_elapsed,
-                    stalled_after: status.thresholds.stalled_after,
+                    degraded_stalled: status.thresholds.degraded_stalled,
                 }
             })
             .collect();
@@ -704,7 +704,7 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
-        let on = self.state.env.settings.hand_over_when_stalled;
+        let on = self.state.env.settings.release_stalled;
         self.state
             .lanes
             .partitions_where(|lane| on && self.state.is_stalled(lane))

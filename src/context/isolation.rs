@@ -37,7 +37,7 @@ impl IsolationLock {
     /// Tries to take the lock for a message that has `unfinished` deliveries and has been waiting `since`.
     ///
     /// The timeout doubles with each further crash. A slow message beside a poison message therefore gets the time to
-    /// finish before it reaches `MaxDeliveries`.
+    /// finish before it reaches `max_deliveries`.
     pub(crate) fn poll(self: &Arc<Self>, unfinished: u32, since: Instant) -> Isolation {
         let mut held = self.0.lock();
         let Some(held_since) = *held else {

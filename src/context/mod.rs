@@ -89,8 +89,11 @@ impl Context {
             crate::net::check_tls_options(tls)?;
         }
         settings.apply_connect_timeout(target.options().connect_timeout);
-        let lookup = |name: &str| env_var(&settings, name);
-        let (keys, pod) = (Keys::with_prefix(&settings.key_prefix)?, pod_name(lookup));
+        let name = instance_name(&settings);
+        let (keys, pod) = (
+            Keys::with_prefix(&settings.key_prefix)?,
+            pod_name(name.as_deref()),
+        );
         let topics = settings.topics.iter();
         let keys = keys.with_existing(
             topics
@@ -119,7 +122,7 @@ impl Context {
             sampler: service("sampler", &target),
             trimmer: service("retention", &trimmer_target),
             keys,
-            instance: InstanceId::from_env(lookup),
+            instance: InstanceId::of_process(name.as_deref()),
             pod,
             target,
             consumers: Arc::new(ConsumerSet::new()),
@@ -261,7 +264,7 @@ impl Context {
         self.topics.server(topic)
     }
 
-    /// Connects within `timeout` or `ConnectTimeoutMs`, whichever is shorter.
+    /// Connects within `timeout` or `connect_timeout`, whichever is shorter.
     pub(crate) fn dial(
         &self,
         target: &Target,
@@ -282,7 +285,7 @@ impl Context {
         })
     }
 
-    /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready or may be failing over.
+    /// Runs `f`, retrying for up to `start_timeout` while the server is not ready or may be failing over.
     pub(crate) fn retry_until_ready<T>(&self, mut f: impl FnMut() -> Result<T>) -> Result<T> {
         let settings = &self.settings;
         let until = clock::now() + settings.start_timeout;
@@ -317,8 +320,11 @@ impl Context {
     }
 }
 
-/// Reads an environment variable. The `PodName` setting overrides `POD_NAME`.
-pub(crate) fn env_var(settings: &Settings, name: &str) -> Option<String> {
-    let named = settings.pod_name.clone().filter(|_| name == "POD_NAME");
-    named.or_else(|| env::var(name).ok())
+/// Returns the `instance_name` setting, or else the `POD_NAME` environment variable, unless it is blank.
+pub(crate) fn instance_name(settings: &Settings) -> Option<String> {
+    let name = settings
+        .instance_name
+        .clone()
+        .or_else(|| env::var("POD_NAME").ok());
+    name.filter(|name| !name.trim().is_empty())
 }

@@ -279,7 +279,7 @@ fn update_count(ServedTopic { topic, state }: &mut WatchedTopic<'_>, n: u32) {
         if n > topic.count() && state.unrecorded_throttle.permit().is_some() {
             log::warn!(
                 "the topic has streams that this process does not read (event=stream_keys_outdated topic={} \
-                 partitions={n}); add them to StreamKeys and restart",
+                 partitions={n}); add them to stream_keys and restart",
                 topic.name
             );
         }

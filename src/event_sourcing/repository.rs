@@ -153,7 +153,7 @@ impl<A: Aggregate> fmt::Debug for Entity<A> {
 
 /// Loads and saves the entities of one aggregate, with optimistic concurrency control.
 ///
-/// Each request blocks for at most `PublishTimeoutMs` (default 5 s). Clones share the connection of
+/// Each request blocks for at most `publish_timeout` (default 5 s). Clones share the connection of
 /// the [`StateStore`].
 pub struct Repository<A> {
     store: StateStore,

@@ -59,7 +59,7 @@ fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
 /// Stores views as JSON in one Redis hash.
 ///
 /// A read takes one round trip, a write two, and a fenced write three. Each request blocks for at most
-/// `PublishTimeoutMs` (default 5 s). Clones share the connection of the [`Outbox`].
+/// `publish_timeout` (default 5 s). Clones share the connection of the [`Outbox`].
 #[derive(Debug)]
 pub struct RedisViewStore<V> {
     outbox: Outbox,

@@ -20,8 +20,8 @@ pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
 #[non_exhaustive]
 pub enum Action {
     /// Apply the consumer's [`OnError`](crate::config::OnError) policy, even to a retryable error of this library.
-    /// Only `BestEffort` skips the message. The default policy dead-letters it.
-    Skip,
+    /// The default policy dead-letters the message.
+    ApplyPolicy,
     /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds. Only
     /// this partition is blocked.
     Block,
@@ -36,7 +36,7 @@ pub enum Action {
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
-    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) under `BestEffort` and if no policy is set.
+    /// Apply the `classify` hook and the policy, but [`Block`](Self::Block) under `skip` and if no policy is set.
     NeverSkip,
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct FailedCall {
     pub(crate) attempts: u32,
     /// The limit for `attempts`.
     pub(crate) max_attempts: u32,
-    /// Whether retrying is pointless: the entry is malformed or exceeded `MaxDeliveries`.
+    /// Whether retrying is pointless: the entry is malformed or exceeded `max_deliveries`.
     pub(crate) is_permanent: bool,
     /// Whether the message may be retried out of order.
     pub(crate) out_of_order: bool,
@@ -75,7 +75,7 @@ impl NextAction {
 
 pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
     let done = f.done.unwrap_or(0).min(f.delivered);
-    let next = match f.action.unwrap_or(Action::Skip) {
+    let next = match f.action.unwrap_or(Action::ApplyPolicy) {
         Action::Block => NextAction::Block,
         Action::Stop => NextAction::StopPartition,
         Action::DeadLetter => dead_letter(f, done),
@@ -84,9 +84,9 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
             for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, Some(delay)))
         }
         Action::RetryAfter(delay) if !f.retried => NextAction::Retry(delay),
-        Action::NeverSkip if f.policy == OnError::BestEffort => NextAction::Block,
-        Action::RetryAfter(_) | Action::Skip | Action::NeverSkip => match f.policy {
-            OnError::BestEffort => NextAction::Continue,
+        Action::NeverSkip if f.policy == OnError::Skip => NextAction::Block,
+        Action::RetryAfter(_) | Action::ApplyPolicy | Action::NeverSkip => match f.policy {
+            OnError::Skip => NextAction::Continue,
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,
             OnError::DeadLetter if done == f.delivered => NextAction::Continue,
@@ -140,63 +140,63 @@ mod tests {
     /// Covers every combination of policy, action, progress and handler kind.
     #[test]
     fn decides_skip_block_stop_and_fail() {
-        use Action::{Block as Blk, RetryAfter, Skip, Stop};
+        use Action::{ApplyPolicy as Pol, Block as Blk, RetryAfter, Stop};
         use NextAction::{Block, Continue, Fail, Retry, StopPartition as End};
-        use OnError::{BestEffort as Best, Fail as Fl, StopPartition as StopP};
+        use OnError::{Fail as Fl, Skip, StopPartition as StopP};
         let (m, b) = (1, 5); // Messages per call: message handler, batch handler.
         let again = Some(RetryAfter(DELAY));
         #[rustfmt::skip]
         let table = [
             // Columns: policy, action, delivered, done, retried -> finished, next action.
             // The policy decides for a bare `?` and for an explicit skip.
-            (Best,  None,         m, None,    false, 1, Continue),
-            (Best,  Some(Skip),   m, None,    false, 1, Continue),
+            (Skip,  None,         m, None,    false, 1, Continue),
+            (Skip,  Some(Pol),    m, None,    false, 1, Continue),
             (StopP, None,         m, None,    false, 0, End),
-            (StopP, Some(Skip),   m, None,    false, 0, End),
+            (StopP, Some(Pol),    m, None,    false, 0, End),
             (Fl,    None,         m, None,    false, 0, Fail),
-            (Fl,    Some(Skip),   m, None,    false, 0, Fail),
+            (Fl,    Some(Pol),    m, None,    false, 0, Fail),
             // Without progress marks, the whole batch fails.
-            (Best,  None,         b, None,    false, 5, Continue),
+            (Skip,  None,         b, None,    false, 5, Continue),
             (StopP, None,         b, None,    false, 0, End),
             (Fl,    None,         b, None,    false, 0, Fail),
             // With progress marks, only the first unfinished message fails.
-            (Best,  None,         b, Some(0), false, 1, Continue),
-            (Best,  Some(Skip),   b, Some(2), false, 3, Continue),
-            (Best,  None,         b, Some(4), false, 5, Continue),
-            (Best,  None,         b, Some(5), false, 5, Continue),
+            (Skip,  None,         b, Some(0), false, 1, Continue),
+            (Skip,  Some(Pol),    b, Some(2), false, 3, Continue),
+            (Skip,  None,         b, Some(4), false, 5, Continue),
+            (Skip,  None,         b, Some(5), false, 5, Continue),
             (StopP, None,         b, Some(0), false, 0, End),
             (StopP, None,         b, Some(2), false, 2, End),
-            (StopP, Some(Skip),   b, Some(5), false, 5, End),
+            (StopP, Some(Pol),    b, Some(5), false, 5, End),
             (Fl,    None,         b, Some(0), false, 0, Fail),
             (Fl,    None,         b, Some(2), false, 2, Fail),
-            (Fl,    Some(Skip),   b, Some(5), false, 5, Fail),
+            (Fl,    Some(Pol),    b, Some(5), false, 5, Fail),
             // Block overrides every policy and never skips.
-            (Best,  Some(Blk),    m, None,    false, 0, Block),
+            (Skip,  Some(Blk),    m, None,    false, 0, Block),
             (StopP, Some(Blk),    m, None,    false, 0, Block),
             (Fl,    Some(Blk),    m, None,    false, 0, Block),
-            (Best,  Some(Blk),    m, None,    true,  0, Block),
-            (Best,  Some(Blk),    b, None,    false, 0, Block),
+            (Skip,  Some(Blk),    m, None,    true,  0, Block),
+            (Skip,  Some(Blk),    b, None,    false, 0, Block),
             (StopP, Some(Blk),    b, Some(0), false, 0, Block),
-            (Best,  Some(Blk),    b, Some(2), false, 2, Block),
+            (Skip,  Some(Blk),    b, Some(2), false, 2, Block),
             (Fl,    Some(Blk),    b, Some(4), true,  4, Block),
             // RetryAfter retries in place once, then the policy decides.
-            (Best,  again,        m, None,    false, 0, Retry(DELAY)),
+            (Skip,  again,        m, None,    false, 0, Retry(DELAY)),
             (StopP, again,        m, None,    false, 0, Retry(DELAY)),
             (Fl,    again,        m, None,    false, 0, Retry(DELAY)),
-            (Best,  again,        m, None,    true,  1, Continue),
+            (Skip,  again,        m, None,    true,  1, Continue),
             (StopP, again,        m, None,    true,  0, End),
             (Fl,    again,        m, None,    true,  0, Fail),
-            (Best,  again,        b, None,    false, 0, Retry(DELAY)),
-            (Best,  again,        b, None,    true,  5, Continue),
-            (Best,  again,        b, Some(2), false, 2, Retry(DELAY)),
-            (Best,  again,        b, Some(2), true,  3, Continue),
+            (Skip,  again,        b, None,    false, 0, Retry(DELAY)),
+            (Skip,  again,        b, None,    true,  5, Continue),
+            (Skip,  again,        b, Some(2), false, 2, Retry(DELAY)),
+            (Skip,  again,        b, Some(2), true,  3, Continue),
             (StopP, again,        b, Some(2), true,  2, End),
             (Fl,    again,        b, Some(2), true,  2, Fail),
             // Stop ends the lane under every policy.
-            (Best,  Some(Stop),   m, None,    false, 0, End),
+            (Skip,  Some(Stop),   m, None,    false, 0, End),
             (StopP, Some(Stop),   m, None,    false, 0, End),
             (Fl,    Some(Stop),   m, None,    false, 0, End),
-            (Best,  Some(Stop),   b, None,    true,  0, End),
+            (Skip,  Some(Stop),   b, None,    true,  0, End),
             (Fl,    Some(Stop),   b, Some(3), false, 3, End),
         ];
         for (policy, action, delivered, done, retried, finished, next) in table {
@@ -217,12 +217,12 @@ mod tests {
 
     #[test]
     fn decides_dead_lettering() {
-        use Action::{Block as Blk, DeadLetter as Dead, RetryAfter, Skip, Stop};
+        use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
         use NextAction::{
             Block, Continue, DeadLetter as Letters, Retry, RetryWithBackoff as Again,
             StopPartition as End,
         };
-        use OnError::{BestEffort as Best, DeadLetter as Dlq, Fail as Fl, StopPartition as StopP};
+        use OnError::{DeadLetter as Dlq, Fail as Fl, Skip, StopPartition as StopP};
         let (m, b) = (1, 5);
         let later = Some(RetryAfter(DELAY));
         let max_attempts = 2;
@@ -235,11 +235,11 @@ mod tests {
             (Dlq,   None,         m, None,    false, 1, false, 0, Again),
             (Dlq,   None,         m, None,    false, 2, false, 0, Letters(1)),
             (Dlq,   None,         m, None,    false, 3, false, 0, Letters(1)),
-            (Dlq,   Some(Skip),   m, None,    false, 1, false, 0, Again),
-            (Dlq,   Some(Skip),   m, None,    false, 2, false, 0, Letters(1)),
+            (Dlq,   Some(Pol),    m, None,    false, 1, false, 0, Again),
+            (Dlq,   Some(Pol),    m, None,    false, 2, false, 0, Letters(1)),
             // Malformed entries are not retried.
             (Dlq,   None,         m, None,    false, 0, true,  0, Letters(1)),
-            (Dlq,   Some(Skip),   m, None,    true,  0, true,  0, Letters(1)),
+            (Dlq,   Some(Pol),    m, None,    true,  0, true,  0, Letters(1)),
             // Without progress marks, the whole batch is retried and dead-lettered.
             (Dlq,   None,         b, None,    false, 1, false, 0, Again),
             (Dlq,   None,         b, None,    false, 2, false, 0, Letters(5)),
@@ -265,17 +265,17 @@ mod tests {
             (Dlq,   Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
             (Dlq,   Some(Dead),   b, Some(1), false, 0, false, 1, Letters(1)),
             // The DeadLetter action applies under every policy.
-            (Best,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
+            (Skip,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
             (StopP, Some(Dead),   m, None,    true,  0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   m, None,    false, 0, true,  0, Letters(1)),
-            (Best,  Some(Dead),   b, None,    false, 0, false, 0, Letters(5)),
+            (Skip,  Some(Dead),   b, None,    false, 0, false, 0, Letters(5)),
             (StopP, Some(Dead),   b, Some(0), false, 0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   b, Some(4), false, 0, false, 4, Letters(1)),
-            (Best,  Some(Dead),   b, Some(5), false, 0, false, 5, Continue),
+            (Skip,  Some(Dead),   b, Some(5), false, 0, false, 5, Continue),
             // Other policies treat a malformed entry as an ordinary failure.
-            (Best,  None,         m, None,    false, 0, true,  1, Continue),
+            (Skip,  None,         m, None,    false, 0, true,  1, Continue),
             (StopP, None,         m, None,    false, 0, true,  0, End),
-            (Best,  later,        m, None,    true,  9, false, 1, Continue),
+            (Skip,  later,        m, None,    true,  9, false, 1, Continue),
         ];
         for (policy, action, delivered, done, retried, attempts, malformed, finished, next) in table
         {
@@ -296,14 +296,12 @@ mod tests {
 
     #[test]
     fn decides_out_of_order_retries() {
-        use Action::{Block as Blk, DeadLetter as Dead, RetryAfter, Skip, Stop};
+        use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
         use NextAction::{
             Block, Continue, DeadLetter as Letters, Fail, Retry as InPlace,
             RetryWithBackoff as Again, ScheduleRetry, StopPartition as End,
         };
-        use OnError::{
-            BestEffort as Best, DeadLetter as Dlq, Fail as Fl, Retry as Ret, StopPartition as StopP,
-        };
+        use OnError::{DeadLetter as Dlq, Fail as Fl, Retry as Ret, Skip, StopPartition as StopP};
         let (m, b) = (1, 5);
         let after = Some(RetryAfter(DELAY));
         let own = Some(DELAY);
@@ -319,8 +317,8 @@ mod tests {
             (Ret,   None,         m, None,    false, 2, false, true,  0, Letters(1)),
             (Ret,   None,         m, None,    false, 3, false, true,  0, Letters(1)),
             (Ret,   None,         m, None,    false, 0, false, false, 0, ScheduleRetry(1, None)),
-            (Ret,   Some(Skip),   m, None,    false, 1, false, false, 0, ScheduleRetry(1, None)),
-            (Ret,   Some(Skip),   m, None,    false, 2, false, false, 0, Letters(1)),
+            (Ret,   Some(Pol),    m, None,    false, 1, false, false, 0, ScheduleRetry(1, None)),
+            (Ret,   Some(Pol),    m, None,    false, 2, false, false, 0, Letters(1)),
             // Permanent failures are not retried.
             (Ret,   None,         m, None,    false, 0, true,  true,  0, Letters(1)),
             (Ret,   after,        m, None,    false, 0, true,  true,  0, Letters(1)),
@@ -348,26 +346,26 @@ mod tests {
             (Ret,   Some(Dead),   m, None,    false, 0, false, true,  0, Letters(1)),
             (Ret,   Some(Dead),   b, Some(1), false, 0, false, true,  1, Letters(1)),
             // Other policies allow one out-of-order retry before they apply.
-            (Best,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (Skip,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
             (StopP, after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
             (Fl,    after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
             (Dlq,   after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (Best,  after,        b, None,    false, 0, false, true,  0, ScheduleRetry(5, own)),
-            (Best,  after,        b, Some(2), false, 0, false, true,  2, ScheduleRetry(1, own)),
-            (Best,  after,        b, Some(5), false, 0, false, true,  5, Continue),
-            (Best,  after,        m, None,    true,  1, false, true,  1, Continue),
-            (Best,  after,        b, None,    true,  1, false, true,  5, Continue),
-            (Best,  after,        b, Some(2), true,  1, false, true,  3, Continue),
+            (Skip,  after,        b, None,    false, 0, false, true,  0, ScheduleRetry(5, own)),
+            (Skip,  after,        b, Some(2), false, 0, false, true,  2, ScheduleRetry(1, own)),
+            (Skip,  after,        b, Some(5), false, 0, false, true,  5, Continue),
+            (Skip,  after,        m, None,    true,  1, false, true,  1, Continue),
+            (Skip,  after,        b, None,    true,  1, false, true,  5, Continue),
+            (Skip,  after,        b, Some(2), true,  1, false, true,  3, Continue),
             (StopP, after,        m, None,    true,  1, false, true,  0, End),
             (Fl,    after,        m, None,    true,  1, false, true,  0, Fail),
             (Dlq,   after,        m, None,    true,  1, false, true,  0, Again),
             (Dlq,   after,        m, None,    true,  2, false, true,  0, Letters(1)),
             // If order must be kept, the retry happens in place.
-            (Best,  after,        m, None,    false, 0, false, false, 0, InPlace(DELAY)),
+            (Skip,  after,        m, None,    false, 0, false, false, 0, InPlace(DELAY)),
             // Allowing out-of-order retries does not by itself cause one.
-            (Best,  None,         m, None,    false, 0, false, true,  1, Continue),
+            (Skip,  None,         m, None,    false, 0, false, true,  1, Continue),
             (Dlq,   None,         m, None,    false, 0, false, true,  0, Again),
-            (Best,  Some(Blk),    m, None,    false, 0, false, true,  0, Block),
+            (Skip,  Some(Blk),    m, None,    false, 0, false, true,  0, Block),
         ];
         for row in table {
             let (policy, action, delivered, done, retried, attempts, ..) = row;
@@ -390,7 +388,7 @@ mod tests {
     #[test]
     fn progress_is_kept_and_only_skip_advances_further() {
         for policy in [
-            OnError::BestEffort,
+            OnError::Skip,
             OnError::StopPartition,
             OnError::Fail,
             OnError::DeadLetter,
@@ -398,7 +396,7 @@ mod tests {
         ] {
             for action in [
                 None,
-                Some(Action::Skip),
+                Some(Action::ApplyPolicy),
                 Some(Action::Block),
                 Some(Action::Stop),
                 Some(Action::DeadLetter),

@@ -15,7 +15,7 @@ pub(crate) struct ThreadStatus {
     /// The duration of the current handler call.
     pub(crate) handler_elapsed: Option<Duration>,
     /// The stall threshold. Zero disables it.
-    pub(crate) stalled_after: Duration,
+    pub(crate) degraded_stalled: Duration,
 }
 
 /// Describes a thread that exited unexpectedly or is stuck in a handler. Outages, lag and blocked
@@ -27,10 +27,10 @@ pub(crate) fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
         let stopped_cleanly = thread.state == Some(LaneState::Stopped);
         return (!stopped_cleanly).then(|| format!("{name}: thread exited unexpectedly"));
     }
-    let limit = Some(thread.stalled_after).filter(|limit| !limit.is_zero())?;
+    let limit = Some(thread.degraded_stalled).filter(|limit| !limit.is_zero())?;
     let since = thread.handler_elapsed.filter(|since| *since > limit)?;
     Some(format!(
-        "{name}: the handler has not returned for {:.1} s; StalledSeconds is {}",
+        "{name}: the handler has not returned for {:.1} s; degraded_stalled is {}",
         since.as_secs_f64(),
         limit.as_secs()
     ))
@@ -57,14 +57,14 @@ mod tests {
             Paused,
             Stopped,
         ];
-        let is_live = |has_exited, state, handler_elapsed, stalled_after| {
+        let is_live = |has_exited, state, handler_elapsed, degraded_stalled| {
             let name = "orders[3]/billing".into();
             liveness_failure(&ThreadStatus {
                 name,
                 has_exited,
                 state,
                 handler_elapsed,
-                stalled_after,
+                degraded_stalled,
             })
             .is_none()
         };

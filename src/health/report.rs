@@ -55,21 +55,20 @@ rules! {
         MultiplePrimaries: Unhealthy,
         /// Redis rejects reads of a partition, or its lane panicked and is restarting.
         Refused: Unhealthy,
-        /// A stored position is beyond the end of its stream, and an operator must reset it
-        /// (`PositionAhead`).
+        /// A stored position is beyond the end of its stream, and an operator must reset it.
         PositionAhead: Unhealthy,
-        /// A newer process uses the same pod name, so this instance stopped consuming.
+        /// A newer process uses the same instance name, so this instance stopped consuming.
         Superseded: Unhealthy,
         /// This instance's leases expired. It delivers no messages until it reacquires them.
         LeaseExpired: Unhealthy,
-        /// A partition is blocked because its consumer has `DeadLetters:MaxLen` dead letters.
+        /// A partition is blocked because its consumer has `dead_letters_max_len` dead letters.
         DeadLettersFull: Unhealthy,
-        /// A partition has been blocked for longer than `UnhealthyBlockSeconds`.
+        /// A partition has been blocked for longer than `unhealthy_blocked`.
         BlockedTooLong: Unhealthy,
         /// A partition with a backlog has been stopped by an ownership conflict for longer than
-        /// `UnhealthyStoppedSeconds`.
+        /// `unhealthy_stopped`.
         StoppedTooLong: Unhealthy,
-        /// A running partition with a backlog has made no progress for `UnhealthyBehindSeconds`.
+        /// A running partition with a backlog has made no progress for `unhealthy_behind`.
         BehindTail: Unhealthy,
         /// Consumers exist, but all of them were stopped on request or failed to start.
         NoConsumerStarted: Unhealthy,
@@ -87,11 +86,11 @@ rules! {
         Blocked: Degraded,
         /// A partition was stopped by the error policy or an ownership conflict.
         Stopped: Degraded,
-        /// A handler call has been running for longer than `StalledSeconds`.
+        /// A handler call has been running for longer than `degraded_stalled`.
         Stalled: Degraded,
-        /// A partition's estimated lag exceeds `UnhealthyLagMs`.
+        /// A partition's estimated lag exceeds `degraded_lag`.
         Lagging: Degraded,
-        /// A partition's backlog has reached 80% of `MaxBacklog` or `MaxBacklogBytes`.
+        /// A partition's backlog has reached 80% of `max_backlog` or `max_backlog_bytes`.
         BacklogHigh: Degraded,
         /// Partitions have been unassigned for longer than one lease renewal interval.
         /// Also applies while partitions are [orphaned](Ownership::orphaned).
@@ -103,25 +102,25 @@ rules! {
         TailLost: Degraded,
         /// Unread messages were found to be missing in the last 10 minutes.
         Gap: Degraded,
-        /// An external payload (`ClaimCheck`) was found to be missing in the last 10 minutes.
+        /// An external payload (`claim_check_above`) was found to be missing in the last 10 minutes.
         PayloadMissing: Degraded,
-        /// Queue modes: a pending message has been idle for longer than `DegradedPendingSeconds`.
+        /// Queue modes: a pending message has been idle for longer than 15 minutes.
         PendingTooLong: Degraded,
-        /// Queue modes: a pending message was delivered at least `DegradedDeliveries` times.
+        /// Queue modes: a pending message was delivered at least 10 times.
         DeliveredTooOften: Degraded,
         /// The position of a partition cannot be committed, so a restart would redeliver processed messages.
         CommitFailing: Degraded,
-        /// This instance dead-lettered at least `DegradedDeadLetters` messages of a partition
+        /// This instance dead-lettered at least 100 messages of a partition
         /// within 10 minutes.
         DeadLetters: Degraded,
-        /// A consumer's dead letters have reached half of `DeadLetters:MaxLen`.
+        /// A consumer's dead letters have reached half of `dead_letters_max_len`.
         DeadLettersHalfFull: Degraded,
         /// The latest publish to a topic failed within the last 10 minutes, or publishes keep failing between
         /// successes. Invalid messages and a full buffer do not count.
         PublishFailing: Degraded,
         /// No sentinel reports a primary, so a failover would not be noticed.
         SentinelsDown: Degraded,
-        /// A caught-up consumer has received no messages for longer than `DegradedSilenceSeconds`.
+        /// A caught-up consumer has received no messages for longer than `degraded_silence`.
         Idle: Degraded,
         /// No other rule matches.
         Healthy: Healthy,
@@ -225,11 +224,11 @@ pub struct HealthData {
     pub worst_lag_entries: Option<u64>,
     /// The connection error, if Redis is unreachable.
     pub connection: Option<String>,
-    /// A partition that exceeds `UnhealthyBehindSeconds`, and its time without progress.
+    /// A partition that exceeds `unhealthy_behind`, and its time without progress.
     pub behind: Option<(String, Duration)>,
     /// Whether a partition has been unassigned for too long or has conflicting owners.
     pub ownership_degraded: bool,
-    /// A consumer that exceeds `DegradedSilenceSeconds`.
+    /// A consumer that exceeds `degraded_silence`.
     pub idle_consumer: Option<String>,
 }
 
@@ -268,7 +267,7 @@ impl HealthData {
 impl Health {
     /// Returns `false` if the process should be restarted. Served at `/healthz` (feature `http`).
     ///
-    /// Liveness fails if a thread exited unexpectedly, a handler call exceeds `StalledSeconds`, or
+    /// Liveness fails if a thread exited unexpectedly, a handler call exceeds `degraded_stalled`, or
     /// [`BehindTail`](Rule::BehindTail) matches. It does not fail because of a Redis outage, a
     /// pause, an idle topic or a partition stopped by its error policy, since a restart would not
     /// help.
@@ -302,6 +301,6 @@ pub struct IdleConsumer {
     pub consumer: Arc<str>,
     /// The time since any of its partitions made progress.
     pub idle_for: Duration,
-    /// The threshold (`DegradedSilenceSeconds`).
+    /// The threshold (`degraded_silence`).
     pub limit: Duration,
 }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     assignment::{LeaseState, Ownership},
-    config::Instances,
+    config::{Assignment, FormattedDuration},
     metrics::LaneState,
     runtime::Escaped,
 };
@@ -39,11 +39,11 @@ const PARTITION_RULES: [(Rule, Applies); 19] = [
         p.state == LaneState::Stopped && !stopped_too_long(p)
     }),
     (Rule::Stalled, |p| {
-        exceeds(p.handler_elapsed, p.thresholds.stalled_after)
+        exceeds(p.handler_elapsed, p.thresholds.degraded_stalled)
     }),
     (Rule::Lagging, |p| {
         let may_wait = is_reading(p) || p.state == LaneState::Paused;
-        may_wait && p.lag > Some(p.thresholds.unhealthy_lag) && p.lag_entries != Some(0)
+        may_wait && p.lag > Some(p.thresholds.degraded_lag) && p.lag_entries != Some(0)
     }),
     (Rule::Gap, |p| {
         p.missing > 0 || p.since_gap.is_some_and(|t| t <= EVENT_WINDOW)
@@ -80,7 +80,7 @@ fn is_reading(p: &PartitionStatus) -> bool {
 }
 
 fn blocked_too_long(p: &PartitionStatus) -> bool {
-    p.state == LaneState::Blocked && p.in_state > p.thresholds.unhealthy_block
+    p.state == LaneState::Blocked && p.in_state > p.thresholds.unhealthy_blocked
 }
 
 fn stopped_too_long(p: &PartitionStatus) -> bool {
@@ -110,7 +110,7 @@ fn matching_rules(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
 ///
 /// let mut partition = PartitionStatus::default();
 /// partition.state = LaneState::Blocked;
-/// partition.in_state = Duration::from_secs(301); // UnhealthyBlockSeconds is 300
+/// partition.in_state = Duration::from_secs(301); // unhealthy_blocked is 5 minutes
 /// let rule = evaluate_partition(&partition);
 /// assert_eq!((rule.status(), rule), (Status::Unhealthy, Rule::BlockedTooLong));
 /// ```
@@ -118,7 +118,7 @@ pub fn evaluate_partition(partition: &PartitionStatus) -> Rule {
     matching_rules(partition).next().unwrap_or(Rule::Healthy)
 }
 
-/// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
+/// Returns the consumers that have been idle for longer than `degraded_silence`.
 ///
 /// A consumer is idle if each of its partitions in the slice is running, is caught up according to
 /// a fresh sample, and has not advanced for that long. Performs no I/O.
@@ -225,7 +225,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let subject = format!("{}/{}", s.topic, s.consumer);
         let (idle_for, limit) = (s.idle_for.as_secs_f64(), s.limit.as_secs());
         let message = format!(
-            "{subject} has received no messages for {idle_for:.1} s; DegradedSilenceSeconds is \
+            "{subject} has received no messages for {idle_for:.1} s; degraded_silence is \
              {limit}"
         );
         add(Rule::Idle, subject, message);
@@ -272,32 +272,32 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
         Rule::PositionAhead => in_state("has had a position beyond the end of its stream"),
         Rule::LeaseExpired => in_state("has been without a valid lease"),
         Rule::BlockedTooLong => {
-            let limit = p.thresholds.unhealthy_block.as_secs();
+            let limit = FormattedDuration(p.thresholds.unhealthy_blocked);
             let blocked = in_state("has been blocked");
-            format!("{blocked}; UnhealthyBlockSeconds is {limit}")
+            format!("{blocked}; unhealthy_blocked is {limit}")
         }
         Rule::StoppedTooLong => format!(
             "{p} was stopped by an ownership conflict {} ago and is {} entries behind, past \
-             UnhealthyStoppedSeconds of {}: {}",
+             unhealthy_stopped of {}: {}",
             seconds(p.in_state),
             p.lag_entries.unwrap_or_default(),
-            p.thresholds.unhealthy_stopped.as_secs(),
+            FormattedDuration(p.thresholds.unhealthy_stopped),
             p.reason,
         ),
         Rule::BehindTail => format!(
             "{p} has been behind the tail for {} without progress, past \
-             UnhealthyBehindSeconds of {}: position {}, tail {}",
+             unhealthy_behind of {}: position {}, tail {}",
             seconds(p.behind_for.unwrap_or_default()),
-            p.thresholds.unhealthy_behind.as_secs(),
+            FormattedDuration(p.thresholds.unhealthy_behind),
             p.position.id,
             p.tail.unwrap_or_default(),
         ),
         Rule::Blocked | Rule::DeadLettersFull => in_state("has been blocked"),
         Rule::Stopped => in_state("has been stopped"),
         Rule::Stalled => format!(
-            "{p}: the handler has not returned for {}; StalledSeconds is {}",
+            "{p}: the handler has not returned for {}; degraded_stalled is {}",
             seconds(p.handler_elapsed.unwrap_or_default()),
-            p.thresholds.stalled_after.as_secs()
+            FormattedDuration(p.thresholds.degraded_stalled)
         ),
         Rule::Lagging => {
             let count = p.lag_entries.map_or_else(
@@ -305,9 +305,9 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
                 |n| format!("{n} messages"),
             );
             format!(
-                "{p}: {count} waiting, the oldest for up to {}; UnhealthyLagMs is {}",
+                "{p}: {count} waiting, the oldest for up to {}; degraded_lag is {}",
                 seconds(p.lag.unwrap_or_default()),
-                p.thresholds.unhealthy_lag.as_millis()
+                FormattedDuration(p.thresholds.degraded_lag)
             )
         }
         Rule::Gap if p.missing > 0 => format!(
@@ -321,16 +321,16 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             p.gaps,
         ),
         Rule::PayloadMissing => format!(
-            "{p}: an external payload was missing {} ago; check PayloadTtlSeconds and maxmemory-policy",
+            "{p}: an external payload was missing {} ago; check claim_check_ttl and maxmemory-policy",
             seconds(p.since_payload_missing.unwrap_or_default())
         ),
         Rule::PendingTooLong => format!(
-            "{p}: a pending message has been idle for {}; DegradedPendingSeconds is {}",
+            "{p}: a pending message has been idle for {}; the limit is {}",
             seconds(p.oldest_idle.unwrap_or_default()),
-            p.thresholds.degraded_pending.as_secs()
+            FormattedDuration(p.thresholds.degraded_pending)
         ),
         Rule::DeliveredTooOften => format!(
-            "{p}: a pending message was delivered {} times; DegradedDeliveries is {}",
+            "{p}: a pending message was delivered {} times; the limit is {}",
             p.max_deliveries.unwrap_or_default(),
             p.thresholds.degraded_deliveries
         ),
@@ -339,11 +339,11 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             p.commit_error.as_deref().unwrap_or_default()
         ),
         Rule::DeadLetters => format!(
-            "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
+            "{p}: {} messages became dead letters within 10 minutes; the limit is {}",
             p.recent_dead_letters, p.thresholds.degraded_dead_letters
         ),
         Rule::DeadLettersHalfFull => format!(
-            "{}/{} has {} dead letters and blocks at DeadLetters:MaxLen; replay and delete them",
+            "{}/{} has {} dead letters and blocks at dead_letters_max_len; replay and delete them",
             p.topic,
             p.consumer,
             p.dead_letters.unwrap_or_default()
@@ -394,7 +394,8 @@ fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
     match o.lease_state {
         LeaseState::Superseded => {
             let me = o.me.as_ref().map_or("(unknown)", |me| &*me.pod);
-            let message = format!("{subject}: superseded by a newer process with pod name {me}");
+            let message =
+                format!("{subject}: superseded by a newer process with instance name {me}");
             found.push((Rule::Superseded, message));
         }
         LeaseState::LeaseExpired => {
@@ -402,7 +403,7 @@ fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
             found.push((Rule::LeaseExpired, message));
         }
         LeaseState::Joining
-            if o.me.is_some() && o.members.is_empty() && o.mode == Instances::Lease =>
+            if o.me.is_some() && o.members.is_empty() && o.mode == Assignment::Lease =>
         {
             let message = format!("{subject}: waiting for the first lease renewal");
             found.push((Rule::Starting, message));

@@ -67,7 +67,7 @@ use crate::{
 /// # Ok(()) }
 /// ```
 ///
-/// Large bodies follow the target topic's `ClaimCheck` and `PayloadTtlSeconds` settings, regardless
+/// Large bodies follow the target topic's `claim_check_above` and `claim_check_ttl` settings, regardless
 /// of the source.
 ///
 /// Cloning is cheap. Clones share one connection and their calls are serialized. Marks and markers
@@ -181,7 +181,7 @@ impl Forwarder {
     pub(crate) fn new(context: PublishContext) -> Result<Self> {
         if !context.topic.settings.co_locate_partitions {
             let description = format!(
-                "topic {:?} has CoLocatePartitions false, but forwarding requires all \
+                "topic {:?} has co_locate_partitions false, but forwarding requires all \
                  partitions in one slot; use a co-located topic",
                 context.topic.name
             );
@@ -244,7 +244,7 @@ impl Forwarder {
     /// and partitions are used as given.
     ///
     /// Blocks for one round trip, plus any time spent waiting for other threads, connecting or
-    /// creating the topic. The total is limited by `PublishTimeoutMs` (default 5 s).
+    /// creating the topic. The total is limited by `publish_timeout` (default 5 s).
     ///
     /// # Errors
     ///
@@ -299,8 +299,8 @@ impl Forwarder {
         }
         if !source.in_order {
             return refused(
-                "cannot forward from a queue (Delivery WorkQueue or LeasedQueue) because its \
-                 messages can arrive out of order; use Delivery Ordered, or publish with a \
+                "cannot forward from a queue (delivery work_queue or leased_queue) because its \
+                 messages can arrive out of order; use delivery ordered, or publish with a \
                  dedupe id",
             );
         }

@@ -33,7 +33,7 @@ use crate::{
 /// Created by [`Streams::idempotency`](crate::Streams::idempotency). Cloning is cheap. Clones share
 /// one connection and their calls are serialized. IDs are compared bytewise within a scope and are
 /// shared with other RedisEvents clients. Each call takes one round trip and blocks for at most
-/// `PublishTimeoutMs`.
+/// `publish_timeout`.
 ///
 /// A marker cannot be set atomically with work outside Redis, so neither method guarantees
 /// exactly-once execution:
@@ -247,7 +247,7 @@ impl fmt::Debug for Idempotency {
 /// An exclusive claim on an ID, held until it is completed, released or expires. See
 /// [`Idempotency::claim`].
 ///
-/// Dropping the claim releases it, which blocks for one round trip, at most `PublishTimeoutMs`. If
+/// Dropping the claim releases it, which blocks for one round trip, at most `publish_timeout`. If
 /// that fails, a warning is logged and the ID stays claimed until the TTL expires. Releasing never
 /// removes another caller's claim.
 #[must_use = "dropping a claim releases it"]

@@ -57,7 +57,7 @@ pub(crate) struct Filter {
     /// `None` for the standard entry format.
     fields: Option<FieldMap>,
     topic: Box<str>,
-    /// Whether an entry without the `KeyField`, and one without the `TypeField`, were logged.
+    /// Whether an entry without the `key_field`, and one without the `type_field`, were logged.
     logged: Arc<[AtomicBool; 2]>,
 }
 
@@ -86,7 +86,7 @@ impl Filter {
 
     /// Logs the first entry that lacks its key field, and the first that lacks its type field.
     fn log_missing_fields(&self, id: StreamId, is_missing: [bool; 2]) {
-        for (i, setting) in ["KeyField", "TypeField"].iter().enumerate() {
+        for (i, setting) in ["key_field", "type_field"].iter().enumerate() {
             if is_missing[i] && !self.logged[i].swap(true, Relaxed) {
                 log::warn!(
                     "an entry lacks the field that {setting} names, so the value is empty \

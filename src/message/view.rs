@@ -172,8 +172,8 @@ impl<'a> Batch<'a> {
 
     /// Marks messages `0..n` as processed, so that they are not redelivered if the handler fails.
     ///
-    /// The position advances immediately. With `AsyncBatch` it is committed within
-    /// `PersistIntervalMs`, even while the handler is still running.
+    /// The position advances immediately. With `interval` it is committed within
+    /// `commit_interval`, even while the handler is still running.
     ///
     /// After any call, including `done(0)`, a failure applies only to message `n`. If that message
     /// is skipped, the rest are redelivered. Without a call, a failure applies to the whole batch.
@@ -384,7 +384,7 @@ impl<'a> Message<'a> {
 
     /// Returns the entry's raw fields, including unknown and repeated ones.
     ///
-    /// An externally stored body (`ClaimCheck`) appears as an empty `b` and a reference in `x`. Use
+    /// An externally stored body (`claim_check_above`) appears as an empty `b` and a reference in `x`. Use
     /// [`body`](Self::body) for its contents.
     pub fn fields(&self) -> Fields<'a> {
         Fields {

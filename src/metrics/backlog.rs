@@ -21,7 +21,7 @@ pub struct Backlog {
     pub messages: u64,
     /// Their approximate size in bytes, without claim-check bodies.
     pub bytes: u64,
-    /// The used share of `MaxBacklog` or `MaxBacklogBytes`, whichever is higher. Can exceed 100.
+    /// The used share of `max_backlog` or `max_backlog_bytes`, whichever is higher. Can exceed 100.
     pub percent: u64,
     /// The consumers that are furthest behind. Empty if no consumer stores its progress.
     pub slowest: Vec<String>,

@@ -45,8 +45,7 @@ pub enum GapCause {
     /// The stream was deleted or flushed and then recreated. It is read from the beginning, except
     /// for entries that were already read.
     Recreated,
-    /// The stored position was ahead of the stream and did not belong to it, so it was moved
-    /// according to `PositionAhead`.
+    /// The consumer group was ahead of a queue's retry stream, which is therefore read from the beginning.
     Ahead,
     /// After a failover or restart, Redis lacks messages that this consumer had read. Later messages may have been
     /// lost unread. All messages that the new primary holds are delivered, some of them again.

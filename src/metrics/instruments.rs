@@ -50,7 +50,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.backlog.used", "percent"),
-        "Used share of MaxBacklog or MaxBacklogBytes; alert at 80. Values below 50 can include processed messages.",
+        "Used share of max_backlog or max_backlog_bytes; alert at 80. Values below 50 can include processed messages.",
         Custom(BY_PARTITION, |snapshot, out| {
             for b in &snapshot.backlogs {
                 out.number(&[&b.topic, &b.partition.to_string()], b.percent);
@@ -120,7 +120,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.dead.displaced", MESSAGES),
-        "Dead letters trimmed because their stream exceeded DeadLetters:MaxLen.",
+        "Dead letters trimmed because their stream exceeded dead_letters_max_len.",
         Lane(|l| Some(l.status.dead_letters_trimmed)),
     ),
     Metric::new(
@@ -228,7 +228,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Histogram.named("streams.backpressure.wait", MS),
-        "Time that handler calls waited because MaxInFlight was reached.",
+        "Time that handler calls waited because max_in_flight was reached.",
         ConsumerHistogram(|c| c.max_in_flight.map(|_| &c.permit_waits)),
     ),
     Metric::new(
@@ -238,7 +238,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.in_flight.max", "calls"),
-        "Maximum concurrent handler calls: Concurrency, MaxInFlight, or the number of lanes.",
+        "Maximum concurrent handler calls: concurrency, max_in_flight, or the number of lanes.",
         Consumer(|c| Some(c.max_in_flight.map_or(c.live().count() as u64, u64::from))),
     ),
     Metric::new(
@@ -281,7 +281,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.partitions.leased.max", PARTITIONS),
-        "The Instances:MaxPartitions limit; absent if unlimited.",
+        "The max_partitions limit; absent if unlimited.",
         Consumer(|c| c.max_partitions.map(u64::from)),
     ),
     Metric::new(
@@ -296,12 +296,12 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.trimmed", MESSAGES),
-        "Messages trimmed by this process, excluding MaxLen trimming during publish.",
+        "Messages trimmed by this process, excluding max_len trimming during publish.",
         Trims(TrimStats::messages),
     ),
     Metric::new(
         Counter.named("streams.trimmed.unread", MESSAGES),
-        "Unread messages trimmed because a consumer exceeded ClampReleaseThreshold.",
+        "Unread messages trimmed because a consumer exceeded clamp_release_threshold.",
         Custom(BY_PARTITION, |snapshot, out| {
             for t in &snapshot.trimmed {
                 out.number(&[&t.topic, &t.partition.to_string()], t.unread);
@@ -311,7 +311,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         Counter.named("streams.trimmed.before.start", MESSAGES),
         "Messages removed before a new consumer started from the beginning. Raise \
-         MaxLen to keep them.",
+         max_len to keep them.",
         Custom(BY_LANE, |snapshot, out| {
             for t in &snapshot.trimmed {
                 for (consumer, n) in &t.before_start {
@@ -328,7 +328,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         Counter.named("streams.clamp.released", "releases"),
         "Times that retention stopped protecting a consumer's unread messages \
-         (ClampReleaseThreshold).",
+         (clamp_release_threshold).",
         Custom(BY_LANE, |snapshot, out| {
             for t in &snapshot.trimmed {
                 for (consumer, n) in &t.released {
@@ -370,7 +370,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
         Counter.named("streams.dead.trimmed", MESSAGES),
         "Dead letters deleted by this process because they exceeded \
-         DeadLetters:MaxAgeSeconds.",
+         dead_letters_max_age.",
         DeadLetters(|n| n.trimmed),
     ),
 ];

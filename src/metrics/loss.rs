@@ -15,7 +15,7 @@ use crate::{
 
 const MAX_LOGGED_IDS: usize = 10;
 
-const FAILOVER_REMEDY: &str = "republish them, and set WaitForReplicas or WaitForFsync";
+const FAILOVER_REMEDY: &str = "republish them, and set wait_for_replicas or wait_for_fsync";
 
 /// Stored messages that were found to be missing.
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         }
         Loss::Gap(gap) => {
             let remedy = match gap.cause {
-                GapCause::Removed => "; raise MaxLen or consume faster",
+                GapCause::Removed => "; raise max_len or consume faster",
                 _ => "",
             };
             if let Some(more) = permit(|lane| &lane.gap_throttle) {
@@ -73,7 +73,7 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
             if let Some(more) = permit(|lane| &lane.deleted_throttle) {
                 log::error!(
                     "pending messages were deleted from the stream and are lost \
-                     (event=pending_deleted {context} count={} ids=[{}]){more}; raise MaxLen or \
+                     (event=pending_deleted {context} count={} ids=[{}]){more}; raise max_len or \
                      find what deletes them",
                     ids.len(),
                     format_ids(ids),
@@ -89,11 +89,11 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         ),
         Loss::Unread(count) => log::error!(
             "unread messages were trimmed while the consumer is behind (event=unread_trimmed \
-             {context} count={count}); find out why it is slow or blocked, or raise MaxLen"
+             {context} count={count}); find out why it is slow or blocked, or raise max_len"
         ),
         Loss::BeforeStart(count) => log::warn!(
             "messages were trimmed or deleted before the consumer first started \
-             (event=trimmed_before_start {context} count={count}); raise the topic's MaxLen, or \
+             (event=trimmed_before_start {context} count={count}); raise the topic's max_len, or \
              start consumers before publishing"
         ),
     }

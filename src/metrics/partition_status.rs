@@ -11,7 +11,7 @@ use crate::{
 
 /// A snapshot of one partition of a consumer.
 ///
-/// Lag, stream and pending fields are sampled from Redis every `SampleIntervalMs`; see
+/// Lag, stream and pending fields are sampled from Redis every 15 s; see
 /// [`sample_age`](Self::sample_age). Unknown values are `None`. Sampling needs the `XINFO`
 /// permission, plus `XPENDING` in the queue modes, and logs a warning if it is denied. Counters
 /// start at 0 each time the partition is assigned to this instance.
@@ -74,7 +74,7 @@ pub struct PartitionStatus {
     pub behind_for: Option<Duration>,
     /// Messages handled successfully since start.
     pub handled: u64,
-    /// Messages skipped after a failure under `OnError: BestEffort`.
+    /// Messages skipped after a failure under `on_error = "skip"`.
     pub skipped: u64,
     /// Messages dead-lettered since start. See [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
     pub dead_lettered: u64,
@@ -84,7 +84,7 @@ pub struct PartitionStatus {
     pub dead_letters: Option<u64>,
     /// Whether the lane is blocked while the consumer's dead-letter stream is full.
     pub dead_letters_full: bool,
-    /// Old dead letters that were permanently deleted under `DeadLetters:Evict`.
+    /// Old dead letters that were permanently deleted under `dead_letters_evict`.
     pub dead_letters_trimmed: u64,
     /// Queue modes: messages scheduled for retry since start.
     pub retried: u64,
@@ -118,7 +118,7 @@ pub struct PartitionStatus {
     pub unknown_gaps: u64,
     /// The time since the last gap was detected.
     pub since_gap: Option<Duration>,
-    /// The time since a message's external payload (`ClaimCheck`) was last found to be missing.
+    /// The time since a message's external payload (`claim_check_above`) was last found to be missing.
     pub since_payload_missing: Option<Duration>,
     /// The duration of the current handler call, if any.
     pub handler_elapsed: Option<Duration>,
@@ -154,33 +154,32 @@ impl fmt::Display for PartitionStatus {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Thresholds {
-    /// The duration after which a handler call is stalled (`StalledSeconds`). Zero disables the
+    /// The duration after which a handler call is stalled (`degraded_stalled`). Zero disables the
     /// rule.
-    pub stalled_after: Duration,
-    /// The time after which a blocked partition is unhealthy (`UnhealthyBlockSeconds`).
-    pub unhealthy_block: Duration,
+    pub degraded_stalled: Duration,
+    /// The time after which a blocked partition is unhealthy (`unhealthy_blocked`).
+    pub unhealthy_blocked: Duration,
     /// The time after which a partition that has a backlog and was stopped by an ownership conflict
-    /// is unhealthy (`UnhealthyStoppedSeconds`).
+    /// is unhealthy (`unhealthy_stopped`).
     pub unhealthy_stopped: Duration,
     /// The time without progress after which a partition with a backlog is unhealthy
-    /// (`UnhealthyBehindSeconds`). Zero disables the rule.
+    /// (`unhealthy_behind`). Zero disables the rule.
     pub unhealthy_behind: Duration,
-    /// The lag above which a partition is degraded (`UnhealthyLagMs`).
-    pub unhealthy_lag: Duration,
-    /// The time without messages after which a consumer is degraded (`DegradedSilenceSeconds`).
+    /// The lag above which a partition is degraded (`degraded_lag`).
+    pub degraded_lag: Duration,
+    /// The time without messages after which a consumer is degraded (`degraded_silence`).
     /// Zero disables the rule.
     pub degraded_silence: Duration,
     /// The idle time of a pending message above which a partition is degraded: the larger of
-    /// `DegradedPendingSeconds` and `Claim:IdleMs`. Zero disables the rule.
+    /// 15 minutes and `claim_idle`. Zero disables the rule.
     pub degraded_pending: Duration,
-    /// The delivery count at which a pending message degrades the partition (`DegradedDeliveries`).
+    /// The delivery count at which a pending message degrades the partition.
     /// Zero disables the rule.
     pub degraded_deliveries: u64,
-    /// The number of dead letters within about 10 minutes that degrades the partition
-    /// (`DegradedDeadLetters`). Zero disables the rule.
+    /// The number of dead letters within about 10 minutes that degrades the partition. Zero disables the rule.
     pub degraded_dead_letters: u64,
-    /// The number of stored dead letters that degrades the consumer: half of `DeadLetters:MaxLen`.
-    /// Zero under `DeadLetters:Evict`, which disables the rule.
+    /// The number of stored dead letters that degrades the consumer: half of `dead_letters_max_len`.
+    /// Zero under `dead_letters_evict`, which disables the rule.
     pub degraded_stored_dead_letters: u64,
 }
 
@@ -197,11 +196,11 @@ impl Thresholds {
             limit => limit.max(settings.claim_idle),
         };
         Self {
-            stalled_after: settings.stalled,
-            unhealthy_block: settings.unhealthy_block,
+            degraded_stalled: settings.degraded_stalled,
+            unhealthy_blocked: settings.unhealthy_blocked,
             unhealthy_stopped: settings.unhealthy_stopped,
             unhealthy_behind: behind,
-            unhealthy_lag: settings.unhealthy_lag,
+            degraded_lag: settings.degraded_lag,
             degraded_silence: settings.degraded_silence,
             degraded_pending: pending,
             degraded_deliveries: settings.degraded_deliveries.into(),

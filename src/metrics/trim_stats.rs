@@ -16,10 +16,10 @@ pub enum TrimReason {
     /// All consumers had processed the messages, and trimming stopped at the slowest consumer's
     /// position.
     MinId,
-    /// The messages were older than `RetentionSeconds`.
+    /// The messages were older than `retention`.
     Age,
     /// The messages were processed and deleted under [`AckDelete`](crate::config::AckDelete). With
-    /// `Immediate`, every acknowledged message counts, even if it was already deleted.
+    /// `immediate`, every acknowledged message counts, even if it was already deleted.
     Ack,
 }
 

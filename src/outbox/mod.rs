@@ -64,7 +64,7 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
 /// ```
 ///
 /// All keys in a transaction must hash to the topic's slot; use [`state_key`](Self::state_key) to
-/// build them. With `CoLocatePartitions: false`, each partition has its own slot. A transaction can
+/// build them. With `co_locate_partitions = false`, each partition has its own slot. A transaction can
 /// then publish to only one partition, and its keys must use the full stream key as their hash tag.
 ///
 /// Cloning is cheap. Clones share one connection and run their transactions one at a time. For
@@ -129,7 +129,7 @@ impl Outbox {
 
     /// Runs a read-only command, such as `GET`, `HGETALL` or `ZRANGE`, and returns its reply.
     ///
-    /// Blocks for one round trip, at most `PublishTimeoutMs` (default 5 s).
+    /// Blocks for one round trip, at most `publish_timeout` (default 5 s).
     ///
     /// # Errors
     ///
@@ -164,7 +164,7 @@ impl Outbox {
     /// [guide](crate::guide::outbox) for an example.
     ///
     /// An attempt blocks for one round trip per read and two for the commit. Retries end after
-    /// `PublishTimeoutMs` (default 5 s), which also limits each read and commit.
+    /// `publish_timeout` (default 5 s), which also limits each read and commit.
     ///
     /// # Errors
     ///
@@ -275,7 +275,7 @@ impl<'a> Transaction<'a> {
     ///
     /// Blocks for two round trips, plus any time spent waiting for other threads, connecting or
     /// creating the topic. The total, including any wait for an unreachable server, is limited by
-    /// `PublishTimeoutMs` (default 5 s). The transaction is never executed twice.
+    /// `publish_timeout` (default 5 s). The transaction is never executed twice.
     ///
     /// # Errors
     ///

@@ -44,7 +44,7 @@ use crate::{
 ///
 /// The state stream's key is given by [`Outbox::state_key`], as in other RedisEvents clients. Do
 /// not write to it, trim it or delete from it by other means. Its bodies are always stored inline,
-/// regardless of `ClaimCheck`, because external payloads expire.
+/// regardless of `claim_check_above`, because external payloads expire.
 ///
 /// Cloning is cheap. Clones share one connection and their calls are serialized.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl StateStore {
     pub(crate) fn new(context: PublishContext) -> Result<Self> {
         if !context.topic.settings.co_locate_partitions {
             let reason = format!(
-                "topic {:?} is set to CoLocatePartitions=false, and a state store needs its state and \
+                "topic {:?} is set to co_locate_partitions=false, and a state store needs its state and \
                  all partitions in one slot: remove the setting, or keep the state on another topic",
                 context.topic.name
             );
@@ -77,7 +77,7 @@ impl StateStore {
     /// for a new state.
     ///
     /// Events without a key are published with `name` as their key, which keeps them in order. The
-    /// state stream stores only the type and body, unless the topic sets `StateMetadata`.
+    /// state stream stores only the type and body, unless the topic sets `state_metadata`.
     ///
     /// Blocks like [`Transaction::commit`](crate::outbox::Transaction::commit).
     ///
@@ -118,7 +118,7 @@ impl StateStore {
             .map_err(|e| e.with_operation("append"))
     }
 
-    /// Waits until the named state is as durable as `WaitForReplicas` and `WaitForFsync` require. Call it
+    /// Waits until the named state is as durable as `wait_for_replicas` and `wait_for_fsync` require. Call it
     /// before you report success for events that an earlier, failed attempt appended.
     ///
     /// Returns `false` if the version is no longer `expected`. Without those settings, sends nothing and
@@ -215,7 +215,7 @@ impl StateStore {
     /// Reads up to `max` events of the named state with IDs greater than `after`.
     ///
     /// Pass [`StreamId::MIN`] to start at the first event. Returns an empty vector at the end or if
-    /// the state does not exist. Blocks for one round trip, at most `PublishTimeoutMs`.
+    /// the state does not exist. Blocks for one round trip, at most `publish_timeout`.
     ///
     /// # Errors
     ///
@@ -244,7 +244,7 @@ impl StateStore {
 
     /// Returns the number of events in the named state, or 0 if it does not exist.
     ///
-    /// Blocks for one round trip, at most `PublishTimeoutMs`.
+    /// Blocks for one round trip, at most `publish_timeout`.
     ///
     /// # Errors
     ///
@@ -284,7 +284,7 @@ pub struct StateEvent {
     pub message_type: Box<[u8]>,
     /// The payload.
     pub body: Box<[u8]>,
-    /// The correlation ID. Empty if there was none or `StateMetadata` was off.
+    /// The correlation ID. Empty if there was none or `state_metadata` was off.
     pub correlation_id: Box<[u8]>,
     /// The publisher's W3C trace context, if stored.
     pub traceparent: Option<Box<[u8]>>,

@@ -259,7 +259,7 @@ impl TransactionConnection {
         if spread && let Some(&first) = routes.partitions.first() {
             if let Some(other) = routes.partitions.iter().find(|p| **p != first) {
                 let reason = format!(
-                    "the messages go to partitions {first} and {other}, which CoLocatePartitions=false \
+                    "the messages go to partitions {first} and {other}, which co_locate_partitions=false \
                      spreads over slots: a transaction cannot span slots, so give them one key or one \
                      partition"
                 );

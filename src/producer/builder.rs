@@ -85,7 +85,7 @@ impl<'a, P: PublishTarget> PublishBuilder<'a, P> {
     ///
     /// - A message still counts as published after it is deleted or trimmed.
     /// - `ttl` is measured on the server clock from the first publish. It must cover all retries.
-    /// - IDs are compared bytewise within the topic. If `CoLocatePartitions` is false, they are
+    /// - IDs are compared bytewise within the topic. If `co_locate_partitions` is false, they are
     ///   compared per partition, so retry with the same key; adding partitions between attempts can
     ///   then cause a duplicate.
     /// - A message without a key or partition is routed by its dedupe ID.
@@ -131,10 +131,10 @@ impl<'a, P: PublishTarget> PublishBuilder<'a, P> {
     ///   crashes. If no process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
     ///   then by scheduling order.
-    /// - The partition and the `MaxLen` used for trimming are fixed at scheduling time, even if the
+    /// - The partition and the `max_len` used for trimming are fixed at scheduling time, even if the
     ///   topic grows.
-    /// - Scheduled messages use Redis memory that neither `MaxLen` nor any other setting limits.
-    ///   Their bodies are always stored inline, regardless of `ClaimCheck`.
+    /// - Scheduled messages use Redis memory that neither `max_len` nor any other setting limits.
+    ///   Their bodies are always stored inline, regardless of `claim_check_above`.
     /// - If a due message cannot be published, for example because the stream key has the wrong
     ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
     ///

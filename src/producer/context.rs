@@ -196,8 +196,8 @@ impl PublishContext {
             return Ok(());
         }
         Err(Error::config(format!(
-            "Streams:Topics:{}:CoLocatePartitions: an outbox on a cluster needs all keys in one hash slot; use a \
-             topic with CoLocatePartitions true",
+            "topics.{}.co_locate_partitions: an outbox on a cluster needs all keys in one hash slot; use a \
+             topic with co_locate_partitions true",
             self.topic.name
         )))
     }

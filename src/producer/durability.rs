@@ -79,9 +79,9 @@ impl DurableWait<'_> {
             return Ok(());
         };
         let requirement = if self.settings.wait_for_fsync {
-            "WaitForFsync requires Redis 7.2 or Valkey, and `appendonly yes`"
+            "wait_for_fsync requires Redis 7.2 or Valkey, and `appendonly yes`"
         } else {
-            "WaitForReplicas requires the WAIT command"
+            "wait_for_replicas requires the WAIT command"
         };
         let message = format!("{requirement}: {}", e.message());
         let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)

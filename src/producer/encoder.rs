@@ -30,7 +30,7 @@ use crate::{
 /// Far below the number of entries that one approximate trim can delete, by default 10,000.
 const MAX_UNTRIMMED: u64 = 64;
 
-/// A pipeline may exceed `MaxLen` by this fraction. Other processes suspend trimming at a quarter,
+/// A pipeline may exceed `max_len` by this fraction. Other processes suspend trimming at a quarter,
 /// which leaves room for about a hundred concurrent pipelines per partition.
 const UNTRIMMED_DIVISOR: u64 = 512;
 
@@ -126,7 +126,7 @@ impl Encoder {
         };
         let (max_inline, ttl) = (
             context.topic.settings.max_inline(),
-            context.topic.settings.payload_ttl,
+            context.topic.settings.claim_check_ttl,
         );
         // An external body must not expire before its message does.
         let ttl = ttl.max(limits.retention.unwrap_or_default());

@@ -35,15 +35,15 @@ use crate::{
 
 /// A thread-safe publisher for one topic.
 ///
-/// Cloning is cheap. Calls block until Redis replies, for at most `PublishTimeoutMs` (default 5 s),
+/// Cloning is cheap. Calls block until Redis replies, for at most `publish_timeout` (default 5 s),
 /// including time spent waiting for other threads.
 ///
 /// All publishers of a [`Streams`](crate::Streams) pipeline their calls over one connection per
 /// server. An uncontended call uses the socket directly. Batches, deduplicated or delayed messages,
-/// and messages larger than 64 KiB or `PayloadInlineMax` (including key and type) take a connection
+/// and messages larger than 64 KiB or `claim_check_above` (including key and type) take a connection
 /// from a shared pool instead, so they do not block other topics.
 ///
-/// With `WaitForReplicas` or `WaitForFsync`, each concurrent call uses its own connection, up to 64.
+/// With `wait_for_replicas` or `wait_for_fsync`, each concurrent call uses its own connection, up to 64.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -153,7 +153,7 @@ impl Publisher {
     /// that.
     ///
     /// Blocks for one round trip. The first call also connects and creates the topic. If Redis is
-    /// unreachable, waits for up to `PublishTimeoutMs` (default 5 s). A message that may have been
+    /// unreachable, waits for up to `publish_timeout` (default 5 s). A message that may have been
     /// stored is never resent.
     ///
     /// # Errors
@@ -210,7 +210,7 @@ impl Publisher {
     /// distributed round-robin. Buffer sizes are bounded regardless of the batch size. A partition
     /// that has any room in its backlog accepts all its messages.
     ///
-    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
+    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`.
     /// Concurrent batches run one at a time, except in a cluster or if the topic waits for replicas or disk.
     #[must_use = "individual messages may have failed"]
     pub fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {

@@ -160,7 +160,7 @@ impl<'a> Record<'a> {
         };
         let size = entry.size();
         if size > limit {
-            let reason = format!("the message has {size} bytes; MaxMessageBytes is {limit}");
+            let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
             return Err(Error::new(ErrorKind::TooLarge, "publish", reason));
         }
         Ok(entry)

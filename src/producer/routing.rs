@@ -32,10 +32,10 @@ pub(crate) fn route(
 /// Fails if this client cannot route keys with the topic's partitioner.
 #[inline]
 pub(crate) fn check_routing(topic: &TopicSettings) -> Result<()> {
-    if topic.partitioner == XXH3 || topic.custom_partitioner.is_some() {
+    if topic.partitioner_name == XXH3 || topic.custom_partitioner.is_some() {
         return Ok(());
     }
-    Err(unknown_partitioner(&topic.partitioner))
+    Err(unknown_partitioner(&topic.partitioner_name))
 }
 
 #[cold]

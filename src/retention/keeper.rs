@@ -1,5 +1,5 @@
 //! The background work for topics that reject messages when they are full: renews credit before it runs out,
-//! measures backlogs for the health checks, and deletes processed messages beyond `MaxLen`.
+//! measures backlogs for the health checks, and deletes processed messages beyond `max_len`.
 //!
 //! Every process that uses a topic does this. They need no lock, because trimming is one script.
 

@@ -170,7 +170,7 @@ pub(crate) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
             }
             ReaderProgress::NoGroup => "has no group on this partition",
             ReaderProgress::NoPosition => "has no position within this partition",
-            ReaderProgress::Untracked => "does not store its progress (Persist None)",
+            ReaderProgress::Untracked => "does not store its progress (commit never)",
         };
         return LowWatermark::Unknown(format!("consumer {name:?} {reason}"));
     }

@@ -33,7 +33,7 @@ impl ReportLog {
             if self.released.insert(*p) {
                 log::error!(
                     "deleted unread messages because a lagging consumer reached \
-                     ClampReleaseThreshold (event=retention_forced topic={topic} \
+                     clamp_release_threshold (event=retention_forced topic={topic} \
                      partition={p} consumer={names} count={unread} position={position} \
                      length={length}); if the consumer is no longer in use, delete it"
                 );
@@ -57,7 +57,7 @@ impl ReportLog {
         if !report.held_by.is_empty() && *length > 0 {
             log::warn_throttled!(
                 self.log_throttle,
-                "keeping unread messages older than RetentionSeconds \
+                "keeping unread messages older than retention \
                  (event=retention_blocked topic={topic} partition={p} consumer={names} \
                  position={} length={length}){suppressed}",
                 report.low_watermark.unwrap_or_default()

@@ -69,7 +69,7 @@ pub(crate) struct RetentionReport {
     pub(crate) low_watermark: Option<StreamId>,
     /// The slowest consumers, if they had unread expired messages; otherwise empty.
     pub(crate) held_by: Vec<String>,
-    /// Whether `ClampReleaseThreshold` was reached, so that unread messages were not protected.
+    /// Whether `clamp_release_threshold` was reached, so that unread messages were not protected.
     pub(crate) released: bool,
 }
 

@@ -16,9 +16,9 @@ pub(crate) struct PartitionStats {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct TrimLimits {
-    /// `MaxLen`.
+    /// `max_len`.
     pub(crate) max_len: u64,
-    /// `ClampReleaseThreshold`, or `None` if unprocessed entries are never deleted.
+    /// `clamp_release_threshold`, or `None` if unprocessed entries are never deleted.
     pub(crate) threshold: Option<f64>,
 }
 
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn decision_depends_on_length_threshold_and_watermark() {
-        // Columns: MaxLen, threshold, length, watermark (the cutoff is 100), unread, decision.
+        // Columns: max_len, threshold, length, watermark (the cutoff is 100), unread, decision.
         let rows = [
             // As in RedisEvents: at 8000 of 10,000 entries, 2000 are trimmed.
             (10_000, 0.8, 7999, Some(50), true, HELD),
@@ -123,7 +123,7 @@ mod tests {
             (10_000, 0.8, 12_000, Some(50), false, FREE),
             (10_000, 0.8, 12_000, Some(99), true, released(8000)),
             (10_000, 0.8, 0, Some(0), true, HELD),
-            // A threshold of 1 or more protects entries until MaxLen.
+            // A threshold of 1 or more protects entries until max_len.
             (10_000, 1.0, 9999, Some(50), true, HELD),
             (10_000, 1.0, 10_000, Some(50), true, released(9999)),
             (10_000, 7.0, 9999, Some(50), true, HELD),

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     background::{BackgroundLock, Round, RoundErrors, Service, release_locks},
     commands::{self, StreamInfo, TrimOptions, TrimStrategy, run_each, trim},
-    config::Trim,
+    config::Section as _,
     error::{Error, Result},
     metrics::{DeadLetterStats, TrimCounters},
     net::{Connection, Target},
@@ -164,7 +164,7 @@ impl Trimmer {
 
     /// Returns whether the trimmer has any work for `topic`.
     pub(crate) fn is_needed(topic: &Topic) -> bool {
-        is_trimmed_by_age(topic) || !topic.dead_letter_ages().is_empty()
+        topic.settings.is_trimmed_by_age() || !topic.dead_letter_ages().is_empty()
     }
 
     /// Adds new topics and dead-letter streams, and releases the locks of inactive topics.
@@ -240,7 +240,7 @@ impl Trimmer {
         let is_due = |t: &TrimState| t.holds_lock() && t.due <= now && t.server.same_node(&server);
         self.for_each_server(round, is_due, |c, topics, _| {
             for t in topics {
-                t.state.due = now + t.topic.settings.background_trim_interval;
+                t.state.due = now + sweep_interval(&t.topic).unwrap_or_default();
                 take_baseline(c, t, timeout).or_else(|e| on_sweep_error(t, None, e))?;
             }
             Ok(())
@@ -357,8 +357,8 @@ impl TrimState {
         let lock = || BackgroundLock::new(topic.keys.trim_lock(&topic.name), token, &topic.target);
         Self {
             server: Arc::clone(&topic.target),
-            lock: is_trimmed_by_age(topic).then(lock),
-            due: clock::now() + topic.settings.background_trim_interval,
+            lock: topic.settings.is_trimmed_by_age().then(lock),
+            due: clock::now() + sweep_interval(topic).unwrap_or_default(),
             phase: Phase::Idle,
             unregistered: BTreeSet::new(),
             dead_letters: BTreeMap::new(),
@@ -372,8 +372,14 @@ impl TrimState {
     }
 }
 
-fn is_trimmed_by_age(Topic { settings, .. }: &Topic) -> bool {
-    !settings.background_trim_interval.is_zero() && settings.trim != Trim::None
+/// Returns how often this process trims `topic` by age, or `None` if it does not.
+fn sweep_interval(Topic { settings, .. }: &Topic) -> Option<Duration> {
+    let fixed = settings
+        .is_set("background_trim_interval")
+        .then_some(settings.background_trim_interval);
+    fixed
+        .or(settings.retention.map(trim_interval))
+        .filter(|_| settings.is_trimmed_by_age())
 }
 
 /// Returns a topic's current policy and partition count, or `None` if it has no age limit.

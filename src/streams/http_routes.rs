@@ -31,8 +31,8 @@ impl Streams {
     ///
     /// - `/metrics`: the [metrics](Self::metrics) in Prometheus text format.
     /// - `/healthz` (liveness): 503 if a consumer thread exited unexpectedly, a handler has not
-    ///   returned for `StalledSeconds`, or a lagging partition has made no progress for
-    ///   `UnhealthyBehindSeconds` (if set). Redis outages, lag, and blocked or stopped partitions
+    ///   returned for `degraded_stalled`, or a lagging partition has made no progress for
+    ///   `unhealthy_behind` (if set). Redis outages, lag, and blocked or stopped partitions
     ///   do not count, because a restart would not fix them.
     /// - `/readyz` (readiness): 503 until a partition has been read, and while
     ///   [`health`](Self::health) is unhealthy.
@@ -166,7 +166,7 @@ fn ownership(o: &Ownership) -> Value {
     json!({
         "topic": &*o.topic,
         "consumer": &*o.consumer,
-        "mode": format!("{:?}", o.mode),
+        "mode": o.mode.to_string(),
         "lease_state": format!("{:?}", o.lease_state),
         "member": o.me.as_ref().map(member),
         "owned": o.owned,

@@ -25,7 +25,7 @@ use crate::{
     idempotency::{Forwarder, Idempotency},
     outbox::{Outbox, StateStore},
     producer::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
-    wire::{check_scope, check_topic, client_name, topic::read_only_error},
+    wire::{check_scope, client_name, topic::read_only_error},
 };
 
 /// A client for one Redis deployment. Creates publishers and consumers.
@@ -82,14 +82,14 @@ impl Streams {
     ///
     /// Fails if the address is invalid, the server is unreachable or authentication fails.
     pub fn connect(url: impl Into<String>) -> Result<Self> {
-        Self::open(Settings::default().connection_string(url.into()))
+        Self::open(Settings::default().url(url.into()))
     }
 
     /// Validates the settings and connects to Redis.
     ///
     /// Logs the effective settings with secrets masked, and a warning for each questionable value.
     ///
-    /// Blocks for up to `ConnectTimeoutMs` (default 5 s), or up to `StartTimeoutMs` (default 60 s)
+    /// Blocks for up to `connect_timeout` (default 5 s), or up to 60 s
     /// while the server is loading its dataset or failing over. With `abortConnect=false` in the
     /// connection string, succeeds even if the server is not up yet.
     ///
@@ -111,16 +111,14 @@ impl Streams {
 
     /// Creates a publisher for a topic.
     ///
-    /// Uses the topic's entry in `Topics`, or defaults. Connects on first use. The publishers of all
+    /// Uses the topic's entry in `topics`, or defaults. Connects on first use. The publishers of all
     /// topics share their connections, which close when the last publisher is dropped.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid or its entry in `Producers` has `Buffered: true`.
+    /// Fails if the topic name is invalid.
     pub fn publisher(&self, topic: impl Into<String>) -> Result<Publisher> {
         let topic = topic.into();
-        let settings = &self.context.settings;
-        settings.producer_for(&topic, false, "streams.publisher")?;
         let publish = self.publish_context("streams-pub", AclRole::Publisher, &topic)?;
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
@@ -133,16 +131,15 @@ impl Streams {
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.
     ///
-    /// Uses the topic's entries in `Producers` and `Topics`, or defaults. Connects on first use.
+    /// Uses the topic's entries in `publishers` and `topics`, or defaults. Connects on first use.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, its entry in `Producers` has `Buffered: false`, or the
+    /// Fails if the topic name is invalid or the
     /// sender thread cannot be spawned.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
-        let settings = self.settings();
-        let producer = settings.producer_for(&topic, true, "streams.buffered")?;
+        let producer = self.settings().publisher_for(&topic);
         let mut open = self.publishers.buffered.lock();
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
@@ -155,12 +152,12 @@ impl Streams {
 
     /// Creates an outbox for a topic.
     ///
-    /// Uses the topic's entry in `Topics`, or defaults. Opens its own connection on first use.
+    /// Uses the topic's entry in `topics`, or defaults. Opens its own connection on first use.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid or the topic has `StreamKeys`. In a cluster, also fails if
-    /// the topic has `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid or the topic has `stream_keys`. In a cluster, also fails if
+    /// the topic has `co_locate_partitions = false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
         let publish = self.publish_context("streams-outbox", AclRole::Outbox, &topic.into())?;
         publish.check_transactions()?;
@@ -169,11 +166,11 @@ impl Streams {
 
     /// Creates a state store for a topic.
     ///
-    /// Uses the topic's entry in `Topics`, or defaults. Opens its own connection on first use.
+    /// Uses the topic's entry in `topics`, or defaults. Opens its own connection on first use.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
         StateStore::new(self.publish_context("streams-outbox", AclRole::Outbox, &topic.into())?)
     }
@@ -186,7 +183,7 @@ impl Streams {
         topic: &str,
     ) -> Result<PublishContext> {
         self.context.target.process().check()?;
-        check_topic(topic)?;
+        self.settings().check_topic(topic)?;
         let (context, settings) = (&*self.context, self.settings());
         let topic_settings = settings.topic(topic);
         if topic_settings.has_existing_streams() {
@@ -218,11 +215,11 @@ impl Streams {
     /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`
     /// without duplicates.
     ///
-    /// Uses the topic's entry in `Topics`, or defaults. Connects on first use.
+    /// Uses the topic's entry in `topics`, or defaults. Connects on first use.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or the topic has `StreamKeys` or `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
         Forwarder::new(self.publish_context(
             "streams-forward",
@@ -251,20 +248,10 @@ impl Streams {
         Admin::new(&self.context)
     }
 
-    /// Returns a builder for a consumer of `topic`, based on its entry in `Consumers` or on
+    /// Returns a builder for a consumer of `topic`, based on its entry in `consumers` or on
     /// defaults.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::for_topic(&self.context, topic.into())
-    }
-
-    /// Returns a builder for the consumer at `index` in the `Consumers` setting.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `index` is out of range.
-    pub fn consumer_at(&self, index: usize) -> Result<ConsumerBuilder> {
-        let entry = self.settings().consumer_at(index)?;
-        Ok(ConsumerBuilder::from_settings(&self.context, entry))
     }
 
     /// Stops all consumers in parallel and unblocks [`wait`](Self::wait).
@@ -278,7 +265,7 @@ impl Streams {
         self.context.consumers.stop();
     }
 
-    /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `OnError: Fail`.
+    /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `on_error = "fail"`.
     ///
     /// Keeps blocking even if the error policy has stopped every partition.
     ///

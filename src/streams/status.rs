@@ -24,8 +24,8 @@ impl Streams {
 
     /// Returns the number of messages this client has deleted, by topic and partition.
     ///
-    /// Covers the background trimmer (`BackgroundTrimIntervalSeconds`) and
-    /// [`AckDelete`](crate::config::AckDelete). Excludes trimming to `MaxLen` on publish, which Redis does
+    /// Covers the background trimmer (`retention`) and
+    /// [`AckDelete`](crate::config::AckDelete). Excludes trimming to `max_len` on publish, which Redis does
     /// not report.
     pub fn trim_stats(&self) -> Vec<TrimStats> {
         self.context.counters.trims.snapshot()

@@ -70,7 +70,7 @@ pub enum Disposition {
     Blocked,
     /// The message failed and stopped its partition.
     PartitionStopped,
-    /// The message failed and stopped the consumer (`OnError: Fail`).
+    /// The message failed and stopped the consumer (`on_error = "fail"`).
     ConsumerFailed,
     /// The message is unprocessed, because another message blocked or stopped the delivery.
     #[default]
@@ -87,7 +87,7 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
     ) -> Result<Self> {
-        Self::with_settings(&Settings::default().consumer("test"), topic, configure)
+        Self::with_settings(&Settings::default().consumer_name("test"), topic, configure)
     }
 
     /// Like [`new`](Self::new), but starts from the consumer and topic settings, including the field names of an
@@ -101,14 +101,12 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
     ) -> Result<Self> {
-        let mut offline = Settings::default().connection_string("unix:///dev/null");
-        offline.consumer.clone_from(&settings.consumer);
+        let mut offline = Settings::default().url("unix:///dev/null");
+        offline.consumer_name.clone_from(&settings.consumer_name);
         offline.consumers.clone_from(&settings.consumers);
         offline.topics.clone_from(&settings.topics);
-        offline.environment.clone_from(&settings.environment);
         offline.key_prefix.clone_from(&settings.key_prefix);
-        offline.defaults = settings.defaults;
-        offline.allow_untrimmed = settings.allow_untrimmed;
+        offline.has_redis_events_defaults = settings.has_redis_events_defaults;
         offline.max_message_bytes = settings.max_message_bytes;
         let context = Arc::new(Context::new(offline)?);
         let builder = configure(ConsumerBuilder::for_topic(&context, topic.into()));
@@ -125,8 +123,8 @@ impl TestConsumer {
 
     /// Delivers messages in order, then their out-of-order retries. Returns a report for each message.
     ///
-    /// Consecutive messages of one partition with increasing IDs form batches of up to `BatchSize`.
-    /// A blocked or stopped partition resumes with the next call. With `Concurrency`, a blocked message occupies one
+    /// Consecutive messages of one partition with increasing IDs form batches of up to `batch_size`.
+    /// A blocked or stopped partition resumes with the next call. With `concurrency`, a blocked message occupies one
     /// worker instead of its partition.
     #[must_use = "the handler may have failed or panicked"]
     pub fn deliver_all(&mut self, messages: &[TestMessage]) -> Vec<DeliveryReport> {

@@ -19,7 +19,7 @@ use crate::{
         routing::{check_partition, check_routing, route},
     },
     wire::{
-        RoundRobin, StreamId, check_topic,
+        RoundRobin, StreamId,
         topic::{DEFAULT_PARTITIONS, read_only_error},
     },
 };
@@ -75,7 +75,7 @@ impl MemoryPublisher {
             .expect("the partition count should be valid")
     }
 
-    /// Creates a publisher that uses `MaxMessageBytes` and the topic's partition count and partitioner.
+    /// Creates a publisher that uses `max_message_bytes` and the topic's partition count and partitioner.
     ///
     /// # Errors
     ///
@@ -83,7 +83,7 @@ impl MemoryPublisher {
     /// No connection string is needed.
     pub fn with_settings(settings: &Settings, topic: &str) -> Result<Self> {
         settings.check()?;
-        check_topic(topic)?;
+        settings.check_topic(topic)?;
         if settings.topic(topic).has_existing_streams() {
             return Err(read_only_error(topic));
         }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     commands,
-    config::{AckDelete, Delivery, Persist},
+    config::{AckDelete, Commit, Delivery},
     error::{Error, ErrorKind, Result},
     net::Connection,
     scripts::REGISTER_CONSUMER,
@@ -34,11 +34,11 @@ impl CommitMode {
         Self::DeletingGroup,
     ];
 
-    pub(crate) fn from_settings(delivery: Delivery, persist: Persist, delete: AckDelete) -> Self {
+    pub(crate) fn from_settings(delivery: Delivery, persist: Commit, delete: AckDelete) -> Self {
         match (delivery.is_queue(), persist, delete) {
             (true, _, AckDelete::Immediate) => Self::DeletingGroup,
             (true, ..) => Self::Group,
-            (false, Persist::None, _) => Self::Untracked,
+            (false, Commit::Never, _) => Self::Untracked,
             (false, ..) => Self::Positions,
         }
     }
@@ -54,15 +54,15 @@ impl CommitMode {
     /// Returns the stored value and a description for errors.
     pub(super) fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::Untracked => ("nothing", "no stored progress (Persist None)"),
-            Self::Positions => ("positions", "positions (Delivery Ordered)"),
+            Self::Untracked => ("nothing", "no stored progress (commit never)"),
+            Self::Positions => ("positions", "positions (delivery ordered)"),
             Self::Group => (
                 "group",
-                "a consumer group (Delivery WorkQueue or LeasedQueue)",
+                "a consumer group (delivery work_queue or leased_queue)",
             ),
             Self::DeletingGroup => (
                 "group, deleting",
-                "a consumer group that deletes acknowledged messages (AckDelete Immediate)",
+                "a consumer group that deletes acknowledged messages (ack_delete Immediate)",
             ),
         }
     }
@@ -99,8 +99,8 @@ pub(super) fn register(
             mode.texts().1,
         ),
         Some((_, other)) => format!(
-            "AckDelete Immediate deletes messages before other consumers read them, so this \
-             consumer and {other:?} cannot share topic {topic:?}; set AckDelete None and \
+            "ack_delete Immediate deletes messages before other consumers read them, so this \
+             consumer and {other:?} cannot share topic {topic:?}; set ack_delete None and \
              rely on trimming or, if that consumer is no longer in use, run HDEL {key} \
              {other:?}"
         ),

@@ -102,7 +102,7 @@ pub(crate) fn ensure_topic(
                  (event=topic_metadata_recreated topic={name} partitions={n} \
                  partitioner={:?}); check for eviction (maxmemory-policy), TTLs or manual \
                  deletion",
-                settings.partitioner
+                settings.partitioner_name
             );
         }
     }
@@ -111,7 +111,7 @@ pub(crate) fn ensure_topic(
         {
             record.partitioner = metadata.run(connection, deadline)?.partitioner;
         }
-        check_partitioner(name, &settings.partitioner, &record)?;
+        check_partitioner(name, &settings.partitioner_name, &record)?;
     }
     let decision = resolve_partitions(name, settings.partitions, &record)?;
     let streams = topic.streams(0..decision.partitions());
@@ -127,7 +127,7 @@ pub(crate) fn ensure_topic(
         log::warn!(
             "partition count increased, so keys that change partition may be reordered \
              (event=partitions_increased topic={name} from={from} to={to}); streamlane clients \
-             follow within TopicRefreshMs, but RedisEvents services must be restarted"
+             follow within 5 s, but RedisEvents services must be restarted"
         );
         raise_partitions(connection, topic, to, deadline)?;
     }
@@ -155,7 +155,7 @@ pub(crate) fn restore_metadata(
         let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
         let n = n.map_or(seen, |n| n.max(seen));
         let open = (has_consumer && record == TopicRecord::default()).then_some(OPEN_REBUILT);
-        // `LimitsCache` restores the age limit and `WhenFull`, which may not be the configured ones.
+        // `LimitsCache` restores the age limit and `when_full`, which may not be the configured ones.
         let limits = RetentionRecord {
             seconds: None,
             when_full: None,
@@ -192,9 +192,9 @@ fn create_metadata(
     let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
     // Write the limits and the partitioner first, so that any reader of the partition count also sees them.
     let fields = [
-        match open.filter(|_| settings.partitioner == XXH3) {
+        match open.filter(|_| settings.partitioner_name == XXH3) {
             Some(open) => (field::PARTITIONER_OPEN, open.to_owned()),
-            None => (field::PARTITIONER, settings.partitioner.clone()),
+            None => (field::PARTITIONER, settings.partitioner_name.clone()),
         },
         (field::PARTITIONS, partitions.to_string()),
         (field::VERSION, topic::VERSION.to_string()),
@@ -216,7 +216,7 @@ fn record_partitioner(
     deadline: Deadline,
 ) -> Result<bool> {
     let meta = topic.keys.topic_meta(topic.name);
-    let name = &topic.settings.partitioner;
+    let name = &topic.settings.partitioner_name;
     let open: Option<Vec<u8>> =
         commands::hget(&meta, field::PARTITIONER_OPEN).run(connection, deadline)?;
     let Some(open) = open else {
@@ -287,7 +287,7 @@ pub(crate) fn infer_partition_count(
     Ok(found)
 }
 
-/// Fails if the topic's streams exist only under the keys of the other `CoLocatePartitions` value.
+/// Fails if the topic's streams exist only under the keys of the other `co_locate_partitions` value.
 /// Publishers and consumers would otherwise use different streams.
 fn check_layout(
     connection: &mut Connection,
@@ -307,7 +307,7 @@ fn check_layout(
         return Ok(());
     }
     Err(Error::config(format!(
-        "Streams:Topics:{name}:CoLocatePartitions: the topic was created with {}; use that value in \
+        "topics.{name}.co_locate_partitions: the topic was created with {}; use that value in \
          every service",
         !configured
     )))

@@ -1,4 +1,4 @@
-//! Topics whose partitions are streams that another application writes (`StreamKeys`).
+//! Topics whose partitions are streams that another application writes (`stream_keys`).
 
 use super::metadata::TopicRef;
 use crate::{
@@ -72,8 +72,8 @@ fn check_other_prefixes(
         match commands::exists(keys.topic_meta(own.topic)).run(connection, deadline) {
             Ok(true) => {
                 return Err(Error::config(format!(
-                    "Streams:Topics:{name}:StreamKeys: {key:?} belongs to streamlane; consume the \
-                     topic {:?} with KeyPrefix {:?} instead",
+                    "topics.{name}.stream_keys: {key:?} belongs to streamlane; consume the \
+                     topic {:?} with key_prefix {:?} instead",
                     own.topic,
                     keys.prefix()
                 )));
@@ -100,11 +100,11 @@ pub(super) fn check_streams(
             Ok("stream") | Err(_) => {}
             Ok("none") => log::warn!(
                 "the stream does not exist and is created empty (event=stream_key_missing topic={name} \
-                 key={key:?}); check StreamKeys and the database number"
+                 key={key:?}); check stream_keys and the database number"
             ),
             Ok(other) => {
                 return Err(Error::config(format!(
-                    "Streams:Topics:{name}:StreamKeys: {key:?} is a {other}, not a stream; correct the key"
+                    "topics.{name}.stream_keys: {key:?} is a {other}, not a stream; correct the key"
                 )));
             }
         }
@@ -135,7 +135,7 @@ pub(super) fn record_streams(
         }
     };
     Err(Error::config(format!(
-        "Streams:Topics:{name}:StreamKeys: {problem} choose another topic name, or run \
+        "topics.{name}.stream_keys: {problem} choose another topic name, or run \
          `streamlane topics delete {name}`"
     )))
 }
@@ -150,7 +150,7 @@ pub(crate) fn warn_of_stream_with_topic_name(
     match IS_STREAM.invoke(connection, meta, name, deadline.remaining()) {
         Ok(true) => log::warn!(
             "a stream has the topic's name, but the consumer reads only the topic's own partitions \
-             (event=stream_not_consumed topic={name}); to read the stream, set StreamKeys to [{name:?}] \
+             (event=stream_not_consumed topic={name}); to read the stream, set stream_keys to [{name:?}] \
              for a new topic, or for this one after `streamlane topics delete {name}`"
         ),
         Err(e) if !e.is_connection_reusable() => return Err(e),

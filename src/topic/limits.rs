@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::metadata::TopicRef;
 use crate::{
     commands::{self, Request},
-    config::{Section, TopicSettings, Trim, WhenFull},
+    config::{FormattedDuration, FormattedSize, Section, TopicSettings, Trim, WhenFull},
     error::Result,
     net::Connection,
     runtime::{Deadline, LogThrottle, log},
@@ -75,20 +75,20 @@ const MIN_SLACK: u64 = 200;
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct RetentionLimits {
-    /// What happens when consumers fall behind (`WhenFull`).
+    /// What happens when consumers fall behind (`when_full`).
     pub when_full: WhenFull,
-    /// With [`WhenFull::Reject`], the maximum number of unprocessed messages per partition (`MaxBacklog`).
+    /// With [`WhenFull::Reject`], the maximum number of unprocessed messages per partition (`max_backlog`).
     pub max_backlog: u64,
-    /// With [`WhenFull::Reject`], their maximum size in bytes (`MaxBacklogBytes`).
+    /// With [`WhenFull::Reject`], their maximum size in bytes (`max_backlog_bytes`).
     pub max_backlog_bytes: u64,
-    /// The number of messages each partition keeps (`MaxLen`).
+    /// The number of messages each partition keeps (`max_len`).
     pub max_len: u64,
-    /// How `max_len` is enforced (`Trim`).
+    /// How `max_len` is enforced (`trim`).
     pub trim: Trim,
-    /// The age at which the background trimmer deletes messages (`RetentionSeconds`), if any.
+    /// The age at which the background trimmer deletes messages (`retention`), if any.
     pub retention: Option<Duration>,
     /// With [`WhenFull::DropOldest`], the fraction of `max_len` at which trimming by age stops waiting for consumers
-    /// (`ClampReleaseThreshold`).
+    /// (`clamp_release_threshold`).
     pub clamp_release_threshold: f64,
 }
 
@@ -120,13 +120,13 @@ impl RetentionLimits {
 
 impl fmt::Display for RetentionLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "max_len={} trim={:?}", self.max_len, self.trim)?;
+        write!(f, "max_len={} trim={}", self.max_len, self.trim)?;
         match self.retention {
-            None => f.write_str(" retention_seconds=none")?,
+            None => f.write_str(" retention=none")?,
             Some(age) => write!(
                 f,
-                " retention_seconds={} clamp_release_threshold={}",
-                age.as_secs(),
+                " retention={} clamp_release_threshold={}",
+                FormattedDuration(age),
                 self.clamp_release_threshold
             )?,
         }
@@ -136,7 +136,8 @@ impl fmt::Display for RetentionLimits {
         write!(
             f,
             " when_full=reject max_backlog={} max_backlog_bytes={}",
-            self.max_backlog, self.max_backlog_bytes
+            self.max_backlog,
+            FormattedSize(self.max_backlog_bytes)
         )
     }
 }
@@ -159,17 +160,17 @@ impl RetentionRecord {
     /// Returns the limits that are set explicitly.
     pub(crate) fn configured(s: &TopicSettings) -> Self {
         Self {
-            max_len: s.is_set("MaxLen").then_some(s.max_len),
-            trim: s.is_set("Trim").then_some(s.trim),
+            max_len: s.is_set("max_len").then_some(s.max_len),
+            trim: s.is_set("trim").then_some(s.trim),
             threshold: s
-                .is_set("ClampReleaseThreshold")
+                .is_set("clamp_release_threshold")
                 .then_some(s.clamp_release_threshold),
             seconds: s
                 .retention
                 .map(|age| age.as_secs() + u64::from(age.subsec_nanos() > 0)),
             when_full: s.when_full,
-            max_backlog: s.is_set("MaxBacklog").then_some(s.max_backlog),
-            max_backlog_bytes: s.is_set("MaxBacklogBytes").then_some(s.max_backlog_bytes),
+            max_backlog: s.is_set("max_backlog").then_some(s.max_backlog),
+            max_backlog_bytes: s.is_set("max_backlog_bytes").then_some(s.max_backlog_bytes),
             version: None,
         }
     }
@@ -419,7 +420,7 @@ impl LimitsCache {
     }
 
     fn checks_length(&self, stored: RetentionRecord) -> bool {
-        // A `MaxLen` below the record is ignored, so it does not replace the length check.
+        // A `max_len` below the record is ignored, so it does not replace the length check.
         let max_len = self.configured.max_len;
         self.enforced.load(Relaxed)
             && !stored.limits().rejects()
@@ -483,7 +484,7 @@ impl LimitsCache {
             log::warn!(
                 "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
                  (event=trimming_suspended topic={topic} length={length} max_len={}); record the intended limit \
-                 with `streamlane topics alter --max-len`, or set a larger MaxLen",
+                 with `streamlane topics alter --max-len`, or set a larger max_len",
                 limits.max_len
             );
         }

@@ -85,9 +85,9 @@ impl StreamUser {
             }
             if [self.mode, other.mode].contains(&CommitMode::DeletingGroup) {
                 return Err(Error::config(format!(
-                    "AckDelete Immediate deletes messages before other consumers read them, so this \
-                     consumer cannot share {:?} with consumer {:?} of {other}; set AckDelete to \
-                     AllGroups or None, or delete that consumer",
+                    "ack_delete Immediate deletes messages before other consumers read them, so this \
+                     consumer cannot share {:?} with consumer {:?} of {other}; set ack_delete to \
+                     all_groups or None, or delete that consumer",
                     self.stream, other.consumer
                 )));
             }
@@ -99,7 +99,7 @@ impl StreamUser {
 /// Formats the topic.
 impl fmt::Display for StreamUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic {:?} (KeyPrefix {:?})", self.topic, self.prefix)
+        write!(f, "topic {:?} (key_prefix {:?})", self.topic, self.prefix)
     }
 }
 

@@ -40,14 +40,14 @@ const MIN_METADATA_FIELDS: usize = 12;
 pub enum DeadLetterReason {
     /// The handler failed on every attempt that the policy allows.
     Retries,
-    /// The message reached `MaxDeliveries` without a result, for example because it crashes the
+    /// The message reached `max_deliveries` without a result, for example because it crashes the
     /// process.
     Deliveries,
     /// The handler or the `classify` hook requested dead-lettering.
     Handler,
     /// The entry is not a valid message. See [`DecodeError`](crate::message::DecodeError).
     Malformed,
-    /// The externally stored body (`ClaimCheck`) has expired or was deleted.
+    /// The externally stored body (`claim_check_above`) has expired or was deleted.
     PayloadMissing,
 }
 

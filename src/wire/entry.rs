@@ -152,9 +152,9 @@ pub enum DecodeError {
     /// The body is empty and the external payload reference in field `x` is invalid. No payload was
     /// fetched.
     Reference,
-    /// An entry of an existing stream lacks the topic's `BodyField`.
+    /// An entry of an existing stream lacks the topic's `body_field`.
     NoBodyField,
-    /// An entry of an existing stream lacks the topic's `TypeField`, so the consumer's filter cannot
+    /// An entry of an existing stream lacks the topic's `type_field`, so the consumer's filter cannot
     /// be applied.
     NoTypeField,
 }
@@ -170,8 +170,8 @@ impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoBody => "the entry has no body (field `b`)",
-            Self::NoBodyField => "the entry lacks the field that BodyField names; correct BodyField, or set OnError to DeadLetter",
-            Self::NoTypeField => "the entry lacks the field that TypeField names; correct TypeField, or set OnError to DeadLetter",
+            Self::NoBodyField => "the entry lacks the field that body_field names; correct body_field, or set on_error to DeadLetter",
+            Self::NoTypeField => "the entry lacks the field that type_field names; correct type_field, or set on_error to DeadLetter",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",
             Self::Headers => "the entry's header block (field `h`) is invalid",

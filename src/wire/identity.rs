@@ -50,18 +50,10 @@ impl InstanceId {
         Self(b)
     }
 
-    /// Derives the ID from `POD_NAME`, or else from the host name and `STREAMS_INSTANCE_INDEX`.
-    /// Falls back to one random ID per process. Empty variables count as unset.
-    pub(crate) fn from_env(lookup: impl Fn(&str) -> Option<String>) -> Self {
+    /// Derives the ID from the instance name. Without one, returns one random ID per process.
+    pub(crate) fn of_process(name: Option<&str>) -> Self {
         static PROCESS_ID: PerProcess<InstanceId> = PerProcess::new();
-        let set = |name| lookup(name).filter(|value| !value.is_empty());
-        if let Some(pod) = set("POD_NAME") {
-            Self::derive(&pod)
-        } else if let Some(index) = set("STREAMS_INSTANCE_INDEX") {
-            Self::derive(&format!("{}#{index}", host_name()))
-        } else {
-            *PROCESS_ID.get_or_init(Self::random)
-        }
+        name.map_or_else(|| *PROCESS_ID.get_or_init(Self::random), Self::derive)
     }
 
     /// Parses the hyphenated form, ignoring case.
@@ -98,17 +90,13 @@ impl fmt::Debug for InstanceId {
     }
 }
 
-/// Returns the trimmed `POD_NAME`, or else the host name, or `unknown`.
-pub(crate) fn pod_name(lookup: impl Fn(&str) -> Option<String>) -> String {
-    let pod = lookup("POD_NAME").unwrap_or_default();
-    match pod.trim() {
-        "" => host_name(),
-        pod => pod.to_owned(),
-    }
+/// Returns the trimmed instance name, or else the host name, or `unknown`.
+pub(crate) fn pod_name(name: Option<&str>) -> String {
+    name.map_or_else(host_name, |name| name.trim().into())
 }
 
 /// Returns the host name up to the first dot, as other RedisEvents clients do.
-fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     let uname = rustix::system::uname();
     let name = uname.nodename().to_string_lossy();
     match name.split('.').next() {
@@ -138,13 +126,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn env(set: &'static [(&str, &str)]) -> impl Fn(&str) -> Option<String> {
-        move |name| {
-            let value = set.iter().find(|(n, _)| *n == name)?.1;
-            Some(value.to_owned())
-        }
-    }
 
     #[test]
     fn derived_ids_match_redisevents() {
@@ -202,24 +183,20 @@ mod tests {
     }
 
     #[test]
-    fn id_prefers_pod_name_then_index_then_random() {
-        let by_pod = env(&[("POD_NAME", "svc-0"), ("STREAMS_INSTANCE_INDEX", "7")]);
-        assert_eq!(InstanceId::from_env(by_pod), InstanceId::derive("svc-0"));
-
-        let by_index = env(&[("POD_NAME", ""), ("STREAMS_INSTANCE_INDEX", "7")]);
-        let expected = InstanceId::derive(&format!("{}#7", host_name()));
-        assert_eq!(InstanceId::from_env(by_index), expected);
-
-        let fallback = InstanceId::from_env(env(&[]));
-        assert_eq!(InstanceId::from_env(env(&[])), fallback);
+    fn id_is_derived_from_the_name_or_random() {
+        assert_eq!(
+            InstanceId::of_process(Some("svc-0")),
+            InstanceId::derive("svc-0")
+        );
+        let fallback = InstanceId::of_process(None);
+        assert_eq!(InstanceId::of_process(None), fallback);
         assert_ne!(fallback, InstanceId::ZERO);
     }
 
     #[test]
     fn pod_name_falls_back_to_host_name() {
-        assert_eq!(pod_name(env(&[("POD_NAME", " svc-0\n")])), "svc-0");
-        let host = pod_name(env(&[]));
-        assert_eq!(pod_name(env(&[("POD_NAME", "  ")])), host);
+        assert_eq!(pod_name(Some(" svc-0\n")), "svc-0");
+        let host = pod_name(None);
         assert!(!host.is_empty() && !host.contains('.'), "{host}");
     }
 

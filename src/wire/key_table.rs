@@ -68,7 +68,7 @@ key_table! {
     Stream: "s:{T}:p", "stream", Persistent, Topic,
         "A partition's entries and consumer groups. Written by publishers.";
     SpreadStream: "s:T:p", "stream", Persistent, Topic,
-        "A partition's stream when `CoLocatePartitions` is false.";
+        "A partition's stream when `co_locate_partitions` is false.";
     Consumers: "c:{T}", "hash", Persistent, Topic,
         "The topic's consumers and how each tracks its progress. Written by consumers at \
          startup, and again if their entry is missing.";
@@ -79,7 +79,7 @@ key_table! {
         "Position metadata: commit time, writer, ordinal, in-flight message and \
          checkpoints. Written with positions, and by queues.";
     Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
-        "Checkpoints for existing streams (`StreamKeys`) whose hash tag, `TAG`, \
+        "Checkpoints for existing streams (`stream_keys`) whose hash tag, `TAG`, \
          is not the topic name. Written by consumers.";
     StreamUsers: "u:{TAG}", "hash", Persistent, Prefix,
         "The consumers of existing streams with the hash tag `TAG`. Always has the prefix `re:`, \
@@ -103,7 +103,7 @@ key_table! {
     DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
         "Replay records, and each partition's last dead letter and current replay.";
     Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,
-        "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
+        "An externally stored body (`claim_check_above`), kept for `claim_check_ttl`. Written \
          with the entry that references it.";
     DedupeMarker: "once:{T*}:ID", "string", Expires, TopicOrPartition,
         "A dedupe marker with the ID of the published or scheduled message. The \
@@ -117,7 +117,7 @@ key_table! {
         "The lease of the process that publishes delayed messages. Exists only while a \
          message is due soon.";
     TrimLease: "tr:{T}", "string", Expires, Topic,
-        "The lease of the process that trims the topic by age (`RetentionSeconds`).";
+        "The lease of the process that trims the topic by age (`retention`).";
     State: "{T}:state:NAME", "any", Persistent, User,
         "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
          ends in `:high-water`).";

@@ -14,7 +14,7 @@ const META: &str = ":meta";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Keys {
     prefix: Box<str>,
-    /// The `StreamKeys` setting of each topic.
+    /// The `stream_keys` setting of each topic.
     existing: Arc<BTreeMap<String, Vec<String>>>,
 }
 

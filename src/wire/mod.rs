@@ -35,7 +35,7 @@ pub(crate) use self::{
     existing::{ExistingStreams, FieldMap},
     headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one},
     id::MAX_ID_BYTES,
-    identity::{InstanceId, client_name, pod_name},
+    identity::{InstanceId, client_name, host_name, pod_name},
     key_table::{KeyKind, KeyName, KeyOwner, KeyRow},
     keys::{
         ConsumerKeys, DEFAULT_PREFIX, Keys, PartitionStream, check_consumer, check_scope,

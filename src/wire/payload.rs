@@ -18,7 +18,7 @@ const MAX_LENGTH_DIGITS: usize = 9;
 
 pub(crate) const MAX_REFERENCE_BYTES: usize = ID_DIGITS + 1 + MAX_LENGTH_DIGITS;
 
-/// The upper limit of `MaxMessageBytes`.
+/// The upper limit of `max_message_bytes`.
 const MAX_PAYLOAD_BYTES: u64 = 512 << 20;
 
 /// The ID and length of an external payload.

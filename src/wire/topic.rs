@@ -96,7 +96,7 @@ pub(crate) fn check_partitioner(
 pub(crate) fn read_only_error(topic: &str) -> Error {
     Error::config(format!(
         "topic {topic:?} consists of streams that another application writes; list them in \
-         Streams:Topics:{topic}:StreamKeys to consume them or add partitions, and publish to another topic"
+         topics.{topic}.stream_keys to consume them or add partitions, and publish to another topic"
     ))
 }
 
@@ -258,7 +258,7 @@ mod tests {
             assert!(e.to_string().contains(&named), "{e}");
         }
         let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some("0"))).unwrap_err();
-        assert!(e.to_string().contains("StreamKeys"), "{e}");
+        assert!(e.to_string().contains("stream_keys"), "{e}");
         for version in [Some("1"), Some("01"), Some(""), Some("one"), None] {
             let decision = resolve_partitions("orders", None, &record(Some("2"), version));
             assert_eq!(decision.unwrap(), PartitionDecision::Keep(2), "{version:?}");

@@ -31,7 +31,7 @@ use counting::AllocCount;
 use serde::{Deserialize, Serialize};
 use streamlane::{
     Batch, Consumer, HandlerResult, Message, Result, Settings, StreamId, Streams,
-    config::{Delivery, Persist, ProducerSettings, TopicSettings},
+    config::{Commit, Delivery, OnError, PublisherSettings, TopicSettings},
     consumer::{ConsumerBuilder, HasHandler},
     handler::{Codec, Schema, TypedBatchHandler, typed, typed_batch},
     message::Scratch,
@@ -154,20 +154,15 @@ impl Fixture {
                 .partitions(PARTITIONS as u32)
                 .max_len(10_000_000)
         };
-        let claim_check_topic = |ttl| {
-            topic()
-                .claim_check(true)
-                .payload_inline_max(1024)
-                .payload_ttl(ttl)
-        };
+        let claim_check_topic = |ttl| topic().claim_check_above(1024).claim_check_ttl(ttl);
         let settings = Settings::default()
-            .connection_string(server.url())
+            .url(server.url())
             .with_topic("orders", topic())
             .with_topic("live", topic())
             .with_topic("apart", claim_check_topic(Duration::from_hours(1)))
             .with_topic("passing", claim_check_topic(Duration::from_secs(1)));
         let settings = match pki {
-            Some(pki) => pki.trust(settings).connection_string(server.tcp_url()),
+            Some(pki) => pki.trust(settings).url(server.tcp_url()),
             None => settings,
         };
         let streams = Streams::open(settings).unwrap();
@@ -364,10 +359,10 @@ fn measure_buffered(
     fixture: &Fixture,
     enqueue: fn(&BufferedPublisher) -> Result<()>,
 ) -> Vec<AllocCount> {
-    let producer = ProducerSettings::new("buffered")
-        .max_queue(MAX_QUEUE as u32)
-        .max_batch(MAX_BATCH as u32);
-    let settings = fixture.streams.settings().clone().with_producer(producer);
+    let producer = PublisherSettings::new("buffered")
+        .buffer_size(MAX_QUEUE as u32)
+        .batch_size(MAX_BATCH as u32);
+    let settings = fixture.streams.settings().clone().with_publisher(producer);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered("buffered").unwrap();
     let large = order().header("text", &LARGE);
@@ -488,7 +483,7 @@ fn check_message(m: &Message<'_>) -> HandlerResult {
 
 fn batch_read(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
-        let builder = fixture.reader("batches").persist_interval(FLUSH_INTERVAL);
+        let builder = fixture.reader("batches").commit_interval(FLUSH_INTERVAL);
         builder.batches(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
@@ -551,8 +546,9 @@ fn message_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture
             .reader("messages")
-            .persist_interval(FLUSH_INTERVAL)
-            .dead_letter_after(3);
+            .commit_interval(FLUSH_INTERVAL)
+            .on_error(OnError::DeadLetter)
+            .retries(3);
         reading_messages(builder, pacer)
     })
 }
@@ -569,7 +565,7 @@ impl Schema for Order<'static> {
 
 fn json_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
-        let builder = fixture.reader("json").persist_interval(FLUSH_INTERVAL);
+        let builder = fixture.reader("json").commit_interval(FLUSH_INTERVAL);
         builder.json(move |_| {
             let mut pacer = pacer();
             typed::<Order>(move |order, _| {
@@ -596,7 +592,7 @@ fn json_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture
             .reader("json-batches")
-            .persist_interval(FLUSH_INTERVAL);
+            .commit_interval(FLUSH_INTERVAL);
         builder.json_batches(move |_| orders(pacer()))
     })
 }
@@ -617,7 +613,7 @@ impl<'a> Codec<'a, Order<'a>> for CopyingCodec {
 
 fn codec_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
-        let builder = fixture.reader("codec").persist_interval(FLUSH_INTERVAL);
+        let builder = fixture.reader("codec").commit_interval(FLUSH_INTERVAL);
         builder.codec(CopyingCodec, move |_| {
             let mut pacer = pacer();
             typed::<Order>(move |order, _| {
@@ -633,14 +629,14 @@ fn codec_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture
             .reader("codec-batches")
-            .persist_interval(FLUSH_INTERVAL);
+            .commit_interval(FLUSH_INTERVAL);
         builder.codec_batches(CopyingCodec, move |_| orders(pacer()))
     })
 }
 
 fn filtered_read(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
-        let builder = fixture.reader("filtered").persist_interval(FLUSH_INTERVAL);
+        let builder = fixture.reader("filtered").commit_interval(FLUSH_INTERVAL);
         reading_messages(builder.filter(["Other", "OrderPlaced"]), pacer)
     })
 }
@@ -669,7 +665,7 @@ fn external_read(fixture: &Fixture) -> Vec<AllocCount> {
         let builder = fixture.streams.consumer("apart").name("c");
         let builder = builder
             .batch_size(BATCH as u32)
-            .persist_interval(FLUSH_INTERVAL);
+            .commit_interval(FLUSH_INTERVAL);
         builder.messages(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| -> HandlerResult {
@@ -683,14 +679,14 @@ fn external_read(fixture: &Fixture) -> Vec<AllocCount> {
 
 fn group_messages(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(false, |pacer| {
-        let builder = worker(fixture, "group-messages").persist_interval(FLUSH_INTERVAL);
-        reading_messages(builder.retry(3), pacer)
+        let builder = worker(fixture, "group-messages").commit_interval(FLUSH_INTERVAL);
+        reading_messages(builder.on_error(OnError::Retry).retries(3), pacer)
     })
 }
 
 fn sync_positions(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
-        let builder = fixture.reader("sync").persist(Persist::SyncBatch);
+        let builder = fixture.reader("sync").commit(Commit::Batch);
         reading_messages(builder, pacer)
     })
 }
@@ -702,7 +698,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
     let shared_handle = Arc::clone(&window);
     let builder = fixture.streams.consumer("live").name("flushed");
     let pacer = move || Pacer::new(&shared_handle, WARM_UP, *MESSAGES / PARTITIONS);
-    let consumer = reading_messages(builder.persist_interval(FLUSH_INTERVAL), Box::new(pacer));
+    let consumer = reading_messages(builder.commit_interval(FLUSH_INTERVAL), Box::new(pacer));
     let consumer = consumer.start().unwrap();
     let mut publisher = fixture.streams.publisher("live").unwrap().dedicated();
     let shared_handle = Arc::clone(&window);

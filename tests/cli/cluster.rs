@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use streamlane::{
     Message, Streams,
+    config::OnError,
     testing::{Reply, eventually},
 };
 
@@ -45,7 +46,11 @@ fn commands_are_routed_to_each_topics_node() {
             let line = format!("publish {topic} --create --type T --key k {body}");
             run(&cluster, &line).stdout(0);
         }
-        let consumer = streams.consumer(topic).name("billing").dead_letter_after(0);
+        let consumer = streams
+            .consumer(topic)
+            .name("billing")
+            .on_error(OnError::DeadLetter)
+            .retries(0);
         let consumer = consumer.messages(|_| {
             |m: &Message<'_>| match m.body() {
                 b"bad" => Err("no such account".into()),
@@ -119,7 +124,11 @@ fn commands_are_routed_to_each_topics_node() {
 #[test]
 fn commands_detect_a_spread_topic() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
-    run(&cluster, "topics create wide --partitions 4 --spread").stdout(0);
+    run(
+        &cluster,
+        "topics create wide --partitions 4 --co-locate-partitions=false",
+    )
+    .stdout(0);
     for p in 0..4 {
         run(
             &cluster,

@@ -1,6 +1,10 @@
 //! `streamlane dead-letters`.
 
-use streamlane::{Message, Settings, Streams, config::TopicSettings, testing::PrivateServer};
+use streamlane::{
+    Message, Settings, Streams,
+    config::{OnError, TopicSettings},
+    testing::PrivateServer,
+};
 
 use crate::support::*;
 
@@ -239,8 +243,10 @@ fn list_fails_for_unknown_consumer() {
 #[test]
 fn show_prints_external_payload_or_reports_it_missing() {
     let server = server();
-    let topic = TopicSettings::default().partitions(1).claim_check(true);
-    let settings = Settings::default().connection_string(server.url());
+    let topic = TopicSettings::default()
+        .partitions(1)
+        .claim_check_above(64 << 10);
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("lost", topic)).unwrap();
     let publisher = streams.publisher("lost").unwrap();
     publisher.publish("k", "T", "x".repeat(70_000)).unwrap();
@@ -269,12 +275,13 @@ fn list_shows_the_type_and_key_of_an_existing_stream() {
         .stream_keys(["cdc"])
         .key_field("row")
         .type_field("op");
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("lost", topic)).unwrap();
     let consumer = streams
         .consumer("lost")
         .name("billing")
-        .dead_letter_after(0);
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let consumer = consumer.handler(|_| Err("failed".into())).start().unwrap();
     consumer.drain(std::time::Duration::from_secs(30)).unwrap();
 

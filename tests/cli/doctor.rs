@@ -172,7 +172,11 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             == 4,
         "{findings:?}"
     );
-    run(&server, &["doctor", "--user", "svc", "--prefix", "re:x:"]).stdout(1);
+    run(
+        &server,
+        &["doctor", "--user", "svc", "--key-prefix", "re:x:"],
+    )
+    .stdout(1);
 
     // The documented rules pass, and probing with them writes nothing.
     let roles = [
@@ -266,7 +270,7 @@ fn bench_reports_results_and_deletes_its_keys() {
 fn doctor_reports_a_ttl_on_an_existing_stream() {
     let server = server();
     query(&server, "XADD cdc * value 1");
-    run(&server, &["topics", "create", "t", "--stream", "cdc"]).stdout(0);
+    run(&server, &["topics", "create", "t", "--stream-keys", "cdc"]).stdout(0);
     query(&server, "EXPIRE cdc 3600");
     let text = run(&server, &["doctor", "t"]).stdout(1);
     assert!(text.contains("PERSIST cdc"), "{text}");

@@ -124,15 +124,9 @@ fn wrong_password_exits_2_and_is_not_printed() {
 fn missing_server_option_exits_64_with_a_hint() {
     for args in SERVER_COMMANDS {
         let mut command = program(args);
-        for name in [
-            "STREAMS__CONNECTIONSTRING",
-            "Streams__ConnectionString",
-            "STREAMS__URL",
-        ] {
-            command.env_remove(name);
-        }
+        command.env_remove("STREAMLANE_URL").env_remove("REDIS_URL");
         let error = CliOutput::of(&command.output().unwrap()).stderr(64);
-        for words in ["--url", "--settings", "STREAMS__CONNECTIONSTRING"] {
+        for words in ["--url", "--settings", "STREAMLANE_URL"] {
             assert!(error.contains(words), "{args:?}: {error}");
         }
     }
@@ -149,30 +143,55 @@ fn server_and_prefix_are_read_from_environment_or_file() {
         map["partitions"].as_array().unwrap().len()
     };
     let url = server.url();
-    assert_eq!(ownership(&[], &[("STREAMS__CONNECTIONSTRING", &url)]), 2);
-    let file = server.dir().join("settings.json");
-    let text =
-        format!(r#"{{ "Streams": {{ "ConnectionString": "{url}", "KeyPrefix": "other:" }} }}"#);
+    let nowhere = "unix:///nowhere";
+    assert_eq!(
+        ownership(&[], &[("STREAMLANE_URL", ""), ("REDIS_URL", &url)]),
+        2
+    );
+    assert_eq!(
+        ownership(&[], &[("STREAMLANE_URL", &url), ("REDIS_URL", nowhere)]),
+        2
+    );
+    assert_eq!(
+        ownership(&["--url", &url], &[("STREAMLANE_URL", nowhere)]),
+        2
+    );
+    let file = server.dir().join("settings.toml");
+    let text = format!("port = 1\n[streamlane]\nurl = '{url}'\nkey_prefix = 'other:'");
     std::fs::write(&file, text).unwrap();
     let file = file.to_str().unwrap();
     // The topic does not exist under the file's prefix.
-    assert_eq!(ownership(&["--settings", file], &[]), 0);
-    assert_eq!(ownership(&["--settings", file, "--prefix", "re:"], &[]), 2);
-    // The environment overrides the file.
     assert_eq!(
-        ownership(&["--settings", file], &[("STREAMS_KEY_PREFIX", "re:")]),
+        ownership(&["--settings", file], &[("REDIS_URL", nowhere)]),
+        0
+    );
+    assert_eq!(
+        ownership(&["--settings", file, "--key-prefix", "re:"], &[]),
+        2
+    );
+    std::fs::write(file, format!("url = '{nowhere}'")).unwrap();
+    assert_eq!(
+        ownership(&["--settings", file], &[("STREAMLANE_URL", &url)]),
         2
     );
 
     let error = run(
         &server,
-        &["ownership", "t", "c", "--settings", "/nowhere.json"],
+        &["ownership", "t", "c", "--settings", "/nowhere.toml"],
     )
     .stderr(64);
-    assert!(error.contains("/nowhere.json"), "{error}");
-    std::fs::write(file, r#"{ "Streams": { "Nonsense": 1 } }"#).unwrap();
-    let error = run(&server, &["ownership", "t", "c", "--settings", file]).stderr(64);
-    assert!(error.contains("Nonsense"), "{error}");
+    assert!(error.contains("/nowhere.toml"), "{error}");
+    for (text, expected) in [
+        ("pasword = 'hush'", "did you mean password?"),
+        ("\npassword = 'hush", "invalid TOML in line 2"),
+    ] {
+        std::fs::write(file, text).unwrap();
+        let error = run(&server, &["ownership", "t", "c", "--settings", file]).stderr(64);
+        assert!(
+            error.contains(expected) && !error.contains("hush"),
+            "{error}"
+        );
+    }
 }
 
 #[test]

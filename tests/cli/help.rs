@@ -103,7 +103,7 @@ fn completions_include_commands_and_flags() {
     ] {
         let output = CliOutput::of(&program(&["completions", shell]).output().unwrap());
         let text = output.stdout(0);
-        for words in [words, "dead-letters", "--prefix"] {
+        for words in [words, "dead-letters", "--key-prefix"] {
             let words = if shell == "fish" {
                 words.trim_start_matches("--")
             } else {

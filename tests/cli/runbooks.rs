@@ -5,6 +5,7 @@ use std::{process::Command, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Streams,
+    config::OnError,
     testing::{PrivateServer, Reply, eventually},
 };
 
@@ -12,7 +13,7 @@ use crate::{harness::PrivateCluster, support::*};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const OPERATIONS: &str = include_str!("../../src/docs/operations.md");
-const VARIABLE: &str = "STREAMS__CONNECTIONSTRING";
+const VARIABLE: &str = "STREAMLANE_URL";
 const URL: &str = "redis://127.0.0.1:6379";
 
 /// Sets up a runbook's scenario, runs its commands and checks the data in Redis.
@@ -390,7 +391,8 @@ fn dead_letters(runbook: &mut Runbook) {
     let consumer = streams
         .consumer("orders")
         .name("billing")
-        .dead_letter_after(0);
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such account".into()));
     let consumer = consumer.start().unwrap();
     let all_stored = || number(&server, &format!("XLEN {LETTERS}")) == 2;
@@ -442,7 +444,8 @@ fn cluster(runbook: &mut Runbook) {
     let consumer = streams
         .consumer("orders")
         .name("billing")
-        .dead_letter_after(0);
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let consumer = consumer.messages(|_| {
         |m: &Message<'_>| match m.body() {
             b"poison" => Err("no such account".into()),

@@ -183,7 +183,7 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
         let server = with_dead_letters(12);
         query(
             &server,
-            "HSET re:m:{lost} maxLen 10 trim Exact whenFull DropOldest",
+            "HSET re:m:{lost} maxLen 10 trim Exact whenFull drop_oldest",
         );
         let catch_up = |id: &str| {
             for name in ["billing", consumer] {
@@ -196,7 +196,7 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
         for length in [17, 22] {
             let error = cli(&server, &format!("{replay} --all")).stderr(2);
             assert!(
-                error.contains(consumer) && error.contains("MaxLen"),
+                error.contains(consumer) && error.contains("max_len"),
                 "{error}"
             );
             refused(&server, &format!("{replay} {last}"), 2);
@@ -221,12 +221,18 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
 #[test]
 fn reset_uses_the_stored_layout_of_a_configured_topic() {
     let server = server();
-    cli(&server, "topics create t --partitions 1 --spread").stdout(0);
+    cli(
+        &server,
+        "topics create t --partitions 1 --co-locate-partitions=false",
+    )
+    .stdout(0);
     query(&server, "XADD re:s:t:0 5-0 b x t T");
     query(&server, "HSET re:p:{t}:c 0 1-0");
     let mut reset = program_for(&server, &["reset", "t", "c", "--to", "end", "--json"]);
     let expected = CliOutput::of(&reset.output().unwrap());
-    let configured = reset.env("Streams__Topics__t__MaxLen", "10000").output();
+    let file = server.dir().join("settings.toml");
+    std::fs::write(&file, "topics.t.max_len = 10000").unwrap();
+    let configured = reset.arg("--settings").arg(file).output();
     assert_eq!(
         CliOutput::of(&configured.unwrap()).stdout(0),
         expected.stdout(0)

@@ -270,7 +270,7 @@ fn status_endpoint_and_cli_agree() {
     let server = server();
     drop(seed_topic(&server, "t", 1, 5));
     let settings = streamlane::Settings::default()
-        .connection_string(server.url())
+        .url(server.url())
         .sample_interval(Duration::from_secs(1));
     let streams = streamlane::Streams::open(settings).unwrap();
     let _consumer = streams
@@ -337,7 +337,7 @@ fn status_reports_the_gap_of_a_queue_in_another_slot() {
         let server = server();
         let add = || query(&server, &format!("XADD {stream} MAXLEN 1 * b x t T"));
         add();
-        let settings = Settings::default().connection_string(server.url());
+        let settings = Settings::default().url(server.url());
         let streams = Streams::open(settings.with_topic("t", layout)).unwrap();
         let queue = streams
             .consumer("t")

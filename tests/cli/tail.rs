@@ -195,8 +195,10 @@ fn an_entry_is_shown_with_all_its_fields() {
 #[test]
 fn external_payloads_are_shown_or_reported_missing() {
     let server = server();
-    let topic = TopicSettings::default().partitions(1).claim_check(true);
-    let settings = Settings::default().connection_string(server.url());
+    let topic = TopicSettings::default()
+        .partitions(1)
+        .claim_check_above(64 << 10);
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("apart", topic)).unwrap();
     let publisher = streams.publisher("apart").unwrap();
     let body = |n: usize, bytes| format!("{n}").repeat(bytes);
@@ -255,14 +257,14 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
     let server = server();
     let cli = |args: &str| run(&server, &args.split(' ').collect::<Vec<_>>());
     query(&server, "XADD cdc * key 1 value {}");
-    cli("topics create cdc --stream cdc --key-field key").stdout(0);
+    cli("topics create cdc --stream-keys cdc --key-field key").stdout(0);
     let line = cli("tail cdc").stdout(0);
     assert!(line.ends_with(" - 1 key=1 value={}\n"), "{line}");
 
     let topic = TopicSettings::default()
         .stream_keys(["cdc"])
         .body_field("value");
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("cdc", topic)).unwrap();
     let consumer = streams
         .consumer("cdc")

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use streamlane::{
     Message,
-    config::Persist,
+    config::Commit,
     testing::{PrivateServer, eventually},
 };
 
@@ -66,11 +66,11 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     let server = PrivateServer::start().unwrap();
     let streams = open(&server.url());
     let start = |name: &str, persist| {
-        let consumer = streams.consumer(TOPIC).name(name).persist(persist);
+        let consumer = streams.consumer(TOPIC).name(name).commit(persist);
         consumer.handler(|_: &Message<'_>| Ok(())).start().unwrap()
     };
-    let _sync_consumer = start("careful", Persist::SyncMessage);
-    let lazy = start(CONSUMER, Persist::AsyncBatch);
+    let _sync_consumer = start("careful", Commit::Message);
+    let lazy = start(CONSUMER, Commit::Interval);
     let publisher = streams.publisher(TOPIC).unwrap();
     // Wait for two flushes, which gives both flushers time to connect.
     for _ in 0..2 {

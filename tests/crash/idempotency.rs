@@ -135,7 +135,7 @@ struct Worker {
 
 impl Worker {
     fn new(url: &str, dir: &Path) -> Self {
-        let settings = Settings::default().connection_string(url);
+        let settings = Settings::default().url(url);
         let settings = TOPICS.iter().fold(settings, |s, topic| {
             s.with_topic(*topic, untrimmed().partitions(1))
         });

@@ -1,4 +1,4 @@
-//! A message that crashes or hangs its handler is dead-lettered after `MaxDeliveries`. Other
+//! A message that crashes or hangs its handler is dead-lettered after `max_deliveries`. Other
 //! messages are unaffected.
 
 use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
@@ -153,7 +153,7 @@ fn hanging_message_is_dead_lettered_after_max_deliveries() {
             min_partitions: 1,
             commit_policy: CommitPolicy::Within(INTERVAL),
             max_deliveries: Some(3),
-            release_stalled_after: Some(Duration::from_secs(1)),
+            release_degraded_stalled: Some(Duration::from_secs(1)),
             hangs_at: Some("0".into()),
             ..job
         })

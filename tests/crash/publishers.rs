@@ -216,7 +216,7 @@ fn publish_while(
 
 /// Connects with one topic per API.
 fn open(url: &str) -> Streams {
-    let settings = Settings::default().connection_string(url);
+    let settings = Settings::default().url(url);
     let topic = |s: Settings, api: &PublishApi| s.with_topic(api.topic(), untrimmed());
     Streams::open(PublishApi::ALL.iter().fold(settings, topic)).unwrap()
 }

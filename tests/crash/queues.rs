@@ -205,7 +205,7 @@ impl Fixture {
         let control = streams.consumer(TOPIC).name(CONTROL_GROUP);
         let control = control
             .delivery(Delivery::WorkQueue)
-            .persist_interval(INTERVAL);
+            .commit_interval(INTERVAL);
         let control = control.handler(move |m: &Message<'_>| -> HandlerResult {
             log.record(&event(
                 Kind::Handled,

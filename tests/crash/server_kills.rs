@@ -122,7 +122,7 @@ impl Fixture {
         let consumer = streams
             .consumer(TOPIC)
             .name(CONSUMER)
-            .persist_interval(Duration::from_millis(10))
+            .commit_interval(Duration::from_millis(10))
             .handler(handle)
             .start()
             .unwrap();

@@ -27,6 +27,7 @@ use crate::harness::{Stub, StubResponse};
 
 #[path = "../support/harness/mod.rs"]
 mod harness;
+mod settings;
 #[path = "../support/tls.rs"]
 #[allow(dead_code)]
 mod tls;
@@ -90,7 +91,7 @@ fn messages_round_trip() {
 fn tls_works_before_and_after_the_application_installs_a_provider() {
     let pki = tls::Pki::new();
     let server = pki.server().start().unwrap();
-    let settings = pki.trust(Settings::default().connection_string(server.tcp_url()));
+    let settings = pki.trust(Settings::default().url(server.tcp_url()));
     assert_round_trip(&Streams::open(settings.clone()).unwrap(), "ring");
     assert!(CryptoProvider::get_default().is_none());
     aws_lc_rs::default_provider().install_default().unwrap();
@@ -113,12 +114,10 @@ fn big_number_replies_are_decimal_text() {
 
 #[test]
 fn settings_accept_every_form_of_number() {
-    let json = r#"{"ConnectTimeoutMs": 2e3, "Topics": {"t": {"MaxLen": 50.0, "ClampReleaseThreshold": 0.25}}}"#;
-    let quoted = r#"{"ConnectTimeoutMs": "2000", "Topics": {"t": {"MaxLen": "50", "ClampReleaseThreshold": "0.25"}}}"#;
-    assert_eq!(
-        Settings::from_json(json).unwrap(),
-        Settings::from_json(quoted).unwrap()
-    );
+    let json = r#"{"max_message_bytes": 2e3, "topics": {"t": {"max_len": 50.0, "clamp_release_threshold": 0.25}}}"#;
+    let quoted = r#"{"max_message_bytes": "2000", "topics": {"t": {"max_len": "50", "clamp_release_threshold": "0.25"}}}"#;
+    let [json, quoted] = [json, quoted].map(|text| serde_json::from_str::<Settings>(text).unwrap());
+    assert_eq!(json, quoted);
 }
 
 #[test]

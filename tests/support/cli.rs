@@ -17,6 +17,7 @@ use rustix::{
 use serde_json::Value;
 use streamlane::{
     Message, Streams,
+    config::OnError,
     testing::{PrivateServer, Reply, eventually},
 };
 
@@ -159,7 +160,7 @@ pub(crate) fn seed_topic(
     messages: u32,
 ) -> Streams {
     let settings = streamlane::Settings::default()
-        .connection_string(server.url())
+        .url(server.url())
         .with_topic(
             topic,
             streamlane::config::TopicSettings::default()
@@ -243,7 +244,8 @@ pub(crate) fn dead_letter_all(streams: &Streams, server: &PrivateServer, message
     let consumer = streams
         .consumer("lost")
         .name("billing")
-        .dead_letter_after(0);
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such\taccount".into()));
     let consumer = consumer.start().unwrap();
     let all_stored = || number(server, &format!("XLEN {DEAD_LETTERS}")) == i64::from(messages);

@@ -27,9 +27,7 @@ pub fn open_all(cluster: &PrivateCluster) -> Streams {
     capture_logs();
     let of = TopicSettings::default().partitions(2).max_len(1_000_000);
     let topic = |all: Settings, name| all.with_topic(name, of.clone());
-    let settings = Settings::default()
-        .connection_string(cluster.url())
-        .publish_timeout(LONG);
+    let settings = Settings::default().url(cluster.url()).publish_timeout(LONG);
     Streams::open(TOPICS.into_iter().fold(settings, topic)).unwrap()
 }
 

@@ -15,13 +15,13 @@ use super::{SHORT, Seen, command_text, open, recording, settings, wait_until};
 /// Returns a builder for a work queue member of group `c`.
 pub fn worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
-    builder.delivery(Delivery::WorkQueue).block(SHORT)
+    builder.delivery(Delivery::WorkQueue).block_timeout(SHORT)
 }
 
 /// Returns a builder for a leased queue member of group `c`.
 pub fn leased_worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
-    let builder = builder.delivery(Delivery::LeasedQueue).block(SHORT);
+    let builder = builder.delivery(Delivery::LeasedQueue).block_timeout(SHORT);
     builder.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT)
 }
 
@@ -31,7 +31,10 @@ pub const LONG_BLOCK: Duration = Duration::from_secs(30);
 pub fn idle_consumer(server: &PrivateServer, topic: &str) -> (Streams, Consumer, Seen<String>) {
     let streams = open(&server.url(), topic, 2);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer(topic).name("c").block(LONG_BLOCK), &seen);
+    let consumer = recording(
+        streams.consumer(topic).name("c").block_timeout(LONG_BLOCK),
+        &seen,
+    );
     let consumer = consumer.start().unwrap();
     (streams, consumer, seen)
 }

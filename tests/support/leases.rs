@@ -43,10 +43,13 @@ impl Member {
 }
 
 pub fn member_builder(url: &str, pod: &str, topic: &str) -> (Streams, ConsumerBuilder) {
-    let streams = Streams::open(settings(url, topic, 8).pod_name(pod)).unwrap();
+    let streams = Streams::open(settings(url, topic, 8).instance_name(pod)).unwrap();
     let builder = streams.consumer(topic).name("c");
     let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
-    (streams, builder.persist_interval(ms(100)).block(ms(2000)))
+    (
+        streams,
+        builder.commit_interval(ms(100)).block_timeout(ms(2000)),
+    )
 }
 
 pub fn join_as(

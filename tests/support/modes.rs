@@ -77,7 +77,7 @@ impl Mode {
     /// Selects this mode for consumer `c`, with short intervals.
     pub fn configure(self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let builder = builder.name("c").delivery(self.delivery);
-        let builder = builder.block(SHORT).persist_interval(SOON);
+        let builder = builder.block_timeout(SHORT).commit_interval(SOON);
         if self.has_pool {
             return builder.concurrency(WORKERS);
         }

@@ -199,5 +199,5 @@ pub fn json_document(n: usize, bytes: usize) -> String {
 
 pub fn claim_check_settings() -> TopicSettings {
     let topic = TopicSettings::default().partitions(1).max_len(1_000_000);
-    topic.claim_check(true).payload_ttl(HOUR)
+    topic.claim_check_above(64 << 10).claim_check_ttl(HOUR)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    config::Delivery,
+    config::{Delivery, OnError},
     consumer::ConsumerBuilder,
     testing::{PrivateServer, Reply},
     *,
@@ -24,7 +24,7 @@ pub const RECLAIM_LIMIT: Duration = Duration::from_secs(15);
 /// Returns a builder with a short heartbeat TTL and acknowledgement interval.
 pub fn member(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = worker(streams, topic).lease_ttl(TTL).lease_renew(RENEW);
-    builder.persist_interval(ms(50))
+    builder.commit_interval(ms(50))
 }
 
 /// Leaves entries pending for an external consumer named `tool`, and returns their IDs.
@@ -134,8 +134,11 @@ pub fn recording_handler(
 
 /// Returns a work queue builder with two retries and a short backoff.
 pub fn retrying(streams: &Streams, topic: &str) -> ConsumerBuilder {
-    let builder = worker(streams, topic).retry(2);
-    builder.retry_delays(TICK, TICK).retry_jitter(0)
+    let builder = worker(streams, topic).on_error(OnError::Retry).retries(2);
+    builder
+        .retry_backoff(TICK)
+        .retry_backoff_max(TICK)
+        .retry_jitter(0)
 }
 
 pub fn bodies(calls: &[Call]) -> Vec<&str> {
@@ -188,7 +191,7 @@ pub fn leave_pending(server: &PrivateServer, topic: &str, ghost: &str) {
 
 /// Returns a builder for a second group, `d`.
 pub fn second_group(streams: &Streams, topic: &str) -> ConsumerBuilder {
-    let builder = streams.consumer(topic).name("d").block(SHORT);
+    let builder = streams.consumer(topic).name("d").block_timeout(SHORT);
     builder.delivery(Delivery::WorkQueue)
 }
 

@@ -86,8 +86,8 @@ pub fn open_trimmer(
     pod: &str,
 ) -> (Streams, Publisher) {
     let settings = Settings::default()
-        .connection_string(url)
-        .pod_name(pod)
+        .url(url)
+        .instance_name(pod)
         .with_topic(topic, settings);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(topic).unwrap();

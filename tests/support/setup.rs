@@ -1,6 +1,6 @@
 //! Starts servers, connects clients and creates topics.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use streamlane::{admin::Admin, config::TopicSettings, testing::PrivateServer, *};
 
@@ -14,12 +14,40 @@ pub fn server() -> PrivateServer {
 /// Returns settings for one topic with trimming effectively disabled.
 pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
     capture_logs();
-    Settings::default().connection_string(url).with_topic(
+    Settings::default().url(url).with_topic(
         topic,
         TopicSettings::default()
             .partitions(partitions)
             .max_len(1_000_000),
     )
+}
+
+/// Adds options to the `url` of settings.
+pub trait UrlOptions: Sized {
+    fn url_option(self, name: &str, value: impl Display) -> Self;
+
+    fn username(self, name: impl Display) -> Self {
+        self.url_option("user", name)
+    }
+}
+
+impl UrlOptions for Settings {
+    fn url_option(self, name: &str, value: impl Display) -> Self {
+        let url = self.url.as_ref().unwrap().reveal().to_owned();
+        let separator = match (url.contains("://"), url.contains('?')) {
+            (false, _) => ',',
+            (true, false) => '?',
+            (true, true) => '&',
+        };
+        self.url(format!("{url}{separator}{name}={value}"))
+    }
+}
+
+/// Returns settings with the defaults of `RedisEvents`.
+pub fn redis_events_settings(url: &str) -> Settings {
+    Settings::import_redis_events_with("{}", [])
+        .unwrap()
+        .url(url)
 }
 
 pub fn open(url: &str, topic: &str, partitions: u32) -> Streams {
@@ -29,7 +57,7 @@ pub fn open(url: &str, topic: &str, partitions: u32) -> Streams {
 /// Connects under the given pod name, to simulate a separate process.
 pub fn open_as_pod(server: &PrivateServer, topic: &str, partitions: u32, pod: &str) -> Streams {
     let settings = settings(&server.url(), topic, partitions);
-    Streams::open(settings.pod_name(pod)).unwrap()
+    Streams::open(settings.instance_name(pod)).unwrap()
 }
 
 pub fn open_with_timeout(url: &str, topic: &str, timeout: Duration) -> Streams {
@@ -37,7 +65,7 @@ pub fn open_with_timeout(url: &str, topic: &str, timeout: Duration) -> Streams {
 }
 
 pub fn open_with_topic(url: &str, topic: &str, of_topic: TopicSettings) -> Streams {
-    let settings = Settings::default().connection_string(url);
+    let settings = Settings::default().url(url);
     Streams::open(settings.with_topic(topic, of_topic)).unwrap()
 }
 

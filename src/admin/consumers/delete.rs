@@ -76,7 +76,7 @@ pub struct DeleteConsumerReport {
     /// The number of dead letters. They are kept by default.
     pub dead_letters: u64,
     /// Describes the unprocessed messages that are discarded: pending messages, retries, dead letters that were
-    /// never replayed, and messages beyond `MaxLen` that trimming may then delete. Any of them requires
+    /// never replayed, and messages beyond `max_len` that trimming may then delete. Any of them requires
     /// [`force`](DeleteConsumer::force).
     pub unprocessed: Vec<String>,
     /// Whether the consumer is in the topic's consumer registry.
@@ -209,7 +209,7 @@ impl DeleteConsumer {
         let unread = unprocessed::kept_for(client, streams, name)?;
         if unread > 0 {
             discarded.push(format!(
-                "{unread} messages beyond MaxLen that {name:?} has not processed"
+                "{unread} messages beyond max_len that {name:?} has not processed"
             ));
         }
         let mut own = vec![

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     admin::{Admin, members::Leases, operation::Operation},
     assignment::{LeaseState, Member, Ownership},
-    config::Instances,
+    config::Assignment,
     error::Result,
     topic::read_metadata,
 };
@@ -32,7 +32,7 @@ impl Admin {
 
         let (topic, consumer) = (topic.into(), consumer.into());
         let mut ownership =
-            Ownership::initial(&topic, &consumer, Instances::Lease, None, Duration::ZERO);
+            Ownership::initial(&topic, &consumer, Assignment::Lease, None, Duration::ZERO);
         ownership.lease_state = LeaseState::Held;
         ownership.members = leases.members.iter().map(Member::from).collect();
         let owners = leases.owners;

@@ -37,7 +37,7 @@ pub enum ConsumerKind {
     Positions,
     /// In a Redis consumer group.
     Group,
-    /// Progress is not stored ([`Persist::None`](crate::config::Persist::None)).
+    /// Progress is not stored ([`Commit::Never`](crate::config::Commit::Never)).
     Ephemeral,
 }
 

@@ -39,7 +39,7 @@ impl Admin {
     /// Returns a handle to the dead letters of a consumer, initially unfiltered.
     ///
     /// A message becomes a dead letter when it fails permanently under the default
-    /// [error policy](crate::config::OnError), `DeadLetter` or `Retry`, or when the handler returns
+    /// [error policy](crate::config::OnError), `dead_letter` or `retry`, or when the handler returns
     /// [`Action::DeadLetter`](crate::handler::Action::DeadLetter).
     ///
     /// ```no_run
@@ -147,7 +147,7 @@ pub struct DeadLetter {
     /// Why the message was dead-lettered. `None` if this version does not recognize the reason.
     pub reason: Option<DeadLetterReason>,
     /// The original fields, including unknown and duplicate ones. An external payload
-    /// (`ClaimCheck`) is inlined as the body and its reference is removed.
+    /// (`claim_check_above`) is inlined as the body and its reference is removed.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// The number of fields dropped because the message had more than 3000.
     pub omitted: usize,
@@ -171,7 +171,7 @@ impl DeadLetter {
         self.field(b"b").filter(|_| self.lost_body().is_none())
     }
 
-    /// Returns whether the external payload (`ClaimCheck`) was preserved or lost. `None` if the
+    /// Returns whether the external payload (`claim_check_above`) was preserved or lost. `None` if the
     /// body was stored inline.
     pub fn payload(&self) -> Option<PayloadState> {
         let lost = self
@@ -428,21 +428,21 @@ impl DeadLetters {
     ///
     /// One script appends the message with its original fields and marks the dead letter as
     /// replayed, so retrying after a lost reply does not replay it twice. The dead letter remains
-    /// until it is deleted. Blocks for a few round trips. With `CoLocatePartitions: false`, a replay to the topic takes two
+    /// until it is deleted. Blocks for a few round trips. With `co_locate_partitions = false`, a replay to the topic takes two
     /// steps, and a dedupe marker protects the retry for 24 hours.
     ///
     /// A message replayed to the topic is ordered after newer messages with the same key, and
     /// carries its original ID in the `streamlane-first-id` header. An external payload is stored
-    /// externally again, with a new `PayloadTtlSeconds` expiry. An entry of an existing stream
-    /// (`StreamKeys`) is replayed unchanged.
+    /// externally again, with a new `claim_check_ttl` expiry. An entry of an existing stream
+    /// (`stream_keys`) is replayed unchanged.
     ///
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     ///
     /// A replay to the topic returns [`ErrorKind::TopicFull`] if the partition is full. With
-    /// `WhenFull: DropOldest`, it returns [`ErrorKind::Argument`] once a consumer's backlog has
-    /// reached half of `MaxLen`, because publishers could then trim unread messages. Either check
+    /// `when_full = "drop_oldest"`, it returns [`ErrorKind::Argument`] once a consumer's backlog has
+    /// reached half of `max_len`, because publishers could then trim unread messages. Either check
     /// can need `SCAN` to find RedisEvents consumers. This handle reuses the result of the scan for
     /// one minute.
     pub fn replay(&self, ids: &[StreamId]) -> Result<ReplaySummary> {

@@ -282,7 +282,7 @@ fn externalize_body<'a>(
     let reference = PayloadRef::generate(body.len());
     let payload = ReplayPayload {
         key: [client.keys.payload(tag).as_bytes(), reference.id()].concat(),
-        ttl_ms: clock::ceil_ms(topic.payload_ttl),
+        ttl_ms: clock::ceil_ms(topic.claim_check_ttl),
         body: std::mem::take(body),
     };
     let reference = reference.encode(&mut [0; MAX_REFERENCE_BYTES]).to_vec();

@@ -33,7 +33,7 @@ const MAX_RECENT: usize = 1000;
 impl Admin {
     /// Returns the entry with this ID, if it exists.
     ///
-    /// Fetches an external payload (`ClaimCheck`) of any size. Blocks for a few round trips plus
+    /// Fetches an external payload (`claim_check_above`) of any size. Blocks for a few round trips plus
     /// one per MiB of payload, each at most the [timeout](Admin::timeout).
     ///
     /// # Errors
@@ -104,7 +104,7 @@ impl Admin {
 /// A query for the entries of a partition, created by [`Admin::entries`].
 ///
 /// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
-/// server, and has its own [timeout](Admin::timeout). External payloads (`ClaimCheck`) are included.
+/// server, and has its own [timeout](Admin::timeout). External payloads (`claim_check_above`) are included.
 #[derive(Clone, Debug)]
 #[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {

@@ -1,4 +1,4 @@
-//! The state of one external payload (`ClaimCheck`) that is fetched in chunks.
+//! The state of one external payload (`claim_check_above`) that is fetched in chunks.
 
 use std::{fmt, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
 /// Bytes requested per round trip.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The state of an externally stored message body (`ClaimCheck`).
+/// The state of an externally stored message body (`claim_check_above`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum PayloadState {
@@ -21,7 +21,7 @@ pub enum PayloadState {
     /// The payload was not fetched, because of [`Admin::without_payloads`](crate::admin::Admin::without_payloads).
     /// Contains its size in bytes.
     NotFetched(usize),
-    /// The payload expired (`PayloadTtlSeconds`), was deleted or was overwritten. Contains its
+    /// The payload expired (`claim_check_ttl`), was deleted or was overwritten. Contains its
     /// original size in bytes.
     Missing(usize),
 }

@@ -1,4 +1,4 @@
-//! Fetches external payloads (`ClaimCheck`) in chunks, to avoid blocking the server.
+//! Fetches external payloads (`claim_check_above`) in chunks, to avoid blocking the server.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) fn fetch_page(
 }
 
 impl Admin {
-    /// Returns an `Admin` that reads entries without their external payloads (`ClaimCheck`).
+    /// Returns an `Admin` that reads entries without their external payloads (`claim_check_above`).
     ///
     /// Use it to filter many entries and then [fetch](Self::fetch_payloads) only the payloads you
     /// need.

@@ -152,7 +152,7 @@ impl StoredEntry {
         }
     }
 
-    /// Returns `true` if the body is stored externally (`ClaimCheck`).
+    /// Returns `true` if the body is stored externally (`claim_check_above`).
     pub fn has_external_payload(&self) -> bool {
         self.reference().is_some()
     }

@@ -109,7 +109,7 @@ impl Tail {
     /// Returns the next entries of all partitions, sorted by ID.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
-    /// most `wait` plus the [timeout](Admin::timeout). External payloads (`ClaimCheck`) are included.
+    /// most `wait` plus the [timeout](Admin::timeout). External payloads (`claim_check_above`) are included.
     ///
     /// # Errors
     ///

@@ -103,14 +103,14 @@ impl Admin {
 ///
 /// A reset atomically writes a position and a reset marker for each partition. A stopped consumer
 /// resumes at the marker when it next starts. A running consumer polls for markers every
-/// `PersistIntervalMs`. It then discards prefetched messages, completes the current handler call
+/// `commit_interval`. It then discards prefetched messages, completes the current handler call
 /// without committing it, and resumes at the target. The marker remains until the new position is
 /// committed, so the reset survives a crash.
 ///
 /// A consumer group (see [`Delivery`](crate::config::Delivery)) is moved immediately, one partition at a
 /// time, and [`keep_pending`](Self::keep_pending) or
 /// [`drop_pending`](Self::drop_pending) controls its unacknowledged messages. A consumer with
-/// `Persist: None` ignores resets.
+/// `commit = "never"` ignores resets.
 #[derive(Clone, Debug)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Reset {
@@ -196,7 +196,7 @@ impl Reset {
     ///
     /// # Errors
     ///
-    /// Fails for an unknown consumer without [`create`](Self::create), and for `Persist: None`.
+    /// Fails for an unknown consumer without [`create`](Self::create), and for `commit = "never"`.
     /// Also fails if the topic or partition does not exist, `when_missing` is neither `Beginning` nor
     /// `Now`, or Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<ResetPreview> {
@@ -335,8 +335,8 @@ impl Reset {
         let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
         if state.mode == CommitMode::Untracked {
             let message = format!(
-                "the consumer has Persist: None and would ignore a reset (topic={topic} consumer={consumer}); \
-                 restart it with another StartFrom"
+                "the consumer has commit never and would ignore a reset (topic={topic} consumer={consumer}); \
+                 restart it with another start_from"
             );
             return Err(Error::new(ErrorKind::Argument, "reset", message));
         }

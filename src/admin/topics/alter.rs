@@ -19,7 +19,7 @@ const OPERATION: &str = "alter a topic";
 impl Admin {
     /// Prepares a change to a topic's retention limits. This is the only way to lower them.
     ///
-    /// Running processes follow within their `TopicRefreshMs`. A process that starts later with a larger
+    /// Running processes follow within 5 s. A process that starts later with a larger
     /// explicit setting raises the limit again.
     ///
     /// ```no_run
@@ -105,7 +105,7 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the age limit in whole seconds, or removes it. Processes with `BackgroundTrimIntervalSeconds` and
+    /// Sets the age limit in whole seconds, or removes it. Processes with `retention` and
     /// [`Admin::trim_now`] enforce it.
     pub fn retention(mut self, age: Option<Duration>) -> Self {
         self.changes.seconds = Some(age.map_or(u64::MAX, |age| age.as_secs()));

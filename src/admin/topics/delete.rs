@@ -78,7 +78,7 @@ pub struct DeletePreview {
     pub pending: u64,
     /// The number of keys to delete, by key pattern.
     pub deleted: Vec<(String, u64)>,
-    /// The number of keys to keep, by key pattern: existing streams (`StreamKeys`), application keys
+    /// The number of keys to keep, by key pattern: existing streams (`stream_keys`), application keys
     /// and, by default, dead letters.
     pub kept: Vec<(String, u64)>,
     /// Active consumers, as `consumer: member`. They prevent deletion unless

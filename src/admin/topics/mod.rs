@@ -173,7 +173,7 @@ impl Admin {
         let topic = topic.as_ref();
         check_topic(topic)?;
         let mut all = self.context.settings.clone();
-        (all.consumers, all.producers) = (Vec::new(), Vec::new());
+        (all.consumers, all.publishers) = (Vec::new(), Vec::new());
         all = all.with_topic(topic, settings);
         all.check()?;
         Operation::new(self, topic).run("create a topic", |client| {
@@ -190,9 +190,9 @@ impl Admin {
 
     /// Increases the partition count of a topic and returns the previous count.
     ///
-    /// Running publishers and consumers detect the change within `TopicRefreshMs`. Keys that move
+    /// Running publishers and consumers detect the change within 5 s. Keys that move
     /// to another partition lose their ordering across the change. Services configured with fewer
-    /// `Partitions` are rejected afterwards. Blocks for at most the [timeout](Admin::timeout).
+    /// `partitions` are rejected afterwards. Blocks for at most the [timeout](Admin::timeout).
     ///
     /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take as long again.
     ///

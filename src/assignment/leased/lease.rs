@@ -7,7 +7,7 @@ use std::sync::{
 
 use crate::{
     assignment::{context::AssignmentContext, mailbox::Mailbox},
-    config::Instances,
+    config::Assignment,
     runtime::fence::Fence,
     wire::LeaseHolder,
 };
@@ -26,7 +26,7 @@ pub(crate) struct Lease {
 impl Lease {
     pub(crate) fn new(context: AssignmentContext, token: LeaseHolder) -> Self {
         Self {
-            mailbox: Mailbox::new(&context, Instances::Lease, &token),
+            mailbox: Mailbox::new(&context, Assignment::Lease, &token),
             fence: Arc::new(Fence::expired()),
             context,
             token,

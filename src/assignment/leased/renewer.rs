@@ -440,7 +440,7 @@ impl Renewer {
         }
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
-             as set by HandOverWhenStalled (event=stalled_partitions_released {} \
+             as set by release_stalled (event=stalled_partitions_released {} \
              partitions={})",
             self.lease.context(),
             ranges(&own)
@@ -576,10 +576,7 @@ impl Renewer {
         self.start_failures
             .retain(|_, then| now.duration_since(*then) < context.renew());
         let mut excluded: BTreeSet<u32> = (0..n)
-            .filter(|p| {
-                p % context.env.settings.partition_modulo
-                    != context.env.settings.partition_remainder
-            })
+            .filter(|p| !context.env.settings.is_eligible(*p))
             .collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());

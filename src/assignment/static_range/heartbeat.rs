@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     conflict::{ConflictAction, ConflictResolver, ConflictingWriters, RecheckResult},
-    instance_slot::{COUNT_VAR, InstanceSlot, comma_separated},
+    instance_slot::{InstanceSlot, comma_separated},
     owner_store::OwnerStore,
     state::{HeartbeatFindings, StaticState},
 };
@@ -22,7 +22,6 @@ use crate::{
         ownership::{LeaseState, Member, OwnerEntries},
     },
     background::TaskHandle,
-    config::Instances,
     error::{Error, Result},
     net::PooledConnection,
     runtime::{LogThrottle, OutageLog, Suppressed, clock, log},
@@ -48,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl StaticAssignor {
     pub(crate) fn new(context: AssignmentContext, slot: InstanceSlot, token: LeaseHolder) -> Self {
         Self {
-            mailbox: Mailbox::new(&context, Instances::Static, &token),
+            mailbox: Mailbox::new(&context, context.env.settings.assignment, &token),
             conflicts: Arc::new(ConflictingWriters::new(token.instance())),
             context,
             slot,
@@ -304,7 +303,7 @@ impl Heartbeat {
                 ),
                 ConflictAction::Warn => log::warn!(
                     "another instance also commits to this partition; if that continues for \
-                     {:?} (ContestedGraceSeconds), the instance with the greater ID yields \
+                     {:?}, the instance with the greater ID yields \
                      (event=position_conflict {context} partition={p} other={member})",
                     assignor.context.env.settings.contested_grace
                 ),
@@ -425,7 +424,7 @@ impl Heartbeat {
                 log::error!(
                     "ownership gap: partitions {} of {partitions} are unassigned and not \
                      consumed (event=partitions_unassigned {context} instances={}){}; check \
-                     that {COUNT_VAR} or Instances:Count equals the number of running instances; \
+                     that the count in `assignment` equals the number of running instances; \
                      {map}",
                     comma_separated(unowned),
                     assignor.slot.count(),

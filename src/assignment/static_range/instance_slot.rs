@@ -4,11 +4,6 @@ use std::{fmt::Write as _, ops::Range};
 
 use crate::runtime::log::Level;
 
-/// The environment variable for the instance count.
-pub(super) const COUNT_VAR: &str = "STREAMS_INSTANCE_COUNT";
-/// The environment variable for this instance's index.
-const INDEX_VAR: &str = "STREAMS_INSTANCE_INDEX";
-
 /// This instance's index and the total instance count.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct InstanceSlot {
@@ -21,43 +16,23 @@ pub(crate) struct InstanceSlot {
 pub(crate) type Notice = (Level, String);
 
 impl InstanceSlot {
-    /// Resolves the index and count from the settings, then the environment, then the pod name's
-    /// numeric suffix. Invalid environment values produce warnings.
+    /// Without an `index`, uses the pod name's numeric suffix, or else 0 with a notice.
     pub(crate) fn resolve(
-        count: Option<u32>,
+        count: u32,
         index: Option<u32>,
-        lookup: impl Fn(&str) -> Option<String>,
-    ) -> (Self, Vec<Notice>) {
-        let mut notices = Vec::new();
-        let set = |name: &str| {
-            let text = lookup(name)?.trim().to_owned();
-            (!text.is_empty()).then_some(text)
-        };
-        let mut from_env = |name: &str, min: u32| {
-            let text = set(name)?;
-            let value = digits(&text).filter(|n| *n >= min);
-            if value.is_none() {
-                let description =
-                    format!("ignoring {name}={text:?}: expected an integer of at least {min}");
-                notices.push((Level::Warn, description));
-            }
-            value
-        };
-        let count = count.or_else(|| from_env(COUNT_VAR, 1)).unwrap_or(1);
-        let index = index.or_else(|| from_env(INDEX_VAR, 0));
-        let pod = set("POD_NAME");
-        let index = index.unwrap_or_else(|| match pod.as_deref() {
-            Some(pod) => ordinal(pod).unwrap_or_else(|| {
-                let description = format!(
-                    "assuming instance 0: pod name {pod:?} has no numeric suffix, and \
-                     neither Instances:Index nor {INDEX_VAR} is set"
-                );
-                notices.push((Level::Info, description));
-                0
-            }),
-            None => 0,
+        pod: Option<String>,
+    ) -> (Self, Option<Notice>) {
+        let pod = pod.map(|pod| pod.trim().to_owned());
+        let index = index.or_else(|| ordinal(pod.as_deref()?));
+        let notice = index.is_none().then(|| {
+            let level = if count > 1 { Level::Warn } else { Level::Info };
+            (
+                level,
+                "assuming instance 0, because instance_name has no numeric suffix".into(),
+            )
         });
-        (Self { index, count, pod }, notices)
+        let index = index.unwrap_or(0);
+        (Self { index, count, pod }, notice)
     }
 
     /// Returns the partitions assigned to this instance.
@@ -92,7 +67,7 @@ impl InstanceSlot {
         if index >= count {
             let description = format!(
                 "instance {index} owns no partitions, because its index is not below the \
-                 instance count {count}; set Instances:Count or {COUNT_VAR} to the number of \
+                 instance count {count}; set the count in `assignment` to the number of \
                  running instances"
             );
             notices.push((Level::Error, description));
@@ -257,53 +232,17 @@ mod tests {
     }
 
     #[test]
-    fn settings_override_environment_which_overrides_pod_name() {
-        type Env<'a> = &'a [(&'a str, &'a str)];
-        let all: Env<'_> = &[
-            (COUNT_VAR, " 5 "),
-            (INDEX_VAR, "\t3\n"),
-            ("POD_NAME", " svc-4 "),
-        ];
-        let malformed: Env<'_> = &[(COUNT_VAR, "-2"), (INDEX_VAR, "+1"), ("POD_NAME", "svc-2")];
-        for (count, index, env, found, levels) in [
-            (Some(9), Some(8), all, (8, 9), vec![]),
-            (None, Some(1), all, (1, 5), vec![]),
-            (Some(7), None, all, (3, 7), vec![]),
-            (None, None, all, (3, 5), vec![]),
-            (None, None, &all[2..], (4, 1), vec![]),
-            (None, None, &[], (0, 1), vec![]),
-            (
-                None,
-                None,
-                &[(COUNT_VAR, " "), (INDEX_VAR, "")],
-                (0, 1),
-                vec![],
-            ),
-            (None, None, malformed, (2, 1), vec![Level::Warn; 2]),
-            (None, None, &[(COUNT_VAR, "0")], (0, 1), vec![Level::Warn]),
-            (
-                None,
-                None,
-                &[(COUNT_VAR, "nonsense"), ("POD_NAME", "svc-x")],
-                (0, 1),
-                vec![Level::Warn, Level::Info],
-            ),
-            (
-                None,
-                None,
-                &[(COUNT_VAR, "2"), ("POD_NAME", "svc-5")],
-                (5, 2),
-                vec![],
-            ),
+    fn index_defaults_to_the_suffix_of_the_pod_name() {
+        for (count, index, pod, found, level) in [
+            (9, Some(8), Some("svc-4"), 8, None),
+            (9, None, Some(" svc-4 "), 4, None),
+            (2, None, Some("svc-5"), 5, None),
+            (2, None, Some("svc-x"), 0, Some(Level::Warn)),
+            (1, None, None, 0, Some(Level::Info)),
         ] {
-            let lookup = |name: &str| {
-                let value = env.iter().find(|(n, _)| *n == name);
-                value.map(|(_, v)| (*v).to_owned())
-            };
-            let (slot, notices) = InstanceSlot::resolve(count, index, lookup);
-            assert_eq!((slot.index, slot.count), found, "{env:?}");
-            let actual: Vec<_> = notices.iter().map(|(level, _)| *level).collect();
-            assert_eq!(actual, levels, "{notices:?}");
+            let (slot, notice) = InstanceSlot::resolve(count, index, pod.map(Into::into));
+            assert_eq!((slot.index, slot.count), (found, count), "{pod:?}");
+            assert_eq!(notice.map(|(level, _)| level), level, "{pod:?}");
         }
     }
 
@@ -316,6 +255,6 @@ mod tests {
         let stray = slot(5, 2, Some("svc-5"));
         assert!(stray.range(8).is_empty());
         assert_eq!(levels(&stray, 8), [Level::Error]);
-        assert!(stray.warnings(8)[0].1.contains(COUNT_VAR));
+        assert!(stray.warnings(8)[0].1.contains("assignment"));
     }
 }

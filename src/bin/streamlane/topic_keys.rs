@@ -10,7 +10,7 @@ use crate::exit::Result;
 pub(crate) struct RecordedTopic {
     pub(crate) exists: bool,
     pub(crate) partitioner: Option<String>,
-    /// Whether it has `CoLocatePartitions: false`.
+    /// Whether it has `co_locate_partitions = false`.
     pub(crate) is_spread: bool,
 }
 

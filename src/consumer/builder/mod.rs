@@ -1,25 +1,8 @@
-//! The consumer builder. This file has the handlers, hooks and general options; the submodules have
-//! the other options.
+//! The consumer builder. This file has the handlers and hooks, and `settings` has the setters.
 
-/// Declares builder methods that call the [`ConsumerSettings`] setter of the same name.
-macro_rules! setters {
-    ($($(#[$doc:meta])+ pub fn $name:ident($arg:ident: $ty:ty);)+) => {$(
-        $(#[$doc])+
-        pub fn $name(self, $arg: $ty) -> Self {
-            self.with(move |settings| settings.$name($arg))
-        }
-    )+};
-}
+mod settings;
 
-mod dead_letter;
-mod health;
-mod queue;
-
-use std::{
-    fmt,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, de::DeserializeOwned};
 
@@ -32,7 +15,7 @@ use super::{
     startup,
 };
 use crate::{
-    config::{ConsumerSettings, Instances, OnError, Persist, PositionAhead, ReadMode, StartFrom},
+    config::ConsumerSettings,
     context::Context,
     error::{Error, ErrorKind, Result},
     handler::{
@@ -66,7 +49,7 @@ use crate::{
 #[must_use = "a consumer does nothing before `start`"]
 pub struct ConsumerBuilder<H = NoHandler> {
     context: Arc<Context>,
-    source: SettingsSource,
+    topic: String,
     name: Option<String>,
     overrides: Vec<SettingsOverride>,
     hooks: Hooks,
@@ -86,21 +69,13 @@ impl fmt::Debug for HasHandler {
     }
 }
 
-/// The source of a consumer's base settings.
-#[derive(Clone, Debug)]
-enum SettingsSource {
-    /// The `Consumers` entry for this topic, selected once the consumer name is known.
-    Topic(String),
-    Entry(Box<ConsumerSettings>),
-}
-
 /// A builder option that overrides the loaded settings.
 type SettingsOverride = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + Send>;
 
 impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder")
-            .field("source", &self.source)
+            .field("topic", &self.topic)
             .field("name", &self.name)
             .field("handler", &self.handler)
             .finish_non_exhaustive()
@@ -109,17 +84,9 @@ impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
 
 impl ConsumerBuilder {
     pub(crate) fn for_topic(context: &Arc<Context>, topic: String) -> Self {
-        Self::new(context, SettingsSource::Topic(topic))
-    }
-
-    pub(crate) fn from_settings(context: &Arc<Context>, entry: ConsumerSettings) -> Self {
-        Self::new(context, SettingsSource::Entry(Box::new(entry)))
-    }
-
-    fn new(context: &Arc<Context>, source: SettingsSource) -> Self {
         Self {
             context: Arc::clone(context),
-            source,
+            topic,
             name: None,
             overrides: Vec::new(),
             hooks: Hooks::default(),
@@ -285,12 +252,12 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails like `start`, and if `Concurrency` is set.
+    /// Fails like `start`, and if `concurrency` is set.
     pub fn start_polling(mut self) -> Result<PollingConsumer> {
         let settings = self.take_settings()?;
         if settings.concurrency.is_some() {
             let message =
-                "Concurrency has no effect on a polling consumer; remove it, or set a handler";
+                "concurrency has no effect on a polling consumer; remove it, or set a handler";
             return Err(Error::new(ErrorKind::Config, "start", message));
         }
         PollingConsumer::start(|handler| {
@@ -301,7 +268,7 @@ impl ConsumerBuilder {
     fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
         ConsumerBuilder {
             context: self.context,
-            source: self.source,
+            topic: self.topic,
             name: self.name,
             overrides: self.overrides,
             hooks: self.hooks,
@@ -310,134 +277,13 @@ impl ConsumerBuilder {
     }
 }
 
-/// General options. See [`ConsumerSettings`] for the corresponding setting keys and their ranges.
+/// Hooks.
 impl<H> ConsumerBuilder<H> {
-    /// Sets the consumer name, under which positions are stored. Default: the `Consumer` setting,
-    /// or else the name of the executable.
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
-    }
-
-    setters! {
-        /// Sets the maximum number of messages per batch. Default: 100.
-        pub fn batch_size(messages: u32);
-
-        /// Sets the target size of one read, in bytes. Default: 256 KiB.
-        pub fn batch_bytes(bytes: u32);
-
-        /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
-        pub fn block(timeout: Duration);
-
-        /// Sets how long to wait for a reply beyond the `block` timeout before reconnecting. Default: 3
-        /// s.
-        pub fn read_slack(slack: Duration);
-
-        /// Selects blocking reads or polling. Default: [`ReadMode::Block`].
-        pub fn read_mode(mode: ReadMode);
-
-        /// Sets the maximum delay between polls under [`ReadMode::Poll`]. Default: 50 ms.
-        pub fn max_idle_delay(delay: Duration);
-
-        /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
-        pub fn spin(spin: Duration);
-
-        /// Sets when positions are committed. Default: [`Persist::AsyncBatch`].
-        pub fn persist(persist: Persist);
-
-        /// Sets the commit interval under `AsyncBatch`. In every mode, this is also how often the
-        /// consumer checks for resets. Default: 1 s.
-        pub fn persist_interval(interval: Duration);
-
-        /// Sets the policy for handler errors that do not request an action. By default, an ordered
-        /// consumer dead-letters the message without retrying, and a queue uses [`OnError::Retry`].
-        pub fn on_error(policy: OnError);
-
-        /// Sets where to start reading. Default: [`StartFrom::Stored`].
-        ///
-        /// Applies only once per consumer name, so a restart delivers the backlog even with [`StartFrom::Now`].
-        pub fn start_from(from: StartFrom);
-
-        /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
-        pub fn start_from_when_missing(from: StartFrom);
-
-        /// Sets the policy for a stored position that is ahead of the stream and does not belong to it.
-        /// Default: [`PositionAhead::Stop`].
-        pub fn position_ahead(policy: PositionAhead);
-
-        /// Sets how partitions are assigned to instances. Default: [`Instances::Lease`].
-        pub fn instances(mode: Instances);
-
-        /// Sets how long two instances may commit to the same partition under [`Instances::Static`].
-        /// Default: 1 min.
-        ///
-        /// During this time the conflict is only logged. Then the instance with the greater ID stops
-        /// reading the partition.
-        pub fn contested_grace(grace: Duration);
-
-        /// Sets how often to check whether a partition given up in a conflict is free again, under
-        /// [`Instances::Static`]. Zero disables the check. Default: 30 s.
-        pub fn contested_recheck(interval: Duration);
-
-        /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
-        /// time. Default: 30 s.
-        pub fn lease_ttl(ttl: Duration);
-
-        /// Sets the lease renewal interval. Default: 10 s.
-        pub fn lease_renew(interval: Duration);
-
-        /// Sets the maximum number of partitions this instance owns. Default: no limit.
-        pub fn max_partitions(partitions: u32);
-
-        /// Sets how long a handler call may run before it is reported as stalled. Zero disables the
-        /// check. Default: 5 min.
-        pub fn stalled(after: Duration);
-
-        /// Sets whether the partition of a stalled handler is released to another instance. Default:
-        /// `false`.
-        pub fn hand_over_when_stalled(on: bool);
-
-        /// Sets how long shutdown waits for running handlers. Default: 10 s.
-        pub fn shutdown_timeout(timeout: Duration);
-    }
-
-    /// Starts reading at the first message published at or after the given time.
-    ///
-    /// Applies only once per consumer name; see [`StartFrom`].
-    pub fn start_from_date(self, time: SystemTime) -> Self {
-        self.with(move |s| s.start_from(StartFrom::Date).start_from_date(time))
-    }
-
-    /// Delivers only messages of these types and skips the rest. Default: all types.
-    pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        let types: Vec<String> = types.into_iter().map(Into::into).collect();
-        self.with(move |s| s.filter(types))
-    }
-
-    /// Sets whether the next batch is prefetched while the handler runs. Default: `true`.
-    pub fn read_ahead(self, on: bool) -> Self {
-        self.with(move |s| s.backpressure_enabled(on))
-    }
-
-    /// Selects [`Instances::Static`] and makes this instance number `index` of `count`.
-    pub fn instance_of(self, index: u32, count: u32) -> Self {
-        self.with(move |s| {
-            let s = s.instances(Instances::Static);
-            s.instances_index(index).instances_count(count)
-        })
-    }
-
-    /// Restricts this instance to partitions where `partition % modulo == remainder`. Default: all
-    /// partitions.
-    pub fn partitions_where(self, modulo: u32, remainder: u32) -> Self {
-        self.with(move |s| s.partition_modulo(modulo).partition_remainder(remainder))
-    }
-
     /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
     ///
     /// It runs on the lane's thread after a failure. If it returns `None` or panics, a
     /// [retryable](Error::is_retryable) error of this library blocks the message, and the error policy applies to
-    /// all others. Return [`Action::Skip`] to apply the policy to both.
+    /// all others. Return [`Action::ApplyPolicy`] to apply the policy to both.
     ///
     /// # Examples
     ///
@@ -481,7 +327,7 @@ impl<H> ConsumerBuilder<H> {
     /// the partition's state.
     ///
     /// It runs on the partition's lane, also for a polling consumer. If it panics, nothing is delivered and it is
-    /// called again after one second. A `WorkQueue` has no assignments and refuses to start with this hook.
+    /// called again after one second. A `work_queue` has no assignments and refuses to start with this hook.
     pub fn on_assigned(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
         self.hooks.rebalance.on_assigned = Some(Arc::new(f));
         self
@@ -491,7 +337,7 @@ impl<H> ConsumerBuilder<H> {
     ///
     /// It runs on the partition's lane, once for each assignment, after the last handler call or polled batch. With
     /// [`RevokeCause::Released`], the next owner waits for it as it does for a handler. A panic is logged. A
-    /// `WorkQueue` refuses to start with this hook.
+    /// `work_queue` refuses to start with this hook.
     pub fn on_revoked(mut self, f: impl Fn(u32, RevokeCause) + Send + Sync + 'static) -> Self {
         self.hooks.rebalance.on_revoked = Some(Arc::new(f));
         self
@@ -526,7 +372,7 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
-    /// Sets a hook that is called once when the consumer fails under `OnError: Fail`.
+    /// Sets a hook that is called once when the consumer fails under `on_error = "fail"`.
     ///
     /// It runs on the failed lane, after the other lanes were signalled to stop. Without a hook,
     /// all consumers of the [`Streams`](crate::Streams) stop and [`Streams::wait`](crate::Streams::wait) returns the error.
@@ -537,35 +383,22 @@ impl<H> ConsumerBuilder<H> {
 
     /// Applies the builder options to the base settings.
     fn take_settings(&mut self) -> Result<ConsumerSettings> {
-        let all = &self.context.settings;
-        let mut settings = match (self.source.clone(), self.name.take()) {
-            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
-            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
-            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
-            (SettingsSource::Entry(entry), None) => *entry,
-        };
+        let mut settings =
+            (self.context.settings).consumer_for(&self.topic, self.name.as_deref())?;
         for change in self.overrides.drain(..) {
             settings = change(settings);
         }
         Ok(settings)
-    }
-
-    fn with(
-        mut self,
-        change: impl FnOnce(ConsumerSettings) -> ConsumerSettings + Send + 'static,
-    ) -> Self {
-        self.overrides.push(Box::new(change));
-        self
     }
 }
 
 impl ConsumerBuilder<HasHandler> {
     /// Starts the consumer, with one lane for each partition assigned to this instance.
     ///
-    /// Creates the topic if needed. Start positions are resolved and, unless `Persist` is `None`,
+    /// Creates the topic if needed. Start positions are resolved and, unless `commit` is `never`,
     /// stored before this returns. The assignment changes later as instances join and leave.
     ///
-    /// Blocks for a few round trips, or up to `StartTimeoutMs` while the server is failing over or loading its
+    /// Blocks for a few round trips, or up to 60 s while the server is failing over or loading its
     /// dataset.
     ///
     /// # Errors

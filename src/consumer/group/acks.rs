@@ -147,7 +147,7 @@ impl AckBuffer {
             return Ok(());
         }
         let connection = io.connection("acknowledge")?;
-        self.send(connection, control, control.settings().read_slack)
+        self.send(connection, control, control.settings().read_timeout)
             .map_err(|e| control.error_at(control.key(), e))?;
         self.has_acked = true;
         Ok(())
@@ -229,7 +229,7 @@ impl AckBuffer {
             self.late_throttle,
             "another member claimed messages that were processed here, so they are \
                  processed twice (event=ack_too_late {control} count={late} first={first}){suppressed}; \
-                 check whether this process was suspended, or raise Claim:IdleMs",
+                 check whether this process was suspended, or raise claim_idle",
         );
     }
 }

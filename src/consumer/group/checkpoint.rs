@@ -20,15 +20,15 @@ pub(crate) enum GroupStart {
 }
 
 impl GroupStart {
-    /// Returns the start that `StartFrom` selects.
+    /// Returns the start that `start_from` selects.
     pub(super) fn from_settings(settings: &ConsumerSettings) -> Self {
         let from = match settings.start_from {
             StartFrom::Stored => settings.start_from_when_missing,
             from => from,
         };
-        match (from, settings.start_from_date) {
-            (StartFrom::Now, _) => Self::Tail,
-            (StartFrom::Date, Some(date)) => Self::After(StreamId::starting_at(date).before()),
+        match from {
+            StartFrom::Now => Self::Tail,
+            StartFrom::Timestamp(date) => Self::After(StreamId::starting_at(date).before()),
             _ => Self::After(StreamId::MIN),
         }
     }

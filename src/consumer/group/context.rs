@@ -207,7 +207,7 @@ impl GroupContext {
     }
 
     pub(super) fn ack_ms(&self) -> u64 {
-        self.env.settings.persist_interval.as_millis() as u64
+        self.env.settings.commit_interval.as_millis() as u64
     }
 
     /// Returns whether a lane's stream is outside the slot of the consumer's other keys.

@@ -1,4 +1,4 @@
-//! The delivery counts of fetched entries. Reads that never reach the handler do not count towards `MaxDeliveries`.
+//! The delivery counts of fetched entries. Reads that never reach the handler do not count towards `max_deliveries`.
 //!
 //! Redis increments an entry's delivery count on every `XREADGROUP`, even if the reply is lost. The lane therefore
 //! decrements the count before it rereads a pending entry, and increments it just before the handler call. The
@@ -27,7 +27,7 @@ use crate::{
 /// Limits how long one script call blocks the server.
 const MAX_ENTRIES_PER_CALL: usize = 500;
 
-/// The delivery count from which an entry is dispatched alone. It is below `MaxDeliveries`, so an entry is never
+/// The delivery count from which an entry is dispatched alone. It is below `max_deliveries`, so an entry is never
 /// failed only because another entry of its batch crashed the process.
 fn isolation_threshold(settings: &ConsumerSettings) -> u32 {
     match settings.max_deliveries {
@@ -317,7 +317,7 @@ impl Deliveries {
         let pending = commands::xpending(control.key(), &env.name, range, max, Some(&env.member))
             .run(
             fetcher.io.connection("list pending entries")?,
-            settings.read_slack,
+            settings.read_timeout,
         )?;
         let is_taken = |entry: &commands::PendingEntry| checked_out.contains(&entry.id);
         let (taken, rest) = pending.split_at(pending.iter().take_while(|e| is_taken(e)).count());

@@ -1,4 +1,4 @@
-//! Finds the other consumers of a topic before `AckDelete` deletes its entries.
+//! Finds the other consumers of a topic before `ack_delete` deletes its entries.
 //!
 //! `RedisEvents` consumers are not in the consumer registry and can appear at any time.
 

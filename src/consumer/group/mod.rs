@@ -15,7 +15,7 @@
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
 //! - `pool`, `worker`: run handlers on worker threads. `read_limit` sizes reads by the speed of the handler.
 //! - `gap_check`: detects entries trimmed before delivery.
-//! - `discovery`: finds the topic's other consumers for `AckDelete`.
+//! - `discovery`: finds the topic's other consumers for `ack_delete`.
 
 mod acks;
 mod checkpoint;

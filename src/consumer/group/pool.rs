@@ -1,4 +1,4 @@
-//! Distributes the batches of a work queue's lanes to its worker threads (`Concurrency`).
+//! Distributes the batches of a work queue's lanes to its worker threads (`concurrency`).
 //!
 //! A lane waits for an idle worker, reads, and offers the batch. Workers take its messages one at a time, so a slow
 //! job does not delay the rest. The lane reads again when all messages are taken.

@@ -109,8 +109,7 @@ impl GroupReader {
             let connection = io.connection("count retries");
             match connection.and_then(|c| self.group.count_retries(c, timeout)) {
                 Ok(waiting) if waiting >= limit => {
-                    let reason =
-                        format!("{waiting} retries are waiting; Retry:MaxWaiting is {limit}");
+                    let reason = format!("{waiting} retries are waiting; the limit is {limit}");
                     control.stats().set_state(LaneState::Blocked, &reason);
                     self.tracker.acks.try_flush(io, control);
                     control.sleep(MIN_RETRY_CHECK_INTERVAL);
@@ -207,7 +206,7 @@ impl GroupReader {
                 max_block = max_block.min(
                     control
                         .settings()
-                        .retry_backoff_base
+                        .retry_backoff
                         .max(MIN_RETRY_CHECK_INTERVAL),
                 );
             }

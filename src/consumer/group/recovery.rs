@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     commands::{self, StreamInfo},
-    config::{AckDelete, PositionAhead},
+    config::AckDelete,
     consumer::{
         lane::{Control, LaneId},
         ordered::KNOWN_PARTITIONS_FIELD,
@@ -151,8 +151,8 @@ fn reject_other_groups(
             .find(|g| *g.name != *group.env.name.as_bytes());
         if let Some(other) = other {
             let description = format!(
-                "AckDelete Immediate would delete messages before consumer group {:?} \
-                 reads them from {}; set AckDelete AllGroups or None, or run XGROUP \
+                "ack_delete Immediate would delete messages before consumer group {:?} \
+                 reads them from {}; set ack_delete all_groups or None, or run XGROUP \
                  DESTROY if that group is no longer in use",
                 String::from_utf8_lossy(&other.name),
                 stream.escape_ascii()
@@ -258,7 +258,7 @@ fn recreate_group(
         ),
         None => (
             fresh,
-            "according to StartFrom, because no checkpoint exists",
+            "according to start_from, because no checkpoint exists",
         ),
     };
     if checkpoint.is_some_and(|checkpoint| checkpoint.acked_up_to() > info.last) {
@@ -330,11 +330,11 @@ pub(super) fn recover_group(
     Ok(())
 }
 
-/// Applies `PositionAhead` to a group whose last `delivered` ID is beyond the end of its stream.
+/// Rewinds the group of a retry stream whose last `delivered` ID is beyond the end of its stream.
 ///
 /// # Errors
 ///
-/// Fails under `PositionAhead: Stop`.
+/// Fails for a partition, which needs a reset.
 pub(super) fn resolve_ahead(
     group: &GroupContext,
     connection: &mut Connection,
@@ -344,12 +344,11 @@ pub(super) fn resolve_ahead(
 ) -> Result<()> {
     let (spec, key) = (control.spec(), control.key());
     let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
-    let (id, ordinal) = match (spec.id, control.settings().position_ahead) {
-        // The retry stream holds only unprocessed entries.
-        (LaneId::Retry, _) | (_, PositionAhead::Beginning) => (StreamId::MIN, info.removed),
-        (_, PositionAhead::Tail) => (info.last, info.added),
-        (_, PositionAhead::Stop) => return Err(control.position_ahead_error(delivered, info.last)),
-    };
+    if spec.id != LaneId::Retry {
+        return Err(control.position_ahead_error(delivered, info.last));
+    }
+    // The retry stream holds only unprocessed entries.
+    let (id, ordinal) = (StreamId::MIN, info.removed);
     let name = &group.env.name;
     commands::xgroup_setid(key, name, id, ordinal.cast_signed())
         .run(connection, group.env.timeout)?;

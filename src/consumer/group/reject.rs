@@ -114,7 +114,7 @@ fn run_script(
             dead_letter_args(control, message, info),
         ),
     };
-    let (connection, timeout) = (io.connection(OPERATION)?, control.settings().read_slack);
+    let (connection, timeout) = (io.connection(OPERATION)?, control.settings().read_timeout);
     let reply = eval(connection, timeout, |out, mode| {
         group.begin_script((script, mode), out, (lane, stream), &keys, args.len());
         for arg in &args {

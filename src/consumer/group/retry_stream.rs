@@ -48,7 +48,7 @@ pub(super) fn move_due_retries(
         skip: &Skip::default(),
     };
     let connection = io.connection("move due retries")?;
-    let moved = due.publish(connection, control.settings().read_slack)?;
+    let moved = due.publish(connection, control.settings().read_timeout)?;
     if let Some(e) = moved.error {
         return Err(e.with_key(keys.retries.as_bytes()));
     }

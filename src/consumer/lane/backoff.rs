@@ -3,28 +3,12 @@
 use std::time::Duration;
 
 use super::control::Control;
-use crate::{
-    config::OnError,
-    runtime::{exponential, log, unwind},
-};
+use crate::runtime::{exponential, log, unwind};
 
 /// Returns the delay before retry number `nth`, counted from 1.
 pub(super) fn retry_delay(control: &Control, nth: u32) -> Duration {
     let s = control.settings();
-    let built_in = || match s.on_error {
-        OnError::Retry => exponential(
-            nth,
-            s.retry_backoff_base,
-            s.retry_backoff_max,
-            s.retry_jitter,
-        ),
-        _ => exponential(
-            nth,
-            s.dead_letter_backoff_base,
-            s.dead_letter_backoff_max,
-            s.dead_letter_jitter,
-        ),
-    };
+    let built_in = || exponential(nth, s.retry_backoff, s.retry_backoff_max, s.retry_jitter);
     let Some(backoff) = &control.resources().hooks.backoff else {
         return built_in();
     };

@@ -50,7 +50,7 @@ pub(crate) enum LaneExit {
     Stopped,
     /// The error policy or the handler stopped this partition.
     ByPolicy(String),
-    /// A handler failed under `OnError: Fail`.
+    /// A handler failed under `on_error = "fail"`.
     Failed(Error),
 }
 
@@ -83,10 +83,7 @@ impl Control {
     pub(crate) fn new(resources: &Arc<LaneResources>, spec: LaneSpec) -> Self {
         let env = Arc::clone(&resources.env);
         Self {
-            idle: IdleBackoff::new(
-                env.block()
-                    .map_or(env.settings.max_idle_delay, |_| POLL_CAP),
-            ),
+            idle: IdleBackoff::new(env.settings.poll_interval.unwrap_or(POLL_CAP)),
             env,
             resources: Arc::clone(resources),
             spec,
@@ -209,7 +206,7 @@ impl Control {
         self.stats().add(LaneCounter::Connects, 1);
         self.stats().mark_behind();
         self.connected_ms.set(clock::coarse_ms());
-        let timeout = self.env.settings.read_slack.max(self.env.timeout);
+        let timeout = self.env.settings.read_timeout.max(self.env.timeout);
         self.verify_history(io.connection("connect")?, timeout)
             .inspect_err(|_| io.disconnect())?;
         Ok(true)
@@ -406,8 +403,8 @@ impl Control {
     pub(crate) fn position_ahead_error(&self, position: StreamId, last: StreamId) -> Error {
         let description = format!(
             "the stored position {position} is ahead of the stream (last ID {last}) and does not belong \
-             to it, so nothing would be read; reset the position, or set PositionAhead: \
-             Beginning to read existing messages or PositionAhead: Tail to read only new ones",
+             to it, so nothing would be read; run `streamlane reset` with `--to start` to read the \
+             existing messages, or with `--to end` to read only new ones",
         );
         let operation = "resume from the stored position";
         self.error_at(
@@ -424,7 +421,7 @@ impl Control {
         }
         let found = io
             .connection("read")
-            .and_then(|c| commands::key_type(self.key()).run(c, self.env.settings.read_slack))
+            .and_then(|c| commands::key_type(self.key()).run(c, self.env.settings.read_timeout))
             .inspect_err(|e| io.disconnect_if_broken(e));
         match found.as_deref() {
             Ok("stream" | "none") | Err(_) => e,

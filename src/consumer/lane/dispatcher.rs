@@ -26,7 +26,7 @@ use super::{
     tracker::{CallPlan, Tracker, poll_signals, retry},
 };
 use crate::{
-    config::{ConsumerSettings, OnError, Persist},
+    config::{Commit, ConsumerSettings, OnError},
     context::{Isolation, IsolationGuard},
     error::{Error, ErrorKind, Outcome},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
@@ -201,7 +201,7 @@ impl Dispatcher {
         self.attempts = RetryState::default();
         self.timer = HandlerTimer::default();
         // The commit round trip after each message must not count as handler time.
-        let times_each_call = self.takes_batches() || settings.persist == Persist::SyncMessage;
+        let times_each_call = self.takes_batches() || settings.commit == Commit::Message;
         let mut start = 0;
         while start < total {
             let now_ms = self.prepare(tracker, io, batch, control, start)?;
@@ -382,7 +382,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Waits for a `MaxInFlight` permit if one is needed, and returns it with the coarse time.
+    /// Waits for a `max_in_flight` permit if one is needed, and returns it with the coarse time.
     /// Returns `None` if interrupted or if the lease expired.
     #[inline(always)]
     fn acquire_permit(
@@ -642,7 +642,7 @@ impl Dispatcher {
             NextAction::StopPartition => {
                 let origin = match (settings.on_error, failure.action()) {
                     (OnError::StopPartition, None | Some(Action::NeverSkip)) => {
-                        "OnError StopPartition"
+                        "on_error stop_partition"
                     }
                     _ => "stop requested by the handler or classify hook",
                 };
@@ -651,7 +651,8 @@ impl Dispatcher {
                 Err(Interruption::Exit(LaneExit::ByPolicy(reason)))
             }
             NextAction::Fail => {
-                let description = format!("OnError Fail at message {id} after {after} ({control})");
+                let description =
+                    format!("on_error fail at message {id} after {after} ({control})");
                 let error = Error::new(ErrorKind::Handler, "handle", description)
                     .with_source(failure.into_error());
                 Err(Interruption::Exit(LaneExit::Failed(error)))
@@ -803,12 +804,12 @@ fn discard_result(batch: &FetchedBatch, control: &Control, result: HandlerResult
     );
 }
 
-/// Fails a message that reached `MaxDeliveries`, without calling the handler.
+/// Fails a message that reached `max_deliveries`, without calling the handler.
 #[cold]
 fn fail_poison_message(start: usize, plan: CallPlan) -> (HandlerResult, CallRange) {
     let description = format!(
         "the message was delivered {} times without a result and may be crashing the \
-         process; it is not delivered again (MaxDeliveries)",
+         process; it is not delivered again (max_deliveries)",
         plan.unfinished
     );
     let call = CallRange {
@@ -828,7 +829,7 @@ fn missing_payload(message: &Message<'_>) -> Failure {
     let mut word = || words.next().map(|w| w.to_string()).unwrap_or_default();
     let (id, bytes) = (word(), word());
     let description = format!(
-        "external payload {id} ({bytes} bytes) is missing: it expired (PayloadTtlSeconds), \
+        "external payload {id} ({bytes} bytes) is missing: it expired (claim_check_ttl), \
          or was deleted or overwritten"
     );
     Error::new(ErrorKind::PayloadMissing, "fetch", description).into()

@@ -40,7 +40,7 @@ impl FailureLog {
     ) {
         let (action_text, event) = match next {
             NextAction::Continue => (
-                "skipped (OnError BestEffort does not retry)",
+                "skipped (on_error skip does not retry)",
                 "event=message_skipped",
             ),
             NextAction::Retry(_) => ("retrying once", "event=message_retrying"),
@@ -56,7 +56,7 @@ impl FailureLog {
                 "event=handler_stops_partition",
             ),
             NextAction::Fail => (
-                "stopping the consumer (OnError Fail) without advancing the position",
+                "stopping the consumer (on_error fail) without advancing the position",
                 "event=handler_stops_consumer",
             ),
         };
@@ -105,7 +105,7 @@ impl FailureLog {
             log::error!(
                 "oldest dead letters were permanently deleted to make room \
                  (event=dead_letters_evicted {control} count={}); replay or delete the \
-                 remaining ones, or raise DeadLetters:MaxLen",
+                 remaining ones, or raise dead_letters_max_len",
                 trimmed + suppressed
             );
         }

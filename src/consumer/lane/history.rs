@@ -347,7 +347,7 @@ impl ReadHistory {
         }))
     }
 
-    /// `AckDelete` makes every absent entry look trimmed, but cannot have deleted an undelivered one.
+    /// `ack_delete` makes every absent entry look trimmed, but cannot have deleted an undelivered one.
     fn is_undelivered(
         &self,
         c: &mut Connection,

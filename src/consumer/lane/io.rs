@@ -113,7 +113,7 @@ impl LaneIo {
 
     /// Returns `true` if a reply that started arriving at `began` is overdue.
     pub(super) fn is_late(&self, began: Option<Instant>) -> bool {
-        let limit = self.env.settings.read_slack * PARTIAL_REPLY_SLACKS;
+        let limit = self.env.settings.read_timeout * PARTIAL_REPLY_SLACKS;
         began.is_some_and(|since| since.elapsed() > limit)
     }
 

@@ -168,7 +168,7 @@ impl Lender {
         Self { queue, spare: None }
     }
 
-    /// Blocks until the first poll or a stop. A crash before it must not count towards `MaxDeliveries`.
+    /// Blocks until the first poll or a stop. A crash before it must not count towards `max_deliveries`.
     pub(super) fn wait_for_first_poll(&self, context: &MessageContext) {
         let mut loans = self.queue.loans.lock();
         while !self.queue.was_polled.load(Relaxed) && context.interrupt.bits() & STOP == 0 {

@@ -166,7 +166,7 @@ impl Payloads {
             let reason = "the payloads exceed 4 GiB";
             return Err(Error::new(ErrorKind::TooLarge, "fetch", reason));
         }
-        let timeout = self.env.settings.read_slack;
+        let timeout = self.env.settings.read_timeout;
         io.connection("fetch")?.send(&self.out, timeout)?;
         let (mut at, mut began, mut rejected) = (reply_end, None, None);
         for i in 0..self.requested.len() {
@@ -217,7 +217,7 @@ impl Payloads {
             Head::Scalar(n) if n.of(received) == reference.len().to_string().as_bytes() => {
                 let id = index.records()[nth].id;
                 let description = format!(
-                    "the body of message {id} is {} bytes, over the limit of {} (raise MaxMessageBytes, or \
+                    "the body of message {id} is {} bytes, over the limit of {} (raise max_message_bytes, or \
                      delete the entry)",
                     reference.len(),
                     self.env.max_entry_bytes

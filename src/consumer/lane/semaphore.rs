@@ -1,4 +1,4 @@
-//! A semaphore that limits a consumer's concurrent handler calls (`MaxInFlight`).
+//! A semaphore that limits a consumer's concurrent handler calls (`max_in_flight`).
 
 use std::{sync::Arc, time::Duration};
 

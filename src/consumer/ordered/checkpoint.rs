@@ -40,7 +40,7 @@ impl PositionCheckpoint {
         store: &PositionStore,
         stored: CommittedPosition,
     ) -> Result<Option<StreamId>> {
-        let timeout = control.settings().read_slack;
+        let timeout = control.settings().read_timeout;
         let current = encode_history(history_id(c, timeout)?);
         let earlier: Option<u64> = hget(store.meta_key(), &self.history_field).run(c, timeout)?;
         let changed = earlier != Some(current);
@@ -72,7 +72,7 @@ impl PositionCheckpoint {
         id: StreamId,
     ) -> Result<()> {
         let key = control.spec().checkpoints_key.as_bytes();
-        let timeout = control.settings().read_slack;
+        let timeout = control.settings().read_timeout;
         let (server, mut buf) = (history_id(c, timeout)?, [0; MAX_ID_BYTES]);
         let (field, value) = (self.position_field.as_bytes(), id.encode(&mut buf));
         if self.saved.is_none_or(|(earlier, _)| earlier != server) {

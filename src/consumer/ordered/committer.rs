@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     commands::was_demoted,
-    config::Persist,
+    config::Commit,
     consumer::lane::{
         Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter, StoredDeadLetter,
     },
@@ -24,7 +24,7 @@ use crate::{
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
 pub(super) struct Committer {
-    persist: Persist,
+    persist: Commit,
     writer: PositionWriter,
     /// The ordinal of the fetcher's cursor before the last read.
     base: Option<u64>,
@@ -51,7 +51,7 @@ impl Committer {
         writer: PositionWriter,
         store: PositionStore,
         resets: Arc<LaneResets>,
-        persist: Persist,
+        persist: Commit,
     ) -> Self {
         Self {
             persist,
@@ -165,7 +165,7 @@ impl Committer {
     /// Disconnects and fails if the server's data was replaced while the connection stayed open.
     pub(super) fn check_history(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let connection = io.connection("check the stream")?;
-        if !was_demoted(connection, control.settings().read_slack)? {
+        if !was_demoted(connection, control.settings().read_timeout)? {
             return Ok(());
         }
         self.has_unverified_commits = true;
@@ -180,7 +180,7 @@ impl Committer {
 
     /// Copies the position to the stream's node, if another cluster node may store it.
     pub(super) fn save_checkpoint(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        if self.persist == Persist::None || self.shares_history(control) {
+        if self.persist == Commit::Never || self.shares_history(control) {
             return Ok(());
         }
         let connection = io.connection("store a checkpoint")?;
@@ -197,7 +197,7 @@ impl Committer {
     /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
     /// takes precedence; returns `true` if there is one. Blocks for a few round trips.
     pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
-        let (p, slack) = (control.partition(), control.settings().read_slack);
+        let (p, slack) = (control.partition(), control.settings().read_timeout);
         let connection = fetcher.io.connection("load position")?;
         let loaded = self.store.load(connection, p..p + 1, slack)?.positions[0];
         self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
@@ -318,10 +318,10 @@ impl Committer {
         marker: Option<&StoredMarker>,
         to: StreamId,
     ) -> Result<bool> {
-        if self.persist == Persist::None {
+        if self.persist == Commit::Never {
             return Ok(true);
         }
-        let (partition, slack) = (control.partition(), control.settings().read_slack);
+        let (partition, slack) = (control.partition(), control.settings().read_timeout);
         let connection = io.connection("move the position")?;
         let result = self
             .store
@@ -403,7 +403,7 @@ impl Committer {
     ) -> Result<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
         let (id, ordinal) = (record.id, self.ordinal(record.nth));
-        let position = (self.persist != Persist::None).then_some(Position {
+        let position = (self.persist != Commit::Never).then_some(Position {
             id,
             ordinal,
             version: 0,

@@ -22,7 +22,7 @@ use crate::{
 /// Requests an immediate commit of all positions.
 pub(crate) const FLUSH: u32 = 1 << 1;
 
-/// After a failed commit, a longer `PersistIntervalMs` would delay the recovery of health.
+/// After a failed commit, a longer `commit_interval` would delay the recovery of health.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Periodically commits the in-memory positions to Redis.
@@ -89,7 +89,7 @@ impl Flusher {
         } else if let Some(group) = self.next_group {
             self.next_group = Some((group + 1) % groups);
             // In the sync modes the lanes commit. Skip the poll after a failed commit, so that one outage is logged once.
-            if self.env.settings.persist.is_sync() || self.flush_group(group) {
+            if self.env.settings.commit.is_sync() || self.flush_group(group) {
                 self.poll_resets(group);
             }
         } else {
@@ -97,7 +97,7 @@ impl Flusher {
             let _ = self.connection.get_or_connect(self.timeout);
         }
         self.next_group.get_or_insert(0);
-        let mut interval = self.env.settings.persist_interval;
+        let mut interval = self.env.settings.commit_interval;
         if self.outage.is_failing() {
             if (0..self.table.len()).any(|p| self.table.uncommitted(p).is_some()) {
                 interval = interval.min(MAX_RETRY_INTERVAL);

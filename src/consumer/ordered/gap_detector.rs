@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     commands::StreamInfo,
-    config::{Persist, PositionAhead},
+    config::Commit,
     consumer::lane::{Control, Fetcher, Gap, GapCause, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::Loss,
@@ -144,7 +144,7 @@ impl GapDetector {
     /// # Errors
     ///
     /// Fails on connection errors and retryable server errors, and while the position is ahead of
-    /// the stream under `PositionAhead: Stop`.
+    /// the stream.
     pub(super) fn check(
         &mut self,
         fetcher: &mut Fetcher,
@@ -203,7 +203,7 @@ impl GapDetector {
         let encode = |out: &mut Vec<u8>| {
             StreamInfo::encode_request(out, control.key());
             resp::encode_command(out, &[b"PTTL", control.key()]);
-            if settings.persist == Persist::None {
+            if settings.commit == Commit::Never {
                 return 2;
             }
             store.encode_position_exists(out, control.partition());
@@ -222,7 +222,7 @@ impl GapDetector {
         let connection = io.connection("check the stream")?;
         // `XINFO STREAM` includes entries, which can be large.
         connection
-            .exchange_without_long_strings(settings.read_slack, encode, |i, reply| {
+            .exchange_without_long_strings(settings.read_timeout, encode, |i, reply| {
                 let reply = reply.bytes();
                 match i {
                     0 => {
@@ -292,22 +292,9 @@ impl GapDetector {
                 at,
             } => Some((cause, lost, first, at)),
             GapCheck::Ahead => {
-                let at = match control.settings().position_ahead {
-                    PositionAhead::Stop => {
-                        self.validity = PositionValidity::Ahead;
-                        self.due_ms = 0;
-                        return Err(control.position_ahead_error(position.id, now.last));
-                    }
-                    PositionAhead::Beginning => ReadPosition {
-                        id: StreamId::MIN,
-                        ordinal: Some(now.removed),
-                    },
-                    PositionAhead::Tail => ReadPosition {
-                        id: now.last,
-                        ordinal: Some(now.added),
-                    },
-                };
-                Some((GapCause::Ahead, None, None, at))
+                self.validity = PositionValidity::Ahead;
+                self.due_ms = 0;
+                return Err(control.position_ahead_error(position.id, now.last));
             }
         };
         if let Some((cause, lost, first, at)) = gap {
@@ -350,7 +337,7 @@ impl GapDetector {
         committer: &mut Committer,
         now: &StreamInfo,
     ) {
-        if control.settings().persist == Persist::None {
+        if control.settings().commit == Commit::Never {
             return;
         }
         if let Some(left) = self.checks_until_save.checked_sub(1) {
@@ -362,7 +349,7 @@ impl GapDetector {
             let (store, partition) = (committer.store(), control.partition());
             let encode = |out: &mut Vec<u8>| store.encode_save_stream_info(out, partition, now);
             // The next read reports a broken connection.
-            let _ = connection.request(control.settings().read_slack, encode);
+            let _ = connection.request(control.settings().read_timeout, encode);
         }
     }
 

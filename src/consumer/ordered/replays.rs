@@ -188,7 +188,7 @@ impl Replay {
     }
 }
 
-/// Commits one replayed message, and counts its deliveries for `MaxDeliveries`.
+/// Commits one replayed message, and counts its deliveries for `max_deliveries`.
 struct ReplayTracker<'a, T> {
     /// Manages the connection.
     lane: &'a mut T,

@@ -1,10 +1,6 @@
 //! Resolves a consumer's start positions.
 
-use std::{
-    ops::Range,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
@@ -17,7 +13,7 @@ use crate::{
     assignment::Assignor,
     commands,
     commands::StreamInfo,
-    config::{ConsumerSettings, Persist, StartFrom},
+    config::{Commit, StartFrom},
     consumer_env::ConsumerEnv,
     error::{Error, Result},
     net::Connection,
@@ -27,7 +23,7 @@ use crate::{
     wire::{MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
 };
 
-/// The metadata field that records the applied `StartFrom`, so that a restart does not apply it
+/// The metadata field that records the applied `start_from`, so that a restart does not apply it
 /// again.
 const APPLIED: &str = "startFrom";
 
@@ -49,7 +45,7 @@ impl Positions {
         streams: &[Box<[u8]>],
     ) -> Result<Self> {
         let mut store = PositionStore::new(&env.key_names, &env.topic, &env.name, env.instance);
-        let persisted = (env.settings.persist != Persist::None).then_some(&mut store);
+        let persisted = (env.settings.commit != Commit::Never).then_some(&mut store);
         Ok(Self {
             starts: Mutex::new(resolve(connection, env, streams, persisted)?),
             store: store.with_assignor(assignor),
@@ -66,8 +62,8 @@ impl Positions {
         added: Range<u32>,
         timeout: Duration,
     ) -> Result<()> {
-        let starts = match env.settings.persist {
-            Persist::None => vec![CommittedPosition::default(); added.len()],
+        let starts = match env.settings.commit {
+            Commit::Never => vec![CommittedPosition::default(); added.len()],
             _ => extend(connection, &self.store, added, timeout)?,
         };
         self.starts.lock().extend(starts);
@@ -80,22 +76,14 @@ impl Positions {
     }
 }
 
-/// Returns the value to store once `StartFrom` is applied, or `None` for `Stored`.
-fn label(settings: &ConsumerSettings) -> Result<Option<String>> {
-    Ok(match settings.start_from {
+/// Returns the value to store once `start_from` is applied, or `None` for `stored`.
+fn label(from: StartFrom) -> Option<String> {
+    match from {
         StartFrom::Stored => None,
         StartFrom::Beginning => Some("Beginning".into()),
         StartFrom::Now => Some("Now".into()),
-        StartFrom::Date => Some(format!(
-            "Date {}",
-            StreamId::starting_at(start_date(settings)?).ms()
-        )),
-    })
-}
-
-fn start_date(settings: &ConsumerSettings) -> Result<SystemTime> {
-    let date = settings.start_from_date;
-    date.ok_or_else(|| Error::config("StartFrom: Date requires StartFromDate"))
+        StartFrom::Timestamp(time) => Some(format!("Date {}", StreamId::starting_at(time).ms())),
+    }
 }
 
 /// Partitions added after a consumer's first start are read from the beginning, so that no message
@@ -107,7 +95,7 @@ const ADDED: CommittedPosition = CommittedPosition {
 
 /// Returns the start position of each partition.
 ///
-/// With a `store`, a start point other than `Stored` acts as a reset. It is applied once per
+/// With a `store`, a start point other than `stored` acts as a reset. It is applied once per
 /// consumer, and only if no other instance is alive. Missing positions are stored before this
 /// returns, which pins `Now`. Reset markers are left for the lanes.
 fn resolve(
@@ -120,7 +108,7 @@ fn resolve(
         return initial_positions(connection, env, streams);
     };
     let partitions = streams.len() as u32;
-    let label = label(&env.settings)?;
+    let label = label(env.settings.start_from);
     if let Some(label) = &label {
         let applied = applied(connection, env, store)?;
         if applied.as_deref() != Some(label.as_bytes()) {
@@ -162,7 +150,7 @@ fn resolve(
     if !gone.is_empty() {
         log::error!(
             "stored positions have disappeared, messages may be redelivered or missed \
-             (event=position_lost key={} partitions={gone:?} start={from:?})",
+             (event=position_lost key={} partitions={gone:?} start_from={from})",
             String::from_utf8_lossy(store.key()),
         );
     }
@@ -269,11 +257,12 @@ fn apply(
         &env.keys.expiries,
     );
     let reply = APPLY_START_POINT.invoke::<String>(connection, keys, &args, env.timeout);
-    let reply = reply.map_err(|e| e.with_operation("apply StartFrom"))?;
+    let reply = reply.map_err(|e| e.with_operation("apply start_from"))?;
     match reply.strip_prefix(PRESENCE) {
         Some(other) => log::warn!(
-            "StartFrom {label} is not applied while another instance is running \
+            "start_from {} is not applied while another instance is running \
              (event=start_from_ignored key={} instance={other})",
+            env.settings.start_from,
             &env.keys.ownership
         ),
         None if reply.is_empty() => return Ok(true),
@@ -324,8 +313,8 @@ fn initial_position(
                 ordinal: Some(now.added),
             }
         }
-        StartFrom::Date => {
-            let mut id = StreamId::starting_at(start_date(&env.settings)?).before();
+        StartFrom::Timestamp(time) => {
+            let mut id = StreamId::starting_at(time).before();
             if env.key_names.is_existing(key) {
                 let info = StreamInfo::without_bodies(connection, key, env.timeout)?;
                 id = date_position(&env.key_names, key, &info, id)?;
@@ -334,8 +323,8 @@ fn initial_position(
         }
         StartFrom::Stored => {
             return Err(Error::config(
-                "StartFromWhenMissing: Stored is not allowed, because the setting applies \
-                 when no position is stored; use Beginning, Now or Date",
+                "start_from_when_missing: stored is not allowed, because the setting applies \
+                 when no position is stored; use beginning, now or a timestamp",
             ));
         }
     })

@@ -11,7 +11,7 @@ use super::{
     store::PositionCommit,
 };
 use crate::{
-    config::{ConsumerSettings, Persist},
+    config::{Commit, ConsumerSettings},
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher,
         LaneEvent, LaneIo, LaneSpec, Reader, Step, StoredDeadLetter, Tracker, poll_signals, retry,
@@ -55,7 +55,7 @@ impl PositionTracker {
         move || {
             let (writer, store) = (first.take().or_else(&reacquire)?, positions.store.clone());
             Some(Self {
-                committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.persist),
+                committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.commit),
                 gaps: GapDetector::new(),
                 poison: PoisonDetector::new(Arc::clone(env)),
                 replays: ReplayScan::new(positions.replays.clone()),
@@ -77,7 +77,7 @@ impl PositionTracker {
     /// for at most one round trip.
     fn prepare_poison_check(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         if self.poison.needs_load() {
-            let (p, slack) = (control.partition(), control.settings().read_slack);
+            let (p, slack) = (control.partition(), control.settings().read_timeout);
             let connection = fetcher.io.connection("count a delivery")?;
             let stored = self
                 .committer
@@ -175,7 +175,7 @@ impl PositionTracker {
     ) -> Result<PositionCommit> {
         io.cancel_read();
         self.connect(io, control)?;
-        let (store, slack) = (self.committer.store(), control.settings().read_slack);
+        let (store, slack) = (self.committer.store(), control.settings().read_timeout);
         let connection = io.connection("count a delivery")?;
         store
             .store_delivery_count(connection, control.partition(), count, slack)
@@ -196,7 +196,7 @@ impl Reader for PositionTracker {
         control: &Control,
     ) -> Result<Fetched> {
         self.connect(&mut fetcher.io, control)?;
-        if !self.loaded.get() && control.settings().persist != Persist::None {
+        if !self.loaded.get() && control.settings().commit != Commit::Never {
             if self.committer.load(fetcher, control)? {
                 self.poison.reset();
             } else {
@@ -375,7 +375,7 @@ impl Tracker for PositionTracker {
     #[inline]
     fn plan_call(&self, settings: &ConsumerSettings, _: usize) -> CallPlan {
         let mut plan = CallPlan::FIRST;
-        if settings.persist == Persist::SyncMessage {
+        if settings.commit == Commit::Message {
             plan.max_messages = 1; // Each message is committed before the next is delivered.
         }
         if !self.poison.is_normal() {
@@ -405,8 +405,7 @@ impl Tracker for PositionTracker {
 
     #[inline(always)]
     fn commit(&mut self, io: &mut LaneIo, control: &Control) -> Step {
-        if control.settings().persist == Persist::SyncMessage && self.committer.has_pending_commit()
-        {
+        if control.settings().commit == Commit::Message && self.committer.has_pending_commit() {
             retry(self, io, control, |tracker, io| {
                 tracker.committer.commit(io, control)
             })?;

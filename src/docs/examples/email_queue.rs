@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use streamlane::{
     OrAction, Streams,
-    config::Delivery,
+    config::{Delivery, OnError},
     consumer::{ConsumerBuilder, HasHandler},
     producer::MessageType,
 };
@@ -36,7 +36,8 @@ fn mailer(
         .name("mailer")
         .delivery(Delivery::WorkQueue)
         .concurrency(4)
-        .retry(2) // Retry after about 1 and 2 s, then dead-letter.
+        .on_error(OnError::Retry)
+        .retries(2) // Retry after about 1 and 2 s, then dead-letter.
         .json_handler(move |Email { to }, _| {
             validate(&to).or_dead_letter()?; // Retrying cannot fix an address.
             Ok(send(&to).with_context(|| format!("cannot send to {to}"))?)

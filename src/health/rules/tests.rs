@@ -12,7 +12,7 @@ use self::table::*;
 use super::*;
 use crate::{
     assignment::Member,
-    config::{Instances, settings_table},
+    config::{Assignment, settings_table},
     health::Status,
     position::Position,
     wire::StreamId,
@@ -237,13 +237,13 @@ fn description_includes_partition_duration_and_reason() {
     );
     assert_eq!(
         h.description,
-        "orders[3]/billing has been blocked for 301.0 s: why; UnhealthyBlockSeconds is 300"
+        "orders[3]/billing has been blocked for 301.0 s: why; unhealthy_blocked is 5m"
     );
     let text = description(&[in_conflict(301, Some(42)), in_state(Running, 1)]);
     for part in [
         "ownership conflict",
         "42 entries behind",
-        "UnhealthyStoppedSeconds of 300",
+        "unhealthy_stopped of 5m",
         "why",
     ] {
         assert!(text.contains(part), "{part}: {text}");
@@ -257,7 +257,7 @@ fn description_includes_partition_duration_and_reason() {
     let text = description(&[frozen]);
     for part in [
         "behind the tail for 3.0 s",
-        "UnhealthyBehindSeconds of 3",
+        "unhealthy_behind of 3",
         "7-1",
         "9-0",
     ] {
@@ -277,7 +277,7 @@ fn description_includes_partition_duration_and_reason() {
     assert_eq!(
         description(&all),
         "orders[3]/billing has been blocked for 1.0 s: why (and 1 more); orders[3]/billing: an unknown number \
-         of messages waiting, the oldest for up to 121.0 s; UnhealthyLagMs is 120000; orders[3]/billing found a \
+         of messages waiting, the oldest for up to 121.0 s; degraded_lag is 2m; orders[3]/billing found a \
          gap 1.0 s ago: 85 messages are known to be lost since start, in 2 gaps"
     );
     let rules: Vec<_> = evaluate(&all, &one)
@@ -405,8 +405,8 @@ fn documented_rule_table_matches_code() {
     let mut thresholds = 0;
     for row in &rows {
         assert_eq!(row.len(), 4, "{row:?}");
-        let Some((key, default)) = row[3].split_once(' ') else {
-            assert_eq!(row[3], "");
+        let Some((key, default)) = row[3].split_once("` ") else {
+            assert!(["", "15 minutes", "10", "100"].contains(&row[3]), "{row:?}");
             continue;
         };
         thresholds += 1;
@@ -414,12 +414,12 @@ fn documented_rule_table_matches_code() {
         let default = default.trim_matches(['(', ')']).trim_end_matches(": off");
         let line = keys
             .lines()
-            .find(|l| l.starts_with(&format!("| `Consumers[n]:{key}` |")));
+            .find(|l| l.starts_with(&format!("| `consumers.<name>.{key}` |")));
         let line = line.unwrap_or_else(|| panic!("{key} is not a setting"));
         let cells: Vec<_> = line.split('|').map(str::trim).collect();
-        assert_eq!(cells[4], default, "{key}");
+        assert_eq!(cells[3], default, "{key}");
     }
-    assert_eq!(thresholds, 11);
+    assert_eq!(thresholds, 8);
     // Per-partition rules use the same priority order.
     assert!(PARTITION_RULES.windows(2).all(|w| w[0].0 < w[1].0));
     assert!(Rule::ALL.windows(2).all(|w| w[0] < w[1]));
@@ -489,9 +489,9 @@ prop_compose! {
             ..PartitionStatus::default()
         };
         [
-            p.thresholds.unhealthy_block, p.thresholds.unhealthy_stopped,
-            p.thresholds.unhealthy_behind, p.thresholds.unhealthy_lag,
-            p.thresholds.stalled_after, p.thresholds.degraded_silence,
+            p.thresholds.unhealthy_blocked, p.thresholds.unhealthy_stopped,
+            p.thresholds.unhealthy_behind, p.thresholds.degraded_lag,
+            p.thresholds.degraded_stalled, p.thresholds.degraded_silence,
             p.thresholds.degraded_pending,
         ] = limits;
         (p.thresholds.degraded_deliveries, p.thresholds.degraded_dead_letters) = counts;

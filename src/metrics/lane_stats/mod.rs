@@ -38,7 +38,7 @@ pub enum LaneState {
     Running,
     /// The lane keeps retrying one message, because the handler blocked on it, its position
     /// cannot be committed or the dead-letter stream is full. Also the state of a queue's lanes while
-    /// too many retries are waiting (`Retry:MaxWaiting`).
+    /// too many retries are waiting.
     Blocked,
     /// The server is unreachable. The lane keeps retrying.
     Disconnected,
@@ -46,7 +46,7 @@ pub enum LaneState {
     /// hook panicked. The lane keeps retrying.
     Refused,
     /// The stored position is ahead of the stream and does not belong to it. The lane waits for an
-    /// operator to reset it; see the `PositionAhead` setting.
+    /// operator to reset it.
     Ahead,
     /// The partition's lease may have expired. The lane waits until it is reacquired.
     LeaseExpired,
@@ -80,7 +80,7 @@ pub(crate) struct ConsumerCounters {
     commit_error: Mutex<Option<Error>>,
     /// When a full stream last rejected a dead letter, on the coarse clock. 0 if it never has.
     dead_letters_full_ms: AtomicU64,
-    /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
+    /// Time spent waiting for a `max_in_flight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
 }
 

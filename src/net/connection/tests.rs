@@ -176,8 +176,13 @@ fn special_character_passwords_work_and_database_is_selected() {
     let server = TestServer::start(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
     let encoded = server.target("?db=5&pass=p%40s%23s%2F%2525%2B%3A%3D%3F%26x");
     let plain = Settings::default()
-        .connection_string(encoded.endpoint())
+        .url(encoded.endpoint())
         .password("p@s#s/%25+:=?&x");
+    let with_query = |query| {
+        plain
+            .clone()
+            .url(format!("unix://{}?{query}", encoded.endpoint()))
+    };
     let dial_with = |settings: &Settings| dial(&Target::new(settings.connect_options().unwrap()));
     let mut con = dial(&encoded).unwrap();
     assert!(con.server_version().unwrap().starts_with("7.0."));
@@ -187,7 +192,7 @@ fn special_character_passwords_work_and_database_is_selected() {
     assert_eq!(name, Value::BulkString(b"test".to_vec()));
     let mut other = dial_with(&plain).unwrap();
     assert_eq!(other.call(&cmd("DBSIZE"), LONG).unwrap(), Value::Int(0));
-    let mut named = dial_with(&plain.clone().username("default").database(5)).unwrap();
+    let mut named = dial_with(&with_query("user=default&db=5")).unwrap();
     assert_eq!(named.call(&cmd("DBSIZE"), LONG).unwrap(), Value::Int(1));
 
     let e = dial(&server.target("?pass=wr0ng")).unwrap_err();
@@ -198,7 +203,7 @@ fn special_character_passwords_work_and_database_is_selected() {
     assert!(e.endpoint().unwrap().ends_with("/s") && !e.to_string().contains("wr0ng"));
     let e = dial(&server.target("")).unwrap_err();
     assert!(e.message().contains("password is required"), "{e}");
-    let e = dial_with(&plain.database(99)).unwrap_err();
+    let e = dial_with(&with_query("db=99")).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
     assert!(e.message().contains("no database 99"), "{e}");
 }

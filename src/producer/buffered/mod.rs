@@ -29,7 +29,7 @@ use self::{
 pub use self::{queued_message::Undelivered, receipt::Receipt};
 use super::{context::PublishContext, record::Record};
 use crate::{
-    config::ProducerSettings,
+    config::PublisherSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     runtime::{fork, log, thread::spawn},
@@ -41,7 +41,7 @@ use crate::{
 /// round trip.
 ///
 /// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
-/// in `Producers`. All handles for a topic share one queue, thread and connection.
+/// in `publishers`. All handles for a topic share one queue, thread and connection.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -62,12 +62,12 @@ use crate::{
 /// partition, and are stored there in the order they were enqueued.
 ///
 /// If the server is paused or slow, the publisher keeps the connection open and waits for replies for 2 minutes, or
-/// `RetryForMs`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
+/// `delivery_timeout`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
 ///
 /// - A message that was definitely not stored is retried ahead of later messages for its partition, until the
-///   publisher is closed or the message is `RetryForMs` old. This covers outages, full topics and missing permissions.
+///   publisher is closed or the message is `delivery_timeout` old. This covers outages, full topics and missing permissions.
 /// - Redis can reject a message and accept the next, as at the edge of `maxmemory`. The first is then stored out of
-///   order and `event=buffered_reordered` is logged. If `RetryForMs` is set, it fails instead.
+///   order and `event=buffered_reordered` is logged. If `delivery_timeout` is set, it fails instead.
 /// - An invalid message fails without affecting the others.
 /// - A message whose reply was lost is counted as unknown and never resent. It may still be stored,
 ///   possibly after later messages.
@@ -77,11 +77,11 @@ use crate::{
 ///
 /// # When the queue is full
 ///
-/// [`enqueue`](Self::enqueue) blocks for up to `PublishTimeoutMs`, or drops the oldest queued
-/// message if `DropOldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
+/// [`enqueue`](Self::enqueue) blocks for up to `publish_timeout`, or drops the oldest queued
+/// message if `drop_oldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
 /// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
 ///
-/// Dropping the last handle closes the publisher, blocking for up to `ShutdownTimeoutSeconds`
+/// Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
 /// (default 5 s) plus 0.5 s.
 pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
@@ -103,7 +103,7 @@ pub struct FlushReport {
     pub refused: u64,
     /// Number of messages that may have been stored, but whose reply was lost.
     pub unknown: u64,
-    /// Number of messages dropped from a full queue because of `DropOldest`.
+    /// Number of messages dropped from a full queue because of `drop_oldest`.
     pub dropped: u64,
     /// Number of messages returned by [`reclaim`](BufferedPublisher::reclaim) or
     /// [`close`](BufferedPublisher::close).
@@ -172,7 +172,7 @@ pub(crate) struct SenderHandle {
 }
 
 impl BufferedPublisher {
-    pub(crate) fn start(context: PublishContext, settings: ProducerSettings) -> Result<Self> {
+    pub(crate) fn start(context: PublishContext, settings: PublisherSettings) -> Result<Self> {
         let shared = Arc::new(SharedQueue::new(context, settings));
         let sender = BatchSender::new(Arc::clone(&shared));
         let name = format!("sender-{}", shared.context.topic.name);
@@ -218,8 +218,8 @@ impl BufferedPublisher {
 
     /// Copies a message into the queue. Does not allocate in steady state.
     ///
-    /// If the queue is full, blocks for up to `PublishTimeoutMs`, or drops the oldest queued
-    /// message if `DropOldest` is set.
+    /// If the queue is full, blocks for up to `publish_timeout`, or drops the oldest queued
+    /// message if `drop_oldest` is set.
     ///
     /// # Errors
     ///
@@ -430,7 +430,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
 
-    fn shared(settings: ProducerSettings) -> Arc<SharedQueue> {
+    fn shared(settings: PublisherSettings) -> Arc<SharedQueue> {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
         let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
         let topics = Arc::new(ActiveTopics::unreachable());
@@ -461,7 +461,7 @@ mod tests {
 
     #[test]
     fn sender_panic_unblocks_all_waiters() {
-        let shared = shared(ProducerSettings::new("orders"));
+        let shared = shared(PublisherSettings::new("orders"));
         let publisher = handle(&shared);
         let m = Record::new("T", "B");
         let mut tracked: Vec<_> = (0..5)
@@ -502,7 +502,7 @@ mod tests {
 
     #[test]
     fn reclaimed_message_is_unchanged() {
-        let shared = shared(ProducerSettings::new("orders"));
+        let shared = shared(PublisherSettings::new("orders"));
         let publisher = handle(&shared);
         let full = Record::new("T\0", "b\r\n$1")
             .key("k")
@@ -530,7 +530,7 @@ mod tests {
 
     #[test]
     fn enqueue_during_close_never_removes_another_callers_message() {
-        let shared = shared(ProducerSettings::new("orders"));
+        let shared = shared(PublisherSettings::new("orders"));
         let publisher = handle(&shared);
         // The first half of `enqueue`; `reject_if_late` is the second.
         let push = |body: &str| {
@@ -566,7 +566,7 @@ mod tests {
 
     #[test]
     fn enqueue_after_final_drain_is_rejected() {
-        let shared = shared(ProducerSettings::new("orders").max_queue(1));
+        let shared = shared(PublisherSettings::new("orders").buffer_size(1));
         let publisher = handle(&shared);
         let m = Record::new("T", "B");
         publisher.enqueue(&m).unwrap();

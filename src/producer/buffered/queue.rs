@@ -18,7 +18,7 @@ use super::{
     queued_message::{BoxedMessage, BufferPool, Undelivered},
 };
 use crate::{
-    config::ProducerSettings,
+    config::PublisherSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     net::{Interrupt, STOP},
@@ -35,7 +35,7 @@ const SPARE_BUFFERS: usize = 64;
 
 pub(super) struct SharedQueue {
     pub(super) context: Arc<PublishContext>,
-    pub(super) settings: ProducerSettings,
+    pub(super) settings: PublisherSettings,
     /// The receiving end is owned by [`Accounting`].
     pub(super) queue: Sender<BoxedMessage>,
     pub(super) pool: BufferPool,
@@ -59,8 +59,8 @@ pub(super) enum OverflowPolicy {
 }
 
 impl SharedQueue {
-    pub(super) fn new(context: PublishContext, settings: ProducerSettings) -> Self {
-        let (capacity, batch) = (settings.max_queue as usize, settings.max_batch as usize);
+    pub(super) fn new(context: PublishContext, settings: PublisherSettings) -> Self {
+        let (capacity, batch) = (settings.buffer_size as usize, settings.batch_size as usize);
         let (queue, messages) = bounded(capacity);
         let interrupt = Arc::<Interrupt>::default();
         Self {
@@ -189,7 +189,7 @@ impl SharedQueue {
             "queue is full, dropping the oldest message (event=buffered_queue_overflow \
              topic={} capacity={}){suppressed}",
             self.context.topic.name,
-            self.settings.max_queue
+            self.settings.buffer_size
         );
     }
 
@@ -279,7 +279,7 @@ impl SharedQueue {
     fn full_error(&self, waited: Duration) -> Error {
         let description = format!(
             "the queue is full ({} messages) after waiting {} ms",
-            self.settings.max_queue,
+            self.settings.buffer_size,
             waited.as_millis()
         );
         self.error(ErrorKind::Full, description)
@@ -288,8 +288,8 @@ impl SharedQueue {
     #[cold]
     pub(super) fn dropped_error(&self) -> Error {
         let description = format!(
-            "message dropped because the queue is full ({} messages) and DropOldest is set",
-            self.settings.max_queue
+            "message dropped because the queue is full ({} messages) and drop_oldest is set",
+            self.settings.buffer_size
         );
         self.error(ErrorKind::Full, description)
     }

@@ -37,7 +37,7 @@ use crate::{
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How long a reply may take if `RetryForMs` is not set.
+/// How long a reply may take if `delivery_timeout` is not set.
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The time for the remaining replies and redirects of a stalled chunk.
@@ -45,7 +45,7 @@ const STALLED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a chunk of a spread topic waits for replicas before the sender continues with the other nodes.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
-/// The same for `WaitForFsync`, which normally takes up to a second.
+/// The same for `wait_for_fsync`, which normally takes up to a second.
 const FSYNC_WAIT: Duration = Duration::from_secs(2);
 
 /// How often an idle sender checks the queue while a cluster node is unreachable.
@@ -138,7 +138,7 @@ impl BatchSender {
         let (context, interrupt) = (Arc::clone(&shared.context), Arc::clone(&shared.interrupt));
         Self {
             connection: TopicConnection::background(context, interrupt, report_stalls),
-            batch: Vec::with_capacity(shared.settings.max_batch as usize),
+            batch: Vec::with_capacity(shared.settings.batch_size as usize),
             deferred: DeferredMessages::default(),
             stalled: Vec::new(),
             pipeline: Pipeline::default(),
@@ -202,11 +202,11 @@ impl BatchSender {
         self.shared.interrupt.bits() & STOP != 0
     }
 
-    /// Collects a batch until it is full, the oldest message reaches `MaxWaitMs`, or a flush is
+    /// Collects a batch until it is full, the oldest message reaches `linger`, or a flush is
     /// pending. Returns `false` on shutdown.
     fn collect(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
-        let max = shared.settings.max_batch as usize;
+        let max = shared.settings.batch_size as usize;
         while !self.is_stopped() {
             if self.deferred.is_retry_due() {
                 self.deferred.return_to(&mut self.batch);
@@ -216,7 +216,7 @@ impl BatchSender {
             let closing = shared.is_closing();
             let flush_now = {
                 let mut accounting = shared.accounting.lock();
-                if self.deferred.len() < shared.settings.max_queue as usize {
+                if self.deferred.len() < shared.settings.buffer_size as usize {
                     accounting.take_into(&mut self.batch, max);
                 }
                 accounting.has_pending_flush() || closing
@@ -230,7 +230,7 @@ impl BatchSender {
                 None => (1, Duration::MAX),
                 Some(oldest) => {
                     let waited = Duration::from_millis(oldest.age_ms());
-                    let left = shared.settings.max_wait.saturating_sub(waited);
+                    let left = shared.settings.linger.saturating_sub(waited);
                     (max - self.batch.len(), left)
                 }
             };
@@ -279,12 +279,12 @@ impl BatchSender {
         }
     }
 
-    /// Returns the deadline for the encoded messages: when the newest is `RetryForMs` old, but at least
-    /// `PublishTimeoutMs` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
+    /// Returns the deadline for the encoded messages: when the newest is `delivery_timeout` old, but at least
+    /// `publish_timeout` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
     fn reply_deadline(&self) -> Deadline {
         let newest = self.batch[..self.pipeline.len()].last();
         let age = Duration::from_millis(newest.map_or(0, |message| message.age_ms()));
-        let retry_for = self.shared.settings.retry_for;
+        let retry_for = self.shared.settings.delivery_timeout;
         let left = retry_for.map_or(DEFAULT_REPLY_TIMEOUT, |time| time.saturating_sub(age));
         Deadline::after(left.max(self.shared.context.timeout))
     }
@@ -546,10 +546,10 @@ impl BatchSender {
         }
     }
 
-    /// A retry of these messages breaks their order, but giving up loses them. Only `RetryForMs` permits the latter.
+    /// A retry of these messages breaks their order, but giving up loses them. Only `delivery_timeout` permits the latter.
     #[cold]
     fn handle_overtaken(&mut self, indexes: &[usize]) {
-        if self.shared.settings.retry_for.is_none() {
+        if self.shared.settings.delivery_timeout.is_none() {
             log::error_throttled!(
                 self.failure_log,
                 "Redis rejected buffered messages but accepted later ones, so they will be stored out of order \
@@ -596,7 +596,10 @@ impl BatchSender {
     /// retryable error.
     fn complete(&mut self) -> Option<Error> {
         let shared = Arc::clone(&self.shared);
-        let retry_ms = shared.settings.retry_for.map_or(u64::MAX, clock::ceil_ms);
+        let retry_ms = shared
+            .settings
+            .delivery_timeout
+            .map_or(u64::MAX, clock::ceil_ms);
         let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
         let tried = self.batch.drain(..self.results.len());
         for (mut message, result) in tried.zip(self.results.drain(..)) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use streamlane::{
     admin::{Admin, reset::ResetTo, trim::TrimTo},
-    config::{Delivery, StartFrom},
+    config::{Delivery, OnError, StartFrom},
     testing::PrivateServer,
     *,
 };
@@ -46,7 +46,11 @@ fn int(server: &PrivateServer, command: &str) -> u64 {
 fn with_dead_letters(server: &PrivateServer, topic: &str, letters: usize) -> Admin {
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
-    let consumer = streams.consumer(topic).name("c").dead_letter_after(0);
+    let consumer = streams
+        .consumer(topic)
+        .name("c")
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no luck".into()));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let key = format!("re:d:{{{topic}}}:c");

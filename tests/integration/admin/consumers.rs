@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use streamlane::{
     admin::consumers::ConsumerKind,
-    config::{Delivery, OnError, Persist, StartFrom},
+    config::{Commit, Delivery, OnError, StartFrom},
     testing::PrivateServer,
     *,
 };
@@ -39,7 +39,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
     let group = recording(group, &seen).start().unwrap();
     seen.wait_for(12);
     let nothing = streams.consumer("listed").name("nothing");
-    let nothing = nothing.persist(Persist::None).start_from(StartFrom::Now);
+    let nothing = nothing.commit(Commit::Never).start_from(StartFrom::Now);
     let nothing = recording(nothing, &seen).start().unwrap();
     for p in 0..2 {
         let key = format!("re:s:{{listed}}:{p}");

@@ -8,7 +8,7 @@ use std::{
 
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason, DeadLetters},
-    config::TopicSettings,
+    config::{OnError, TopicSettings},
     consumer::{ConsumerBuilder, HasHandler},
     testing::PrivateServer,
     *,
@@ -51,8 +51,10 @@ fn consume(streams: &Streams, topic: &str) {
 
 fn dead_lettering(builder: ConsumerBuilder<HasHandler>) -> ConsumerBuilder<HasHandler> {
     builder
-        .dead_letter_after(1)
-        .dead_letter_delays(Duration::ZERO, Duration::ZERO)
+        .on_error(OnError::DeadLetter)
+        .retries(1)
+        .retry_backoff(Duration::ZERO)
+        .retry_backoff_max(Duration::ZERO)
 }
 
 fn bodies(letters: &[DeadLetter]) -> Vec<u32> {
@@ -336,7 +338,7 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     let spread = TopicSettings::default()
         .partitions(2)
         .co_locate_partitions(false);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let settings = settings.key_prefix("x:").with_topic("mine", spread);
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "mine", 1, &["1"]);
@@ -347,7 +349,7 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     assert_eq!(length("x:d:{mine}:c"), Some(1));
     // A replay also uses the prefix.
     let topic = TopicSettings::default().partitions(1);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.key_prefix("x:").with_topic("ours", topic)).unwrap();
     publish_to(&streams, "ours", 0, &["1"]);
     consume(&streams, "ours");

@@ -10,7 +10,12 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{config::Delivery, health::PartitionStatus, testing::PrivateServer, *};
+use streamlane::{
+    config::{Delivery, OnError},
+    health::PartitionStatus,
+    testing::PrivateServer,
+    *,
+};
 
 use crate::support::*;
 
@@ -259,9 +264,11 @@ fn group_inspection_includes_retries() {
         .consumer("retrying")
         .name("c")
         .delivery(Delivery::WorkQueue)
-        .block(Duration::from_millis(100))
-        .retry(3)
-        .retry_delays(Duration::from_millis(50), Duration::from_millis(50))
+        .block_timeout(Duration::from_millis(100))
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_backoff(Duration::from_millis(50))
+        .retry_backoff_max(Duration::from_millis(50))
         .handler(move |m: &Message<'_>| -> HandlerResult {
             enter.push(m.attempt());
             match (m.body(), m.attempt()) {

@@ -1,4 +1,4 @@
-//! Inspection of messages with external payloads (`ClaimCheck`).
+//! Inspection of messages with external payloads (`claim_check_above`).
 
 use std::time::Duration;
 

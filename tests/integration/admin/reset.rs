@@ -7,7 +7,7 @@ use std::{
 
 use streamlane::{
     admin::reset::{PartitionPreview, ResetPreview, ResetTo},
-    config::{Persist, StartFrom},
+    config::{Commit, StartFrom},
     outbox::Command,
     testing::PrivateServer,
     *,
@@ -276,7 +276,10 @@ fn preview_reports_assumed_position_when_none_is_stored() {
     let p = single_partition(&preview);
     assert_eq!((p.target.cmp(&p.from), p.entries), (Ordering::Less, 3));
     assert_eq!((p.current, p.from), (None, id(3)));
-    for other in [StartFrom::Stored, StartFrom::Date] {
+    for other in [
+        StartFrom::Stored,
+        StartFrom::Timestamp(std::time::UNIX_EPOCH),
+    ] {
         let e = reset.clone().when_missing(other).preview().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
     }
@@ -289,7 +292,7 @@ fn a_reset_that_the_consumer_would_ignore_is_refused() {
     let builder = streams
         .consumer("stateless")
         .name("c")
-        .persist(Persist::None)
+        .commit(Commit::Never)
         .start_from(StartFrom::Now);
     drop(recording(builder, &Seen::default()).start().unwrap());
     let reset = streams.admin().reset("stateless", "c", ResetTo::Start);
@@ -404,8 +407,8 @@ fn reset_of_owned_partition_requires_force() {
 fn forced_reset_is_not_overwritten_by_concurrent_commits() {
     let server = server();
     for (topic, persist) in [
-        ("hurried", Persist::AsyncBatch),
-        ("hurried-sync", Persist::SyncMessage),
+        ("hurried", Commit::Interval),
+        ("hurried-sync", Commit::Message),
     ] {
         let streams = open(&server.url(), topic, 1);
         let bodies: Vec<String> = (0..50).map(|n| n.to_string()).collect();
@@ -414,8 +417,8 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
         let seen = Seen::default();
         let (record, builder) = (seen.clone(), streams.consumer(topic).name("c"));
         let builder = builder
-            .persist(persist)
-            .persist_interval(Duration::from_millis(2));
+            .commit(persist)
+            .commit_interval(Duration::from_millis(2));
         let consumer = builder
             .messages(move |_| {
                 let record = record.clone();

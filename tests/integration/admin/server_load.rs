@@ -1,6 +1,11 @@
 //! Admin operations use bounded commands, and reading changes nothing.
 
-use streamlane::{admin::reset::ResetTo, config::Trim, testing::Reply, *};
+use streamlane::{
+    admin::reset::ResetTo,
+    config::{OnError, Trim},
+    testing::Reply,
+    *,
+};
 
 use crate::support::*;
 
@@ -25,7 +30,9 @@ fn admin_operations_do_not_scan_keyspace() {
         );
     }
     publish(&streams, "no-key-scan", 0..3);
-    let consumer = worker(&streams, "no-key-scan").retry(0);
+    let consumer = worker(&streams, "no-key-scan")
+        .on_error(OnError::Retry)
+        .retries(0);
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     let dead = wait_for_dead_letters(&streams, "no-key-scan", 3);
     consumer.stop();
@@ -64,7 +71,9 @@ fn trim_and_delete_use_bounded_reads() {
     for command in ["xrange", "xrevrange", "xread"] {
         assert_eq!(call_count(&server, command), 0, "{command}");
     }
-    let consumer = worker(&streams, "bounded-reads").retry(0);
+    let consumer = worker(&streams, "bounded-reads")
+        .on_error(OnError::Retry)
+        .retries(0);
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     wait_for_dead_letters(&streams, "bounded-reads", 5);
     consumer.stop();
@@ -106,7 +115,8 @@ fn reading_dead_letters_does_not_modify_them() {
     let streams = open(&server.url(), "peek-dlq", 1);
     publish(&streams, "peek-dlq", 0..3);
     let consumer = worker(&streams, "peek-dlq")
-        .retry(0)
+        .on_error(OnError::Retry)
+        .retries(0)
         .handler(|_| Err("never")?);
     let consumer = consumer.start().unwrap();
     let first = wait_for_dead_letters(&streams, "peek-dlq", 3);

@@ -80,7 +80,7 @@ fn denied_registry_write_warns_once_and_topic_works() {
             "+@all",
         ])
         .unwrap();
-    let settings = Settings::default().connection_string(server.tcp_url());
+    let settings = Settings::default().url(server.tcp_url());
     let streams = Streams::open(settings.username("plain").password("pw")).unwrap();
     publish(&streams, "unlisted-a", 0..3);
     publish(&streams, "unlisted-b", 0..3);
@@ -127,7 +127,7 @@ fn describe_matches_server_state() {
     let server = server();
     // A refresh would restore the metadata that this test deletes.
     let settings = settings(&server.url(), "described", 3).topic_refresh(NEVER);
-    let streams = Streams::open(settings.pod_name("svc-0")).unwrap();
+    let streams = Streams::open(settings.instance_name("svc-0")).unwrap();
     let admin = streams.admin();
     assert_eq!(admin.describe("described").unwrap(), None);
     let first = publish_to(&streams, "described", 0, &["a", "b", "c"]);
@@ -234,7 +234,7 @@ fn create_applies_settings_and_keeps_existing_topic() {
 #[test]
 fn grow_adds_partitions_and_rejects_shrinking() {
     let server = server();
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(20))).unwrap();
     let admin = streams.admin();
     create_topic(&streams, "grown-up", 2);
@@ -318,10 +318,10 @@ fn adopt_registers_only_valid_topics() {
 fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
     let of_topic = TopicSettings::default()
         .partitions(2)
-        .claim_check(true)
-        .payload_inline_max(1024);
-    let settings = Settings::default().connection_string(server.url());
-    let streams = Streams::open(settings.pod_name("svc-0").with_topic(topic, of_topic)).unwrap();
+        .claim_check_above(1024);
+    let settings = Settings::default().url(server.url());
+    let streams =
+        Streams::open(settings.instance_name("svc-0").with_topic(topic, of_topic)).unwrap();
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "Bad", "x").unwrap();
     publisher.publish("k", "Good", vec![b'y'; 4096]).unwrap();
@@ -479,9 +479,8 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     let of_topic = TopicSettings::default()
         .partitions(3)
         .co_locate_partitions(false)
-        .claim_check(true)
-        .payload_inline_max(1024);
-    let settings = Settings::default().connection_string(server.url());
+        .claim_check_above(1024);
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("a:part", of_topic)).unwrap();
     create_topic(&streams, "art", 1);
     let publisher = streams.publisher("a:part").unwrap();

@@ -112,7 +112,7 @@ fn invalid_trim_requests_are_rejected() {
     assert!(e.to_string().contains("partition 1 does not exist"), "{e}");
     let e = admin.trim_now("something").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
-    assert!(e.to_string().contains("RetentionSeconds"), "{e}");
+    assert!(e.to_string().contains("retention"), "{e}");
 }
 
 #[test]

@@ -121,7 +121,7 @@ fn live_process_with_the_same_name_stops_before_its_next_renewal(Mode { delivery
     // A second address bypasses the in-process duplicate check.
     let [(_, older, stale), (streams, _newer, seen)] =
         [server.url(), server.tcp_url()].map(|url| {
-            let streams = Streams::open(settings(&url, topic, 2).pod_name("a")).unwrap();
+            let streams = Streams::open(settings(&url, topic, 2).instance_name("a")).unwrap();
             let seen = Seen::default();
             let consumer = recording(builder(&streams, topic, delivery), &seen)
                 .start()

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Persist, StartFrom},
+    config::{Commit, StartFrom},
     consumer::{ConsumerBuilder, LeaseState},
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
@@ -277,12 +277,12 @@ fn positions_deleted_while_stopped_are_logged_at_start() {
     assert!(log_lines.count() > 0, "{:#?}", logged(&["missed37"]));
 }
 
-/// `AsyncBatch` keeps processing in the meantime, while `SyncMessage` waits for the commit.
+/// `interval` keeps processing in the meantime, while `message` waits for the commit.
 #[test]
 fn failed_commits_are_retried() {
     let server = server();
-    let run_case = |topic: &str, persist: Persist| {
-        let a = join_as(&server.url(), "a", topic, |b| b.persist(persist));
+    let run_case = |topic: &str, persist: Commit| {
+        let a = join_as(&server.url(), "a", topic, |b| b.commit(persist));
         fill(&server, topic, &["0"]);
         a.seen.wait_for(8);
         let memory = |p| a.consumer.position(p).map(|s| s.id);
@@ -293,11 +293,7 @@ fn failed_commits_are_retried() {
         server.command(&["SET", &key, "no hash"]).unwrap();
         fill(&server, topic, &["1", "2"]);
         thread::sleep(Duration::from_secs(10));
-        let expected = if persist == Persist::SyncMessage {
-            16
-        } else {
-            24
-        };
+        let expected = if persist == Commit::Message { 16 } else { 24 };
         assert_eq!(a.seen.len(), expected, "{persist:?}");
         assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
         server.command(&["DEL", &key]).unwrap();
@@ -310,8 +306,8 @@ fn failed_commits_are_retried() {
         assert_eq!(a.lanes().len(), 8);
     };
     thread::scope(|s| {
-        s.spawn(|| run_case("lazy109", Persist::AsyncBatch));
-        run_case("careful109", Persist::SyncMessage);
+        s.spawn(|| run_case("lazy109", Commit::Interval));
+        run_case("careful109", Commit::Message);
     });
 }
 
@@ -527,7 +523,7 @@ fn persist_none_resumes_from_memory_after_lease_expiry() {
     let streams = open(&relay.url(), "memory", 8);
     let builder = streams.consumer("memory").name("c");
     let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
-    let builder = builder.persist(Persist::None);
+    let builder = builder.commit(Commit::Never);
     let seen = Seen::default();
     let a = recording(builder.start_from(StartFrom::Beginning), &seen);
     let a = a.start().unwrap();

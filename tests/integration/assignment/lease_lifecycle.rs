@@ -20,7 +20,7 @@ fn new_partitions_are_balanced_and_read_from_start() {
     let server = server();
     let start = |pod: &str| {
         let settings = settings(&server.url(), "added", 4).topic_refresh(ms(100));
-        let streams = Streams::open(settings.pod_name(pod)).unwrap();
+        let streams = Streams::open(settings.instance_name(pod)).unwrap();
         let builder = rare_renewals(streams.consumer("added").name("c"));
         let seen = Seen::default();
         let all = seen.clone();
@@ -209,7 +209,8 @@ fn reset_is_applied_only_by_partition_owner() {
 fn standby_member_is_healthy_and_takes_over() {
     let server = server();
     let start = |pod: &str| {
-        let streams = Streams::open(settings(&server.url(), "spare", 1).pod_name(pod)).unwrap();
+        let streams =
+            Streams::open(settings(&server.url(), "spare", 1).instance_name(pod)).unwrap();
         let builder = streams.consumer("spare").name("c");
         let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
         let seen = Seen::default();

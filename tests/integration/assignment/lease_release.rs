@@ -42,7 +42,13 @@ fn leases_always_expire_and_release_removes_only_own() {
         });
         for _ in 0..5 {
             let seen = Seen::default();
-            let consumer = recording(streams.consumer("own-leases").name("c").block(SHORT), &seen);
+            let consumer = recording(
+                streams
+                    .consumer("own-leases")
+                    .name("c")
+                    .block_timeout(SHORT),
+                &seen,
+            );
             let consumer = consumer.start().unwrap();
             wait_until_running(&consumer);
             consumer.stop();
@@ -52,7 +58,13 @@ fn leases_always_expire_and_release_removes_only_own() {
         assert!(polls > 0 && held > 0, "{polls} {held}");
     });
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("own-leases").name("c").block(SHORT), &seen);
+    let consumer = recording(
+        streams
+            .consumer("own-leases")
+            .name("c")
+            .block_timeout(SHORT),
+        &seen,
+    );
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     let successor = "0f0f0f0f-0000-4000-8000-000000000000|other#0badcafe";
@@ -81,7 +93,7 @@ fn late_shutdown_does_not_release_new_owners_lease() {
         });
         let builder = builder
             .shutdown_timeout(Duration::from_secs(1))
-            .block(ms(100));
+            .block_timeout(ms(100));
         (builder.handler(handle).start().unwrap(), streams)
     };
     let claim = || run_command(&server, &["HGET", "re:o:{late-release}:c", "0"]);

@@ -1,4 +1,4 @@
-//! Leased partition assignment. The instances run in one process and differ by `PodName`.
+//! Leased partition assignment. The instances run in one process and differ by `instance_name`.
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +12,7 @@ use std::{
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::Persist,
+    config::Commit,
     consumer::{ConsumerBuilder, LeaseState},
     health::{Rule, Status},
     testing::{Direction, Fault, Relay},
@@ -74,7 +74,7 @@ fn graceful_stop_transfers_partitions_without_duplicates() {
     let server = server();
     let url = server.url();
     fill(&server, "hand", &["0", "1", "2"]);
-    let slow = |b: ConsumerBuilder| b.persist(Persist::SyncMessage);
+    let slow = |b: ConsumerBuilder| b.commit(Commit::Message);
     let a = join_as(&url, "a", "hand", slow);
     let b = join_as(&url, "b", "hand", slow);
     wait_until_balanced(&[&a, &b]);
@@ -214,7 +214,9 @@ fn assignment_respects_partition_limits_and_filters() {
     let url = server.url();
     let few = join_as(&url, "few", "narrow", |b| b.max_partitions(1));
     assert_eq!(few.owned_count(), 1);
-    let even_ones = join_as(&url, "even", "narrow", |b| b.partitions_where(2, 0));
+    let even_ones = join_as(&url, "even", "narrow", |b| {
+        b.partition_filter(|p| p % 2 == 0)
+    });
     let all = join(&url, "all", "narrow");
     let owned = || [few.lanes(), even_ones.lanes(), all.lanes()].concat();
     wait_until("all partitions to be assigned", || {
@@ -365,8 +367,8 @@ fn stalled_partition_is_released_to_another_instance() {
     );
     let (at, release) = (stuck.clone(), free.clone());
     let builder = builder
-        .stalled(Duration::from_secs(1))
-        .hand_over_when_stalled(true);
+        .degraded_stalled(Duration::from_secs(1))
+        .release_stalled(true);
     let a = builder
         .handler(move |m: &Message<'_>| {
             if m.body() == b"stuck" && !at.swap(true, SeqCst) {

@@ -3,7 +3,7 @@
 use std::thread;
 
 use streamlane::{
-    config::Delivery,
+    config::{Assignment, Delivery},
     consumer::ConsumerBuilder,
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
 };
@@ -32,7 +32,7 @@ fn restarted_instance_continues_after_a_failover_restores_its_predecessor() {
         |b| b,
         |b| b.delivery(Delivery::WorkQueue),
         |b| b.delivery(Delivery::LeasedQueue),
-        |b| b.instance_of(0, 1),
+        |b| b.assignment(Assignment::Static { index: 0, count: 1 }),
     ];
     for configure in configs {
         let (server, topic) = (server(), &*unique_topic());
@@ -65,7 +65,7 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
         let start = |url: &str, pod, index| {
             join_as(url, pod, topic, |b| {
                 if is_static {
-                    b.instance_of(index, 2)
+                    b.assignment(Assignment::Static { index, count: 2 })
                 } else {
                     b
                 }

@@ -1,5 +1,5 @@
 //! Static assignment, including missing and duplicate indexes. The instances run in one process and
-//! differ by `PodName`.
+//! differ by `instance_name`.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use streamlane::{
-    config::Persist,
+    config::{Assignment, Commit},
     consumer::{ConsumerBuilder, LaneState, Ownership},
     health::{PartitionStatus, Status},
     testing::PrivateServer,
@@ -36,10 +36,13 @@ fn join_as(
     configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> Member {
     let settings = settings(&server.url(), topic, partitions).topic_refresh(ms(100));
-    let streams = Streams::open(settings.pod_name(pod)).unwrap();
-    let builder = streams.consumer(topic).name("c").instance_of(index, count);
+    let streams = Streams::open(settings.instance_name(pod)).unwrap();
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .assignment(Assignment::Static { index, count });
     let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
-    let builder = builder.persist_interval(ms(50)).block(ms(500));
+    let builder = builder.commit_interval(ms(50)).block_timeout(ms(500));
     let seen = Seen::default();
     let all = seen.clone();
     let consumer = configure(builder).handler(move |m: &Message<'_>| {
@@ -148,7 +151,7 @@ fn missing_instance_is_reported_by_all_members() {
         let matching = |l: &&String| {
             l.contains("ownership gap: partitions 6,7 of 8")
                 && l.contains("event=partitions_unassigned")
-                && l.contains("STREAMS_INSTANCE_COUNT")
+                && l.contains("the count in `assignment`")
         };
         gaps.iter().filter(matching).count() >= 2
     });
@@ -256,7 +259,7 @@ fn duplicate_index_stops_one_instance_with_async_commits() {
 
 #[test]
 fn duplicate_index_stops_one_instance_with_sync_commits() {
-    check_duplicate_index("twosync", |b| b.persist(Persist::SyncMessage));
+    check_duplicate_index("twosync", |b| b.commit(Commit::Message));
 }
 
 #[test]
@@ -387,21 +390,27 @@ fn start_rejects_missing_permission_and_invalid_index() {
         .tcp_url()
         .replace("redis://", "redis://noclaims:any@");
     let streams = Streams::open(settings(&url, "wrong", 2)).unwrap();
-    let consumer = streams.consumer("wrong").name("c").instance_of(0, 1);
+    let consumer = streams
+        .consumer("wrong")
+        .name("c")
+        .assignment(Assignment::Static { index: 0, count: 1 });
     let e = consumer
         .handler(|_: &Message<'_>| Ok(()))
         .start()
         .unwrap_err();
     assert!(e.to_string().contains("+hgetall"), "{e}");
 
-    let consumer = streams.consumer("wrong").name("c").instance_of(2, 2);
+    let consumer = streams
+        .consumer("wrong")
+        .name("c")
+        .assignment(Assignment::Static { index: 2, count: 2 });
     let e = consumer
         .handler(|_: &Message<'_>| Ok(()))
         .start()
         .unwrap_err();
     let all = e.to_string();
     assert!(
-        e.kind() == ErrorKind::Config && all.contains("Instances:Index"),
+        e.kind() == ErrorKind::Config && all.contains("consumers.c.assignment"),
         "{all}"
     );
 }
@@ -412,7 +421,7 @@ fn pipelined_commit_detects_conflicting_writer() {
     const COMPETITOR: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
     let configure = |b: ConsumerBuilder| {
-        let b = b.persist(Persist::SyncBatch);
+        let b = b.commit(Commit::Batch);
         b.contested_grace(Duration::ZERO)
     };
     let a = join_as(&server, "alone", ("ontheway", 1), [0, 1], configure);
@@ -448,14 +457,17 @@ fn pipelined_commit_detects_conflicting_writer() {
 fn batch_progress_is_not_committed_after_conflict_stop() {
     const COMPETITOR: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
-    let settings = settings(&server.url(), "goeson", 1).pod_name("goeson-0");
+    let settings = settings(&server.url(), "goeson", 1).instance_name("goeson-0");
     let streams = Streams::open(settings).unwrap();
     let ids = publish_to(&streams, "goeson", 0, &["0", "1", "2", "3"]);
     let (go, releases) = mpsc::channel::<usize>();
     let releases = Mutex::new(releases);
-    let builder = streams.consumer("goeson").name("c").instance_of(0, 1);
+    let builder = streams
+        .consumer("goeson")
+        .name("c")
+        .assignment(Assignment::Static { index: 0, count: 1 });
     let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
-    let builder = builder.persist_interval(ms(50)).block(ms(500));
+    let builder = builder.commit_interval(ms(50)).block_timeout(ms(500));
     let consumer = builder
         .contested_grace(Duration::ZERO)
         .batch_handler(move |batch: &Batch<'_>| {

@@ -5,7 +5,7 @@ use std::{env, fs};
 use streamlane::{
     __private::acl_table,
     admin::{reset::ResetTo, trim::TrimTo},
-    config::{AckDelete, AclRole, Delivery, TopicSettings},
+    config::{AckDelete, AclRole, Assignment, Delivery, OnError, TopicSettings},
     testing::{PrivateServer, Reply},
     *,
 };
@@ -106,11 +106,15 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
             .consumer(topic)
             .name("c")
             .delivery(delivery)
-            .block(SHORT);
+            .block_timeout(SHORT);
         let builder = if is_ordered {
             builder
         } else {
-            builder.retry(2).retry_delays(SHORT, SHORT)
+            builder
+                .on_error(OnError::Retry)
+                .retries(2)
+                .retry_backoff(SHORT)
+                .retry_backoff_max(SHORT)
         };
         let handler = move |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"1" {
@@ -248,15 +252,21 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
     let topic = "a [b]";
     let (standalone, cluster) = (server(), single_node_cluster());
     let plain = TopicSettings::default().partitions(1);
-    let spread = plain.clone().co_locate_partitions(false).claim_check(true);
+    let spread = plain
+        .clone()
+        .co_locate_partitions(false)
+        .claim_check_above(64 << 10);
     for (server, database, rules, of_topic) in [
         (&standalone, 0, "", &plain),
         (&standalone, 1, "", &plain),
         (&standalone, 2, "+select", &spread),
         (&cluster, 0, "", &spread),
     ] {
-        let settings = Settings::default().connection_string(server.tcp_url());
-        let settings = settings.database(database).username("app").password("pw");
+        let settings = Settings::default().url(server.tcp_url());
+        let settings = settings
+            .url_option("db", database)
+            .username("app")
+            .password("pw");
         let open = || Streams::open(settings.clone().with_topic(topic, of_topic.clone()));
         start_twice(server, rules, || {
             open()?
@@ -267,11 +277,13 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
         start_twice(server, rules, || {
             let (builder, seen) = (open()?.consumer(topic).delivery(delivery), Seen::default());
             let builder = match (database, delivery) {
-                (2, Delivery::Ordered) => builder.instance_of(0, 1),
+                (2, Delivery::Ordered) => {
+                    builder.assignment(Assignment::Static { index: 0, count: 1 })
+                }
                 (2, _) => builder.ack_delete(AckDelete::AllGroups),
                 _ => builder,
             };
-            recording(builder.block(SHORT), &seen)
+            recording(builder.block_timeout(SHORT), &seen)
                 .start()?
                 .drain(WAIT_TIMEOUT)?;
             assert_eq!(seen.len(), 1);
@@ -286,7 +298,7 @@ fn failed_start_lists_the_keys_of_existing_streams(Mode { delivery, .. }: Mode) 
     let server = server();
     run_command(&server, &["XADD", "events", "*", "a", "1"]);
     let existing = TopicSettings::default().stream_keys(["events"]);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let settings = settings
         .username("app")
         .password("pw")
@@ -295,7 +307,7 @@ fn failed_start_lists_the_keys_of_existing_streams(Mode { delivery, .. }: Mode) 
         let builder = Streams::open(settings.clone())?
             .consumer(topic)
             .delivery(delivery);
-        recording(builder.block(SHORT), &Seen::default())
+        recording(builder.block_timeout(SHORT), &Seen::default())
             .start()?
             .drain(WAIT_TIMEOUT)
             .map(drop)

@@ -1,7 +1,7 @@
 //! How settings, topic metadata and server configuration affect startup.
 
 use streamlane::{
-    config::{ConsumerSettings, Delivery, Persist, StartFrom, TopicSettings},
+    config::{Commit, ConsumerSettings, Delivery, TopicSettings},
     consumer::ConsumerBuilder,
     testing::PrivateServer,
     *,
@@ -27,12 +27,12 @@ fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
 #[test]
 fn builder_overrides_configured_consumer_entry() {
     let server = server();
-    let entry = |name: &str, size| ConsumerSettings::new("two").consumer(name).batch_size(size);
+    let entry = |name: &str, size| ConsumerSettings::new("two").name(name).batch_size(size);
     let settings = settings(&server.url(), "one", 1)
         .with_topic("two", TopicSettings::default().partitions(1))
         .with_topic("free", TopicSettings::default().partitions(1))
-        .consumer("root")
-        .with_consumer(ConsumerSettings::new("one").consumer("only").batch_size(3))
+        .consumer_name("root")
+        .with_consumer(ConsumerSettings::new("one").name("only").batch_size(3))
         .with_consumer(entry("left", 2))
         .with_consumer(entry("right", 4));
     let streams = Streams::open(settings).unwrap();
@@ -49,35 +49,35 @@ fn builder_overrides_configured_consumer_entry() {
         "code",
         &[5, 1],
     );
-    named(batches(streams.consumer_at(1).unwrap()), "left", &[2, 2, 2]);
+    named(
+        batches(streams.consumer("two").name("left")),
+        "left",
+        &[2, 2, 2],
+    );
     named(
         batches(streams.consumer("two").name("right")),
         "right",
         &[4, 2],
     );
     named(batches(streams.consumer("free")), "root", &[6]);
-    let at = streams.consumer_at(2).unwrap().name("other").batch_size(6);
-    named(batches(at), "other", &[6]);
 
     let e = recording(streams.consumer("two"), &Seen::default())
         .start()
         .unwrap_err();
-    for part in ["Consumers[1]", "Consumers[2]"] {
+    for part in ["left", "right"] {
         assert!(
             e.kind() == ErrorKind::Config && e.to_string().contains(part),
             "{e}"
         );
     }
-    let e = streams.consumer_at(3).unwrap_err();
-    assert!(e.to_string().contains("3 entries"), "{e}");
 }
 
 #[test]
 fn builder_overrides_configured_health_thresholds() {
     let server = server();
     let s = std::time::Duration::from_secs;
-    let entry = ConsumerSettings::new("limits").consumer("c");
-    let entry = entry.unhealthy_lag(s(90)).unhealthy_block(s(91));
+    let entry = ConsumerSettings::new("limits").name("c");
+    let entry = entry.degraded_lag(s(90)).unhealthy_blocked(s(91));
     let settings = settings(&server.url(), "limits", 1).with_consumer(entry);
     let streams = Streams::open(settings).unwrap();
     let consumer = streams
@@ -85,26 +85,26 @@ fn builder_overrides_configured_health_thresholds() {
         .name("c")
         .delivery(Delivery::LeasedQueue)
         .claim_idle(s(1))
-        .unhealthy_block(s(11))
+        .unhealthy_blocked(s(11))
         .unhealthy_stopped(s(12))
         .unhealthy_behind(s(13))
-        .unhealthy_lag(s(14))
+        .degraded_lag(s(14))
         .degraded_silence(s(15))
         .degraded_pending(s(16))
         .degraded_deliveries(17)
         .degraded_dead_letters(18)
-        .stalled(s(19));
+        .degraded_stalled(s(19));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
     wait_until_running(&consumer);
     let p = consumer.partitions().swap_remove(0);
     let times = [
-        p.thresholds.unhealthy_block,
+        p.thresholds.unhealthy_blocked,
         p.thresholds.unhealthy_stopped,
         p.thresholds.unhealthy_behind,
-        p.thresholds.unhealthy_lag,
+        p.thresholds.degraded_lag,
         p.thresholds.degraded_silence,
         p.thresholds.degraded_pending,
-        p.thresholds.stalled_after,
+        p.thresholds.degraded_stalled,
     ];
     assert_eq!(times, [11, 12, 13, 14, 15, 16, 19].map(s));
     let counts = (
@@ -155,29 +155,39 @@ fn start_reports_all_invalid_settings_by_name() {
     let builder = || streams.consumer("bad").name("c");
     let ms = std::time::Duration::from_millis;
     for (builder, keys) in [
-        (builder().batch_size(0), &["BatchSize"][..]),
-        (builder().block(ms(0)), &["BlockMs"]),
-        (builder().persist(Persist::None), &["Persist", "StartFrom"]),
+        (builder().batch_size(0), &["batch_size"][..]),
+        (builder().block_timeout(ms(0)), &["block_timeout"]),
+        (builder().commit(Commit::Never), &["commit", "start_from"]),
         (
-            builder().start_from(StartFrom::Date),
-            &["StartFrom", "StartFromDate"],
+            builder().commit_interval(ms(0)).batch_bytes(1),
+            &["commit_interval", "batch_bytes"],
         ),
         (
-            builder().persist_interval(ms(0)).batch_bytes(1),
-            &["PersistIntervalMs", "BatchBytes"],
-        ),
-        (
-            builder().shutdown_timeout(ms(0)).block(ms(0)).batch_size(0),
-            &["ShutdownTimeoutSeconds", "BlockMs", "BatchSize"],
+            builder()
+                .shutdown_timeout(ms(0))
+                .block_timeout(ms(0))
+                .batch_size(0),
+            &["shutdown_timeout", "block_timeout", "batch_size"],
         ),
         (builder().name("a{b"), &["a{b"]),
-        (streams.consumer(""), &["Topic"]),
+        (streams.consumer(""), &["topic"]),
+        (streams.consumer("BAD"), &["topics.bad: does not apply"]),
     ] {
         let e = recording(builder, &Seen::default()).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
         for key in keys {
             assert!(e.to_string().contains(key), "{key}: {e}");
         }
+    }
+    for e in [
+        streams.publisher("BAD").err(),
+        streams.admin().trim_now("BAD").err(),
+    ] {
+        assert!(
+            e.unwrap()
+                .to_string()
+                .contains("topics.bad: does not apply")
+        );
     }
     let keys = server.command(&["KEYS", "*"]).unwrap();
     assert!(
@@ -343,11 +353,7 @@ fn password_is_never_logged_or_displayed() {
     let socket = server.socket_path();
     let socket = socket.to_str().unwrap();
     let plain = format!("redis+unix://{socket}");
-    let settings = |password: &str| {
-        Settings::default()
-            .connection_string(&*plain)
-            .password(password)
-    };
+    let settings = |password: &str| Settings::default().url(&*plain).password(password);
     for streams in [
         Streams::connect(server.url()).unwrap(),
         Streams::open(settings(secret)).unwrap(),

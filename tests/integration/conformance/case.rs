@@ -108,7 +108,7 @@ impl Case {
 
     pub fn with_topic(mode: Mode, of_topic: TopicSettings) -> Self {
         let (server, topic) = (server(), unique_topic());
-        let settings = Settings::default().connection_string(server.url());
+        let settings = Settings::default().url(server.url());
         let settings = settings.with_topic(&topic, of_topic.clone());
         let streams = Streams::open(settings.clone()).unwrap();
         streams.admin().create(&topic, of_topic).unwrap();
@@ -232,7 +232,7 @@ impl Case {
             !self.mode.is_double,
             "use `expect`, `consume` or `run`, or add an exception to the row"
         );
-        let streams = Streams::open(self.settings.clone().pod_name(pod))?;
+        let streams = Streams::open(self.settings.clone().instance_name(pod))?;
         let builder = configure(self.mode.configure(streams.consumer(&self.topic)));
         Instance::start(self.mode, streams, builder, self.record(pod, handler))
     }
@@ -368,7 +368,7 @@ impl Case {
     /// `calls`.
     #[track_caller]
     pub fn restart(&self) -> Vec<Call> {
-        let streams = Streams::open(self.settings.clone().pod_name("a")).unwrap();
+        let streams = Streams::open(self.settings.clone().instance_name("a")).unwrap();
         // A batch handler also receives malformed entries.
         let mode = Mode {
             delivery: self.mode.delivery,
@@ -454,10 +454,16 @@ pub fn retrying_policies(mode: Mode) -> impl Iterator<Item = OnError> {
 /// Selects one of the [`retrying_policies`], with short delays.
 pub fn retrying(policy: OnError, retries: u32) -> impl Fn(ConsumerBuilder) -> ConsumerBuilder {
     move |builder| match policy {
-        OnError::Retry => builder.retry(retries).retry_delays(ms(1), ms(1)),
+        OnError::Retry => builder
+            .on_error(OnError::Retry)
+            .retries(retries)
+            .retry_backoff(ms(1))
+            .retry_backoff_max(ms(1)),
         _ => builder
-            .dead_letter_after(retries)
-            .dead_letter_delays(ms(1), ms(1)),
+            .on_error(OnError::DeadLetter)
+            .retries(retries)
+            .retry_backoff(ms(1))
+            .retry_backoff_max(ms(1)),
     }
 }
 

@@ -173,11 +173,11 @@ pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
     case.redis("CONFIG SET stream-node-max-entries 1");
     let mut ids = case.publish(0, &["dead"; 2]);
-    let instance = case.start(|b| b.dead_letter_retention(4, HOUR));
+    let instance = case.start(|b| b.dead_letters_max_len(4).dead_letters_max_age(HOUR));
     instance.wait_for_rule(Rule::DeadLettersHalfFull);
     ids.extend(case.publish(0, &["dead"; 3]));
     let lane = instance.wait_for_state(LaneState::Blocked);
-    assert_contains(&lane.reason, &["DeadLetters:MaxLen", "delete"]);
+    assert_contains(&lane.reason, &["dead_letters_max_len", "delete"]);
     instance.wait_for_rule(Rule::DeadLettersFull);
     assert_eq!(instance.streams.health().status, Status::Unhealthy);
     let first = case.dead_letters();
@@ -196,7 +196,11 @@ pub fn evicted_dead_letters_are_reported(mode: Mode) {
     let case = Case::new(mode, 1);
     case.redis("CONFIG SET stream-node-max-entries 5");
     case.publish(0, &["dead"; 30]);
-    let instance = case.start(|b| b.dead_letter_retention(10, HOUR).dead_letters_evict(true));
+    let instance = case.start(|b| {
+        b.dead_letters_max_len(10)
+            .dead_letters_max_age(HOUR)
+            .dead_letters_evict(true)
+    });
     // A worker that exits resets the shared log throttle.
     wait_until("the dead letters", || {
         instance.total(|p| p.dead_lettered) == 30
@@ -205,7 +209,7 @@ pub fn evicted_dead_letters_are_reported(mode: Mode) {
     let kept = case.dead_letters().len() as u64;
     assert!((10..=15).contains(&kept), "{kept}");
     assert_eq!(instance.total(|p| p.dead_letters_trimmed), 30 - kept);
-    case.only_line(&["ERROR", "event=dead_letters_evicted", "MaxLen"]);
+    case.only_line(&["ERROR", "event=dead_letters_evicted", "max_len"]);
 }
 
 pub fn message_stays_unprocessed_until_its_dead_letter_is_stored(mode: Mode) {
@@ -262,7 +266,7 @@ pub fn lost_reply_stores_a_failed_message_once(mode: Mode) {
     for policy in retrying_policies(mode) {
         let mut case = Case::new(mode, 1);
         let relay = Arc::new(Relay::to(&case.server).unwrap());
-        case.settings = case.settings.clone().connection_string(relay.url());
+        case.settings = case.settings.clone().url(relay.url());
         let (fault, handler) = (Arc::clone(&relay), case.handler());
         let handler = move |m: &Message<'_>| {
             if m.body() == b"fail b" && m.attempt() == 1 {
@@ -271,7 +275,7 @@ pub fn lost_reply_stores_a_failed_message_once(mode: Mode) {
             handler(m)
         };
         let retries = u32::from(policy == OnError::Retry);
-        let configure = |b| retrying(policy, retries)(b).read_slack(SECOND);
+        let configure = |b| retrying(policy, retries)(b).read_timeout(SECOND);
         let instance = case.start_as("a", configure, handler).unwrap();
         // The first message caches the scripts.
         let mut ids = case.publish(0, &["fail a"]);

@@ -124,7 +124,7 @@ pub fn failed_message_between_filtered_ones_is_retried(mode: Mode) {
 
 pub fn external_payload_reaches_every_attempt_and_the_dead_letter(mode: Mode) {
     for policy in retrying_policies(mode) {
-        let case = Case::with_topic(mode, claim_check_settings().payload_inline_max(1024));
+        let case = Case::with_topic(mode, claim_check_settings().claim_check_above(1024));
         let large = ["a 0", "fail 1", "fail 9", "b 0"]
             .map(|start| format!("{start} {}", json_document(1, 3000)));
         for body in &large {
@@ -147,13 +147,13 @@ pub fn external_payload_reaches_every_attempt_and_the_dead_letter(mode: Mode) {
 }
 
 pub fn missing_payload_fails_without_a_call_or_retry(mode: Mode) {
-    for policy in retrying_policies(mode).chain([OnError::BestEffort]) {
+    for policy in retrying_policies(mode).chain([OnError::Skip]) {
         let case = Case::with_topic(mode, claim_check_settings());
         let reference = format!("{} 2000", "a".repeat(32));
         case.append(0, "b first t T");
         case.append_fields(0, &["b", "", "t", "T", "x", &reference]);
         case.append(0, "b last t T");
-        let end = if policy == OnError::BestEffort {
+        let end = if policy == OnError::Skip {
             Skipped
         } else {
             DeadLettered
@@ -165,7 +165,7 @@ pub fn missing_payload_fails_without_a_call_or_retry(mode: Mode) {
         assert_eq!(bodies(&case.calls.all()), ["first", "last"]);
         // The test consumer stores no dead letter, so it logs the failure only at debug level.
         let level = if mode.is_double { "" } else { "ERROR" };
-        case.only_line(&[level, "2000 bytes", "PayloadTtlSeconds"]);
+        case.only_line(&[level, "2000 bytes", "claim_check_ttl"]);
         for letter in case.dead_letters() {
             assert_eq!(
                 (letter.reason, letter.body()),
@@ -201,12 +201,16 @@ pub fn fields_of_an_existing_stream_are_mapped(mode: Mode) {
 pub fn entry_without_the_body_field_is_not_skipped(mode: Mode) {
     let mut case = Case::with_topic(mode, existing_stream());
     case.append(0, "key 1 op insert Value a");
-    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::BestEffort);
+    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::Skip);
     if mode.is_double {
         case.expect(best_effort, &[Blocked]);
     } else {
         let lane = case.start(best_effort).wait_for_state(LaneState::Blocked);
-        assert!(lane.reason.contains("correct BodyField"), "{}", lane.reason);
+        assert!(
+            lane.reason.contains("correct body_field"),
+            "{}",
+            lane.reason
+        );
         let corrected = existing_stream().body_field("Value");
         case.settings = case.settings.clone().with_topic(&case.topic, corrected);
         assert_eq!(bodies(&case.restart()), ["a"]);
@@ -391,10 +395,7 @@ pub fn metrics_count_each_outcome_once(mode: Mode) {
     let case = Case::new(mode, 2);
     case.publish(0, &["a", "fail", "x"]);
     case.publish(1, &["a", "dead", "x", "x", "a"]);
-    let instance = case.start(|b| {
-        b.on_error(OnError::BestEffort)
-            .filter(["a", "fail", "dead"])
-    });
+    let instance = case.start(|b| b.on_error(OnError::Skip).filter(["a", "fail", "dead"]));
     let names = [
         "consumed",
         "filtered",

@@ -13,7 +13,8 @@ use std::{
 
 use parking_lot::Mutex;
 use streamlane::{
-    config::{PositionAhead, StartFrom},
+    admin::reset::ResetTo,
+    config::{OnError, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
     health::Rule,
     *,
@@ -49,7 +50,7 @@ fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
     };
     let configure = |b: ConsumerBuilder| {
         let b = b.lease_ttl(leases::TTL).lease_renew(leases::RENEW);
-        b.dead_letter_after(0)
+        b.on_error(OnError::DeadLetter).retries(0)
     };
     let instance = case.start_as("a", configure, handler).unwrap();
     wait_until("the first call", || started.is_on());
@@ -70,11 +71,14 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
     const OTHER: &str = "other";
     if let Ok(job) = env::var(CHILD) {
         let (url, topic) = job.split_once(' ').unwrap();
-        let settings = Settings::default().connection_string(url).pod_name("a");
+        let settings = Settings::default().url(url).instance_name("a");
         let streams = Streams::open(settings).unwrap();
         let start = |mode: Mode, topic| {
             let builder = mode.configure(streams.consumer(topic));
-            let builder = builder.max_deliveries(6).dead_letter_after(0);
+            let builder = builder
+                .max_deliveries(6)
+                .on_error(OnError::DeadLetter)
+                .retries(0);
             let handler = |m: &Message<'_>| {
                 if m.body() == b"poison" {
                     thread::sleep(ms(60));
@@ -190,7 +194,10 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
     assert_eq!(e.kind(), ErrorKind::Timeout, "{e}");
     assert_eq!(case.calls.len(), 0);
 
-    let instance = case.start(|b| b.position_ahead(PositionAhead::Beginning));
+    instance.stop();
+    let reset = case.streams.admin().reset(topic, "c", ResetTo::Start);
+    reset.apply().unwrap();
+    let instance = case.start(|b| b);
     case.processed.wait_for(20);
     if mode.is_queue() {
         instance.finish();

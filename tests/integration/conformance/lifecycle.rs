@@ -23,7 +23,7 @@ use crate::support::*;
 pub fn stop_interrupts_blocking_reads(mode: Mode) {
     let case = Case::new(mode, 2);
     for is_paused in [false, true] {
-        let instance = case.start(|b| b.block(LONG_BLOCK));
+        let instance = case.start(|b| b.block_timeout(LONG_BLOCK));
         instance.wait_for_all(LaneState::Running);
         if is_paused {
             instance.with(Consumer::pause);
@@ -45,7 +45,7 @@ pub fn stop_interrupts_blocking_reads(mode: Mode) {
     assert_eq!(case.calls.len(), 0);
     let builder = mode
         .configure(case.streams.consumer(unique_topic()))
-        .block(LONG_BLOCK);
+        .block_timeout(LONG_BLOCK);
     let consumer: Box<dyn Any> = if mode.is_polled {
         Box::new(builder.start_polling().unwrap())
     } else {
@@ -66,7 +66,7 @@ pub fn stop_commits_processed_messages_and_starts_no_more_calls(mode: Mode) {
             case.publish(p, &numbers(round * 80 + p * 40..round * 80 + p * 40 + 40));
         }
         let instance = case
-            .start_as("a", |b| b.persist_interval(NEVER), slow)
+            .start_as("a", |b| b.commit_interval(NEVER), slow)
             .unwrap();
         case.calls.wait_for(case.calls.len() + 10);
         instance.stop();
@@ -82,7 +82,7 @@ pub fn stop_commits_processed_messages_and_starts_no_more_calls(mode: Mode) {
 
 pub fn error_of_a_cancelled_call_is_not_a_failure(mode: Mode) {
     let case = Case::new(mode, 1);
-    let instance = case.start(|b| b.on_error(OnError::BestEffort));
+    let instance = case.start(|b| b.on_error(OnError::Skip));
     case.publish(0, &["a", "hold"]);
     case.processed.wait_for(1);
     case.gate.wait_for(0);
@@ -122,7 +122,12 @@ pub fn handler_can_stop_its_own_consumer(mode: Mode) {
 pub fn stop_interrupts_a_backoff(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail"]);
-    let instance = case.start(|b| b.dead_letter_after(1).dead_letter_delays(HOUR, HOUR));
+    let instance = case.start(|b| {
+        b.on_error(OnError::DeadLetter)
+            .retries(1)
+            .retry_backoff(HOUR)
+            .retry_backoff_max(HOUR)
+    });
     wait_until("the failure", || instance.total(|p| p.failures) == 1);
     assert!(
         assert_prompt("stop", || instance.stop())
@@ -180,7 +185,7 @@ pub fn stalled_handler_is_reported(mode: Mode) {
     let mut case = Case::new(mode, 1);
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
     case.publish(0, &["hold"]);
-    let instance = case.start(|b| b.stalled(SECOND));
+    let instance = case.start(|b| b.degraded_stalled(SECOND));
     instance.wait_for_rule(Rule::Stalled);
     assert!(!instance.streams.health().is_live());
     assert!(instance.metric("streams.handler.busy_ms") >= 1000);

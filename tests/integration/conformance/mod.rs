@@ -149,11 +149,11 @@ exceptions! {
     NEEDS_SERVER: |m| m.is_double, "docs/testing.md",
         "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
     UNORDERED: |m| m.delivery == WorkQueue || m.is_retry, "docs/guarantees.md",
-        "In a `WorkQueue`, or for scheduled retries in a `LeasedQueue`.";
+        "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
     ONE_OWNER: |m| m.delivery != WorkQueue, "docs/concepts.md",
         "Instances with the same topic and consumer name divide the partitions between them.";
     NO_OWNERS: |m| m.delivery == WorkQueue, "docs/polling.md",
-        "not in a `WorkQueue`, which has no assignments";
+        "not in a `work_queue`, which has no assignments";
     NO_SCHEDULED_RETRIES: |m| !m.is_queue(), "docs/error-handling.md",
         "Only for [work queues].";
     RETRIES_CONTINUE: |m| m.is_retry, "docs/work-queues.md",
@@ -163,7 +163,7 @@ exceptions! {
     POOL_CONTINUES: |m| m.has_pool, "docs/work-queues.md",
         "A job that blocks or is retried in place occupies one worker.";
     POOL_LIMITS_CALLS: |m| m.has_pool, "docs/work-queues.md",
-        "A pool cannot be combined with `MaxInFlight`.";
+        "A pool cannot be combined with `max_in_flight`.";
     NO_BATCHES: |m| !m.has_batch_handler && !m.is_polled, "docs/error-handling.md",
         "Unlike message handlers, raw batch handlers also receive malformed entries.";
     BATCH_HAS_MALFORMED: |m| m.has_batch_handler, "docs/error-handling.md",
@@ -171,7 +171,7 @@ exceptions! {
     POLL_HAS_MALFORMED: |m| m.is_polled, "consumer/polling.rs",
         "Calls `f` for each message, including [malformed](Message::malformed) ones";
     BATCHES_ARE_FULL: |m| m.has_batch_handler || m.is_polled, "docs/work-queues.md",
-        "The consumer has a batch handler or is polled. Only `BatchSize` limits its reads";
+        "The consumer has a batch handler or is polled. Only `batch_size` limits its reads";
     ONE_POLLING_THREAD: |m| m.is_polled, "docs/polling.md",
         "A poll returns a batch of one partition";
     NO_HANDLER: |m| m.is_polled, "docs/polling.md",
@@ -185,7 +185,7 @@ exceptions! {
     SHARED_RETRY_LANE: |m| m.is_retry, "docs/work-queues.md",
         "A retry that blocks or stops that lane holds up the other retries";
     RETRIES_PAUSE_TOGETHER: |m| m.is_retry && m.delivery == WorkQueue, "consumer/handle.rs",
-        "In a `WorkQueue`, the partition's retries continue";
+        "In a `work_queue`, the partition's retries continue";
     ONE_RETRY_LANE: |m| m.is_retry && !m.has_pool, "docs/work-queues.md",
         "Each instance has one more lane for the retries of all partitions";
     RETRIES_ARE_NOT_RESET: |m| m.is_retry, "admin/reset/mod.rs",

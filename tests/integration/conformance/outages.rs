@@ -75,7 +75,7 @@ pub fn consumer_recovers_from_paused_writes(mode: Mode) {
 pub fn paused_writes_stay_unhealthy(mode: Mode) {
     let mut case = Case::new(mode, 1);
     case.settings = case.settings.clone().connect_timeout(SECOND);
-    let instance = case.start(|b| b.lease_ttl(HOUR).read_slack(SECOND));
+    let instance = case.start(|b| b.lease_ttl(HOUR).read_timeout(SECOND));
     case.publish(0, &["hold"]);
     case.gate.wait_for(0);
     case.redis("CLIENT PAUSE 60000 WRITE");

@@ -4,7 +4,7 @@ use std::{sync::Mutex, thread, time::Duration};
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
-    config::{Defaults, Delivery, OnError},
+    config::{Delivery, OnError},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,
     health::{Rule, Status},
@@ -22,7 +22,7 @@ use crate::support::*;
 pub fn best_effort_skips_only_the_failed_message(mode: Mode) {
     let case = Case::new(mode, 1);
     let ids = case.publish(0, &["a", "fail", "b"]);
-    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::BestEffort);
+    let best_effort = |b: ConsumerBuilder| b.on_error(OnError::Skip);
     assert_eq!(
         case.expect(best_effort, &[Processed, Skipped, Processed]),
         1
@@ -36,7 +36,7 @@ pub fn best_effort_skips_only_the_failed_message(mode: Mode) {
 pub fn failure_logs_are_throttled(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail"; 50]);
-    case.expect(|b| b.on_error(OnError::BestEffort), &[Skipped; 50]);
+    case.expect(|b| b.on_error(OnError::Skip), &[Skipped; 50]);
     case.only_line(&["ERROR"]);
     assert_eq!(case.logged(&["handler failed"]).len(), 50);
 }
@@ -76,7 +76,7 @@ pub fn successful_retry_creates_no_dead_letter(mode: Mode) {
 
 /// Shortens the delays, but selects no policy.
 fn default_policy(builder: ConsumerBuilder) -> ConsumerBuilder {
-    builder.retry_backoff(|_| ms(1)).batch_size(1)
+    builder.retry_backoff_with(|_| ms(1)).batch_size(1)
 }
 
 pub fn default_policy_dead_letters_and_only_queues_retry(mode: Mode) {
@@ -143,7 +143,7 @@ pub fn library_error_follows_the_policy_if_it_is_permanent_or_classified(mode: M
     let full = out_of_memory(&case);
     let invalid = case.streams.publisher("").unwrap_err();
     case.publish(0, &["full", "invalid"]);
-    let classify = |f: &Failure| f.to_string().contains("OOM").then_some(Action::Skip);
+    let classify = |f: &Failure| f.to_string().contains("OOM").then_some(Action::ApplyPolicy);
     let handler = move |m: &Message<'_>| match m.body() {
         b"full" => Err(full.clone())?,
         _ => Err(invalid.clone())?,
@@ -152,9 +152,15 @@ pub fn library_error_follows_the_policy_if_it_is_permanent_or_classified(mode: M
     assert_eq!(case.consume(configure, handler), 2);
 }
 
+fn use_redis_events_defaults(case: &mut Case) {
+    let topics = case.settings.topics.clone();
+    case.settings = redis_events_settings(&case.server.url());
+    case.settings.topics = topics;
+}
+
 pub fn redis_events_defaults_skip_every_ordinary_error(mode: Mode) {
     let mut case = Case::new(mode, 1);
-    case.settings = case.settings.clone().defaults(Defaults::RedisEvents);
+    use_redis_events_defaults(&mut case);
     let e = out_of_memory(&case);
     case.publish(0, &["fail", "full", "a"]);
     let obey = case.handler();
@@ -177,7 +183,7 @@ pub fn redis_events_defaults_skip_every_ordinary_error(mode: Mode) {
 pub fn redis_events_defaults_block_under_every_policy(mode: Mode) {
     for policy in [None, Some(OnError::StopPartition), Some(OnError::Fail)] {
         let mut case = Case::new(mode, 1);
-        case.settings = case.settings.clone().defaults(Defaults::RedisEvents);
+        use_redis_events_defaults(&mut case);
         // The test consumer does not wait, so it can show the whole backoff.
         let delays = [1, 2, 4, 8, 16, 30, 30].map(Duration::from_secs);
         let failures = if mode.is_double { delays.len() } else { 1 };
@@ -193,9 +199,9 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail 1"; 20]);
     let limited = |b: ConsumerBuilder| b.retry_max_waiting(3).batch_size(1);
-    let instance = case.start(|b| limited(b).retry_delays(HOUR, HOUR));
+    let instance = case.start(|b| limited(b).retry_backoff(HOUR).retry_backoff_max(HOUR));
     let lane = instance.wait_for_state(LaneState::Blocked);
-    assert_contains(&lane.reason, &["retries are waiting", "Retry:MaxWaiting"]);
+    assert_contains(&lane.reason, &["retries are waiting", "the limit is 3"]);
     instance.wait_for_rule(Rule::Blocked);
     thread::sleep(3 * SHORT);
     let in_flight = if mode.has_pool { WORKERS + 1 } else { 0 };
@@ -212,7 +218,7 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
 }
 
 pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
-    let policies = [OnError::BestEffort, OnError::StopPartition, OnError::Fail];
+    let policies = [OnError::Skip, OnError::StopPartition, OnError::Fail];
     for policy in policies.into_iter().chain(retrying_policies(mode)) {
         let case = Case::new(mode, 1);
         case.publish(0, &["a", "dead", "b", "fail", "c"]);
@@ -231,7 +237,7 @@ pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
 
 pub fn retry_after_retries_once_then_applies_the_policy(mode: Mode) {
     let outcomes = [
-        (OnError::BestEffort, Skipped),
+        (OnError::Skip, Skipped),
         (OnError::StopPartition, PartitionStopped),
     ];
     for (policy, outcome) in outcomes {
@@ -254,8 +260,16 @@ pub fn retry_after_replaces_the_backoff(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["later"]);
     let configure = |b: ConsumerBuilder| match mode.delivery {
-        Delivery::Ordered => b.dead_letter_after(0).dead_letter_delays(HOUR, HOUR),
-        _ => b.retry(1).retry_delays(HOUR, HOUR),
+        Delivery::Ordered => b
+            .on_error(OnError::DeadLetter)
+            .retries(0)
+            .retry_backoff(HOUR)
+            .retry_backoff_max(HOUR),
+        _ => b
+            .on_error(OnError::Retry)
+            .retries(1)
+            .retry_backoff(HOUR)
+            .retry_backoff_max(HOUR),
     };
     assert_eq!(case.expect(configure, &[DeadLettered]), 2);
     case.assert_retry_delays("later", &[LATER]);
@@ -263,7 +277,7 @@ pub fn retry_after_replaces_the_backoff(mode: Mode) {
 
 pub fn retry_does_not_wait_for_a_blocking_read(mode: Mode) {
     let case = Case::new(mode, 1);
-    let instance = case.start(|b| b.block(LONG_BLOCK).on_error(OnError::BestEffort));
+    let instance = case.start(|b| b.block_timeout(LONG_BLOCK).on_error(OnError::Skip));
     instance.wait_for_all(LaneState::Running);
     thread::sleep(SHORT); // The first read of a lane is short.
     case.publish(0, &["later 1"]);
@@ -281,7 +295,7 @@ pub fn custom_backoff_receives_the_retry_number(mode: Mode) {
             LATER * nth
         };
         case.expect(
-            |b| retrying(policy, 5)(b).retry_backoff(backoff),
+            |b| retrying(policy, 5)(b).retry_backoff_with(backoff),
             &[Processed],
         );
         assert_eq!(numbers.all(), [1, 2, 3]);
@@ -291,7 +305,7 @@ pub fn custom_backoff_receives_the_retry_number(mode: Mode) {
 }
 
 pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
-    for policy in retrying_policies(mode).chain([OnError::BestEffort]) {
+    for policy in retrying_policies(mode).chain([OnError::Skip]) {
         let case = Case::new(mode, 1);
         let record = |body| Record::new("T", body).partition(0);
         case.send(&record("fail none").max_attempts(0));
@@ -300,7 +314,7 @@ pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
         for garbage in ["", "-1", "x", "99999999999999999999999"] {
             case.send(&record("fail odd").header("streamlane-max-attempts", garbage));
         }
-        if policy == OnError::BestEffort {
+        if policy == OnError::Skip {
             assert_eq!(case.expect(|b| b.on_error(policy), &[Skipped; 7]), 7);
             continue;
         }
@@ -314,11 +328,11 @@ pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
 pub fn stopped_or_blocked_message_stays_unprocessed(mode: Mode) {
     let never_skip = |b: ConsumerBuilder| b.classify(|_| Some(Action::NeverSkip));
     for (body, policy, outcome) in [
-        ("stop", OnError::BestEffort, PartitionStopped),
+        ("stop", OnError::Skip, PartitionStopped),
         ("fail", OnError::StopPartition, PartitionStopped),
         ("fail", OnError::Fail, ConsumerFailed),
         ("block", OnError::DeadLetter, Blocked),
-        ("fail", OnError::BestEffort, Blocked),
+        ("fail", OnError::Skip, Blocked),
     ] {
         let case = Case::new(mode, 1);
         case.publish(0, &[body]);
@@ -359,8 +373,8 @@ pub fn blocked_job_occupies_one_worker(mode: Mode) {
 
 pub fn stopped_partition_is_reported(mode: Mode) {
     for (body, policy, cause) in [
-        ("fail", OnError::StopPartition, "OnError StopPartition"),
-        ("stop", OnError::BestEffort, "stop requested"),
+        ("fail", OnError::StopPartition, "on_error stop_partition"),
+        ("stop", OnError::Skip, "stop requested"),
     ] {
         let case = Case::new(mode, 2);
         let id = case.publish(0, &[body])[0].to_string();
@@ -471,10 +485,7 @@ pub fn panic_is_a_failure_of_one_message(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["a", "panic", "b"]);
     let expected = [Processed, Skipped, Processed];
-    assert_eq!(
-        case.expect(|b| b.on_error(OnError::BestEffort), &expected),
-        1
-    );
+    assert_eq!(case.expect(|b| b.on_error(OnError::Skip), &expected), 1);
     case.only_line(&["ERROR", "the handler panicked: out of ink"]);
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
@@ -500,7 +511,7 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
             Ok(())
         }
     };
-    case.run(|b| match b.on_error(OnError::BestEffort) {
+    case.run(|b| match b.on_error(OnError::Skip) {
         b if mode.has_batch_handler => b.batches(move |p| {
             let handler = factory(p);
             move |batch: &Batch<'_>| batch.each(&handler)
@@ -571,10 +582,10 @@ fn add_malformed(case: &Case) {
 }
 
 pub fn malformed_entry_fails_without_a_call_or_retry(mode: Mode) {
-    for policy in retrying_policies(mode).chain([OnError::BestEffort]) {
+    for policy in retrying_policies(mode).chain([OnError::Skip]) {
         let case = Case::new(mode, 1);
         add_malformed(&case);
-        let end = if policy == OnError::BestEffort {
+        let end = if policy == OnError::Skip {
             Skipped
         } else {
             DeadLettered

@@ -69,7 +69,7 @@ fn stop_interrupts_blocking_read() {
         streams
             .consumer("quiet")
             .name("c")
-            .block(Duration::from_secs(30)),
+            .block_timeout(Duration::from_secs(30)),
         &Seen::default(),
     )
     .start()

@@ -2,6 +2,7 @@
 
 use streamlane::{
     admin::consumers::ProgressState,
+    config::OnError,
     consumer::{ConsumerBuilder, LaneState, LeaseState},
     health::{Rule, Status},
     *,
@@ -118,7 +119,12 @@ in_modes!(failing_commits_degrade_health_until_they_succeed: ordered);
 fn status_and_drain_report_waiting_retries(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail"; 3]);
-    let instance = case.start(|b| b.retry(1).retry_delays(HOUR, HOUR));
+    let instance = case.start(|b| {
+        b.on_error(OnError::Retry)
+            .retries(1)
+            .retry_backoff(HOUR)
+            .retry_backoff_max(HOUR)
+    });
     wait_until("the retries", || {
         progress_state(&case) == ProgressState::Retrying
     });
@@ -133,7 +139,7 @@ fn check_handover(mode: Mode, fault: &str) {
     case.redis("ACL SETUSER limited on >pw ~* +@all");
     let limited = format!("redis://limited:pw@127.0.0.1:{}", case.server.port());
     let [faulty, healthy] = [("limited", limited), ("a", case.server.url())].map(|(pod, url)| {
-        case.settings = case.settings.clone().connection_string(url);
+        case.settings = case.settings.clone().url(url);
         let configure = |b: ConsumerBuilder| b.lease_ttl(60 * SHORT).lease_renew(10 * SHORT);
         case.start_as(pod, configure, case.handler()).unwrap()
     });

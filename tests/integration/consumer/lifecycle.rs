@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{config::Persist, consumer::LaneState, health::Status, *};
+use streamlane::{config::Commit, consumer::LaneState, health::Status, *};
 
 use crate::support::{process::run_isolated, *};
 
@@ -29,7 +29,7 @@ fn a_handler_may_stop_its_own_consumer() {
                 assert!(m.is_cancelled());
             }
         };
-        let builder = streams.consumer(topic).name("c").block(LONG_BLOCK);
+        let builder = streams.consumer(topic).name("c").block_timeout(LONG_BLOCK);
         let consumer = if batches {
             builder.batch_handler(move |batch| {
                 batch.each(|m| {
@@ -65,7 +65,7 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
     let consumer = streams
         .consumer("last")
         .name("c")
-        .block(LONG_BLOCK)
+        .block_timeout(LONG_BLOCK)
         .handler(move |_| {
             wait_until("the consumer handle", || me.get().is_some());
             record.push(());
@@ -91,7 +91,10 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
     let seen = Seen::default();
     let (all, record, stopped) = (streams.clone(), seen.clone(), Arc::clone(&other));
     let publisher = streams.publisher("chatty").unwrap();
-    let consumer = streams.consumer("chatty").name("c").block(LONG_BLOCK);
+    let consumer = streams
+        .consumer("chatty")
+        .name("c")
+        .block_timeout(LONG_BLOCK);
     let consumer = consumer.handler(move |m| {
         let n: u32 = std::str::from_utf8(m.body())?.parse()?;
         if n < 5 {
@@ -122,18 +125,18 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
     let server = server();
     let timeout = Duration::from_secs(2);
     for (topic, persist) in [
-        ("frozen", Persist::AsyncBatch),
-        ("frozen-sync", Persist::SyncMessage),
+        ("frozen", Commit::Interval),
+        ("frozen-sync", Commit::Message),
     ] {
         let streams = open(&server.url(), topic, 2);
         let seen = Seen::default();
         let mut consumer = streams
             .consumer(topic)
             .name("c")
-            .persist(persist)
-            .block(LONG_BLOCK);
-        if persist == Persist::AsyncBatch {
-            consumer = consumer.persist_interval(Duration::from_hours(1));
+            .commit(persist)
+            .block_timeout(LONG_BLOCK);
+        if persist == Commit::Interval {
+            consumer = consumer.commit_interval(Duration::from_hours(1));
         }
         let consumer = recording(consumer.shutdown_timeout(timeout), &seen);
         let consumer = consumer.start().unwrap();
@@ -153,7 +156,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
             "{topic}: {took:?}"
         );
         assert!(stopped.still_running.is_empty());
-        if persist == Persist::AsyncBatch {
+        if persist == Commit::Interval {
             assert_eq!(
                 stopped.uncommitted.len(),
                 1,
@@ -170,9 +173,9 @@ fn stop_interrupts_reconnect() {
     for (topic, hangs) in [("away-hangs", true), ("away-gone", false)] {
         let streams = open(&server.url(), topic, 3);
         let short = Duration::from_millis(200);
-        let consumer = streams.consumer(topic).name("c").read_slack(short);
-        let consumer = consumer.persist_interval(ms(10)); // A reset poll is in flight at the stop.
-        let consumer = recording(consumer.block(short), &Seen::default());
+        let consumer = streams.consumer(topic).name("c").read_timeout(short);
+        let consumer = consumer.commit_interval(ms(10)); // A reset poll is in flight at the stop.
+        let consumer = recording(consumer.block_timeout(short), &Seen::default());
         let consumer = consumer.start().unwrap();
         wait_until_running(&consumer);
         if hangs {

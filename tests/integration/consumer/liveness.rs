@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Delivery, Instances, OnError, Persist},
+    config::{Assignment, Commit, Delivery, OnError},
     consumer::LaneState,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
@@ -70,8 +70,8 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
         streams
             .consumer("hangs-up")
             .name("c")
-            .instances(Instances::Static) // Commits with plain HSET, without a script.
-            .persist(Persist::SyncMessage),
+            .assignment(Assignment::Static { index: 0, count: 1 }) // Commits with plain HSET, without a script.
+            .commit(Commit::Message),
         &seen,
     );
     let consumer = consumer.start().unwrap();
@@ -107,12 +107,14 @@ fn drain_times_out_when_server_is_unresponsive(Mode { delivery, .. }: Mode) {
 in_modes!(drain_times_out_when_server_is_unresponsive: ordered, work_queue, leased_queue);
 
 fn drain_includes_partitions_added_since_the_last_refresh(mode: Mode) {
-    let assignments = [Instances::Lease].into_iter();
-    for instances in assignments.chain((!mode.is_queue()).then_some(Instances::Static)) {
+    let assignments = [Assignment::Lease].into_iter();
+    for instances in
+        assignments.chain((!mode.is_queue()).then_some(Assignment::Static { index: 0, count: 1 }))
+    {
         let (server, seen, topic) = (server(), Seen::default(), &*unique_topic());
         let streams = Streams::open(settings(&server.url(), topic, 1).topic_refresh(HOUR)).unwrap();
         let builder = streams.consumer(topic).delivery(mode.delivery).name("c");
-        let consumer = recording(builder.instances(instances), &seen)
+        let consumer = recording(builder.assignment(instances), &seen)
             .start()
             .unwrap();
         wait_until_running(&consumer);
@@ -175,7 +177,7 @@ fn slow_link_delivers_messages_from_partial_replies() {
     let consumer = streams
         .consumer(topic)
         .name("c")
-        .read_slack(Duration::from_millis(300));
+        .read_timeout(Duration::from_millis(300));
     let consumer = recording(consumer, &seen).start().unwrap();
     wait_until_running(&consumer);
     consumer.pause();
@@ -312,16 +314,12 @@ fn wait_for_more_reads(server: &PrivateServer) {
 #[test]
 fn stop_does_not_rewrite_committed_positions() {
     let server = server();
-    for persist in [
-        Persist::SyncBatch,
-        Persist::SyncMessage,
-        Persist::AsyncBatch,
-    ] {
+    for persist in [Commit::Batch, Commit::Message, Commit::Interval] {
         let topic = format!("stored-{persist:?}");
         let streams = open(&server.url(), &topic, 1);
         let ids = publish_to(&streams, &topic, 0, &["0", "1", "2"]);
-        let consumer = streams.consumer(&*topic).name("c").persist(persist);
-        let consumer = consumer.block(Duration::from_millis(50));
+        let consumer = streams.consumer(&*topic).name("c").commit(persist);
+        let consumer = consumer.block_timeout(Duration::from_millis(50));
         let consumer = recording(consumer, &Seen::default()).start().unwrap();
         let last = || stored_position(&server, &topic, "c", 0) == Some(ids[2]);
         wait_until("the last position", last);
@@ -343,8 +341,8 @@ fn stop_during_outage_reports_no_unsaved_sync_positions() {
     let consumer = streams
         .consumer("gone")
         .name("c")
-        .persist(Persist::SyncMessage)
-        .block(Duration::from_millis(50));
+        .commit(Commit::Message)
+        .block_timeout(Duration::from_millis(50));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
     wait_until("the last position", || {
         stored_position(&server, "gone", "c", 0) == Some(ids[1])
@@ -381,8 +379,8 @@ fn timed_out_position_connection_is_not_reused() {
     let seen = Seen::default();
     let consumer = || {
         let consumer = streams.consumer("tardy").name("c");
-        let consumer = consumer.instances(Instances::Static); // Commits with plain HSET, without a script.
-        recording(consumer.persist_interval(Duration::from_millis(10)), &seen)
+        let consumer = consumer.assignment(Assignment::Static { index: 0, count: 1 }); // Commits with plain HSET, without a script.
+        recording(consumer.commit_interval(Duration::from_millis(10)), &seen)
     };
     let e = consumer()
         .start()

@@ -1,4 +1,4 @@
-//! Consumer memory is bounded by `BatchBytes`, regardless of `BatchSize`.
+//! Consumer memory is bounded by `batch_bytes`, regardless of `batch_size`.
 
 use std::{
     env, fs,
@@ -17,7 +17,7 @@ const PARTITIONS: u32 = 16;
 const MESSAGES_PER_PARTITION: usize = 4;
 const BODY: usize = 5_000_000;
 
-/// Default of `BatchBytes`.
+/// Default of `batch_bytes`.
 const BUDGET: usize = 256 * 1024;
 
 /// Allowance for thread stacks and allocator overhead. Far smaller than full batches.
@@ -70,7 +70,7 @@ fn entry() {
         .unwrap()
         .consumer("large")
         .name("c")
-        .read_slack(WAIT_TIMEOUT);
+        .read_timeout(WAIT_TIMEOUT);
     let consumer = consumer.batch_size(100).handler(move |m: &Message<'_>| {
         assert_eq!(m.body().len(), BODY);
         if lanes.wait().is_leader() {

@@ -62,8 +62,15 @@ fn failed_message_is_retried_then_dead_lettered(Mode { delivery, .. }: Mode) {
     publish_to(&streams, topic, 1, &["a", "bad", "b"]);
     let builder = streams.consumer(topic).name("c").delivery(delivery);
     let builder = match delivery {
-        Delivery::Ordered => builder.dead_letter_after(2).dead_letter_backoff(|_| SOON),
-        _ => builder.retry(2).retry_delays(SOON, SOON),
+        Delivery::Ordered => builder
+            .on_error(OnError::DeadLetter)
+            .retries(2)
+            .retry_backoff_with(|_| SOON),
+        _ => builder
+            .on_error(OnError::Retry)
+            .retries(2)
+            .retry_backoff(SOON)
+            .retry_backoff_max(SOON),
     };
     let (mut consumer, mut calls) = (builder.start_polling().unwrap(), Vec::new());
     for _ in 0..5 {
@@ -162,7 +169,7 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
     let mut consumer = streams
         .consumer("poll-stall")
         .name("c")
-        .stalled(SECOND)
+        .degraded_stalled(SECOND)
         .start_polling()
         .unwrap();
     thread::sleep(SHORT);
@@ -173,7 +180,7 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
     );
     drop(next(&mut consumer));
     wait_for_state(consumer.consumer(), 0, LaneState::Running);
-    let is_stalled = || format!("{:?}", streams.health()).contains("StalledSeconds");
+    let is_stalled = || format!("{:?}", streams.health()).contains("degraded_stalled");
     wait_until("the stall to be reported", is_stalled);
     next(&mut consumer).commit();
     wait_until("recovery", || !is_stalled());

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{config::ReadMode, testing::PrivateServer, *};
+use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
@@ -28,7 +28,9 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
     let (enter, held) = (entered.clone(), Mutex::new(held));
     let consumer = streams.consumer("deleted").name("c").batch_size(1);
-    let consumer = consumer.block(Duration::from_millis(50)).read_ahead(false);
+    let consumer = consumer
+        .block_timeout(Duration::from_millis(50))
+        .read_ahead(false);
     let consumer = consumer.handler(move |m| {
         enter.push(m.id());
         if m.body() == b"0" {
@@ -101,11 +103,8 @@ fn poll_mode_backs_off_when_idle() {
     let streams = open(&server.url(), "polls", 1);
     let seen = Seen::default();
     let cap = Duration::from_millis(200);
-    let consumer = streams
-        .consumer("polls")
-        .name("c")
-        .read_mode(ReadMode::Poll);
-    let consumer = recording(consumer.max_idle_delay(cap), &seen)
+    let consumer = streams.consumer("polls").name("c");
+    let consumer = recording(consumer.poll_interval(cap), &seen)
         .start()
         .unwrap();
     // 0, 1, 2, 4 ... 128 ms, then the cap
@@ -136,7 +135,10 @@ fn spinning_lane_delivers_and_drains() {
     let server = server();
     let streams = open(&server.url(), "spins", 1);
     let seen = Seen::default();
-    let consumer = streams.consumer("spins").name("c").block(LONG_BLOCK);
+    let consumer = streams
+        .consumer("spins")
+        .name("c")
+        .block_timeout(LONG_BLOCK);
     let consumer = recording(consumer.spin(Duration::from_millis(2)), &seen);
     let consumer = consumer.start().unwrap();
     for n in 0..20 {

@@ -12,7 +12,7 @@ fn with_hooks(
     events: &Seen<String>,
 ) -> ConsumerBuilder {
     let (assigned, revoked) = (events.clone(), events.clone());
-    let builder = builder.name("c").lease_renew(SHORT).block(SHORT);
+    let builder = builder.name("c").lease_renew(SHORT).block_timeout(SHORT);
     builder
         .on_assigned(move |p| assigned.push(format!("{p} {pod} assigned")))
         .on_revoked(move |p, cause| {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Delivery, Instances, TopicSettings},
+    config::{Assignment, Delivery, TopicSettings},
     testing::PrivateServer,
     *,
 };
@@ -25,7 +25,7 @@ fn start_idle(server: &PrivateServer, count: usize, delivery: Delivery) -> Vec<C
             TopicSettings::default().partitions(PARTITIONS as u32),
         )
     });
-    let streams = Streams::open(settings.connection_string(server.url())).unwrap();
+    let streams = Streams::open(settings.url(server.url())).unwrap();
     let start = |topic: &String| {
         let builder = streams.consumer(topic).name("c").delivery(delivery);
         recording(builder, &Seen::default()).start().unwrap()
@@ -110,12 +110,13 @@ fn idle_consumers_report_a_message_that_no_read_could_return() {
 
 #[test]
 fn error_replies_leave_shared_connections_open() {
-    use {Delivery::*, Instances::*};
+    use {Assignment::Lease, Delivery::*};
+    let fixed = Assignment::Static { index: 0, count: 1 };
     let cases = [
-        (Ordered, Static, "-hgetall", "leases", "heartbeat_failed"),
+        (Ordered, fixed, "-hgetall", "leases", "heartbeat_failed"),
         (
             Ordered,
-            Static,
+            fixed,
             "-zrangebyscore -hpexpire",
             "leases",
             "heartbeat_failed",
@@ -136,7 +137,7 @@ fn error_replies_leave_shared_connections_open() {
         let streams = open(&server.url(), &topic, 1);
         let mut builder = worker(&streams, &topic)
             .delivery(delivery)
-            .instances(instances);
+            .assignment(instances);
         if delivery == WorkQueue {
             builder = builder.claim_interval(SECOND);
         }

@@ -78,7 +78,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .on_error(config::OnError::BestEffort)
+            .on_error(config::OnError::Skip)
             .batch_size(5)
             .batch_handler(move |batch| {
                 record.push(texts(batch));
@@ -123,7 +123,7 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
     let consumer = streams
         .consumer("half")
         .name("c")
-        .persist_interval(Duration::from_millis(20))
+        .commit_interval(Duration::from_millis(20))
         .batch_handler(move |batch| {
             let attempt = batch.get(0).unwrap().attempt();
             record.push(format!("{} ({attempt})", texts(batch)));

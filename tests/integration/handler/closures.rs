@@ -55,7 +55,7 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
     for form in forms {
         let configure = |c| {
             form(c)
-                .on_error(OnError::BestEffort)
+                .on_error(OnError::Skip)
                 .classify(|e| e.is::<TryFromIntError>().then_some(Action::DeadLetter))
         };
         let mut consumer = TestConsumer::new("orders", configure).unwrap();

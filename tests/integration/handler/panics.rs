@@ -152,7 +152,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
     let streams = open(url, topic, 2);
     let consumer = || {
         let builder = streams.consumer(topic).name("c");
-        builder.block(SHORT).delivery(delivery)
+        builder.block_timeout(SHORT).delivery(delivery)
     };
     if delivery == Delivery::Ordered {
         // Create a gap so that `on_gap` is called.
@@ -186,10 +186,10 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
             None
         });
     let builder = match delivery {
-        Delivery::Ordered => builder.dead_letter_after(1),
-        _ => builder.retry(1),
+        Delivery::Ordered => builder.on_error(OnError::DeadLetter).retries(1),
+        _ => builder.on_error(OnError::Retry).retries(1),
     };
-    let builder = builder.dead_letter_backoff(move |_| {
+    let builder = builder.retry_backoff_with(move |_| {
         pause.at("the backoff");
         SHORT
     });

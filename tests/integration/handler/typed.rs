@@ -46,10 +46,7 @@ fn topic_of(server: &PrivateServer, topic: &str, words: &str) -> (Streams, Vec<S
 }
 
 fn skipping(streams: &Streams, topic: &str) -> ConsumerBuilder {
-    streams
-        .consumer(topic)
-        .name("c")
-        .on_error(OnError::BestEffort)
+    streams.consumer(topic).name("c").on_error(OnError::Skip)
 }
 
 /// Asserts that the orders match the batch's messages, and returns their IDs joined by spaces.

@@ -101,8 +101,8 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
         }
     };
     let stop_guard = StopOnDrop(&go);
-    let builder = streams.consumer(topic).name("c").block(SHORT);
-    let builder = builder.stalled(ms(1000)).on_lane_start(begin);
+    let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
+    let builder = builder.degraded_stalled(ms(1000)).on_lane_start(begin);
     let consumer = builder.handler(handle).start().unwrap();
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);
@@ -143,10 +143,10 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
     let server = server();
     let second = ms(1000);
     let instance = |topic: &str, pod: &str| {
-        let of = ConsumerSettings::new(topic).consumer("c").block(SHORT);
-        let of = of.unhealthy_behind(second).unhealthy_lag(second);
-        let all = settings(&server.url(), topic, 1).pod_name(pod);
-        let all = all.with_consumer(of.stalled(Duration::ZERO));
+        let of = ConsumerSettings::new(topic).name("c").block_timeout(SHORT);
+        let of = of.unhealthy_behind(second).degraded_lag(second);
+        let all = settings(&server.url(), topic, 1).instance_name(pod);
+        let all = all.with_consumer(of.degraded_stalled(Duration::ZERO));
         let streams = Streams::open(all.sample_interval(second)).unwrap();
         let http = streams.serve_http("127.0.0.1:0").unwrap();
         (streams, http)
@@ -213,7 +213,7 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
     let http = streams.serve_http("127.0.0.1:0").unwrap();
     let addr = http.addr();
     let probes = || (get(addr, "/healthz").0, get(addr, "/readyz").0);
-    let consumer = streams.consumer(topic).name("c").block(SHORT);
+    let consumer = streams.consumer(topic).name("c").block_timeout(SHORT);
     let consumer = consumer.handler(|m: &Message<'_>| match m.body() {
         b"block" => Err("not yet").or_block(),
         b"stop" => Err("no more").or_stop(),

@@ -12,7 +12,7 @@ use streamlane::{
 use crate::support::*;
 
 fn queue(streams: &Streams, topic: &str) -> ConsumerBuilder {
-    let builder = streams.consumer(topic).name("c").block(SHORT);
+    let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
     builder.delivery(Delivery::WorkQueue).batch_size(1)
 }
 
@@ -20,7 +20,7 @@ fn either(streams: &Streams, topic: &str, is_queue: bool) -> ConsumerBuilder {
     if is_queue {
         queue(streams, topic)
     } else {
-        streams.consumer(topic).name("c").block(SHORT)
+        streams.consumer(topic).name("c").block_timeout(SHORT)
     }
 }
 
@@ -94,7 +94,7 @@ fn unread_and_pending_counts_are_exact() {
         let streams = open_with_fast_sampling(&server, topic, 1);
         let gate = HandlerGate::default();
         let builder = either(&streams, topic, is_queue);
-        let builder = builder.batch_size(1).block(2 * SECOND);
+        let builder = builder.batch_size(1).block_timeout(2 * SECOND);
         let consumer = gate.on(builder).start().unwrap();
         wait_until_running(&consumer);
         // one unread, none pending
@@ -257,7 +257,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
 fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
     let server = server();
     let pod = |name: &str| {
-        let settings = settings(&server.url(), "lag-stuck", 2).pod_name(name);
+        let settings = settings(&server.url(), "lag-stuck", 2).instance_name(name);
         let settings = settings.sample_interval(SAMPLE_INTERVAL);
         Streams::open(settings).unwrap()
     };
@@ -396,7 +396,7 @@ fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
         let settings = settings(&proxy.url(), topic, 1).sample_interval(sample_interval);
         let streams = Streams::open(settings).unwrap();
         publish(&streams, topic, 0..blocked);
-        let builder = streams.consumer(topic).name("c").block(SHORT);
+        let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
         let consumer = HandlerGate::default().on(builder).start().unwrap();
         wait_until_running(&consumer);
         started.turn_on();

@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::{ConsumerSettings, Delivery, Instances},
+    config::{Assignment, ConsumerSettings, Delivery},
     consumer::{Gap, GapCause},
     health::{Health, Rule, Status},
     testing::{Aof, PrivateServer},
@@ -28,7 +28,11 @@ fn streams(
     configure: impl FnOnce(ConsumerSettings) -> ConsumerSettings,
 ) -> Streams {
     let settings = settings(&server.url(), topic, partitions).sample_interval(SECOND);
-    let consumer = configure(ConsumerSettings::new(topic).consumer("c").block(ms(200)));
+    let consumer = configure(
+        ConsumerSettings::new(topic)
+            .name("c")
+            .block_timeout(ms(200)),
+    );
     Streams::open(settings.with_consumer(consumer)).unwrap()
 }
 
@@ -105,7 +109,7 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     let server = server();
     let limit = Duration::from_secs(3);
     let streams = streams(&server, "wedged", 1, |c| {
-        c.unhealthy_behind(limit).unhealthy_lag(ms(1500))
+        c.unhealthy_behind(limit).degraded_lag(ms(1500))
     });
     let gate = HandlerGate::default();
     let consumer = gate.on(streams.consumer("wedged")).start().unwrap();
@@ -117,14 +121,10 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     gate.wait_for(0);
     publish(&streams, "wedged", 1..4);
     let h = poller.wait_for(Rule::Lagging);
-    assert!(h.description.contains("UnhealthyLagMs is 1500"), "{h}");
+    assert!(h.description.contains("degraded_lag is 1500"), "{h}");
     let h = poller.wait_for(Rule::BehindTail);
     assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
-    for part in [
-        "behind the tail",
-        "UnhealthyBehindSeconds of 3",
-        "wedged[0]/c",
-    ] {
+    for part in ["behind the tail", "unhealthy_behind of 3", "wedged[0]/c"] {
         assert!(h.description.contains(part), "{part}: {h}");
     }
     assert!(!h.is_live() && !h.is_ready());
@@ -151,7 +151,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let consumer = busy.start().unwrap();
     wait_until_running(&consumer);
     // A second member without partitions.
-    let idle = settings(&server.url(), "never-unhealthy", 2).pod_name("idle");
+    let idle = settings(&server.url(), "never-unhealthy", 2).instance_name("idle");
     let idle = Streams::open(idle.sample_interval(SECOND)).unwrap();
     let none = idle.consumer("never-unhealthy").name("c").max_partitions(0);
     let none = recording(none, &Seen::default()).start().unwrap();
@@ -236,16 +236,18 @@ fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
     let server = server();
     let join = |pod: &str| {
         let settings = settings(&server.url(), "left", 1).sample_interval(SECOND);
-        let consumer = ConsumerSettings::new("left").consumer("c");
-        let consumer = consumer.instances(Instances::Static);
+        let consumer = ConsumerSettings::new("left").name("c");
+        let consumer = consumer.assignment(Assignment::Static { index: 0, count: 1 });
         let consumer = consumer
             .unhealthy_stopped(SECOND)
             .contested_grace(Duration::ZERO);
-        let settings = settings.with_consumer(consumer).pod_name(pod);
+        let settings = settings.with_consumer(consumer).instance_name(pod);
         let streams = Streams::open(settings).unwrap();
-        let builder = streams.consumer("left").instance_of(0, 1);
+        let builder = streams
+            .consumer("left")
+            .assignment(Assignment::Static { index: 0, count: 1 });
         let builder = builder.lease_ttl(2 * SECOND).lease_renew(ms(300));
-        let builder = builder.persist_interval(ms(50)).block(ms(200));
+        let builder = builder.commit_interval(ms(50)).block_timeout(ms(200));
         let consumer = recording(builder, &Seen::default()).start().unwrap();
         (streams, consumer)
     };
@@ -267,7 +269,7 @@ fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
     for part in [
         "ownership conflict",
         "entries behind",
-        "UnhealthyStoppedSeconds of 1",
+        "unhealthy_stopped of 1",
     ] {
         assert!(h.description.contains(part), "{part}: {h}");
     }
@@ -311,7 +313,9 @@ fn outage_is_reported_promptly_without_failing_liveness() {
     let server = server.start().unwrap();
     let (block, slack) = (ms(200), ms(800));
     let streams = streams(&server, "away", 2, |c| {
-        c.block(block).read_slack(slack).unhealthy_behind(SECOND)
+        c.block_timeout(block)
+            .read_timeout(slack)
+            .unhealthy_behind(SECOND)
     });
     let gate = HandlerGate::default();
     let consumer = gate.on(streams.consumer("away")).start().unwrap();
@@ -396,7 +400,7 @@ fn expired_stream_is_reported_as_gap_not_lag() {
 fn trimmed_unread_messages_are_counted_in_health() {
     let server = server();
     let streams = streams(&server, "unread-trimmed", 1, |c| {
-        c.batch_size(1).persist_interval(ms(20))
+        c.batch_size(1).commit_interval(ms(20))
     });
     let bodies: Vec<String> = (0..100).map(|n| n.to_string()).collect();
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
@@ -450,7 +454,7 @@ fn flushall_degrades_health_without_failing_liveness() {
     let server = server();
     let streams = streams(&server, "flushed", 2, |c| {
         let c = c.lease_ttl(2 * SECOND).lease_renew(ms(200));
-        c.unhealthy_behind(2 * SECOND).persist_interval(ms(20))
+        c.unhealthy_behind(2 * SECOND).commit_interval(ms(20))
     });
     let seen = Seen::default();
     let consumer = recording(streams.consumer("flushed"), &seen);
@@ -565,7 +569,7 @@ fn silence_is_reported_until_next_message() {
     let poller = HealthPoller::of(&streams);
     let h = poller.wait_for(Rule::Idle);
     assert_eq!(h.status, Status::Degraded);
-    assert!(h.description.contains("DegradedSilenceSeconds is 3"), "{h}");
+    assert!(h.description.contains("degraded_silence is 3"), "{h}");
     assert_eq!(h.data.idle_consumer.as_deref(), Some("silence/c"));
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
@@ -666,7 +670,7 @@ fn blocked_or_failed_start_is_reported() {
 }
 
 fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mode) {
-    use streamlane::config::OnError::{BestEffort, DeadLetter};
+    use streamlane::config::OnError::{DeadLetter, Skip};
     let topic = &*unique_topic();
     let server = server();
     let reference = "0123456789abcdef0123456789abcdef 70000";
@@ -675,7 +679,7 @@ fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mod
         &server,
         &["XADD", &key, "*", "b", "", "t", "T", "x", reference],
     );
-    for policy in [BestEffort, DeadLetter] {
+    for policy in [Skip, DeadLetter] {
         let streams = open(&server.url(), topic, 1);
         let mut builder = streams.consumer(topic).name(format!("{policy:?}"));
         if delivery == Delivery::WorkQueue {
@@ -709,7 +713,7 @@ fn eviction_policy_is_reported_without_config() {
         "event=server_not_durable",
         &address,
         "volatile-lru",
-        "ClaimCheck",
+        "claim_check_above",
     ]);
     assert_eq!(lines.len(), 1);
 }

@@ -304,7 +304,7 @@ fn invalid_arguments_are_rejected_before_sending() {
     let streams = Streams::open(settings).unwrap();
     let e = streams.forwarder("spread").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
-    assert!(e.to_string().contains("CoLocatePartitions"), "{e}");
+    assert!(e.to_string().contains("co_locate_partitions"), "{e}");
     let shipping = streams.forwarder("shipping").unwrap();
     let hour = Duration::from_hours(1);
     let id = StreamId::new(1, 0);

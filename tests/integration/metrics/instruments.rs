@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{ProducerSettings, TopicSettings, Trim},
+    config::{Assignment, OnError, PublisherSettings, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},
     producer::Record,
@@ -111,9 +111,9 @@ fn buffered(peaks: &mut Peaks) {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = "m-buffer";
-    let producer = ProducerSettings::new(topic).buffered(true).max_queue(100);
-    let producer = producer.max_batch(10).drop_oldest(true);
-    let settings = settings(&relay.url(), topic, 1).with_producer(producer);
+    let producer = PublisherSettings::new(topic).buffer_size(100);
+    let producer = producer.batch_size(10).drop_oldest(true);
+    let settings = settings(&relay.url(), topic, 1).with_publisher(producer);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered(topic).unwrap();
     let message = Record::new("T", "x").key("k");
@@ -174,9 +174,12 @@ fn consuming(peaks: &mut Peaks) {
         move |m: &Message<'_>| scripted_handler(m, &go)
     };
     let builder = streams.consumer(topic).name("c").filter(["T"]);
-    let builder = builder.max_in_flight(1).max_partitions(2).block(SHORT);
+    let builder = builder
+        .max_in_flight(1)
+        .max_partitions(2)
+        .block_timeout(SHORT);
     let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
-    let builder = builder.on_error(config::OnError::BestEffort);
+    let builder = builder.on_error(config::OnError::Skip);
     let consumer = builder.handler(handle).start().unwrap();
     wait_until("two partitions", || consumer.owned().len() == 2);
     let own = consumer.owned();
@@ -290,8 +293,12 @@ fn dead_letters(peaks: &mut Peaks) {
     server.command(&raw).unwrap();
     let dead_lettering = |name: &str, age| {
         let never = AtomicBool::new(false);
-        let builder = streams.consumer(topic).name(name).dead_letter_after(0);
-        let builder = builder.dead_letter_retention(1000, age);
+        let builder = streams
+            .consumer(topic)
+            .name(name)
+            .on_error(OnError::DeadLetter)
+            .retries(0);
+        let builder = builder.dead_letters_max_len(1000).dead_letters_max_age(age);
         let consumer = builder.handler(move |m: &Message<'_>| scripted_handler(m, &never));
         consumer.start().unwrap()
     };
@@ -305,7 +312,8 @@ fn dead_letters(peaks: &mut Peaks) {
     let many = streams
         .consumer("m-many")
         .name("c")
-        .dead_letter_retention(1, HOUR)
+        .dead_letters_max_len(1)
+        .dead_letters_max_age(HOUR)
         .dead_letters_evict(true);
     let many = many.handler(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
@@ -346,8 +354,12 @@ fn queueing(peaks: &mut Peaks) {
             }
         }
     };
-    let builder = worker(&streams, topic).persist_interval(SHORT);
-    let builder = builder.retry(3).retry_delays(ms(20), ms(20));
+    let builder = worker(&streams, topic).commit_interval(SHORT);
+    let builder = builder
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_backoff(ms(20))
+        .retry_backoff_max(ms(20));
     let consumer = builder.claim_interval(ms(100)).handler(handle);
     let _consumer = consumer.start().unwrap();
     publish_to(&streams, topic, 0, &["fails"]);
@@ -375,7 +387,7 @@ fn gaps(peaks: &mut Peaks) {
     for (topic, counted) in [("m-counted", true), ("m-uncounted", false)] {
         let streams = open(&server.url(), topic, 1);
         let seen = Seen::default();
-        let builder = || streams.consumer(topic).name("c").block(SHORT);
+        let builder = || streams.consumer(topic).name("c").block_timeout(SHORT);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
         let consumer = recording(builder(), &seen).start().unwrap();
         seen.wait_for(3);
@@ -402,7 +414,7 @@ fn gaps(peaks: &mut Peaks) {
     let settings = settings(&server.url(), "m-missing", 1).sample_interval(ms(1000));
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "m-missing", 0, &["0"]);
-    let builder = streams.consumer("m-missing").name("c").block(SHORT);
+    let builder = streams.consumer("m-missing").name("c").block_timeout(SHORT);
     let builder = builder.handler(|_: &Message<'_>| Err(LedgerDown).or_block());
     let consumer = builder.start().unwrap();
     wait_until("the lane to block", || {
@@ -418,9 +430,12 @@ fn conflicts(peaks: &mut Peaks) {
     let server = server();
     let topic = "m-contest";
     let both = ["m-a", "m-b"].map(|pod| {
-        let settings = settings(&server.url(), topic, 1).pod_name(pod);
+        let settings = settings(&server.url(), topic, 1).instance_name(pod);
         let streams = Streams::open(settings).unwrap();
-        let builder = streams.consumer(topic).name("c").instance_of(0, 1);
+        let builder = streams
+            .consumer(topic)
+            .name("c")
+            .assignment(Assignment::Static { index: 0, count: 1 });
         let builder = builder.lease_ttl(ms(2500)).lease_renew(ms(300));
         let consumer = recording(builder, &Seen::default()).start().unwrap();
         (streams, consumer)
@@ -438,7 +453,7 @@ fn trimming(peaks: &mut Peaks) {
     let of_topic = of_topic
         .retention(ms(1000))
         .background_trim_interval(ms(1000));
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic(topic, of_topic)).unwrap();
     let seen = Seen::default();
     publish_to(&streams, topic, 0, &["first"]);
@@ -496,7 +511,7 @@ fn busy_gauge_grows_while_handler_is_stuck() {
         move |m: &Message<'_>| scripted_handler(m, &go)
     };
     let stop_guard = StopOnDrop(&go);
-    let consumer = streams.consumer(topic).name("c").block(SHORT);
+    let consumer = streams.consumer(topic).name("c").block_timeout(SHORT);
     let consumer = consumer.handler(handle).start().unwrap();
     wait_until_running(&consumer);
     publish_to(&streams, topic, 0, &["wait"]);
@@ -534,9 +549,9 @@ fn released_partition_has_no_series() {
     let server = server();
     let topic = "m-released";
     let join = |pod: &str| {
-        let settings = settings(&server.url(), topic, 2).pod_name(pod);
+        let settings = settings(&server.url(), topic, 2).instance_name(pod);
         let streams = Streams::open(settings).unwrap();
-        let builder = streams.consumer(topic).name("c").block(SHORT);
+        let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
         let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
         let consumer = recording(builder, &Seen::default()).start().unwrap();
         (streams, consumer)
@@ -598,19 +613,22 @@ fn label_cardinality_is_bounded() {
         Ok(n) if n % 7 == 0 => Err(format!("no {n}"))?,
         _ => Ok(()),
     };
-    let ordered = streams.consumer(topic).name("c").instance_of(0, 1);
+    let ordered = streams
+        .consumer(topic)
+        .name("c")
+        .assignment(Assignment::Static { index: 0, count: 1 });
     let ordered = ordered
-        .block(SHORT)
+        .block_timeout(SHORT)
         .lease_renew(ms(200))
         .lease_ttl(ms(2000));
     let ordered = ordered
-        .on_error(config::OnError::BestEffort)
+        .on_error(config::OnError::Skip)
         .handler(handle)
         .start()
         .unwrap();
     let queue = worker(&streams, topic)
         .name("q")
-        .on_error(config::OnError::BestEffort)
+        .on_error(config::OnError::Skip)
         .handler(handle);
     let queue = queue.start().unwrap();
     // Compare label sets only, because some instruments appear only while their value is known.

@@ -81,7 +81,9 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
     });
     let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
     let builder = streams.consumer(topic).name("c").delivery(delivery);
-    let _consumer = recording(builder.block(SHORT), &seen).start().unwrap();
+    let _consumer = recording(builder.block_timeout(SHORT), &seen)
+        .start()
+        .unwrap();
     let (apis, mut sent) = (publish_apis(&streams, topic), 0);
     let mut publish_all = || {
         for (_, publish) in &apis {
@@ -161,7 +163,7 @@ fn failing_provider_is_reported_and_its_last_result_is_used() {
 
 #[test]
 fn provider_and_password_conflict() {
-    let settings = Settings::default().connection_string("redis://:x@127.0.0.1:1");
+    let settings = Settings::default().url("redis://:x@127.0.0.1:1");
     let settings = settings.credentials_provider(|| Ok(Credentials::new("app", "y")));
     assert_eq!(
         Streams::open(settings).unwrap_err().kind(),

@@ -3,7 +3,7 @@
 use std::{fmt::Debug, thread, time::Instant};
 
 use streamlane::{
-    config::{Delivery, Persist},
+    config::{Commit, Delivery},
     consumer::LaneState,
     health::Rule,
     testing::{Aof, PrivateServer, Reply},
@@ -43,7 +43,7 @@ fn database_is_selected_after_every_reconnect(Mode { delivery, .. }: Mode) {
     let streams = open(&url, topic, 2);
     let seen = Seen::default();
     let consumer = streams.consumer(topic).delivery(delivery).name("c");
-    let consumer = recording(consumer.persist_interval(ms(5)), &seen)
+    let consumer = recording(consumer.commit_interval(ms(5)), &seen)
         .start()
         .unwrap();
     let publisher = streams.publisher(topic).unwrap();
@@ -342,15 +342,15 @@ in_modes!(rejected_reads_back_off_and_resume: ordered, work_queue, leased_queue)
 
 #[test]
 fn noreplicas_rejects_publishes_and_defers_commits() {
-    for persist in [Persist::AsyncBatch, Persist::SyncBatch] {
+    for persist in [Commit::Interval, Commit::Batch] {
         let topic = format!("few{persist:?}");
         let server = PrivateServer::builder().tcp().aof(Aof::EverySecond);
         let server = server.start().unwrap();
         let streams = open(&server.url(), &topic, 4);
         let seen = Seen::default();
-        let consumer = streams.consumer(&topic).name("c").persist(persist);
+        let consumer = streams.consumer(&topic).name("c").commit(persist);
         let consumer = match persist {
-            Persist::AsyncBatch => consumer.persist_interval(ms(20)),
+            Commit::Interval => consumer.commit_interval(ms(20)),
             _ => consumer,
         };
         let publisher = streams.publisher(&topic).unwrap();
@@ -406,15 +406,15 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
     let handled = seen.clone();
     let consumer = streams.consumer(topic).delivery(delivery).name("c");
     let consumer = if delivery == Delivery::Ordered {
-        consumer.block(ms(300)).read_ahead(false)
+        consumer.block_timeout(ms(300)).read_ahead(false)
     } else {
         // Idle queue lanes must stay in their reads. They pipeline a gap check with each read,
         // and reconnect to cancel the read if the check is rejected.
-        consumer.block(10 * SECOND)
+        consumer.block_timeout(10 * SECOND)
     };
     let consumer = consumer
-        .read_slack(10 * SECOND)
-        .persist_interval(ms(20))
+        .read_timeout(10 * SECOND)
+        .commit_interval(ms(20))
         .handler(move |m| {
             handled.push(String::from_utf8_lossy(m.body()).into_owned());
             // Make the next read arrive while the script is running.

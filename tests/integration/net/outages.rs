@@ -56,7 +56,7 @@ fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
         .consumer(topic)
         .delivery(delivery)
         .name("c")
-        .persist_interval(ms(10))
+        .commit_interval(ms(10))
         .handler(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             calls.push(body.clone());
@@ -209,9 +209,12 @@ fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mod
     let (block, slack) = (ms(500), ms(500));
     let reads = open(&server.url(), topic, 2);
     let consumer = reads.consumer(topic).delivery(delivery).name("c");
-    let consumer = recording(consumer.block(block).read_slack(slack), &Seen::default())
-        .start()
-        .unwrap();
+    let consumer = recording(
+        consumer.block_timeout(block).read_timeout(slack),
+        &Seen::default(),
+    )
+    .start()
+    .unwrap();
     wait_until_running(&consumer);
     // Use a second address so that the two clients share no circuit breaker. The publish timeout
     // itself must mark the outage, since a failed reconnect would take twice as long.
@@ -439,8 +442,8 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
         .consumer(topic)
         .delivery(delivery)
         .name("c")
-        .block(LONG_BLOCK);
-    let consumer = recording(consumer.persist_interval(ms(50)), &seen)
+        .block_timeout(LONG_BLOCK);
+    let consumer = recording(consumer.commit_interval(ms(50)), &seen)
         .start()
         .unwrap();
     let publisher = streams.publisher(topic).unwrap();

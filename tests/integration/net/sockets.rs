@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Instances, StartFrom},
+    config::{Assignment, StartFrom},
     producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
@@ -74,8 +74,8 @@ fn brief_server_hang_causes_only_timeouts(Mode { delivery, .. }: Mode) {
             .consumer(topic)
             .delivery(delivery)
             .name("c")
-            .block(ms(100))
-            .read_slack(ms(300)),
+            .block_timeout(ms(100))
+            .read_timeout(ms(300)),
         &seen,
     )
     .start()
@@ -126,7 +126,7 @@ fn idle_reads_outlast_command_timeout(Mode { delivery, .. }: Mode) {
                 .consumer(topic)
                 .delivery(delivery)
                 .name("c")
-                .block(block),
+                .block_timeout(block),
             &seen,
         )
         .start()
@@ -148,10 +148,10 @@ fn idle_reads_outlast_command_timeout(Mode { delivery, .. }: Mode) {
     let forever = streams
         .consumer("idle0")
         .delivery(delivery)
-        .block(Duration::ZERO);
+        .block_timeout(Duration::ZERO);
     let e = recording(forever, &Seen::default()).start().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
-    assert!(e.to_string().contains("BlockMs"), "{e}");
+    assert!(e.to_string().contains("block_timeout"), "{e}");
 }
 in_modes!(idle_reads_outlast_command_timeout: ordered, work_queue, leased_queue);
 
@@ -165,7 +165,7 @@ fn reply_within_read_slack_is_accepted(Mode { delivery, .. }: Mode) {
             .consumer(topic)
             .delivery(delivery)
             .name("c")
-            .block(SECOND),
+            .block_timeout(SECOND),
         &seen,
     )
     .start()
@@ -235,9 +235,9 @@ fn late_read_reconnects_only_beyond_read_slack() {
         });
         let streams = open(&stub.url(), "stub", 1);
         let seen = Seen::default();
-        let reads = streams.consumer("stub").name("c").block(ms(500));
-        let reads = reads.instances(Instances::Static);
-        let consumer = recording(reads.read_slack(ms(slack)), &seen)
+        let reads = streams.consumer("stub").name("c").block_timeout(ms(500));
+        let reads = reads.assignment(Assignment::Static { index: 0, count: 1 });
+        let consumer = recording(reads.read_timeout(ms(slack)), &seen)
             .start()
             .unwrap();
         seen.wait_for(1);
@@ -264,8 +264,8 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
             .consumer(topic)
             .delivery(delivery)
             .name("c")
-            .block(block)
-            .read_slack(slack),
+            .block_timeout(block)
+            .read_timeout(slack),
         &seen,
     )
     .start()
@@ -338,7 +338,7 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
     monitor.command(&["MONITOR"]).unwrap();
     for block in [1000, 250_000, 999_000, 1_500_000, 500] {
         let block = Duration::from_micros(block);
-        let reads = streams.consumer("millis").name("c").block(block);
+        let reads = streams.consumer("millis").name("c").block_timeout(block);
         let consumer = match recording(reads, &Seen::default()).start() {
             Ok(consumer) => consumer,
             Err(e) => {
@@ -381,8 +381,8 @@ fn handshake_timeout_names_server() {
     let lanes = recording(
         live.consumer("mute")
             .name("c")
-            .block(block)
-            .persist_interval(block),
+            .block_timeout(block)
+            .commit_interval(block),
         &Seen::default(),
     )
     .start()
@@ -509,7 +509,7 @@ fn read_error_does_not_mention_an_outcome() {
     let builder = streams
         .consumer("read-outcome")
         .name("c")
-        .block(10 * SECOND);
+        .block_timeout(10 * SECOND);
     let consumer = recording(builder, &Seen::default()).start().unwrap();
     wait_until_running(&consumer);
     wait_until_lanes_block(&server, "read-outcome", 1);
@@ -524,8 +524,11 @@ fn blocking_reads_do_not_delay_other_commands() {
     let server = server();
     let streams = open(&server.url(), "wait16", 16);
     let seen = Seen::default();
-    let reads = streams.consumer("wait16").name("c").block(5 * SECOND);
-    let consumer = recording(reads.persist_interval(ms(100)), &seen)
+    let reads = streams
+        .consumer("wait16")
+        .name("c")
+        .block_timeout(5 * SECOND);
+    let consumer = recording(reads.commit_interval(ms(100)), &seen)
         .start()
         .unwrap();
     let publisher = streams.publisher("wait16").unwrap();
@@ -587,7 +590,7 @@ fn server_idle_timeout_causes_no_errors(Mode { delivery, .. }: Mode) {
     let seen = Seen::default();
     let reads = streams.consumer(topic).delivery(delivery).name("c");
     // Longer than the server's timeout, so that the flusher's connection goes idle.
-    let consumer = recording(reads.persist_interval(ms(3000)), &seen)
+    let consumer = recording(reads.commit_interval(ms(3000)), &seen)
         .start()
         .unwrap();
     let publisher = streams.publisher(topic).unwrap();

@@ -27,7 +27,9 @@ fn every_publisher_and_consumer_works_with_mutual_tls(Mode { delivery, .. }: Mod
         let settings = with_identity(pki.trust(settings(&address, topic, 1)), &pki);
         let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
         let builder = streams.consumer(topic).name("c").delivery(delivery);
-        let consumer = recording(builder.block(LONG_BLOCK), &seen).start().unwrap();
+        let consumer = recording(builder.block_timeout(LONG_BLOCK), &seen)
+            .start()
+            .unwrap();
         let mut sent = Vec::new();
         for (api, publish) in publish_apis(&streams, topic) {
             // Within one record, and across several.
@@ -86,6 +88,15 @@ fn discovered_nodes_use_tls_and_the_server_name() {
 }
 
 #[test]
+fn ssl_host_replaces_the_name_that_is_verified() {
+    let pki = Pki::new();
+    let server = pki.server().start().unwrap();
+    let settings = pki.trust(Settings::default().url(server.tcp_url()));
+    let e = Streams::open(settings.url_option("sslHost", "db.test")).unwrap_err();
+    assert!(e.to_string().contains("for a different name"), "{e}");
+}
+
+#[test]
 fn each_handshake_failure_has_its_own_error() {
     let (pki, other) = (Pki::new(), Pki::new());
     let mutual = || pki.server().config("tls-auth-clients yes");
@@ -99,11 +110,6 @@ fn each_handshake_failure_has_its_own_error() {
         (
             pki.server_for(&["db.test"], 2999),
             trusting(),
-            "for a different name",
-        ),
-        (
-            pki.server(),
-            trusting().tls_server_name("db.test"),
             "for a different name",
         ),
         (other.server(), trusting(), "from an unknown CA"),
@@ -120,7 +126,7 @@ fn each_handshake_failure_has_its_own_error() {
         ),
     ] {
         let server = server.start().unwrap();
-        let e = Streams::open(settings.connection_string(server.tcp_url())).unwrap_err();
+        let e = Streams::open(settings.url(server.tcp_url())).unwrap_err();
         assert!(e.to_string().contains(expected), "{expected}: {e}");
         assert_eq!(
             (e.kind(), e.outcome()),
@@ -129,7 +135,7 @@ fn each_handshake_failure_has_its_own_error() {
     }
 
     let plain = server();
-    let settings = trusting().connection_string(format!("rediss://127.0.0.1:{}", plain.port()));
+    let settings = trusting().url(format!("rediss://127.0.0.1:{}", plain.port()));
     let e = Streams::open(settings.connect_timeout(Duration::from_secs(1))).unwrap_err();
     assert!(e.to_string().contains("plaintext port"), "{e}");
     assert_eq!(call_count(&plain, "hello"), 0);
@@ -163,7 +169,7 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
         ((leaf, issued), None),
         (self_signed(local, 2001), Some("has expired")),
         (self_signed(&["db.test"], 2999), Some("different name")),
-        (other, Some("add this exact certificate to Tls:Ca")),
+        (other, Some("add this exact certificate to tls_ca")),
     ] {
         let server = server.start().unwrap();
         let settings = settings(&server.tcp_url(), "t", 1).tls_ca(pki.ca() + &ca);
@@ -178,7 +184,7 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
 #[test]
 fn invalid_settings_are_refused_before_connecting() {
     let pki = Pki::new();
-    let at = |url: &str| pki.trust(Settings::default()).connection_string(url);
+    let at = |url: &str| pki.trust(Settings::default()).url(url);
     let valid = || with_identity(at("127.0.0.1:1,ssl=true,abortConnect=false"), &pki);
     for (settings, expected) in [
         (at("redis://127.0.0.1:1"), "would be plaintext"),
@@ -196,7 +202,7 @@ fn invalid_settings_are_refused_before_connecting() {
             "no unencrypted PEM private key",
         ),
         (valid().tls_certificate(pki.ca()), "cannot be used with"),
-        (valid().tls_server_name("a b"), "not a host name"),
+        (valid().url_option("sslHost", "a%20b"), "not a host name"),
     ] {
         let e = Streams::open(settings).unwrap_err();
         assert!(e.to_string().contains(expected), "{expected}: {e}");
@@ -343,10 +349,10 @@ fn password_and_private_key_appear_in_no_output() {
         serde_json::json!(key),
         serde_json::json!({ "Kee": key, "Key": [key] }),
     ] {
-        let json = serde_json::json!({ "Streams": { "Tls": tls, "Pasword": PASSWORD } });
-        write!(output, "{:?}", Settings::from_json(&json.to_string())).unwrap();
+        let json = serde_json::json!({ "tls_key": tls, "tls": tls, "pasword": PASSWORD });
+        write!(output, "{:?}", serde_json::from_value::<Settings>(json)).unwrap();
     }
-    assert!(!logged(&["secrecy", "Tls:Key=***"]).is_empty());
+    assert!(!logged(&["secrecy", "tls_key=***"]).is_empty());
     let key_lines = key.lines().filter(|line| !line.starts_with('-'));
     for secret in key_lines.map(|line| &line[..12]).chain(["MARKED"]) {
         assert!(!output.contains(secret), "{secret} in {output}");

@@ -142,7 +142,7 @@ fn state_metadata_is_opt_in() {
     };
     ids(store(&server.url()).append("a1", 0, &[full()]));
     let topic = TopicSettings::default().partitions(1).state_metadata(true);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("accounts", topic)).unwrap();
     let keeping = streams.state_store("accounts").unwrap();
     ids(keeping.append("a1", 1, &[full(), event("2")]));
@@ -176,7 +176,7 @@ fn max_len_trims_topic_but_not_state() {
         .partitions(1)
         .max_len(2)
         .trim(Trim::Exact);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("accounts", topic)).unwrap();
     let store = streams.state_store("accounts").unwrap();
     for n in 0..5 {
@@ -196,7 +196,7 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
     let streams = Streams::open(settings).unwrap();
     let e = streams.state_store("spread").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
-    assert!(e.to_string().contains("CoLocatePartitions"), "{e}");
+    assert!(e.to_string().contains("co_locate_partitions"), "{e}");
     let store = streams.state_store("accounts").unwrap();
     for e in [
         store.append("a1", 0, &[]).unwrap_err(),

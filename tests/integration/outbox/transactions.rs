@@ -291,7 +291,7 @@ fn non_colocated_transaction_is_limited_to_one_partition() {
     let to = |p: u32| Record::new("T", "B").partition(p);
     let two = outbox.transaction().publish(to(0)).publish(to(1));
     let e = assert_fails(two.commit(), ErrorKind::Argument, Outcome::NotApplied);
-    assert!(e.to_string().contains("CoLocatePartitions=false"), "{e}");
+    assert!(e.to_string().contains("co_locate_partitions=false"), "{e}");
     let key = outbox.state_key("o1").unwrap();
     let elsewhere = outbox
         .transaction()
@@ -434,7 +434,7 @@ fn acl_denial_applies_nothing_and_names_command() {
         server.command(&rule).unwrap();
         let streams = Streams::open(
             Settings::default()
-                .connection_string(server.url())
+                .url(server.url())
                 .username(user)
                 .password("pw")
                 .with_topic("orders", TopicSettings::default().partitions(1)),

@@ -12,7 +12,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{ProducerSettings, TopicSettings},
+    config::{PublisherSettings, TopicSettings},
     producer::{FlushReport, Receipt, Record, Undelivered},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
@@ -27,13 +27,13 @@ fn open_with_producer(
     url: &str,
     topic: &str,
     partitions: u32,
-    producer: ProducerSettings,
+    producer: PublisherSettings,
 ) -> Streams {
-    Streams::open(settings(url, topic, partitions).with_producer(producer)).unwrap()
+    Streams::open(settings(url, topic, partitions).with_publisher(producer)).unwrap()
 }
 
-fn producer(topic: &str) -> ProducerSettings {
-    ProducerSettings::new(topic).buffered(true)
+fn producer(topic: &str) -> PublisherSettings {
+    PublisherSettings::new(topic)
 }
 
 fn message(body: &str) -> Record<'_> {
@@ -125,8 +125,8 @@ fn enqueued_message_is_stored_unchanged() {
 fn full_batch_is_sent_and_partial_batch_waits() {
     let server = server();
     let settings = producer("orders")
-        .max_batch(4)
-        .max_wait(Duration::from_mins(1));
+        .batch_size(4)
+        .linger(Duration::from_mins(1));
     let orders = open_with_producer(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
@@ -153,7 +153,7 @@ fn full_batch_is_sent_and_partial_batch_waits() {
 #[test]
 fn max_wait_is_measured_from_oldest_message() {
     let server = server();
-    let settings = producer("orders").max_wait(Duration::from_millis(150));
+    let settings = producer("orders").linger(Duration::from_millis(150));
     let orders = open_with_producer(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
@@ -179,7 +179,7 @@ fn max_wait_is_measured_from_oldest_message() {
 #[test]
 fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
-    let settings = producer("ticks").max_queue(5000);
+    let settings = producer("ticks").buffer_size(5000);
     let streams = open_with_producer(&server.url(), "ticks", 4, settings);
     let ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
@@ -224,11 +224,11 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
 #[test]
 fn flush_reports_earlier_failures_once_per_handle() {
     let server = server();
-    let settings = producer("orders").max_wait(Duration::from_mins(1));
+    let settings = producer("orders").linger(Duration::from_mins(1));
     // Without a configured partition count, only the sender thread detects the invalid partition.
     let all = Settings::default()
-        .connection_string(server.url())
-        .with_producer(settings);
+        .url(server.url())
+        .with_publisher(settings);
     let orders = Streams::open(all).unwrap().buffered("orders").unwrap();
     orders.enqueue(&message("a")).unwrap();
     let mut bad = orders.enqueue_tracked(&message("b").partition(7)).unwrap();
@@ -273,13 +273,13 @@ fn overflow_the_queue() {
     let relay = Relay::to(&server).unwrap();
     // Send only full batches, so that the number in flight is predictable.
     let settings = |topic: &str| {
-        let p = producer(topic).max_queue(200).max_batch(50);
-        p.max_wait(Duration::from_hours(1))
+        let p = producer(topic).buffer_size(200).batch_size(50);
+        p.linger(Duration::from_hours(1))
     };
     let all = two_topic_settings(&relay.url())
         .publish_timeout(Duration::from_millis(300))
-        .with_producer(settings("waits"))
-        .with_producer(settings("drops").drop_oldest(true));
+        .with_publisher(settings("waits"))
+        .with_publisher(settings("drops").drop_oldest(true));
     let streams = Streams::open(all).unwrap();
     let (waits, drops) = (
         streams.buffered("waits").unwrap(),
@@ -373,7 +373,7 @@ fn overflow_the_queue() {
     assert_stored_or_dropped(&mut oldest);
 }
 
-/// Asserts that each receipt reports success or a `DropOldest` error.
+/// Asserts that each receipt reports success or a `drop_oldest` error.
 fn assert_stored_or_dropped(receipts: &mut [Receipt]) {
     for e in receipts
         .iter_mut()
@@ -476,7 +476,7 @@ fn flush_close_and_drop_time_out_during_outage() {
 fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = open_with_producer(&relay.url(), "orders", 1, producer("orders").max_batch(10))
+    let orders = open_with_producer(&relay.url(), "orders", 1, producer("orders").batch_size(10))
         .buffered("orders")
         .unwrap();
     orders.enqueue(&message("0")).unwrap();
@@ -541,7 +541,7 @@ fn lost_replies_report_unknown_and_are_not_resent() {
 #[test]
 fn transient_rejections_are_retried_in_order() {
     let server = server();
-    let streams = open_with_producer(&server.url(), "later", 2, producer("later").max_batch(10));
+    let streams = open_with_producer(&server.url(), "later", 2, producer("later").batch_size(10));
     let orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
@@ -606,7 +606,7 @@ fn overtaken_messages_are_kept_by_default() {
         &stub.url(),
         "overtaken",
         1,
-        producer("overtaken").max_batch(7),
+        producer("overtaken").batch_size(7),
     );
     let orders = streams.buffered("overtaken").unwrap();
     (0..60).for_each(|n: u32| orders.enqueue(&message(&n.to_string())).unwrap());
@@ -617,7 +617,7 @@ fn overtaken_messages_are_kept_by_default() {
 #[test]
 fn limited_retries_never_reorder_messages() {
     let stub = flapping_server();
-    let limited = producer("orders").max_batch(7).retry_for(HOUR);
+    let limited = producer("orders").batch_size(7).delivery_timeout(HOUR);
     let orders = open_with_producer(&stub.url(), "orders", 1, limited)
         .buffered("orders")
         .unwrap();
@@ -647,7 +647,7 @@ fn limited_retries_never_reorder_messages() {
 #[test]
 fn retries_stop_after_retry_for() {
     let server = server();
-    let settings = producer("orders").retry_for(Duration::from_millis(100));
+    let settings = producer("orders").delivery_timeout(Duration::from_millis(100));
     let orders = open_with_producer(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
@@ -699,9 +699,9 @@ fn receipts_stay_accurate_across_server_kills() {
     let builder = PrivateServer::builder().tcp().aof(Aof::Always);
     let server = builder.start().unwrap();
     let settings = producer("ticks")
-        .max_batch(100)
-        .max_queue(2000)
-        .max_wait(Duration::ZERO);
+        .batch_size(100)
+        .buffer_size(2000)
+        .linger(Duration::ZERO);
     let streams = open_with_producer(&server.tcp_url(), "ticks", 2, settings);
     let ticks = streams.buffered("ticks").unwrap();
     let (enqueued, stop_flag) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -776,7 +776,7 @@ fn handles_share_one_queue_per_topic_until_closed() {
         &server.url(),
         "solo",
         1,
-        producer("solo").max_wait(Duration::ZERO),
+        producer("solo").linger(Duration::ZERO),
     );
     let (a, b) = (
         streams.buffered("solo").unwrap(),
@@ -807,7 +807,7 @@ fn handles_share_one_queue_per_topic_until_closed() {
 fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let streams = open_with_producer(&relay.url(), "orders", 4, producer("orders").max_batch(3));
+    let streams = open_with_producer(&relay.url(), "orders", 4, producer("orders").batch_size(3));
     let orders = streams.buffered("orders").unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
@@ -849,7 +849,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
 fn queued_and_returned_messages_are_reported_as_errors() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let all = settings(&relay.url(), "orders", 1).with_producer(producer("orders"));
+    let all = settings(&relay.url(), "orders", 1).with_publisher(producer("orders"));
     let streams = Streams::open(all.publish_timeout(Duration::from_millis(100))).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
@@ -895,7 +895,7 @@ fn temporary_auth_failure_loses_no_messages() {
     let user = |words: &[&str]| server.command(&[&["ACL", "SETUSER", "app"], words].concat());
     user(&["on", ">old", "~*", "&*", "+@all"]).unwrap();
     let url = server.url().replacen("://", "://app:old@", 1);
-    let all = settings(&url, "orders", 1).with_producer(producer("orders").max_batch(10));
+    let all = settings(&url, "orders", 1).with_publisher(producer("orders").batch_size(10));
     let streams = Streams::open(all).unwrap();
     let orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("0")).unwrap();
@@ -930,11 +930,11 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = producer("lines")
-        .max_queue(10)
-        .max_batch(2)
+        .buffer_size(10)
+        .batch_size(2)
         .drop_oldest(true);
     let all = two_topic_settings(&relay.url()).publish_timeout(Duration::from_millis(100));
-    let streams = Streams::open(all.with_producer(settings)).unwrap();
+    let streams = Streams::open(all.with_publisher(settings)).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
     let lines = Arc::new(streams.buffered("lines").unwrap());
@@ -969,7 +969,7 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
 fn enqueues_racing_with_close_are_all_accounted_for() {
     let server = server();
     for round in 0..8 {
-        let settings = producer("orders").max_queue(20).max_batch(7);
+        let settings = producer("orders").buffer_size(20).batch_size(7);
         let streams = open_with_producer(
             &server.url(),
             "orders",
@@ -1010,37 +1010,5 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
             (status.queued, status.returned, status.dropped),
             (0, returned, dropped)
         );
-    }
-}
-
-#[test]
-fn publisher_type_must_match_buffered_setting() {
-    let server = server();
-    let file = format!(
-        r#"{{"Streams": {{"ConnectionString": "{}", "Producers": [
-            {{"Topic": "waits", "Buffered": true, "MaxBatch": 3}},
-            {{"Topic": "direct", "Buffered": false}}, {{"Topic": "open"}}]}}}}"#,
-        server.tcp_url()
-    );
-    let streams = Streams::open(Settings::from_json(&file).unwrap()).unwrap();
-    for (e, call) in [
-        (
-            streams.publisher("waits").unwrap_err(),
-            "streams.publisher(\"waits\")",
-        ),
-        (
-            streams.buffered("direct").unwrap_err(),
-            "streams.buffered(\"direct\")",
-        ),
-    ] {
-        assert_eq!(e.kind(), ErrorKind::Config);
-        assert!(
-            e.to_string().contains(call) && e.to_string().contains(":Buffered is "),
-            "{e}"
-        );
-    }
-    assert!(streams.buffered("waits").is_ok() && streams.publisher("direct").is_ok());
-    for topic in ["open", "unsaid"] {
-        assert!(streams.buffered(topic).is_ok() && streams.publisher(topic).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! External payloads (`ClaimCheck`) across publishing, consuming, dead-lettering and replay,
+//! External payloads (`claim_check_above`) across publishing, consuming, dead-lettering and replay,
 //! including missing payloads and forged references.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
 use serde::Deserialize;
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
-    config::{Delivery, OnError, Persist},
+    config::{Commit, Delivery, OnError},
     consumer::LaneState,
     handler::{Action, Schema, typed},
     idempotency::SourcePosition,
@@ -145,7 +145,7 @@ fn binary_payload_is_readable_by_every_consumer() {
     let streams = open_with_topic(
         &server.url(),
         "bytes",
-        claim_check_settings().payload_inline_max(1024),
+        claim_check_settings().claim_check_above(1024),
     );
     let publisher = streams.publisher("bytes").unwrap();
     let body: Vec<u8> = (0..5000u32).map(|n| (n * 7 % 256) as u8).collect();
@@ -193,10 +193,8 @@ fn payload_keys_follow_prefix_and_partition_hash_tag() {
     let topic = claim_check_settings()
         .partitions(2)
         .co_locate_partitions(false)
-        .payload_inline_max(1024);
-    let settings = Settings::default()
-        .connection_string(server.url())
-        .key_prefix("p:");
+        .claim_check_above(1024);
+    let settings = Settings::default().url(server.url()).key_prefix("p:");
     let streams = Streams::open(settings.with_topic("wide", topic)).unwrap();
     let publisher = streams.publisher("wide").unwrap();
     let body = json_document(1, 2000);
@@ -339,8 +337,14 @@ fn inline_only_topic(topic: &str) -> (PrivateServer, Streams) {
 }
 
 fn start_dead_lettering(streams: &Streams, topic: &str, seen: &Seen<String>) -> Consumer {
-    let builder = streams.consumer(topic).name("c").dead_letter_after(2);
-    let builder = builder.dead_letter_delays(Duration::ZERO, Duration::ZERO);
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .on_error(OnError::DeadLetter)
+        .retries(2);
+    let builder = builder
+        .retry_backoff(Duration::ZERO)
+        .retry_backoff_max(Duration::ZERO);
     recording(builder, seen).start().unwrap()
 }
 
@@ -464,7 +468,7 @@ fn payload_above_max_message_bytes_blocks_partition() {
     wait_until("the error to be logged", || {
         !logged(&[
             "topic=oversized partition=0 consumer=c",
-            "MaxMessageBytes",
+            "max_message_bytes",
             "1048576",
         ])
         .is_empty()
@@ -487,7 +491,7 @@ fn with_missing_payloads(
     let streams = open_with_topic(
         &server.url(),
         topic,
-        claim_check_settings().payload_inline_max(1024),
+        claim_check_settings().claim_check_above(1024),
     );
     let publisher = streams.publisher(topic).unwrap();
     for i in 0..n {
@@ -525,7 +529,7 @@ fn missing_payload_goes_to_error_policy() {
     );
     assert!(all.iter().all(|l| l.body().is_none() && l.deliveries == 1));
     assert!(
-        all[0].error.contains("2000 bytes") && all[0].error.contains("PayloadTtlSeconds"),
+        all[0].error.contains("2000 bytes") && all[0].error.contains("claim_check_ttl"),
         "{}",
         all[0]
     );
@@ -538,7 +542,7 @@ fn missing_payload_goes_to_error_policy() {
             !logged(&[
                 "ERROR",
                 &format!("topic=lost partition=0 consumer={kind}"),
-                "PayloadTtlSeconds"
+                "claim_check_ttl"
             ])
             .is_empty()
         );
@@ -550,7 +554,7 @@ fn missing_payload_goes_to_error_policy() {
     );
     let consumer = consumer.start().unwrap();
     let e = streams.wait().unwrap_err();
-    assert!(e.to_string().contains("OnError Fail"), "{e}");
+    assert!(e.to_string().contains("on_error fail"), "{e}");
     drop((consumer, server));
 }
 
@@ -583,7 +587,7 @@ fn blocked_lane_resumes_when_payload_is_restored() {
 #[test]
 fn expired_payload_counts_as_missing() {
     let server = server();
-    let topic = claim_check_settings().payload_ttl(Duration::from_millis(50));
+    let topic = claim_check_settings().claim_check_ttl(Duration::from_millis(50));
     let streams = open_with_topic(&server.url(), "expires", topic);
     streams
         .publisher("expires")
@@ -625,8 +629,10 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     let consumer = streams
         .consumer(topic)
         .name("c")
-        .dead_letter_after(1)
-        .dead_letter_delays(Duration::ZERO, Duration::ZERO);
+        .on_error(OnError::DeadLetter)
+        .retries(1)
+        .retry_backoff(Duration::ZERO)
+        .retry_backoff_max(Duration::ZERO);
     let consumer = consumer.handler(|_| Err("no".into())).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
@@ -807,7 +813,7 @@ fn payload_fetches_respect_batch_bytes() {
 fn mixed_payloads_keep_order_across_disconnects() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let topic = claim_check_settings().payload_inline_max(1024);
+    let topic = claim_check_settings().claim_check_above(1024);
     let streams = open_with_topic(&relay.url(), "assorted", topic);
     let publisher = streams.publisher("assorted").unwrap();
     let bodies: Vec<_> = (0..600)
@@ -818,20 +824,16 @@ fn mixed_payloads_keep_order_across_disconnects() {
         .map(|b| Record::new("T", b).key("k"))
         .collect();
     assert!(publisher.publish_batch(&messages).iter().all(Result::is_ok));
-    for (i, persist) in [
-        Persist::AsyncBatch,
-        Persist::SyncBatch,
-        Persist::SyncMessage,
-    ]
-    .into_iter()
-    .enumerate()
+    for (i, persist) in [Commit::Interval, Commit::Batch, Commit::Message]
+        .into_iter()
+        .enumerate()
     {
         let seen = Seen::default();
         let name = format!("c{i}");
         let builder = streams
             .consumer("assorted")
             .name(&name)
-            .persist(persist)
+            .commit(persist)
             .batch_size(200);
         let consumer = recording(builder.batch_bytes(64 << 10), &seen)
             .start()
@@ -935,10 +937,12 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         let start = || {
             let (to, fails) = (seen.clone(), Arc::clone(&fails));
             let builder = streams.consumer(topic).name("c").delivery(delivery);
-            let builder = builder.block(Duration::from_millis(50));
+            let builder = builder.block_timeout(Duration::from_millis(50));
             let builder = builder
-                .retry(1)
-                .retry_delays(Duration::ZERO, Duration::ZERO);
+                .on_error(OnError::Retry)
+                .retries(1)
+                .retry_backoff(Duration::ZERO)
+                .retry_backoff_max(Duration::ZERO);
             let consumer = builder.handler(move |m: &Message<'_>| -> HandlerResult {
                 let body = String::from_utf8_lossy(m.body()).into_owned();
                 to.push((body.clone(), m.attempt()));
@@ -1034,7 +1038,7 @@ fn server_kill_keeps_entry_and_payload_together() {
         .unwrap();
     // Fail fast while the server is down.
     let settings = settings(&server.url(), "killed", 1).publish_timeout(Duration::from_millis(300));
-    let topic = claim_check_settings().payload_inline_max(1024);
+    let topic = claim_check_settings().claim_check_above(1024);
     let streams = Streams::open(settings.with_topic("killed", topic)).unwrap();
     let mut stored = 0;
     for round in 0..6 {

@@ -1,9 +1,9 @@
-//! Publishing with `WaitForReplicas` and `WaitForFsync`.
+//! Publishing with `wait_for_replicas` and `wait_for_fsync`.
 
 use std::{thread, time::Duration};
 
 use streamlane::{
-    config::{ProducerSettings, TopicSettings},
+    config::{PublisherSettings, TopicSettings},
     idempotency::SourcePosition,
     producer::{Record, Unconfirmed},
     testing::{Aof, PrivateServer},
@@ -14,8 +14,8 @@ use crate::support::{replication::Replicated, *};
 
 fn open_durable(server: &PrivateServer, topic: TopicSettings, timeout: Duration) -> Streams {
     let settings = settings(&server.url(), "t", 1).with_topic("t", topic);
-    let producer = ProducerSettings::new("t").retry_for(timeout);
-    Streams::open(settings.with_producer(producer).publish_timeout(timeout)).unwrap()
+    let producer = PublisherSettings::new("t").delivery_timeout(timeout);
+    Streams::open(settings.with_publisher(producer).publish_timeout(timeout)).unwrap()
 }
 
 fn one_replica() -> TopicSettings {

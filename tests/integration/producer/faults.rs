@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{ProducerSettings, TopicSettings},
+    config::{PublisherSettings, TopicSettings},
     health::{Rule, Status},
     producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay},
@@ -20,11 +20,11 @@ use crate::support::*;
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn open_with(url: &str, topic: &str, timeout: Duration, retry_for: Duration) -> Streams {
-    let producer = ProducerSettings::new(topic).retry_for(retry_for);
+    let producer = PublisherSettings::new(topic).delivery_timeout(retry_for);
     Streams::open(
         settings(url, topic, 1)
             .publish_timeout(timeout)
-            .with_producer(producer),
+            .with_publisher(producer),
     )
     .unwrap()
 }
@@ -115,7 +115,7 @@ fn leave_dead_connection(server: &PrivateServer, is_spread: bool) {
     run(server, &format!("CONFIG SET cluster-announce-port {port}"));
     run(server, "CONFIG SET cluster-announce-ip 127.0.0.1");
     let topic = TopicSettings::default().co_locate_partitions(!is_spread);
-    let settings = Settings::default().connection_string(relay.url());
+    let settings = Settings::default().url(relay.url());
     let streams = Streams::open(settings.with_topic("dropped", topic)).unwrap();
     let buffered = streams.buffered("dropped").unwrap();
     let send = || {

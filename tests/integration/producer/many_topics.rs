@@ -32,7 +32,7 @@ fn publish_both_ways(publisher: &Publisher) {
 
 fn refreshing(url: &str) -> Settings {
     Settings::default()
-        .connection_string(url)
+        .url(url)
         .topic_refresh(SHORT)
         .publish_timeout(WAIT_TIMEOUT)
 }
@@ -234,11 +234,11 @@ fn batches_trim_with_few_commands_including_the_first_and_last() {
             .trim(trim)
             .max_len(max_len);
         let mut settings = Settings::default()
-            .connection_string(server.url())
+            .url(server.url())
             .with_topic(topic, limits);
         if topic == "buffered" {
             settings =
-                settings.with_producer(config::ProducerSettings::new(topic).max_wait(WAIT_TIMEOUT));
+                settings.with_publisher(config::PublisherSettings::new(topic).linger(WAIT_TIMEOUT));
         }
         let streams = Streams::open(settings).unwrap();
         let bodies: Vec<_> = (0..30).map(|n| n.to_string()).collect();

@@ -13,7 +13,7 @@ use crate::support::*;
 fn open_with_partitioner(url: &str, topic: &str, partitioner: &str) -> Streams {
     let topic_settings = TopicSettings::default()
         .partitions(4)
-        .partitioner(partitioner);
+        .partitioner_name(partitioner.into());
     Streams::open(settings(url, topic, 4).with_topic(topic, topic_settings)).unwrap()
 }
 
@@ -139,21 +139,16 @@ impl Partitioner for Numbered {
 fn numbered(name: &'static str) -> TopicSettings {
     TopicSettings::default()
         .partitions(4)
-        .custom_partitioner(Numbered(name))
+        .partitioner(Numbered(name))
 }
 
 #[test]
 fn invalid_partitioner_name_is_rejected() {
-    for (topic, problem) in [
-        (TopicSettings::default().partitioner(" "), "blank"),
-        (numbered(""), "blank"),
-        (numbered("xxh3"), "reserved"),
-        (numbered("v1").partitioner("xxh3"), "differs"),
-    ] {
+    for (topic, problem) in [(numbered(""), "blank"), (numbered("xxh3"), "reserved")] {
         let settings = Settings::default().with_topic("orders", topic);
         let e = settings.check().unwrap_err().to_string();
         assert!(
-            e.contains("Streams:Topics:orders:Partitioner") && e.contains(problem),
+            e.contains("topics.orders.partitioner") && e.contains(problem),
             "{e}"
         );
     }

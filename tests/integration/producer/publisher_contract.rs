@@ -70,12 +70,12 @@ fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
 fn keyed_publish_is_rejected_for_unknown_partitioner() {
     let server = server();
     let open = |topic: TopicSettings| {
-        let all = Settings::default().connection_string(server.url());
+        let all = Settings::default().url(server.url());
         Streams::open(all.with_topic("orders", topic)).unwrap()
     };
     let other = || {
         TopicSettings::default()
-            .partitioner("murmur2")
+            .partitioner_name("murmur2".into())
             .partitions(4)
     };
     let streams = open(other());

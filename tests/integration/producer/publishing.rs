@@ -135,7 +135,7 @@ fn invalid_message_is_rejected_before_sending() {
     ] {
         let e = assert_publish_fails(too_large, ErrorKind::TooLarge, Outcome::NotApplied);
         assert!(
-            e.to_string().contains("MaxMessageBytes") && !e.is_retryable(),
+            e.to_string().contains("max_message_bytes") && !e.is_retryable(),
             "{e}"
         );
     }
@@ -156,10 +156,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     })
     .unwrap();
     let topic = TopicSettings::default().partitions(4).trim(Trim::None);
-    let settings = Settings::default()
-        .connection_string(stub.url())
-        .allow_untrimmed(true)
-        .with_topic("t1", topic);
+    let settings = Settings::default().url(stub.url()).with_topic("t1", topic);
     let publisher = Streams::open(settings).unwrap().publisher("t1").unwrap();
     for n in 0..3 {
         let (body, key) = (format!("body-{n}"), format!("key-{n}"));
@@ -269,8 +266,7 @@ fn xadd_uses_configured_trim_mode() {
             topic = topic.max_len(1_234_567);
         }
         let settings = Settings::default()
-            .connection_string(stub.url())
-            .allow_untrimmed(true)
+            .url(stub.url())
             .with_topic("orders", topic);
         let publisher = Streams::open(settings)
             .unwrap()

@@ -208,7 +208,7 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
     );
     let errors = || logged(&["ERROR", "event=retention_forced topic=dead ", "dead-b"]);
     assert_eq!(errors().len(), 0, "the backlog is below the threshold");
-    // Ten times MaxLen.
+    // Ten times max_len.
     send(1000);
     wait_for_trim("the unread entries to be trimmed", || {
         errors().len() == 1 && stream_len(&server, "dead", 0) == 0
@@ -328,7 +328,8 @@ fn dead_letters_expire_without_new_writes() {
     let consumer = streams
         .consumer("letters")
         .name("c")
-        .dead_letter_retention(1000, 2 * SECOND)
+        .dead_letters_max_len(1000)
+        .dead_letters_max_age(2 * SECOND)
         .messages(|_| {
             |_: &Message<'_>| -> HandlerResult { Err(std::io::Error::other("no")).or_dead_letter() }
         })

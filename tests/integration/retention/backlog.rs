@@ -3,7 +3,7 @@
 use std::thread;
 
 use streamlane::{
-    config::{Persist, StartFrom, TopicSettings, Trim, WhenFull},
+    config::{Commit, StartFrom, TopicSettings, Trim, WhenFull},
     health::{Rule, Status},
     metrics::Value,
     producer::Record,
@@ -87,9 +87,7 @@ impl Fixture {
 }
 
 fn open_fast(url: &str, topic: &str, of_topic: TopicSettings) -> Streams {
-    let settings = Settings::default()
-        .connection_string(url)
-        .topic_refresh(SHORT);
+    let settings = Settings::default().url(url).topic_refresh(SHORT);
     Streams::open(settings.with_topic(topic, of_topic)).unwrap()
 }
 
@@ -162,7 +160,7 @@ fn only_processed_messages_are_trimmed() {
             .streams
             .consumer(&f.topic)
             .name("live")
-            .persist(Persist::None)
+            .commit(Commit::Never)
             .start_from(StartFrom::Now);
         drop(recording(untracked, &Seen::default()).start().unwrap());
         let expect = |kept: u64| {
@@ -588,7 +586,7 @@ fn deleting_a_consumer_requires_force_if_it_would_lose_messages() {
     let delete = f.streams.admin().delete_consumer(&f.topic, "c");
     f.commit("c", ids[49]);
     let e = delete.apply().unwrap_err().to_string();
-    assert!(e.contains("40 messages beyond MaxLen"), "{e}");
+    assert!(e.contains("40 messages beyond max_len"), "{e}");
     f.commit("c", ids[89]);
     delete.apply().unwrap();
 }

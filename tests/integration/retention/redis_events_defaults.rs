@@ -1,18 +1,12 @@
-//! The retention rules under `Defaults::RedisEvents`. The conformance suite has its error contract.
+//! The retention rules of imported `RedisEvents` settings. The conformance suite has its error contract.
 
 use streamlane::{
-    config::{ConsumerSettings, Defaults, TopicSettings, WhenFull},
+    config::{ConsumerSettings, TopicSettings, WhenFull},
     producer::Record,
-    testing::PrivateServer,
     *,
 };
 
 use crate::support::{retention::*, *};
-
-fn settings_for(server: &PrivateServer) -> Settings {
-    let settings = Settings::from_json(r#"{ "Defaults": "RedisEvents" }"#).unwrap();
-    settings.connection_string(server.url())
-}
 
 fn send(publisher: &Publisher, count: usize) {
     let results = publisher.publish_batch(&vec![Record::new("T", "x").partition(0); count]);
@@ -22,7 +16,7 @@ fn send(publisher: &Publisher, count: usize) {
 #[test]
 fn default_max_len_deletes_the_backlog_of_a_stopped_consumer() {
     let (server, seen) = (server(), Seen::default());
-    let streams = Streams::open(settings_for(&server)).unwrap();
+    let streams = Streams::open(redis_events_settings(&server.url())).unwrap();
     let publisher = streams.publisher("t").unwrap();
     let consume = || {
         let consumer = recording(streams.consumer("t").name("c"), &seen);
@@ -42,7 +36,8 @@ fn default_max_len_deletes_the_backlog_of_a_stopped_consumer() {
 fn trimming_by_age_keeps_a_backlog_until_it_reaches_80_percent_of_max_len() {
     let server = server();
     let topic = retention_settings(SECOND).max_len(100);
-    let streams = Streams::open(settings_for(&server).with_topic("t", topic)).unwrap();
+    let streams =
+        Streams::open(redis_events_settings(&server.url()).with_topic("t", topic)).unwrap();
     let publisher = streams.publisher("t").unwrap();
     set_position(&server, "t", "slow", 0);
     send(&publisher, 79);
@@ -59,11 +54,13 @@ fn trimming_by_age_keeps_a_backlog_until_it_reaches_80_percent_of_max_len() {
 #[test]
 fn explicit_settings_take_precedence() {
     let reject = TopicSettings::default().when_full(WhenFull::Reject);
-    let settings = Settings::default().defaults(Defaults::RedisEvents);
+    let settings = redis_events_settings("h");
     let settings = settings.with_topic("t", reject);
     assert_eq!(settings.topic("t").when_full, Some(WhenFull::Reject));
     let summary = |consumer| settings.clone().with_consumer(consumer).summary();
     let consumer = ConsumerSettings::new("t");
-    assert!(summary(consumer.clone()).contains("OnError=BestEffort, MaxDeliveries=0,"));
-    assert!(summary(consumer.max_deliveries(20)).contains("MaxDeliveries=20 "));
+    assert!(summary(consumer.clone()).contains(
+        "on_error=skip retries=0 retry_backoff=100ms retry_backoff_max=10s max_deliveries=0 "
+    ));
+    assert!(summary(consumer.max_deliveries(20)).contains("max_deliveries=20 "));
 }

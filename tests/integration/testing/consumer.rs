@@ -61,8 +61,8 @@ fn halted_delivery_resumes_with_the_next_call() {
 #[test]
 fn settings_apply_and_delays_are_recorded() {
     let entry = ConsumerSettings::new("t").delivery(Delivery::LeasedQueue);
-    let settings = Settings::default().with_consumer(entry.retry_attempts(3).retry_jitter(0));
-    assert!(settings.summary().contains("OnError=Retry"));
+    let settings = Settings::default().with_consumer(entry.retries(3).retry_jitter(0));
+    assert!(settings.summary().contains("on_error=Retry"));
     let mut consumer = TestConsumer::with_settings(&settings, "t", |c| c.handler(obey)).unwrap();
     for report in consumer.deliver_all(&messages(&["fail", "block"])) {
         assert_eq!(report.retry_delays[..3], [1, 2, 4].map(Duration::from_secs));
@@ -76,14 +76,14 @@ fn settings_apply_and_delays_are_recorded() {
             .handler(obey)
     });
     assert!(unused_hook.is_err_and(|e| e.to_string().contains("on_assigned")));
-    let invalid = TestConsumer::new("t", |c| c.retry(1).handler(obey));
+    let invalid = TestConsumer::new("t", |c| c.on_error(OnError::Retry).retries(1).handler(obey));
     assert_eq!(invalid.unwrap_err().kind(), ErrorKind::Config);
 }
 
 #[test]
 fn batch_fails_as_a_whole_without_progress_marks() {
     let configure = |c: ConsumerBuilder| {
-        let c = c.batch_size(2).dead_letter_after(1);
+        let c = c.batch_size(2).on_error(OnError::DeadLetter).retries(1);
         c.batch_handler(|batch| batch.messages().try_for_each(|m| obey(&m)))
     };
     let mut consumer = TestConsumer::new("t", configure).unwrap();

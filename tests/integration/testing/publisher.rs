@@ -80,9 +80,9 @@ fn memory_publisher_stores_the_same_entries_as_redis() {
     let server = server();
     let default = TopicSettings::default().partitions(4);
     let settings = Settings::default()
-        .connection_string(server.url())
+        .url(server.url())
         .max_message_bytes(1000)
-        .with_topic("custom", default.clone().custom_partitioner(ByLength))
+        .with_topic("custom", default.clone().partitioner(ByLength))
         .with_topic("default", default);
     let streams = Streams::open(settings.clone()).unwrap();
     let dedicated = streams.publisher("custom").unwrap().dedicated();
@@ -160,5 +160,5 @@ fn memory_publisher_refuses_existing_streams() {
     let settings =
         Settings::default().with_topic("t", TopicSettings::default().stream_keys(["cdc"]));
     let error = MemoryPublisher::with_settings(&settings, "t").unwrap_err();
-    assert!(error.to_string().contains("StreamKeys"), "{error}");
+    assert!(error.to_string().contains("stream_keys"), "{error}");
 }

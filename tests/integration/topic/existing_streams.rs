@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use streamlane::{
     admin::{dead_letters::DeadLetterReason, reset::ResetTo, trim::TrimTo},
-    config::{AckDelete, Delivery, TopicSettings},
+    config::{AckDelete, Delivery, OnError, StartFrom, TopicSettings},
     testing::PrivateServer,
     *,
 };
@@ -34,7 +34,7 @@ fn mapped(keys: &[&str]) -> TopicSettings {
 /// Returns the bodies of the unprocessed messages.
 fn drain(builder: consumer::ConsumerBuilder) -> Result<Vec<String>> {
     let seen = Seen::default();
-    recording(builder.name("c").block(SHORT), &seen)
+    recording(builder.name("c").block_timeout(SHORT), &seen)
         .start()?
         .drain(WAIT_TIMEOUT)?;
     Ok(sorted(seen.all()))
@@ -52,14 +52,23 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
             .consumer(topic)
             .name("c")
             .delivery(mode)
-            .block(SHORT)
+            .block_timeout(SHORT)
     };
     let (retrying, to_all) = match mode {
-        Delivery::WorkQueue => (builder().retry(1).retry_delays(SHORT, SHORT), false),
+        Delivery::WorkQueue => (
+            builder()
+                .on_error(OnError::Retry)
+                .retries(1)
+                .retry_backoff(SHORT)
+                .retry_backoff_max(SHORT),
+            false,
+        ),
         _ => (
             builder()
-                .dead_letter_after(1)
-                .dead_letter_delays(SHORT, SHORT),
+                .on_error(OnError::DeadLetter)
+                .retries(1)
+                .retry_backoff(SHORT)
+                .retry_backoff_max(SHORT),
             true,
         ),
     };
@@ -163,7 +172,11 @@ fn entry_without_a_mapping_is_retried_with_its_raw_fields() {
         open_with_topic(&server.url(), "raw", raw(&["sensor"])),
         seen.clone(),
     );
-    let builder = worker(&streams, "raw").retry(1).retry_delays(SHORT, SHORT);
+    let builder = worker(&streams, "raw")
+        .on_error(OnError::Retry)
+        .retries(1)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT);
     let consumer = builder.handler(move |m: &Message<'_>| {
         calls.push(format!(
             "{}{}{}",
@@ -198,7 +211,7 @@ fn entries_are_deleted_only_on_request() {
         streams.admin().grow("kept", 2).err(),
     ] {
         let e = e.unwrap();
-        assert!(e.to_string().contains("StreamKeys"), "{e}");
+        assert!(e.to_string().contains("stream_keys"), "{e}");
     }
     admin.trim_now("kept").unwrap_err();
     admin.delete_consumer("kept", "c").apply().unwrap();
@@ -237,12 +250,12 @@ fn invalid_layouts_are_refused_with_the_fix() {
         ("new", mapped(&["a", "a"]), "each stream once"),
         ("new", mapped(&["re:s:{new}:0"]), "belongs to streamlane"),
         ("new", mapped(&["a}"]), "no hash tag"),
-        ("new", mapped(&[]), "without StreamKeys"),
-        ("new", mapped(&["a"]).partitions(2), "with StreamKeys"),
+        ("new", mapped(&[]), "without stream_keys"),
+        ("new", mapped(&["a"]).partitions(2), "with stream_keys"),
         ("new", mapped(&["a"]).max_len(5), "topics alter"),
-        ("new", raw(&["a"]), "set TypeField"),
+        ("new", raw(&["a"]), "set type_field"),
     ] {
-        let settings = Settings::default().connection_string(server.url());
+        let settings = Settings::default().url(server.url());
         let streams = Streams::open(settings.with_topic(name, topic));
         let e = streams
             .and_then(|s| drain(s.consumer(name).filter(["c"])))
@@ -257,9 +270,7 @@ fn invalid_layouts_are_refused_with_the_fix() {
 #[test]
 fn metadata_is_restored_and_keys_can_be_appended() {
     let (server, seen) = (server(), Seen::default());
-    let settings = Settings::default()
-        .connection_string(server.url())
-        .topic_refresh(ms(100));
+    let settings = Settings::default().url(server.url()).topic_refresh(ms(100));
     let old = Streams::open(settings.with_topic("more", mapped(&["a"]))).unwrap();
     let consumer = recording(old.consumer("more").name("old"), &seen)
         .start()
@@ -300,7 +311,7 @@ fn ordinary_consumer_warns_of_a_stream_with_the_topic_name() {
 
 /// Connects with one topic on `keys`, under a key prefix.
 fn open_on(server: &PrivateServer, prefix: &str, topic: &str, keys: &[&str]) -> Streams {
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     Streams::open(settings.key_prefix(prefix).with_topic(topic, mapped(keys))).unwrap()
 }
 
@@ -399,7 +410,7 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
         let deleting = |mode| drain(worker(&first, "a").ack_delete(mode));
         drain(second.consumer(topic)).unwrap();
         (0..3).for_each(|_| xadd(&server, "cdc", "value 1"));
-        assert_refused(deleting(AckDelete::Immediate), "AckDelete Immediate");
+        assert_refused(deleting(AckDelete::Immediate), "ack_delete Immediate");
         assert_eq!(deleting(AckDelete::AllGroups).unwrap().len(), 3);
         let trim = first.admin().trim("a", TrimTo::Length(1));
         assert_eq!(trim.apply().unwrap()[0].trimmed, 0);
@@ -409,7 +420,7 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
 
         second.admin().delete_consumer(topic, "c").apply().unwrap();
         deleting(AckDelete::Immediate).unwrap();
-        assert_refused(drain(second.consumer(topic)), "AckDelete Immediate");
+        assert_refused(drain(second.consumer(topic)), "ack_delete Immediate");
     }
 }
 
@@ -437,7 +448,7 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
 }
 
 fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode) {
-    let typos = [("body", "op", "BodyField"), ("value", "Op", "TypeField")];
+    let typos = [("body", "op", "body_field"), ("value", "Op", "type_field")];
     let topic = &*unique_topic();
     for (body, kind, setting) in typos {
         let server = server();
@@ -445,10 +456,10 @@ fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode
         xadd(&server, "cdc", "value 2 op c");
         let fields = raw(&["cdc"]).body_field(body).type_field(kind);
         let streams = open_with_topic(&server.url(), topic, fields);
-        let policy = config::OnError::BestEffort;
+        let policy = config::OnError::Skip;
         for name in ["messages", "batches", "polling"] {
             let builder = streams.consumer(topic).name(name).delivery(delivery);
-            let builder = builder.filter(["c"]).on_error(policy).block(SHORT);
+            let builder = builder.filter(["c"]).on_error(policy).block_timeout(SHORT);
             let (seen, calls) = (Seen::default(), Seen::default());
             let wait_until_blocked = |consumer: &Consumer| {
                 let status = wait_for_state(consumer, 0, consumer::LaneState::Blocked);
@@ -483,7 +494,7 @@ fn entry_without_an_optional_field_is_delivered_with_a_warning() {
     (0..2).for_each(|_| xadd(&server, "cdc", "value 1 Key 1 Op c"));
     let streams = open_on(&server, "re:", "optional", &["cdc"]);
     assert_eq!(drain(streams.consumer("optional")).unwrap(), ["1", "1"]);
-    for setting in ["KeyField", "TypeField"] {
+    for setting in ["key_field", "type_field"] {
         let lines = logged(&["WARN", "event=field_missing topic=optional", setting]);
         assert_eq!(lines.len(), 1, "{setting}");
     }
@@ -512,7 +523,10 @@ fn calls_that_need_times_refuse_other_ids() {
         let mut tail = admin.tail("t", ResetTo::Date(date)).unwrap();
         let (seen, dated) = (Seen::default(), |mode: Delivery, name: &str| {
             let builder = streams.consumer("t").name(format!("{name}{mode:?}"));
-            builder.delivery(mode).block(SHORT).start_from_date(date)
+            builder
+                .delivery(mode)
+                .block_timeout(SHORT)
+                .start_from(StartFrom::Timestamp(date))
         });
         let start = |mode: &Delivery| recording(dated(*mode, "early"), &seen).start().unwrap();
         let early: Vec<_> = ALL_MODES.iter().map(start).collect();
@@ -538,7 +552,7 @@ fn lag_is_not_derived_from_other_ids(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
     (1..4).for_each(|n| xadd_with_id(&server, n));
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let settings = settings.sample_interval(SAMPLE_INTERVAL);
     let streams = Streams::open(settings.with_topic(topic, mapped(&["cdc"]))).unwrap();
     let builder = streams.consumer(topic).delivery(delivery).batch_size(1);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Persist, StartFrom},
+    config::{Commit, StartFrom},
     consumer::{ConsumerBuilder, HasHandler},
     message::Text,
     testing::PrivateServer,
@@ -25,7 +25,7 @@ type Handled = Seen<(u32, String, String, String)>;
 
 /// Connects without a configured partition count.
 fn open_unconfigured(server: &PrivateServer, refresh: Duration) -> Streams {
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     Streams::open(settings.topic_refresh(refresh)).unwrap()
 }
 
@@ -191,7 +191,7 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     let unstored = streams
         .consumer("early")
         .name("unstored")
-        .persist(Persist::None);
+        .commit(Commit::Never);
     let unstored = handling(unstored.start_from(StartFrom::Now), &seen)
         .start()
         .unwrap();
@@ -457,7 +457,7 @@ fn partition_count_survives_lost_metadata() {
     publish_to(&streams, "lost-metadata", 2, &["2"]);
     run_command(&server, &["DEL", "re:m:{lost-metadata}"]);
     // This client has no configured partition count.
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let follower = Streams::open(settings).unwrap();
     let seen = Seen::default();
     let _consumer = recording(worker(&follower, "lost-metadata"), &seen)

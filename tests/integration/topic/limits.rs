@@ -26,8 +26,7 @@ fn exact(max_len: u64) -> TopicSettings {
 
 fn process(url: &str, topic: &str, settings: TopicSettings) -> Streams {
     let all = Settings::default()
-        .connection_string(url)
-        .allow_untrimmed(true)
+        .url(url)
         .topic_refresh(Duration::from_millis(50));
     Streams::open(all.with_topic(topic, settings)).unwrap()
 }
@@ -70,7 +69,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
     let (server, topic) = (server(), "limits-paths");
     let admin = create(&server, topic, exact(11_000));
     append(&server, topic, 11_000);
-    let streams = process(&server.url(), topic, unset().claim_check(true));
+    let streams = process(&server.url(), topic, unset().claim_check_above(64 << 10));
     let (publisher, buffered) = (
         streams.publisher(topic).unwrap(),
         streams.buffered(topic).unwrap(),
@@ -323,7 +322,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     assert_eq!(impatient.trim_now(topic).unwrap()[0].trimmed, 0);
 
     let settings = unset()
-        .claim_check(true)
+        .claim_check_above(64 << 10)
         .background_trim_interval(Duration::from_secs(1));
     let streams = process(&server.url(), topic, settings);
     let publisher = streams.publisher(topic).unwrap();
@@ -393,7 +392,7 @@ fn denied_retention_write_warns_and_denied_length_check_fails() {
             &["ACL", "SETUSER", topic, "on", ">x", "~*", "+@all", denied],
         );
         let all = Settings::default()
-            .connection_string(server.url())
+            .url(server.url())
             .username(topic)
             .password("x");
         let streams = Streams::open(all.with_topic(topic, settings)).unwrap();

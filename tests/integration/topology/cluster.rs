@@ -165,7 +165,7 @@ fn clients_recover_from_clusterdown() {
 fn cross_slot_settings_and_transactions_are_rejected() {
     let server = single_node_cluster();
     let not_colocated = TopicSettings::default().co_locate_partitions(false);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("apart", not_colocated)).unwrap();
     let refused = [
         streams.outbox("apart").unwrap_err(),
@@ -174,7 +174,7 @@ fn cross_slot_settings_and_transactions_are_rejected() {
     ];
     for e in refused {
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
-        assert!(e.to_string().contains("CoLocatePartitions"), "{e}");
+        assert!(e.to_string().contains("co_locate_partitions"), "{e}");
     }
     // two slots in one transaction
     let outbox = streams.outbox("orders").unwrap();

@@ -264,7 +264,7 @@ fn delayed_messages_are_published_while_another_node_hangs() {
 fn topics_are_trimmed_by_age_while_another_node_hangs() {
     let (cluster, [hangs, healthy]) = topics_on_different_nodes();
     let node = |topic: &str| cluster.owner(&format!("{{{topic}}}")).unwrap();
-    let settings = Settings::default().connection_string(cluster.url());
+    let settings = Settings::default().url(cluster.url());
     let settings = settings.with_topic(hangs, retention_settings(HOUR));
     let streams = Streams::open(settings.with_topic(healthy, retention_settings(HOUR))).unwrap();
     let [first, second] = [hangs, healthy].map(|topic| streams.publisher(topic).unwrap());
@@ -313,7 +313,7 @@ fn half_migrated_slot_serves_single_key_commands() {
             .consumer("half")
             .name("c")
             .lease_ttl(2 * LONG)
-            .block(SHORT),
+            .block_timeout(SHORT),
         &seen,
     )
     .start()

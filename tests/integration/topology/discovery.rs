@@ -247,7 +247,7 @@ fn clients_leave_a_silent_cluster_primary_after_its_replica_is_promoted() {
     let settings = settings(&url([old]), TOPIC, 1).publish_timeout(WAIT_TIMEOUT);
     let streams = Streams::open(settings.connect_timeout(WAIT_TIMEOUT)).unwrap();
     let (seen, count) = (Seen::default(), publish_apis(&streams, TOPIC).len());
-    let consumer = streams.consumer(TOPIC).name("c").block(LONG_BLOCK);
+    let consumer = streams.consumer(TOPIC).name("c").block_timeout(LONG_BLOCK);
     let _consumer = recording(consumer, &seen).start().unwrap();
     let is_paused = Switch::default();
     thread::scope(|s| {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Delivery, Persist},
+    config::{Assignment, Commit, Delivery},
     consumer::{ConsumerBuilder, LeaseState},
     testing::{PrivateServer, Relay},
     *,
@@ -112,12 +112,12 @@ fn clients_reconnect_to_new_primary_after_demotion(Mode { delivery, .. }: Mode) 
         }
         if delivery == Delivery::Ordered {
             s.spawn(move || {
-                run_failover("moved-sync", delivery, ms(20), |b| {
-                    b.persist(Persist::SyncBatch)
-                });
+                run_failover("moved-sync", delivery, ms(20), |b| b.commit(Commit::Batch));
             });
             s.spawn(move || {
-                run_failover("moved-static", delivery, ms(20), |b| b.instance_of(0, 1));
+                run_failover("moved-static", delivery, ms(20), |b| {
+                    b.assignment(Assignment::Static { index: 0, count: 1 })
+                });
             });
         }
     });

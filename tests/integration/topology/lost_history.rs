@@ -3,7 +3,7 @@
 use std::{ops::Range, thread};
 
 use streamlane::{
-    config::{AckDelete, Delivery, Persist, StartFrom},
+    config::{AckDelete, Assignment, Commit, Delivery, StartFrom},
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
     health::Rule,
     testing::{PrivateServer, Relay},
@@ -15,18 +15,20 @@ use crate::support::{replication::Replicated, *};
 type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
 
 const CONSUMERS: [(&str, Configure); 7] = [
-    ("ordered", |b| b.persist_interval(SHORT)),
+    ("ordered", |b| b.commit_interval(SHORT)),
     ("work", |b| b.delivery(Delivery::WorkQueue)),
     ("leased", |b| b.delivery(Delivery::LeasedQueue)),
     ("deleting", |b| {
         b.delivery(Delivery::WorkQueue)
             .ack_delete(AckDelete::Immediate)
     }),
-    ("sync", |b| b.persist(Persist::SyncMessage)),
+    ("sync", |b| b.commit(Commit::Message)),
     ("volatile", |b| {
-        b.persist(Persist::None).start_from(StartFrom::Beginning)
+        b.commit(Commit::Never).start_from(StartFrom::Beginning)
     }),
-    ("static", |b| b.instance_of(0, 1)),
+    ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+    }),
 ];
 
 /// A replicated pair behind one address, with a topic that has the messages `0..5`.
@@ -67,14 +69,14 @@ impl Deployment {
     fn builder(&self, url: &str, pod: &str) -> (Streams, ConsumerBuilder) {
         let streams = Streams::open(
             settings(url, &self.topic, 1)
-                .pod_name(pod)
+                .instance_name(pod)
                 .topic_refresh(SECOND),
         )
         .unwrap();
         let mut builder = (self.configure)(streams.consumer(&self.topic).name("c"));
         if !self.topic.ends_with("static") {
             builder = builder
-                .block(SHORT)
+                .block_timeout(SHORT)
                 .lease_ttl(leases::TTL)
                 .lease_renew(leases::RENEW);
         }
@@ -215,7 +217,10 @@ fn lost_tail_is_reported_after_the_lease_expired() {
 
 #[test]
 fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
-    let unflushed: (_, Configure) = ("static", |b| b.instance_of(0, 1).persist_interval(NEVER));
+    let unflushed: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(NEVER)
+    });
     for_each("unflushed", &[unflushed, CONSUMERS[0], CONSUMERS[1]], |d| {
         let (_streams, builder) = d.builder(&d.address.url(), "a");
         let seen = d.seen.clone();
@@ -252,9 +257,9 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
 fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
     // This consumer neither blocks nor commits, so it stays connected during the demotion.
     let polling: (_, Configure) = ("static", |b| {
-        b.instance_of(0, 1)
-            .persist_interval(NEVER)
-            .read_mode(config::ReadMode::Poll)
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(NEVER)
+            .poll_interval(std::time::Duration::from_millis(50))
     });
     for_each("resynced", &[polling], |d| {
         let (streams, _consumer) = d.consume();
@@ -275,7 +280,10 @@ fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
 
 #[test]
 fn clean_failover_reports_nothing_and_keeps_the_cursor() {
-    let unflushed: (_, Configure) = ("static", |b| b.instance_of(0, 1).persist_interval(NEVER));
+    let unflushed: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(NEVER)
+    });
     for_each("lossless", &[unflushed, CONSUMERS[2], CONSUMERS[3]], |d| {
         let (streams, _consumer) = d.consume();
         d.wait_for(0..5);
@@ -400,8 +408,8 @@ fn roll_back_spread_stream(has_new_owner: bool) {
     let seen = Seen::default();
     let start = || {
         let streams = open_with_topic(&cluster.url(), "split", topic.clone());
-        let builder = streams.consumer("split").name("c").block(SHORT);
-        let builder = recording(builder.persist_interval(SHORT), &seen);
+        let builder = streams.consumer("split").name("c").block_timeout(SHORT);
+        let builder = recording(builder.commit_interval(SHORT), &seen);
         (builder.start().unwrap(), streams)
     };
     let owner = start();
@@ -436,15 +444,19 @@ fn roll_back_spread_stream(has_new_owner: bool) {
 fn demotion_and_promotion_during_one_handler_call_is_detected() {
     // Neither consumer commits during the demotion, so no connection receives `READONLY`.
     let consumers: [(_, Configure); 2] = [
-        ("static", |b| b.instance_of(0, 1).persist_interval(SHORT)),
+        ("static", |b| {
+            b.assignment(Assignment::Static { index: 0, count: 1 })
+                .commit_interval(SHORT)
+        }),
         ("sync-static", |b| {
-            b.instance_of(0, 1).persist(Persist::SyncMessage)
+            b.assignment(Assignment::Static { index: 0, count: 1 })
+                .commit(Commit::Message)
         }),
     ];
     for_each("returned", &consumers, |d| {
         let (gate, seen) = (HandlerGate::default(), d.seen.clone());
         let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
-        let builder = builder.block(SHORT).handler(move |m| {
+        let builder = builder.block_timeout(SHORT).handler(move |m| {
             seen.push(body_text(m));
             if m.body() == b"5" {
                 entry.enter(m)

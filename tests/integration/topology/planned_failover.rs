@@ -28,7 +28,7 @@ fn fail_over(wait_for_replicas: u32, pauses: bool) {
     let topic = TopicSettings::default()
         .partitions(1)
         .wait_for_replicas(wait_for_replicas);
-    let settings = Settings::default().connection_string(url);
+    let settings = Settings::default().url(url);
     let streams = Streams::open(settings.with_topic("t", topic)).unwrap();
     let (acknowledged, stop) = (Seen::default(), Switch::default());
     let (publisher, ids, stopped) = (

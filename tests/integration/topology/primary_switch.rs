@@ -26,7 +26,7 @@ impl Application {
                 streams.consumer("t").name(format!("{mode:?}")),
                 Seen::default(),
             );
-            let builder = builder.delivery(*mode).block(LONG_BLOCK);
+            let builder = builder.delivery(*mode).block_timeout(LONG_BLOCK);
             (recording(builder, &seen).start().unwrap(), seen)
         };
         let application = Self {

@@ -3,7 +3,7 @@
 use streamlane::{
     ErrorKind, Message, Outcome, Settings, Streams,
     admin::reset::ResetTo,
-    config::{Delivery, Persist, TopicSettings, WhenFull},
+    config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
     health::Status,
     producer::{Publish, Record},
     testing::{PrivateServer, eventually},
@@ -64,11 +64,18 @@ fn every_publisher_works_across_nodes(
         .consumer(topic)
         .name("c")
         .delivery(mode)
-        .block(SHORT);
+        .block_timeout(SHORT);
     let builder = match mode {
-        Delivery::Ordered => builder.persist(Persist::SyncBatch).dead_letter_after(0),
-        Delivery::LeasedQueue => builder.dead_letter_after(0),
-        _ => builder.retry(1).retry_delays(SHORT, SHORT),
+        Delivery::Ordered => builder
+            .commit(Commit::Batch)
+            .on_error(OnError::DeadLetter)
+            .retries(0),
+        Delivery::LeasedQueue => builder.on_error(OnError::DeadLetter).retries(0),
+        _ => builder
+            .on_error(OnError::Retry)
+            .retries(1)
+            .retry_backoff(SHORT)
+            .retry_backoff_max(SHORT),
     };
     let builder = if has_pool {
         builder.concurrency(3)
@@ -152,7 +159,7 @@ fn every_publisher_works_across_nodes(
         .publish("k", "T", "x")
         .unwrap_err();
     assert!(
-        e.kind() == ErrorKind::Config && e.to_string().contains("CoLocatePartitions"),
+        e.kind() == ErrorKind::Config && e.to_string().contains("co_locate_partitions"),
         "{e}"
     );
     let admin = streams.admin();
@@ -227,7 +234,7 @@ fn check_isolation(
     }
     let (node, down, up) = partition_node(&cluster, "orders");
     let settings = Settings::default()
-        .connection_string(cluster.url())
+        .url(cluster.url())
         .with_topic("orders", spread());
     let streams = Streams::open(
         settings
@@ -241,7 +248,7 @@ fn check_isolation(
             Seen::default(),
         );
         (
-            recording(builder.delivery(*mode).block(SHORT), &seen)
+            recording(builder.delivery(*mode).block_timeout(SHORT), &seen)
                 .start()
                 .unwrap(),
             seen,
@@ -340,12 +347,14 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
     let cluster = PrivateCluster::start(2, 1).unwrap();
     let (node, down, up) = partition_node(&cluster, "orders");
     let settings = Settings::default()
-        .connection_string(cluster.url())
+        .url(cluster.url())
         .publish_timeout(2 * SECOND);
     let streams =
         Streams::open(settings.with_topic("orders", spread().wait_for_replicas(1))).unwrap();
     let publisher = streams.publisher("orders").unwrap();
-    let consumer = worker(&streams, "orders").dead_letter_after(0);
+    let consumer = worker(&streams, "orders")
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let consumer = consumer
         .handler(|_: &Message<'_>| Err("bad".into()))
         .start()
@@ -398,9 +407,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
 #[test]
 fn migrating_partitions_loses_no_messages() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
-    let settings = Settings::default()
-        .connection_string(cluster.url())
-        .publish_timeout(LONG);
+    let settings = Settings::default().url(cluster.url()).publish_timeout(LONG);
     publish_with(
         &Streams::open(settings.with_topic("orders", spread())).unwrap(),
         || {
@@ -456,7 +463,7 @@ fn lanes_follow_the_failover_of_the_lease_node() {
     disable_failure_detection(&cluster);
     let (node, own, _) = partition_node(&cluster, "orders");
     let streams = open_with_topic(&cluster.url(), "orders", spread());
-    let consumer = streams.consumer("orders").name("c").block(SHORT);
+    let consumer = streams.consumer("orders").name("c").block_timeout(SHORT);
     let _consumer = recording(consumer, &Seen::default()).start().unwrap();
     // The lane saves a checkpoint only after a gap check, which reads from both nodes.
     let wait_for_checkpoint = || {
@@ -500,7 +507,8 @@ fn failed_message_stays_pending_until_its_copy_is_replicated() {
     );
     let log = seen.clone();
     let consumer = worker(&streams, "orders")
-        .dead_letter_after(0)
+        .on_error(OnError::DeadLetter)
+        .retries(0)
         .handler(move |_| {
             log.push(());
             Err("bad".into())
@@ -533,7 +541,8 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
     let entries = (first.clone(), gate.clone());
     let builder = worker(&streams, "orders")
         .concurrency(2)
-        .dead_letter_after(0);
+        .on_error(OnError::DeadLetter)
+        .retries(0);
     let builder = builder.handler(move |m| match m.body() {
         b"good" => entries.0.enter(m),
         b"bad" => entries.0.enter(m).and(Err("bad".into())),
@@ -569,7 +578,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
     disable_failure_detection(&cluster);
     let (node, down, up) = partition_node(&cluster, "paused");
     let settings = Settings::default()
-        .connection_string(cluster.url())
+        .url(cluster.url())
         .publish_timeout(SECOND);
     let streams = Streams::open(settings.with_topic("paused", spread())).unwrap();
     let buffered = streams.buffered("paused").unwrap();

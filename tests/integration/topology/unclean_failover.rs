@@ -1,4 +1,4 @@
-//! Three unclean failovers under load, with and without `WaitForReplicas`.
+//! Three unclean failovers under load, with and without `wait_for_replicas`.
 //!
 //! `STREAMLANE_FAILOVER_PERCENT=100` runs them at full length.
 #![allow(clippy::print_stdout)]

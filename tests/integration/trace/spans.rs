@@ -9,7 +9,7 @@ use std::{
 };
 
 use streamlane::{
-    config::ProducerSettings,
+    config::PublisherSettings,
     producer::Record,
     testing::PrivateServer,
     trace::{Span, SpanEnd, SpanHooks, Traceparent},
@@ -101,9 +101,9 @@ impl SpanHooks for Recorder {
 
 fn traced(server: &PrivateServer, topic: &str) -> (Streams, Recorder) {
     // Make the buffered publisher send only on flush, and only once.
-    let buffered = ProducerSettings::new(topic).max_wait(Duration::from_mins(1));
-    let buffered = buffered.retry_for(Duration::ZERO);
-    let settings = settings(&server.url(), topic, 2).with_producer(buffered);
+    let buffered = PublisherSettings::new(topic).linger(Duration::from_mins(1));
+    let buffered = buffered.delivery_timeout(Duration::ZERO);
+    let settings = settings(&server.url(), topic, 2).with_publisher(buffered);
     let streams = Streams::open(settings).unwrap();
     let recorder = Recorder::default();
     streams.trace_spans(recorder.clone()).unwrap();

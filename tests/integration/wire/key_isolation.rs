@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use streamlane::{
-    config::{AckDelete, Delivery, TopicSettings},
+    config::{AckDelete, Delivery, OnError, TopicSettings},
     *,
 };
 
@@ -51,7 +51,12 @@ fn topic_and_consumer_names_never_collide_in_keys() {
             .consumer(*topic)
             .name(*name)
             .delivery(Delivery::WorkQueue);
-        let builder = builder.retry(1).retry_delays(TICK, TICK).block(ms(500));
+        let builder = builder
+            .on_error(OnError::Retry)
+            .retries(1)
+            .retry_backoff(TICK)
+            .retry_backoff_max(TICK)
+            .block_timeout(ms(500));
         consumers.push((builder.handler(handle).start().unwrap(), seen));
     }
     for topic in topics {
@@ -95,8 +100,10 @@ fn all_keys_use_configured_prefix() {
     let (seen, fixed) = (Seen::default(), Switch::default());
     let broken = fixed.clone();
     let consumer = worker(&streams, "own-prefix")
-        .retry(1)
-        .retry_delays(TICK, TICK);
+        .on_error(OnError::Retry)
+        .retries(1)
+        .retry_backoff(TICK)
+        .retry_backoff_max(TICK);
     let consumer = consumer.handler(recording_handler(&seen, move |_| !broken.is_on()));
     let consumer = consumer.start().unwrap();
     publish(&streams, "own-prefix", 0..2);
@@ -142,7 +149,8 @@ fn deletion_spares_similarly_named_keys() {
     }
     publish(&streams, "similar-keys", 0..3);
     let builder = worker(&streams, "similar-keys")
-        .retry(0)
+        .on_error(OnError::Retry)
+        .retries(0)
         .ack_delete(AckDelete::Immediate);
     let consumer = builder.handler(|_| Err("never")?).start().unwrap();
     let dead = wait_for_dead_letters(&streams, "similar-keys", 3);

@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     __private::{DocumentedKey, keys_of, keys_table},
     admin::reset::ResetTo,
-    config::{Delivery, TopicSettings},
+    config::{Delivery, OnError, TopicSettings},
     idempotency::{ForwardResult, SourcePosition},
     outbox::{AppendResult, Command},
     producer::Record,
@@ -83,9 +83,7 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
 }
 
 fn open_with(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> Streams {
-    let settings = Settings::default()
-        .connection_string(server.url())
-        .key_prefix(PREFIX);
+    let settings = Settings::default().url(server.url()).key_prefix(PREFIX);
     Streams::open(settings.with_topic(topic, of_topic.partitions(2))).unwrap()
 }
 
@@ -116,9 +114,7 @@ fn publish_with_each_api(streams: &Streams, topic: &str) {
 
 fn consume_existing_stream(server: &PrivateServer) {
     add_many(server, EXISTING, 1..2);
-    let settings = Settings::default()
-        .connection_string(server.url())
-        .key_prefix(PREFIX);
+    let settings = Settings::default().url(server.url()).key_prefix(PREFIX);
     let topic = TopicSettings::default().stream_keys([EXISTING]);
     let streams = Streams::open(settings.with_topic("existing", topic)).unwrap();
     let _consumer = worker(&streams, "existing")
@@ -132,9 +128,7 @@ fn consume_existing_stream(server: &PrivateServer) {
 
 /// Uses every feature that creates keys.
 fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> bool) {
-    let external = TopicSettings::default()
-        .claim_check(true)
-        .payload_inline_max(1024);
+    let external = TopicSettings::default().claim_check_above(1024);
     let aging = external.clone().max_len(10_000).retention(HOUR);
     let aging = aging.background_trim_interval(Duration::from_secs(1));
     let streams = open_with(server, "used", aging);
@@ -159,8 +153,10 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     // Queues, with immediate and delayed retries.
     let retries = worker(&streams, "used").name("queue");
     let queue = retries
-        .retry(3)
-        .retry_delays(SHORT, SHORT)
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT)
         .messages(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match (m.body(), m.attempt()) {

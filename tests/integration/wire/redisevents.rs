@@ -164,7 +164,7 @@ fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
         .max_len(1000)
         .trim(Trim::Exact);
     let limits = limits.retention(second).background_trim_interval(second);
-    let settings = Settings::default().connection_string(server.url());
+    let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic(topic, limits)).unwrap();
     run(&server, topic, "XADD re:s:@:0 0-1 b x t T");
     let _consumer = recording(worker(&streams, topic), &Seen::default())
@@ -195,7 +195,7 @@ fn streams_beyond_the_recorded_count_are_read() {
                 .start_from_when_missing(StartFrom::Now);
             (streams.admin(), recording(builder, &seen).start().unwrap())
         };
-        let unset = Settings::default().connection_string(server.url());
+        let unset = Settings::default().url(server.url());
         let (_, consumer) = start(unset.topic_refresh(SHORT));
         for (n, partition) in [(1, 3), (2, 2)] {
             run(
@@ -316,21 +316,18 @@ fn a_redisevents_work_queue_configuration_runs_with_warnings() {
     let json = r#"{"Consumers": [{"Topic": "peer-settings", "Consumer": "c", "UseConsumerGroup": true,
         "Persist": "None", "Backpressure": {"Capacity": 8},
         "Instances": {"Mode": "Static", "Count": 4, "Index": 3}}]}"#;
-    let settings = Settings::from_json(json).unwrap();
-    let streams = Streams::open(settings.connection_string(server.url())).unwrap();
+    let settings = Settings::import_redis_events_with(json, []).unwrap();
+    let streams = Streams::open(settings.url(server.url())).unwrap();
     let seen = Seen::default();
-    let consumer = recording(streams.consumer(topic).read_ahead(true), &seen)
-        .start()
-        .unwrap();
+    let consumer = recording(streams.consumer(topic), &seen).start().unwrap();
     fill(&server, topic);
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         (seen.len(), pending_count(&server, &stream_key(topic, 0))),
         (10, 0)
     );
-    expect_warning("event=setting_obsolete key=UseConsumerGroup");
-    for key in ["Persist", "Instances:Mode", "Backpressure:Enabled"] {
-        let warning = format!("event=setting_ignored topic={topic} key={key}");
+    for key in ["Persist", "Instances:Mode", "Backpressure:Capacity"] {
+        let warning = format!("Streams:Consumers:0:{key} has no effect");
         assert_eq!(warned(&warning).len(), 1, "{key}");
     }
 }

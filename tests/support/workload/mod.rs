@@ -44,7 +44,7 @@ pub fn open(url: &str) -> Streams {
 }
 
 pub fn settings(url: &str) -> Settings {
-    let settings = Settings::default().connection_string(url);
+    let settings = Settings::default().url(url);
     settings.with_topic(TOPIC, untrimmed())
 }
 

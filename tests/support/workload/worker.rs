@@ -14,7 +14,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use streamlane::{
     Batch, Consumer, HandlerResult, Message, OrAction, Streams,
-    config::{Delivery, Persist},
+    config::{Assignment, Commit, Delivery, OnError},
     testing::{PrivateServer, eventually},
 };
 
@@ -65,10 +65,10 @@ pub struct WorkerConfig {
     pub aborts_at: Option<(String, Duration)>,
     /// Message body that is slow to process, and its processing time.
     pub slow_at: Option<(String, Duration)>,
-    /// Overrides `MaxDeliveries`.
+    /// Overrides `max_deliveries`.
     pub max_deliveries: Option<u32>,
     /// Releases a partition after its handler has stalled for this long.
-    pub release_stalled_after: Option<Duration>,
+    pub release_degraded_stalled: Option<Duration>,
     pub shutdown_timeout: Duration,
     /// Uses a consumer group instead of positions.
     pub queue: Option<QueueMode>,
@@ -139,7 +139,7 @@ impl WorkerConfig {
             aborts_at: None,
             slow_at: None,
             max_deliveries: None,
-            release_stalled_after: None,
+            release_degraded_stalled: None,
             shutdown_timeout: Duration::from_secs(10),
             queue: None,
         }
@@ -158,24 +158,26 @@ impl WorkerConfig {
     }
 
     fn start(self) -> Consumer {
-        let streams = Streams::open(settings(&self.url).pod_name(&*self.pod)).unwrap();
+        let streams = Streams::open(settings(&self.url).instance_name(&*self.pod)).unwrap();
         let (ttl, renew) = self.lease;
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
         let consumer = consumer.lease_ttl(ttl).lease_renew(renew);
         let consumer = consumer.shutdown_timeout(self.shutdown_timeout);
         let consumer = match self.static_slot {
             None => consumer,
-            Some((index, count)) => consumer.instance_of(index, count),
+            Some((index, count)) => consumer.assignment(Assignment::Static { index, count }),
         };
         let consumer = match self.commit_policy {
             CommitPolicy::Default => consumer,
-            CommitPolicy::Within(interval) => consumer.persist_interval(interval),
-            CommitPolicy::EachMessage => consumer.persist(Persist::SyncMessage),
+            CommitPolicy::Within(interval) => consumer.commit_interval(interval),
+            CommitPolicy::EachMessage => consumer.commit(Commit::Message),
         };
         let consumer = if self.dead_letters {
             consumer
-                .dead_letter_after(1)
-                .dead_letter_delays(Duration::ZERO, Duration::ZERO)
+                .on_error(OnError::DeadLetter)
+                .retries(1)
+                .retry_backoff(Duration::ZERO)
+                .retry_backoff_max(Duration::ZERO)
         } else {
             consumer
         };
@@ -183,17 +185,20 @@ impl WorkerConfig {
             None => consumer,
             Some(limit) => consumer.max_deliveries(limit),
         };
-        let consumer = match self.release_stalled_after {
+        let consumer = match self.release_degraded_stalled {
             None => consumer,
-            Some(after) => consumer.stalled(after).hand_over_when_stalled(true),
+            Some(after) => consumer.degraded_stalled(after).release_stalled(true),
         };
         let consumer = match self.queue {
             None => consumer,
             Some(QueueMode::Leased) => consumer.delivery(Delivery::LeasedQueue),
             Some(QueueMode::Work) => {
                 let pause = Duration::from_millis(30);
-                let consumer = consumer.delivery(Delivery::WorkQueue).retry(RETRIES);
-                consumer.retry_delays(pause, 2 * pause)
+                let consumer = consumer
+                    .delivery(Delivery::WorkQueue)
+                    .on_error(OnError::Retry)
+                    .retries(RETRIES);
+                consumer.retry_backoff(pause).retry_backoff_max(2 * pause)
             }
         };
         let batches = self.batches;

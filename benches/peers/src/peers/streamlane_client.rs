@@ -40,7 +40,7 @@ fn open(workload: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<d
     let topic = TopicSettings::default().partitions(1).max_len(MAX_LEN);
     let topic = topic.when_full(WhenFull::DropOldest); // Like the other clients.
     let settings = Settings::default().with_topic(&*workload.topic, topic);
-    let streams = Streams::open(settings.connection_string(workload.url()))?;
+    let streams = Streams::open(settings.url(workload.url()))?;
     Ok(Box::new(Streamlane {
         workload: workload.clone(),
         style: style(streams.publisher(&*workload.topic)?),

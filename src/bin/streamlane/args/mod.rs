@@ -2,8 +2,13 @@
 
 pub(crate) mod time;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use serde::Deserialize;
 use streamlane::{Settings, Streams, admin::Admin};
 
 use crate::{
@@ -17,36 +22,32 @@ const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalArgs {
-    /// Redis URL; overrides STREAMS__CONNECTIONSTRING and --settings
+    /// Redis URL; overrides STREAMLANE_URL, --settings and REDIS_URL, in that order
     ///
     /// For example redis://:password@host:6379/0, unix:///path or host:port,password=... Use
     /// rediss:// for TLS.
     #[arg(long, global = true, value_name = "URL")]
     url: Option<String>,
 
-    /// JSON settings file, in the format that services use
+    /// TOML file with the settings, at the top level or in a [streamlane] table
     #[arg(long, global = true, value_name = "FILE")]
     settings: Option<PathBuf>,
 
     /// CA certificates for TLS (default: the system's)
     #[arg(long, global = true, value_name = "FILE")]
-    cacert: Option<PathBuf>,
+    tls_ca: Option<PathBuf>,
 
     /// Client certificate for TLS
     #[arg(long, global = true, value_name = "FILE")]
-    cert: Option<PathBuf>,
+    tls_certificate: Option<PathBuf>,
 
     /// Private key of the client certificate
     #[arg(long, global = true, value_name = "FILE")]
-    cert_key: Option<PathBuf>,
-
-    /// Name to verify in the server's certificate
-    #[arg(long, global = true, value_name = "NAME")]
-    sni: Option<String>,
+    tls_key: Option<PathBuf>,
 
     /// Key prefix (default: "re:")
     #[arg(long, global = true, value_name = "PREFIX")]
-    prefix: Option<String>,
+    key_prefix: Option<String>,
 
     /// Print JSON; lists have one object per line
     #[arg(long, global = true)]
@@ -81,25 +82,29 @@ pub(crate) trait BuilderExt: Sized {
 impl<B> BuilderExt for B {}
 
 impl GlobalArgs {
-    /// Loads the settings. Flags override the environment, which overrides the file.
+    /// Loads the settings. Flags override the file.
     pub(crate) fn settings(&self) -> Result<Settings> {
         let usage_error = |e: streamlane::Error| CliError::usage(e.to_string());
-        let file = self.settings.as_ref().map(Settings::from_json_file);
-        let file = file.transpose().map_err(usage_error)?;
+        let file = self
+            .settings
+            .as_deref()
+            .map(read_settings)
+            .transpose()?
+            .unwrap_or_default();
+        let variable = |name| env::var(name).ok().filter(|url| !url.trim().is_empty());
+        // Other programs use REDIS_URL too, so it never replaces the server of a file.
+        let fallback = variable("REDIS_URL").filter(|_| file.url.is_none());
+        let url = self.url.clone().or(variable("STREAMLANE_URL")).or(fallback);
         let settings = file
-            .unwrap_or_default()
-            .overlay_env()
-            .map_err(usage_error)?
-            .option(self.url.as_ref(), Settings::connection_string)
-            .option(self.cacert.as_ref(), Settings::tls_ca)
-            .option(self.cert.as_ref(), Settings::tls_certificate)
-            .option(self.cert_key.as_ref(), Settings::tls_key)
-            .option(self.sni.as_ref(), Settings::tls_server_name)
-            .option(self.prefix.as_ref(), Settings::key_prefix);
-        if settings.connection_string.is_none() {
+            .option(url, Settings::url)
+            .option(self.tls_ca.as_ref(), Settings::tls_ca)
+            .option(self.tls_certificate.as_ref(), Settings::tls_certificate)
+            .option(self.tls_key.as_ref(), Settings::tls_key)
+            .option(self.key_prefix.as_ref(), Settings::key_prefix);
+        if settings.url.is_none() {
             return Err(CliError::usage(
                 "no server specified; pass --url redis://host:6379 or --settings FILE, or \
-                 set STREAMS__CONNECTIONSTRING",
+                 set STREAMLANE_URL or REDIS_URL",
             ));
         }
         settings.check().map_err(usage_error)?;
@@ -117,6 +122,31 @@ impl GlobalArgs {
     pub(crate) fn admin(&self) -> Result<Admin> {
         Ok(self.open()?.admin().timeout(self.timeout))
     }
+}
+
+/// Reads a TOML file. Errors never quote its lines, which may contain a password.
+fn read_settings(path: &Path) -> Result<Settings> {
+    let error = |text: &str| CliError::usage(format!("settings in {}: {text}", path.display()));
+    let text =
+        fs::read_to_string(path).map_err(|e| error(&format!("the file cannot be read: {e}")))?;
+    let mut table = text.parse::<toml::Table>().map_err(|e| {
+        let before = &text.as_bytes()[..e.span().map_or(0, |span| span.start)];
+        let line = before.split(|b| *b == b'\n').count();
+        error(&format!("invalid TOML in line {line}: {}", e.message()))
+    })?;
+    let settings = table.remove("streamlane").unwrap_or(table.into());
+    Settings::deserialize(settings).map_err(|e| error(e.message()))
+}
+
+/// Parses a number of bytes, such as `4096` or `256MiB`.
+pub(crate) fn parse_size(text: &str) -> std::result::Result<u64, &'static str> {
+    let bytes = text
+        .parse()
+        .ok()
+        .map(|size: bytesize::ByteSize| size.as_u64());
+    bytes
+        .filter(|n| *n > 0)
+        .ok_or("expected a size, such as 4096 or 256MiB")
 }
 
 /// Parses `NAME=VALUE`.

@@ -188,7 +188,7 @@ pub(crate) struct Show {
 /// `--to everyone` publishes it to the topic, so consumers that have already
 /// processed it receive it too. Each dead letter is replayed at most once.
 ///
-/// `--to everyone` fails once a consumer's backlog reaches half of MaxLen. Repeat
+/// `--to everyone` fails once a consumer's backlog reaches half of max_len. Repeat
 /// the command after the consumer has caught up.
 ///
 /// JSON output: one object with "replayed", "already_replayed", "malformed",

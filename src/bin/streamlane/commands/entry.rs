@@ -13,7 +13,7 @@ use crate::{
 ///   streamlane entry orders 3 1726000000000-0
 ///   streamlane entry orders 3 1726000000000-0 --raw > body
 ///
-/// An external payload (ClaimCheck) is fetched regardless of its size.
+/// An external payload (claim_check_above) is fetched regardless of its size.
 ///
 /// Exits with status 1 if the entry or its payload is missing.
 ///

@@ -121,7 +121,7 @@ impl Publish {
         topic.wait_for_fsync |= self.wait_for_fsync;
         topic.co_locate_partitions &= !recorded.is_spread;
         // The name of a custom partitioner is enough for keyless messages and explicit partitions.
-        topic.partitioner = recorded.partitioner.unwrap_or(topic.partitioner);
+        topic.partitioner_name = recorded.partitioner.unwrap_or(topic.partitioner_name);
         if topic != settings.topic(&self.topic) {
             streams = Streams::open(settings.with_topic(&self.topic, topic))?;
         }

@@ -35,8 +35,7 @@ const MAX_RECENT: usize = 1000;
 /// consumers. Messages of a partition are in order, and partitions are merged by
 /// timestamp.
 ///
-/// External payloads (ClaimCheck) are fetched. Expired payloads are shown as
-/// missing.
+/// External payloads are fetched. Expired payloads are shown as missing.
 ///
 /// JSON output: one line per message, as for `entry`. Only entries of existing
 /// streams have "fields".

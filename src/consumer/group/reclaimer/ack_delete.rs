@@ -1,4 +1,4 @@
-//! `AckDelete`: deletes the entries that all consumers of the topic have processed.
+//! `ack_delete`: deletes the entries that all consumers of the topic have processed.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
@@ -68,8 +68,8 @@ impl AckDeleter {
                 group.set_deletes_on_ack(false);
                 log::warn_throttled!(
                     self.discovery_throttle,
-                    "AckDelete deletes nothing because the scan for other consumers failed: {e} \
-                     (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set AckDelete to None{suppressed}",
+                    "ack_delete deletes nothing because the scan for other consumers failed: {e} \
+                     (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set ack_delete to None{suppressed}",
                     group.env.topic,
                     group.env.name
                 );
@@ -116,8 +116,8 @@ impl AckDeleter {
         if let Some(other) = other {
             log::warn_throttled!(
                 self.discovery_throttle,
-                "AckDelete Immediate acts as AllGroups because the topic has another consumer \
-                 (event=ack_delete_deferred topic={} consumer={} other={}); set AckDelete to AllGroups, or \
+                "ack_delete Immediate acts as all_groups because the topic has another consumer \
+                 (event=ack_delete_deferred topic={} consumer={} other={}); set ack_delete to all_groups, or \
                  remove an unused consumer with `streamlane consumers delete`{suppressed}",
                 group.env.topic,
                 group.env.name,
@@ -162,7 +162,7 @@ impl AckDeleter {
                 if self.blocked_rounds > BLOCKED_WARNING_THRESHOLD {
                     log::warn_throttled!(
                         self.blocked_throttle,
-                        "cannot delete acknowledged messages (AckDelete AllGroups), so the \
+                        "cannot delete acknowledged messages (ack_delete all_groups), so the \
                          stream keeps growing: {reason} (event=ack_delete_blocked {} key={}){suppressed}",
                         client,
                         stream.escape_ascii()

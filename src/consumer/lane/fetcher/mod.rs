@@ -138,7 +138,7 @@ impl Fetcher {
         self.fetch_size.count().min(self.max_count)
     }
 
-    /// Returns the `BLOCK` timeout for new entries, or `None` under `ReadMode::Poll`.
+    /// Returns the `BLOCK` timeout for new entries, or `None` with `poll_interval`.
     pub(super) fn block_timeout(&self) -> Option<Duration> {
         self.env
             .block()
@@ -154,7 +154,7 @@ impl Fetcher {
             .env
             .block()
             .unwrap_or_default()
-            .min(self.env.settings.read_slack)
+            .min(self.env.settings.read_timeout)
             / 10;
         let max_ms = (max.as_millis() as u64).min(MAX_JITTER_MS);
         self.block_jitter = Duration::from_millis(fastrand::u64(..=max_ms));
@@ -189,7 +189,7 @@ impl Fetcher {
         } else {
             resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
         }
-        let sent = (self.io.connection("read")?).send(&self.out, self.env.settings.read_slack);
+        let sent = (self.io.connection("read")?).send(&self.out, self.env.settings.read_timeout);
         sent.map_err(|e| self.with_context(e))?;
         self.requested = count;
         self.io.set_outstanding(true);
@@ -317,7 +317,7 @@ impl Fetcher {
             if size > self.env.max_entry_bytes + FRAMING {
                 let description = format!(
                     "the entry after {} is {size} bytes or more, over the limit of {} \
-                     (raise MaxMessageBytes, or delete the entry)",
+                     (raise max_message_bytes, or delete the entry)",
                     self.cursor, self.env.max_entry_bytes
                 );
                 return Err(self.with_context(Error::new(

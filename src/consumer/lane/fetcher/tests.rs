@@ -57,7 +57,9 @@ fn read(entries: &[(StreamId, Reply)], args: &[Vec<u8>]) -> Reply {
 
 fn settings() -> ConsumerSettings {
     let settings = ConsumerSettings::new("t").batch_bytes(64 * 1024);
-    settings.block(Duration::from_millis(10)).read_slack(LONG)
+    settings
+        .block_timeout(Duration::from_millis(10))
+        .read_timeout(LONG)
 }
 
 /// A fetcher and the batch that it fills.
@@ -224,7 +226,7 @@ fn oversized_entry_error_names_previous_id() {
         let text = e.to_string();
         for part in [
             "after 5-0",
-            "MaxMessageBytes",
+            "max_message_bytes",
             &limit.to_string(),
             &stub.addr().to_string(),
         ] {
@@ -349,8 +351,8 @@ fn pipelined_read_gets_full_block_timeout() {
     })
     .unwrap();
     let slow = settings()
-        .block(LONG)
-        .read_slack(Duration::from_millis(200));
+        .block_timeout(LONG)
+        .read_timeout(Duration::from_millis(200));
     let mut r = fetcher(&stub, slow.batch_bytes(4 * MB as u32));
     r.batch.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
     r.fetcher.io.connect().unwrap();
@@ -376,7 +378,7 @@ fn missing_or_truncated_reply_error_names_key() {
         _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = fetcher(&stub, settings().read_slack(Duration::from_millis(200)));
+    let mut r = fetcher(&stub, settings().read_timeout(Duration::from_millis(200)));
     for kind in [ErrorKind::Timeout, ErrorKind::Io] {
         let e = read_once(&mut r).unwrap_err();
         assert_eq!((e.kind(), e.key()), (kind, Some("s")), "{e}");

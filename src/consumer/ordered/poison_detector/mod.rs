@@ -172,7 +172,7 @@ impl PoisonDetector {
     pub(super) fn before_read(&mut self, now: Instant) {
         self.phase = match self.phase {
             PoisonPhase::Isolating(0) => PoisonPhase::SyncCommit(
-                now + self.env.settings.persist_interval * SYNC_COMMIT_INTERVALS,
+                now + self.env.settings.commit_interval * SYNC_COMMIT_INTERVALS,
             ),
             PoisonPhase::SyncCommit(until) if now >= until => PoisonPhase::Normal,
             phase => phase,

@@ -6,7 +6,7 @@ use proptest::{collection::btree_set, prelude::*};
 
 use super::*;
 use crate::{
-    config::{ConsumerSettings, Persist},
+    config::{Commit, ConsumerSettings},
     runtime::clock,
 };
 
@@ -107,7 +107,7 @@ fn admission_depends_on_stored_count() {
 
 #[test]
 fn disabled_detector_never_counts() {
-    let none = ConsumerSettings::new("t").persist(Persist::None);
+    let none = ConsumerSettings::new("t").commit(Commit::Never);
     for env in [env(0, 2), env_with(none)] {
         let mut lane = PoisonDetector::new(env);
         lane.invalidate();
@@ -259,7 +259,7 @@ impl CrashLoop {
         let now = clock::now();
         loop {
             if !lane.is_normal() {
-                let over = lane.env.settings.persist_interval * SYNC_COMMIT_INTERVALS
+                let over = lane.env.settings.commit_interval * SYNC_COMMIT_INTERVALS
                     + Duration::from_secs(1);
                 lane.before_read(if sync_phase > self.sync_phase {
                     now + over

@@ -45,7 +45,7 @@ const DIAGNOSTICS_EVERY: u32 = 10;
 pub(crate) const MAX_PARTITIONS_PER_COMMIT: usize = 8;
 
 /// The metadata field with the number of partitions the consumer has seen. Partitions added later
-/// are read from the beginning, regardless of `StartFrom`.
+/// are read from the beginning, regardless of `start_from`.
 pub(crate) const KNOWN_PARTITIONS_FIELD: &str = "partitions";
 
 /// The position hashes of one consumer.

@@ -122,7 +122,7 @@ pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthConte
     let mut o = Ownership {
         topic: "orders".into(),
         consumer: "billing".into(),
-        mode: Instances::Lease,
+        mode: Assignment::Lease,
         me: None,
         lease_state: LeaseState::Held,
         owned: vec![0],
@@ -241,7 +241,7 @@ pub(super) fn lane_cases() -> Vec<Row> {
         ),
         (
             vec![with(Blocked, |p| {
-                p.thresholds.unhealthy_block = Duration::ZERO;
+                p.thresholds.unhealthy_blocked = Duration::ZERO;
             })],
             one(),
             Unhealthy,
@@ -466,7 +466,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (stalls(300_001), one(), Degraded, Rule::Stalled),
         (
             vec![with(Running, |p| {
-                p.thresholds.stalled_after = Duration::ZERO;
+                p.thresholds.degraded_stalled = Duration::ZERO;
                 p.handler_elapsed = Some(s(day));
             })],
             one(),

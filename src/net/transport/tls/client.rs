@@ -27,16 +27,18 @@ pub(crate) fn check_tls_options(options: &TlsOptions) -> Result<()> {
 /// Reads the certificate files on every call, so that they can be renewed.
 pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientConnection, String> {
     let name = options.server_name.as_deref().unwrap_or(host);
-    let name = ServerName::try_from(name.to_owned()).map_err(|_| {
-        format!("Streams:Tls:ServerName: {name:?} is not a host name or IP address")
-    })?;
+    let name = ServerName::try_from(name.to_owned())
+        .map_err(|_| format!("sslHost: {name:?} is not a host name or IP address"))?;
     let provider = CryptoProvider::get_default().cloned();
     #[allow(
         deprecated,
         reason = "applications can install a post-quantum provider"
     )]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
-    let configured = options.ca.as_ref().map(|ca| load_certificates("Ca", ca));
+    let configured = options
+        .ca
+        .as_ref()
+        .map(|ca| load_certificates("tls_ca", ca));
     let configured = configured.transpose()?.unwrap_or_default();
     let roots = (options.ca.as_ref()).map_or_else(system_roots, |ca| to_roots(ca, &configured))?;
     let verifier = Verifier::new(roots, configured, Arc::clone(&provider))?;
@@ -48,14 +50,13 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
     let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
-            let chain = load_certificates("Certificate", certificate)?;
+            let chain = load_certificates("tls_certificate", certificate)?;
             // Parser errors can quote their input, so they are discarded.
-            let key = PrivateKeyDer::from_pem_slice(&read("Key", key)?).map_err(|_| {
-                format!("Streams:Tls:Key: {key} has no unencrypted PEM private key")
-            })?;
+            let key = PrivateKeyDer::from_pem_slice(&read("tls_key", key)?)
+                .map_err(|_| format!("tls_key: {key} has no unencrypted PEM private key"))?;
             builder
                 .with_client_auth_cert(chain, key)
-                .map_err(|e| format!("Streams:Tls:Key cannot be used with Tls:Certificate: {e}"))?
+                .map_err(|e| format!("tls_key cannot be used with tls_certificate: {e}"))?
         }
     };
     config.resumption = Resumption::disabled();
@@ -71,8 +72,7 @@ fn system_roots() -> Result<Arc<RootCertStore>, String> {
     });
     if roots.is_empty() {
         return Err(
-            "the system has no root certificates; install ca-certificates or set Tls:Ca (--cacert)"
-                .into(),
+            "the system has no root certificates; install ca-certificates or set tls_ca".into(),
         );
     }
     Ok(Arc::clone(roots))
@@ -85,7 +85,7 @@ fn to_roots(
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() {
-        return Err(format!("Streams:Tls:Ca: {ca} has no valid certificate"));
+        return Err(format!("tls_ca: {ca} has no valid certificate"));
     }
     Ok(Arc::new(roots))
 }
@@ -93,12 +93,12 @@ fn to_roots(
 fn load_certificates(key: &str, pem: &PemSource) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(key, pem)?).collect();
     let chain = parsed.ok().filter(|chain| !chain.is_empty());
-    chain.ok_or_else(|| format!("Streams:Tls:{key}: {pem} has no PEM certificate"))
+    chain.ok_or_else(|| format!("{key}: {pem} has no PEM certificate"))
 }
 
 fn read(key: &str, pem: &PemSource) -> Result<Vec<u8>, String> {
     let bytes = pem.path().map_or_else(|| Ok(pem.reveal().into()), fs::read);
-    bytes.map_err(|e| format!("Streams:Tls:{key}: cannot read {pem}: {e}"))
+    bytes.map_err(|e| format!("{key}: cannot read {pem}: {e}"))
 }
 
 /// Names the cause of a TLS failure and its remedy.
@@ -114,11 +114,11 @@ pub(super) fn describe(e: &rustls::Error) -> String {
         ),
         InvalidCertificate(Invalid::NotValidForName | Invalid::NotValidForNameContext { .. }) => (
             "the server's certificate is for a different name",
-            "connect by a name in its subjectAltName, or set Tls:ServerName (--sni)",
+            "connect by a name in its subjectAltName, or set sslHost in the URL",
         ),
         InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => (
             "the server's certificate is from an unknown CA",
-            "set Tls:Ca (--cacert) to the certificate of its CA",
+            "set tls_ca to the certificate of its CA",
         ),
         InvalidCertificate(Invalid::NotValidYet | Invalid::NotValidYetContext { .. }) => (
             "the server's certificate is not valid yet",
@@ -127,11 +127,11 @@ pub(super) fn describe(e: &rustls::Error) -> String {
         InvalidCertificate(_) => (
             "the server's certificate is not a usable server certificate",
             "issue an X.509 v3 certificate with subjectAltName, serverAuth and CA:FALSE; if it is \
-             self-signed, add this exact certificate to Tls:Ca (--cacert)",
+             self-signed, add this exact certificate to tls_ca",
         ),
         AlertReceived(Alert::CertificateRequired) => (
             "the server requires a client certificate",
-            "set Tls:Certificate and Tls:Key (--cert and --cert-key)",
+            "set tls_certificate and tls_key",
         ),
         AlertReceived(
             Alert::UnknownCA
@@ -142,12 +142,12 @@ pub(super) fn describe(e: &rustls::Error) -> String {
             | Alert::DecryptError,
         ) => (
             "the server rejected the client certificate",
-            "check the CA and expiry of Tls:Certificate",
+            "check the CA and expiry of tls_certificate",
         ),
         // TLS 1.2 has no separate alert for a missing client certificate.
         AlertReceived(Alert::HandshakeFailure) => (
             "the server requires a client certificate or other ciphers",
-            "check Tls:Certificate and the server's tls-ciphers",
+            "check tls_certificate and the server's tls-ciphers",
         ),
         InvalidMessage(_) => ("the server's reply is not TLS", PLAINTEXT_HINT),
         _ => return format!("TLS error: {e}"),

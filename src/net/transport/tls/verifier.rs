@@ -14,7 +14,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-/// The standard verifier, except that a certificate from `Tls:Ca` needs no issuer and may be a CA.
+/// The standard verifier, except that a certificate from `tls_ca` needs no issuer and may be a CA.
 #[derive(Debug)]
 pub(super) struct Verifier {
     standard: Arc<WebPkiServerVerifier>,
@@ -29,7 +29,7 @@ impl Verifier {
     ) -> Result<Self, String> {
         let standard = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
         Ok(Self {
-            standard: standard.map_err(|e| format!("Streams:Tls:Ca: {e}"))?,
+            standard: standard.map_err(|e| format!("tls_ca: {e}"))?,
             configured,
         })
     }

@@ -1,9 +1,9 @@
-//! Deleting acknowledged entries (`AckDelete`).
+//! Deleting acknowledged entries (`ack_delete`).
 
 use std::{thread, time::Duration};
 
 use streamlane::{
-    config::{AckDelete, Delivery, Persist, StartFrom},
+    config::{AckDelete, Commit, Delivery, StartFrom},
     testing::Reply,
     *,
 };
@@ -23,7 +23,7 @@ fn ack_delete_immediate_requires_sole_consumer() {
     // The conflict is rejected whichever consumer starts first.
     let other = streams.consumer("deleting").name("other");
     let e = recording(other, &seen).start().unwrap_err();
-    assert!(e.to_string().contains("AckDelete Immediate"), "{e}");
+    assert!(e.to_string().contains("ack_delete Immediate"), "{e}");
     let read = open(&server.url(), "read", 1);
     let _other = recording(read.consumer("read").name("other"), &seen)
         .start()
@@ -50,7 +50,7 @@ fn ack_delete_runs_after_slowest_consumer_catches_up() {
     let reader = streams
         .consumer("quiet-end")
         .name("slow")
-        .persist_interval(SHORT);
+        .commit_interval(SHORT);
     let reader = recording(reader, &slow).start().unwrap();
     reader.pause();
     publish(&streams, "quiet-end", 0..20);
@@ -76,7 +76,7 @@ fn consumer_blocking_ack_delete_is_logged() {
     let uncommitted = streams
         .consumer("in-the-way")
         .name("forgetful")
-        .persist(Persist::None);
+        .commit(Commit::Never);
     let uncommitted = uncommitted.start_from(StartFrom::Now);
     let _uncommitted = recording(uncommitted, &Seen::default()).start().unwrap();
     let deleting = worker(&streams, "in-the-way").ack_delete(AckDelete::AllGroups);
@@ -87,7 +87,7 @@ fn consumer_blocking_ack_delete_is_logged() {
         let warnings = warned("topic=in-the-way consumer=c");
         warnings
             .iter()
-            .any(|l| l.contains("forgetful") && l.contains("AllGroups"))
+            .any(|l| l.contains("forgetful") && l.contains("all_groups"))
     });
 }
 

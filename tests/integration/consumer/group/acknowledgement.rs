@@ -204,7 +204,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
         }
     };
     let consumer = worker(&streams, "lane-restart")
-        .on_error(config::OnError::BestEffort)
+        .on_error(config::OnError::Skip)
         .handler(handle)
         .start()
         .unwrap();
@@ -242,7 +242,7 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
             Ok(())
         }
     };
-    let worker = worker(&streams, topic).persist_interval(SHORT);
+    let worker = worker(&streams, topic).commit_interval(SHORT);
     let consumer = worker.handler(handle).start().unwrap();
     let id = publish_to(&streams, topic, 0, &["held"])[0].to_string();
     begun.wait_for(1);
@@ -422,7 +422,7 @@ fn processed_entries_are_acknowledged_when_heartbeat_expires() {
         testing::eventually(WAIT_TIMEOUT, || m.body() != b"2" || is_expired.is_on());
         false
     });
-    let builder = member(&streams, topic).persist_interval(HOUR);
+    let builder = member(&streams, topic).commit_interval(HOUR);
     let consumer = builder.handler(handler).start().unwrap();
     seen.wait_for(3);
     // Renewals need HGETALL, but acknowledgements do not.

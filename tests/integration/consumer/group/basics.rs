@@ -1,4 +1,4 @@
-//! Basic behaviour of the `WorkQueue` and `LeasedQueue` delivery modes.
+//! Basic behaviour of the `work_queue` and `leased_queue` delivery modes.
 
 use std::time::Duration;
 
@@ -107,7 +107,7 @@ fn new_group_receives_backlog_in_order() {
         let builder = streams.consumer("group-backlog").name(format!("c-{round}"));
         let builder = builder
             .delivery(delivery)
-            .block(SHORT)
+            .block_timeout(SHORT)
             .batch_size(1 + round as u32 % 13);
         let consumer = recording(builder, &seen).start().unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -159,9 +159,9 @@ fn zero_block_time_is_rejected() {
         let builder = streams
             .consumer("zero-block")
             .delivery(delivery)
-            .block(Duration::ZERO);
+            .block_timeout(Duration::ZERO);
         let e = recording(builder, &Seen::default()).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config);
-        assert!(e.to_string().contains("BlockMs"), "{e}");
+        assert!(e.to_string().contains("block_timeout"), "{e}");
     }
 }

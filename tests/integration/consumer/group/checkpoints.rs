@@ -79,7 +79,7 @@ fn group_checkpoint_never_moves_backwards() {
         });
         let builder = worker(streams, "monotonic")
             .batch_size(7)
-            .persist_interval(TICK);
+            .commit_interval(TICK);
         builder.handler(uneven).start().unwrap()
     });
     consumers.iter().for_each(wait_until_running);

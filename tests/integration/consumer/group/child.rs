@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    config::Delivery,
+    config::{Delivery, OnError},
     testing::{PrivateServer, eventually},
     *,
 };
@@ -125,9 +125,9 @@ fn entry() {
         let line = format!("{} {} {line}\n", process::id(), now_ns() / 1_000_000);
         (&lines).write_all(line.as_bytes()).unwrap();
     });
-    let streams = settings(&job.url, &job.topic, job.partitions).pod_name(&*job.pod);
+    let streams = settings(&job.url, &job.topic, job.partitions).instance_name(&*job.pod);
     let streams = Streams::open(streams).unwrap();
-    let mut builder = streams.consumer(&*job.topic).name("c").block(SHORT);
+    let mut builder = streams.consumer(&*job.topic).name("c").block_timeout(SHORT);
     builder = builder.delivery(if job.leased {
         Delivery::LeasedQueue
     } else {
@@ -140,7 +140,11 @@ fn entry() {
         builder = builder.claim_idle(idle).claim_interval(interval);
     }
     if let Some(attempts) = job.retries {
-        builder = builder.retry(attempts).retry_delays(SHORT, SHORT);
+        builder = builder
+            .on_error(OnError::Retry)
+            .retries(attempts)
+            .retry_backoff(SHORT)
+            .retry_backoff_max(SHORT);
     }
     if let Some(workers) = job.concurrency {
         builder = builder.concurrency(workers);

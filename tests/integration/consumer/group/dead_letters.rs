@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use streamlane::{admin::dead_letters::DeadLetterReason, *};
+use streamlane::{admin::dead_letters::DeadLetterReason, config::OnError, *};
 
 use crate::support::{queue::*, *};
 
@@ -15,7 +15,8 @@ fn delivery_count_comes_from_server() {
     set_delivery_count(&server, "server-count", "7");
     let seen = Seen::default();
     let builder = worker(&streams, "server-count")
-        .retry(0)
+        .on_error(OnError::Retry)
+        .retries(0)
         .claim_idle(ms(100))
         .claim_interval(ms(50));
     let _consumer = builder
@@ -182,7 +183,8 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
         }
     };
     let consumer = worker(&streams, "many-fields")
-        .retry(3)
+        .on_error(OnError::Retry)
+        .retries(3)
         .handler(handle)
         .start()
         .unwrap();

@@ -10,7 +10,10 @@ use std::{
 };
 
 use streamlane::{
-    admin::dead_letters::DeadLetterReason, config::Delivery, testing::PrivateServer, *,
+    admin::dead_letters::DeadLetterReason,
+    config::{Delivery, OnError},
+    testing::PrivateServer,
+    *,
 };
 
 use super::child::ChildConfig;
@@ -226,7 +229,7 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
         victim.kill();
     }
     let rest = cases.each_ref().map(|(topic, url, leased)| {
-        let streams = settings(url, topic, 1).pod_name("other");
+        let streams = settings(url, topic, 1).instance_name("other");
         let streams = Streams::open(streams).unwrap();
         let seen = Seen::default();
         let builder = member(&streams, topic).delivery(if *leased {
@@ -287,7 +290,11 @@ fn crashes_do_not_consume_retries() {
     // All three retries are still available.
     let seen = Seen::default();
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(3).retry_delays(SHORT, SHORT);
+    let builder = member(&streams, topic)
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT);
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(m.attempt());
         Err("no such account".into())

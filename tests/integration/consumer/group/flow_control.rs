@@ -29,7 +29,7 @@ fn drain_waits_for_read_in_progress() {
     let streams = open(&server.url(), "drain-read", 2);
     for round in 0..20 {
         let seen = Seen::default();
-        let builder = worker(&streams, "drain-read").block(ms(300));
+        let builder = worker(&streams, "drain-read").block_timeout(ms(300));
         let consumer = recording(builder, &seen).start().unwrap();
         if round % 2 == 0 {
             wait_until_running(&consumer); // Odd rounds drain during startup.

@@ -376,7 +376,7 @@ fn trim_during_delayed_read_reply_is_counted() {
     let relay = Relay::to(&server).unwrap();
     let topic = "on-its-way";
     let proxied = open(&relay.url(), topic, 1);
-    let member = Member::start(worker(&proxied, topic).block(WAIT_TIMEOUT), || ());
+    let member = Member::start(worker(&proxied, topic).block_timeout(WAIT_TIMEOUT), || ());
     wait_until_running(&member.consumer);
     wait_until_lanes_block(&server, topic, 2);
     for way in [Direction::Requests, Direction::Replies] {

@@ -1,4 +1,4 @@
-//! Ordering, rebalancing and fencing in `LeasedQueue` mode.
+//! Ordering, rebalancing and fencing in `leased_queue` mode.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ fn leased_queue_rebalances_on_join() {
         let builder = builder
             .lease_ttl(ms(3000))
             .lease_renew(ms(200))
-            .block(SHORT);
+            .block_timeout(SHORT);
         (
             builder
                 .handler(recording_handler(seen, |_| false))
@@ -113,7 +113,7 @@ fn disconnected_member_is_cancelled_and_fenced() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let join = |url: &str, pod: &str, seen: &Seen<String>| {
-        let streams = Streams::open(settings(url, "fenced-member", 1).pod_name(pod)).unwrap();
+        let streams = Streams::open(settings(url, "fenced-member", 1).instance_name(pod)).unwrap();
         let calls = seen.clone();
         let builder = worker(&streams, "fenced-member")
             .lease_ttl(ms(1000))

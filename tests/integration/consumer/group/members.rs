@@ -122,7 +122,7 @@ fn duplicate_member_in_one_process_is_rejected() {
     let _first = recording(member(&one, topic), &seen).start().unwrap();
     let e = recording(member(&other, topic), &seen).start().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
-    assert!(e.to_string().contains("PodName"), "{e}");
+    assert!(e.to_string().contains("instance_name"), "{e}");
 }
 
 /// Uses the default heartbeat TTL of 30 s, which the takeover must not wait for.
@@ -187,7 +187,7 @@ fn new_member_is_not_treated_as_dead() {
     let (topic, partitions) = ("just-come", 32);
     // Slow down this member's reclaim pass, so that its member list becomes stale.
     let relay = Relay::to(&server).unwrap();
-    let settings = settings(&relay.url(), topic, partitions).pod_name("looks");
+    let settings = settings(&relay.url(), topic, partitions).instance_name("looks");
     let reclaiming = Streams::open(settings).unwrap();
     let seen = Seen::default();
     let worker = |streams: &Streams| worker(streams, topic).claim_interval(SHORT);

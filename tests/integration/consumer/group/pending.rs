@@ -326,9 +326,9 @@ fn zero_claim_idle_or_interval_is_rejected() {
     };
     let builder = || worker(&streams, "pending-zero");
     let e = refused(builder().claim_idle(Duration::ZERO));
-    assert!(e.contains("Claim:IdleMs") && e.contains("100"), "{e}");
+    assert!(e.contains("claim_idle") && e.contains("100"), "{e}");
     let e = refused(builder().claim_interval(Duration::ZERO));
-    assert!(e.contains("Claim:IntervalMs") && e.contains("50"), "{e}");
+    assert!(e.contains("claim_interval") && e.contains("50"), "{e}");
 }
 
 #[test]
@@ -410,7 +410,7 @@ fn in_flight_entry_is_protected_without_claim_scan() {
         let builder = worker(&streams, "no-claim-scan").claim_idle(ms(idle));
         let e = recording(builder, &Seen::default()).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config);
-        assert!(e.to_string().contains("Claim:IdleMs"), "{e}");
+        assert!(e.to_string().contains("claim_idle"), "{e}");
     }
     let seen = Seen::default();
     let join = |pod: &str, scan_interval: Duration| {

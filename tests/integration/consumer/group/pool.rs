@@ -30,7 +30,7 @@ fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
             entry.enter(m).map(|()| record.push(body_text(m)))
         });
         // Due retries must not wait for a blocking read to end.
-        let consumer = builder.block(LONG_BLOCK).start().unwrap();
+        let consumer = builder.block_timeout(LONG_BLOCK).start().unwrap();
         wait_until_running(&consumer);
         for n in 0..60 {
             publish_to(&streams, topic, n % partitions, &[&n.to_string()]);
@@ -107,7 +107,7 @@ fn fast_handlers_keep_large_reads() {
     for kind in ["lane", "pool", "batches"] {
         let (server, streams, _) = topic_with_messages("fast-jobs", 0);
         add_many(&server, &stream_key("fast-jobs", 0), 0..5000);
-        let builder = worker(&streams, "fast-jobs").block(LONG_BLOCK);
+        let builder = worker(&streams, "fast-jobs").block_timeout(LONG_BLOCK);
         let builder = match kind {
             "lane" => builder.handler(|_| Ok(())),
             "pool" => builder.concurrency(4).handler(|_| Ok(())),
@@ -248,7 +248,7 @@ fn invalid_combinations_are_refused_with_the_fix() {
         ),
         (start(pool().concurrency(0)), "1 to 1024"),
         (start(pool().max_in_flight(1)), "remove one"),
-        (start(pool().on_assigned(|_| {})), "use LeasedQueue"),
+        (start(pool().on_assigned(|_| {})), "use leased_queue"),
         (pool().start_polling().unwrap_err(), "set a handler"),
     ] {
         assert!(

@@ -10,7 +10,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Delivery, Persist},
+    config::{Commit, Delivery},
     consumer::{ConsumerBuilder, LaneState},
     testing::{Direction, Fault, Relay, Reply},
     *,
@@ -42,7 +42,7 @@ fn read_reply_later_than_block_time_is_tolerated() {
         })
     });
     let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
-    let builder = member(&streams, topic).block(ms(500));
+    let builder = member(&streams, topic).block_timeout(ms(500));
     let consumer = recording(builder, &seen).start().unwrap();
     wait_until_running(&consumer);
     thread::sleep(ms(1500));
@@ -61,7 +61,7 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let relay = Relay::to(&server).unwrap();
     let (seen, streams) = (Seen::default(), open(&relay.url(), topic, 1));
     // The claim idle time is five minutes, so reclaiming plays no part here.
-    let builder = worker(&streams, topic).block(ms(5000));
+    let builder = worker(&streams, topic).block_timeout(ms(5000));
     let consumer = recording(builder, &seen).start().unwrap();
     let direct = open(&server.url(), topic, 1);
     publish(&direct, topic, 0..1);
@@ -95,15 +95,16 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
     let (held, all) = (Arc::new(AtomicBool::new(false)), seen.clone());
     let hold = Arc::clone(&held);
-    let consumer = member(&streams, topic)
-        .block(ms(5000))
-        .handler(move |m: &Message<'_>| {
-            all.push(body_text(m));
-            while hold.load(SeqCst) {
-                thread::sleep(ms(2));
-            }
-            Ok(())
-        });
+    let consumer =
+        member(&streams, topic)
+            .block_timeout(ms(5000))
+            .handler(move |m: &Message<'_>| {
+                all.push(body_text(m));
+                while hold.load(SeqCst) {
+                    thread::sleep(ms(2));
+                }
+                Ok(())
+            });
     let consumer = consumer.start().unwrap();
     let loss_logs = || {
         let mut lines = warned(&stream_key(topic, 0));
@@ -193,7 +194,9 @@ fn blocked_reader_recovers_from_stream_removal() {
             let topic = &format!("{case}-{delivery:?}");
             let key = stream_key(topic, 0);
             let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
-            let builder = member(&streams, topic).delivery(delivery).block(ms(1000));
+            let builder = member(&streams, topic)
+                .delivery(delivery)
+                .block_timeout(ms(1000));
             let consumer = recording(builder, &seen).start().unwrap();
             publish(&streams, topic, 0..1);
             seen.wait_for(1);
@@ -328,7 +331,7 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     assert_eq!(pending_count(&server, &stream_key(topic, 0)), 3);
 
     let seen = Seen::default();
-    let builder = worker(&streams, topic).block(ms(1000));
+    let builder = worker(&streams, topic).block_timeout(ms(1000));
     let begun = Instant::now();
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(3), numbers(0..3));
@@ -384,7 +387,7 @@ fn entries_of_lost_reply_precede_new_ones() {
         let streams = open(&relay.url(), &topic, 1);
         let seen = Seen::default();
         let builder = worker(&streams, &topic).delivery(delivery);
-        let builder = builder.block(4 * SECOND).read_slack(2 * SECOND);
+        let builder = builder.block_timeout(4 * SECOND).read_timeout(2 * SECOND);
         let consumer = recording(builder, &seen).start().unwrap();
         wait_until_running(&consumer);
         let publisher = open(&server.url(), &topic, 1);
@@ -418,7 +421,7 @@ fn scripts_are_reloaded_after_script_flush() {
         ("no-scripts-b", leased_worker),
         ("no-scripts-c", |streams, topic| {
             let builder = streams.consumer(topic).name("c");
-            builder.persist(Persist::SyncBatch)
+            builder.commit(Commit::Batch)
         }),
     ] {
         let streams = open(&server.url(), topic, 1);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use streamlane::config::OnError;
 use streamlane::*;
 
 use crate::support::{queue::*, *};
@@ -21,7 +22,9 @@ fn large_body_reaches_every_group_and_replay() {
         .unwrap()
         .stop();
     let (seen, late) = (Seen::default(), Seen::default());
-    let builder = worker(&streams, "large-body").retry(0);
+    let builder = worker(&streams, "large-body")
+        .on_error(OnError::Retry)
+        .retries(0);
     let consumer = builder.handler(recording_handler(&seen, |m| m.body().starts_with(b"1")));
     let consumer = consumer.start().unwrap();
     publish_to(&streams, "large-body", 0, &[&large(0), &large(1)]);
@@ -50,7 +53,9 @@ fn replay_keeps_key_and_headers() {
     let streams = open(&server.url(), "replay-fields", 1);
     let (seen, fixed) = (Seen::default(), Switch::default());
     let broken = fixed.clone();
-    let builder = worker(&streams, "replay-fields").retry(0);
+    let builder = worker(&streams, "replay-fields")
+        .on_error(OnError::Retry)
+        .retries(0);
     let handle = recording_handler(&seen, move |_| !broken.is_on());
     let _consumer = builder.handler(handle).start().unwrap();
     let received = Seen::default();
@@ -104,7 +109,9 @@ fn replay_keeps_key_and_headers() {
 fn failed_replay_writes_nothing() {
     let server = server();
     let streams = open(&server.url(), "replay-atomic", 1);
-    let consumer = worker(&streams, "replay-atomic").retry(0);
+    let consumer = worker(&streams, "replay-atomic")
+        .on_error(OnError::Retry)
+        .retries(0);
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     publish_to(&streams, "replay-atomic", 0, &[&large(0)]);
     let letter = wait_for_dead_letters(&streams, "replay-atomic", 1).remove(0);
@@ -142,8 +149,10 @@ fn dead_letter_is_replayed_to_original_partition() {
     let streams = open(&server.url(), "same-partition", 3);
     let seen = Seen::default();
     let builder = worker(&streams, "same-partition")
-        .retry(1)
-        .retry_delays(TICK, TICK);
+        .on_error(OnError::Retry)
+        .retries(1)
+        .retry_backoff(TICK)
+        .retry_backoff_max(TICK);
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.handler(handle).start().unwrap();
     publish_to(&streams, "same-partition", 2, &["body"]);
@@ -166,7 +175,8 @@ fn failed_replay_keeps_dead_letter() {
     let (seen, fixed) = (Seen::default(), Switch::default());
     let broken = fixed.clone();
     let _consumer = worker(&streams, "replay-fails")
-        .retry(0)
+        .on_error(OnError::Retry)
+        .retries(0)
         .handler(recording_handler(&seen, move |_| !broken.is_on()))
         .start()
         .unwrap();

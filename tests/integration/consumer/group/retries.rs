@@ -24,8 +24,11 @@ fn failing_retries_do_not_delay_other_messages() {
     let topic = "retries-many";
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(3).retry_jitter(0);
-    let builder = builder.retry_delays(PAUSE, PAUSE * 2);
+    let builder = member(&streams, topic)
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_jitter(0);
+    let builder = builder.retry_backoff(PAUSE).retry_backoff_max(PAUSE * 2);
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((body_text(m), m.attempt(), Instant::now()));
         match body_text(m).split_once(' ') {
@@ -91,7 +94,11 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
     let ids = publish_to(&streams, topic, 0, &["x"]);
     orphan(&server, &stream_key(topic, 0), 1);
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
+    let builder = member(&streams, topic)
+        .on_error(OnError::Retry)
+        .retries(2)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT);
     let builder = builder.claim_idle(ms(300)).claim_interval(ms(50));
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((m.attempt(), m.id(), m.partition()));
@@ -204,8 +211,10 @@ fn retry_due_time_uses_server_clock() {
     let hour = Duration::from_hours(1);
     let seen = Seen::default();
     let builder = worker(&streams, "server-clock")
-        .retry(3)
-        .retry_delays(hour, hour)
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_backoff(hour)
+        .retry_backoff_max(hour)
         .retry_jitter(0);
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.handler(handle).start().unwrap();
@@ -276,8 +285,10 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
         }
     };
     let consumer = worker(&streams, topic)
-        .retry(3)
-        .retry_delays(Duration::from_secs(1), Duration::from_secs(1));
+        .on_error(OnError::Retry)
+        .retries(3)
+        .retry_backoff(Duration::from_secs(1))
+        .retry_backoff_max(Duration::from_secs(1));
     let _consumer = consumer.handler(handle).start().unwrap();
     let mut all = seen.wait_for(2);
     all.sort();
@@ -307,7 +318,10 @@ fn factory_panic_fails_only_retries_of_its_partition() {
             }
         }
     };
-    let consumer = worker(&streams, topic).retry(0).messages(factory);
+    let consumer = worker(&streams, topic)
+        .on_error(OnError::Retry)
+        .retries(0)
+        .messages(factory);
     let consumer = consumer.start().unwrap();
     wait_until("a dead letter", || {
         streams.admin().dead_letters(topic, "c").count().unwrap() == 1
@@ -349,8 +363,10 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
     let builder = match policy {
         // The configured backoff would time the test out, so `RetryAfter` must override it.
         OnError::Retry => builder
-            .retry(1)
-            .retry_delays(2 * WAIT_TIMEOUT, 2 * WAIT_TIMEOUT),
+            .on_error(OnError::Retry)
+            .retries(1)
+            .retry_backoff(2 * WAIT_TIMEOUT)
+            .retry_backoff_max(2 * WAIT_TIMEOUT),
         _ => builder.on_error(policy),
     };
     publish_to(&streams, topic, 0, &["asks", "next"]); // Publish first so that one read returns both.
@@ -417,9 +433,9 @@ fn retry_after_follows_delivery_mode_and_policy() {
     thread::scope(|s| {
         for (delivery, policy, topic) in [
             (WorkQueue, OnError::Retry, "asks-shared-retry"),
-            (WorkQueue, OnError::BestEffort, "asks-shared-best"),
+            (WorkQueue, OnError::Skip, "asks-shared-best"),
             (LeasedQueue, OnError::Retry, "asks-owned-retry"),
-            (LeasedQueue, OnError::BestEffort, "asks-owned-best"),
+            (LeasedQueue, OnError::Skip, "asks-owned-best"),
         ] {
             let server = &server;
             s.spawn(move || check_retry_after(server, delivery, policy, topic));
@@ -448,8 +464,10 @@ fn server_restart_does_not_redeliver_processed_retries(Mode { delivery, .. }: Mo
     });
     let _consumer = worker(&streams, topic)
         .delivery(delivery)
-        .retry(1)
-        .retry_delays(HOUR, HOUR)
+        .on_error(OnError::Retry)
+        .retries(1)
+        .retry_backoff(HOUR)
+        .retry_backoff_max(HOUR)
         .retry_jitter(0)
         .handler(recording_handler(&seen, |m| {
             m.attempt() == 1 || m.body() == b"2"

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, thread, time::Instant};
 
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason},
+    config::OnError,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -91,7 +92,11 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
 
     let seen = Seen::default();
     let given = seen.clone();
-    let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
+    let builder = member(&streams, topic)
+        .on_error(OnError::Retry)
+        .retries(2)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT);
     let consumer = builder.handler(move |m: &Message<'_>| {
         given.push((m.id(), Delivered::of(m)));
         Err("no such account".into())
@@ -159,7 +164,11 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     let topic = "broken-items";
     let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
+    let builder = member(&streams, topic)
+        .on_error(OnError::Retry)
+        .retries(2)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT);
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(body_text(m));
         if body_text(m).starts_with("later") && m.attempt() == 1 {
@@ -306,8 +315,10 @@ fn empty_and_absent_key_stay_distinct() {
     let (seen, fixed) = (Seen::default(), Switch::default());
     let broken = fixed.clone();
     let builder = worker(&streams, "empty-key")
-        .retry(1)
-        .retry_delays(TICK, TICK);
+        .on_error(OnError::Retry)
+        .retries(1)
+        .retry_backoff(TICK)
+        .retry_backoff_max(TICK);
     let handle = recording_handler(&seen, move |_| !broken.is_on());
     let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("empty-key").unwrap();
@@ -398,8 +409,10 @@ fn headers_survive_retry_dead_letter_and_replay() {
     let (seen, fixed) = (Seen::default(), Switch::default());
     let broken = fixed.clone();
     let consumer = worker(&streams, "control-chars")
-        .retry(1)
-        .retry_delays(TICK, TICK);
+        .on_error(OnError::Retry)
+        .retries(1)
+        .retry_backoff(TICK)
+        .retry_backoff_max(TICK);
     let _consumer = consumer
         .handler(recording_handler(&seen, move |m| {
             assert_eq!(m.headers().get(CONTROL).unwrap(), Some(CONTROL.as_bytes()));

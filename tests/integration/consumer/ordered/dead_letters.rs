@@ -10,7 +10,7 @@ use std::{
 
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason},
-    config::{ConsumerSettings, OnError, Persist, StartFrom},
+    config::{Assignment, Commit, ConsumerSettings, OnError, StartFrom},
     consumer::ConsumerBuilder,
     handler::Action,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
@@ -23,8 +23,10 @@ use crate::support::*;
 fn dead_lettering(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
     builder
-        .dead_letter_after(2)
-        .dead_letter_delays(Duration::ZERO, Duration::ZERO)
+        .on_error(OnError::DeadLetter)
+        .retries(2)
+        .retry_backoff(Duration::ZERO)
+        .retry_backoff_max(Duration::ZERO)
 }
 
 fn last_ids(letters: &[DeadLetter]) -> Vec<StreamId> {
@@ -83,13 +85,13 @@ fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
 #[test]
 fn malformed_entry_is_dead_lettered_with_all_fields() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let policy: Configure = |b| b.dead_letter_after(3);
+    let policy: Configure = |b| b.on_error(OnError::DeadLetter).retries(3);
     let hook: Configure = |b| {
         let malformed = |e: &Failure| {
             let e = e.downcast_ref::<Error>()?;
             (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
         };
-        b.on_error(OnError::BestEffort).classify(malformed)
+        b.on_error(OnError::Skip).classify(malformed)
     };
     let server = server();
     for (topic, configure) in [("odd-policy", policy), ("odd-hook", hook)] {
@@ -130,13 +132,13 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             "the last occurrence of a field wins"
         );
     }
-    // Under `BestEffort` without the hook, malformed entries are skipped.
+    // Under `skip` without the hook, malformed entries are skipped.
     let streams = open(&server.url(), "odd-skip", 1);
     drop(streams.publisher("odd-skip").unwrap());
     odd_entries(&server, "odd-skip");
     let consumer = streams
         .consumer("odd-skip")
-        .on_error(OnError::BestEffort)
+        .on_error(OnError::Skip)
         .name("c")
         .handler(|_| Ok(()))
         .start()
@@ -232,11 +234,13 @@ fn dead_letter_commits_position_in_every_persist_mode() {
     let hour = Duration::from_hours(1);
     let cases: [(&str, Configure); 5] = [
         ("async", |b| b),
-        ("batch", |b| b.persist(Persist::SyncBatch)),
-        ("message", |b| b.persist(Persist::SyncMessage)),
-        ("static", |b| b.instance_of(0, 1)),
+        ("batch", |b| b.commit(Commit::Batch)),
+        ("message", |b| b.commit(Commit::Message)),
+        ("static", |b| {
+            b.assignment(Assignment::Static { index: 0, count: 1 })
+        }),
         ("nowhere", |b| {
-            b.persist(Persist::None).start_from(StartFrom::Beginning)
+            b.commit(Commit::Never).start_from(StartFrom::Beginning)
         }),
     ];
     let server = server();
@@ -247,7 +251,7 @@ fn dead_letter_commits_position_in_every_persist_mode() {
         let calls = seen.clone();
         let mut builder = dead_lettering(&streams, topic);
         if topic != "nowhere" {
-            builder = builder.persist_interval(hour);
+            builder = builder.commit_interval(hour);
         }
         let consumer = configure(builder).handler(move |m| {
             calls.push(body_text(m));
@@ -284,7 +288,9 @@ fn lost_reply_does_not_duplicate_dead_letter() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
     let cases: [(&str, Configure); 2] = [
         ("unheard-parks", |b| b),
-        ("unheard-parks-static", |b| b.instance_of(0, 1)),
+        ("unheard-parks-static", |b| {
+            b.assignment(Assignment::Static { index: 0, count: 1 })
+        }),
     ];
     for (topic, configure) in cases {
         let server = server();
@@ -292,10 +298,10 @@ fn lost_reply_does_not_duplicate_dead_letter() {
         let direct = open(&server.url(), topic, 1);
         let ids = publish_to(&direct, topic, 0, &["0", "1", "2"]);
         let streams = open(&relay.url(), topic, 1);
-        let builder = dead_lettering(&streams, topic).block(Duration::from_millis(100));
+        let builder = dead_lettering(&streams, topic).block_timeout(Duration::from_millis(100));
         // Without read-ahead, the write uses the existing, faulty connection.
         let builder = builder
-            .read_slack(Duration::from_millis(500))
+            .read_timeout(Duration::from_millis(500))
             .read_ahead(false);
         let fault = Arc::clone(&relay);
         let consumer = configure(builder).handler(move |m| {
@@ -338,7 +344,8 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         let streams = open(&server.url(), topic, 1);
         publish(&streams, topic, 0..150);
         let consumer = dead_lettering(&streams, topic)
-            .dead_letter_retention(max_len, age)
+            .dead_letters_max_len(max_len)
+            .dead_letters_max_age(age)
             .dead_letters_evict(true);
         let consumer = consumer
             .handler(|_| Err(LedgerDown).or_dead_letter())
@@ -364,7 +371,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         // Only trimming by count is reported as a loss.
         let displaced = consumer.partitions()[0].dead_letters_trimmed as usize;
         assert_eq!(displaced, if max_len == 100 { 300 - kept.len() } else { 0 });
-        let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "MaxLen"]);
+        let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "max_len"]);
         assert_eq!(lines.is_empty(), displaced == 0, "{lines:?}");
     }
 }
@@ -410,10 +417,10 @@ fn dead_letter_logs_and_keys_are_bounded() {
 fn dead_letter_settings_are_applied_and_validated() {
     let (server, _streams, ids) = topic_with_messages("dlq-settings", 1);
     let entry = ConsumerSettings::new("dlq-settings")
-        .consumer("c")
+        .name("c")
         .on_error(OnError::DeadLetter)
-        .dead_letter_attempts(1)
-        .dead_letter_backoff_base(Duration::ZERO);
+        .retries(1)
+        .retry_backoff(Duration::ZERO);
     let settings = settings(&server.url(), "dlq-settings", 1).with_consumer(entry);
     let streams = Streams::open(settings).unwrap();
     let seen = Seen::default();
@@ -425,14 +432,14 @@ fn dead_letter_settings_are_applied_and_validated() {
     assert_eq!(last_ids(&read_dead_letters(&streams, "dlq-settings")), ids);
     let e = streams
         .consumer("dlq-settings")
-        .on_error(OnError::BestEffort)
+        .on_error(OnError::Skip)
         .handler(|_| Ok(()))
         .start()
         .map(drop)
         .unwrap_err();
     let error_text = e.to_string();
     assert!(
-        error_text.contains("Park:Attempts") && error_text.contains("OnError"),
+        error_text.contains("retries") && error_text.contains("on_error"),
         "{error_text}"
     );
 }
@@ -446,7 +453,7 @@ fn gated_consumer(
 ) -> Consumer {
     let (go, calls) = (Arc::clone(go), calls.clone());
     let builder = streams.consumer(topic).name("c");
-    let builder = builder.persist_interval(Duration::from_millis(20));
+    let builder = builder.commit_interval(Duration::from_millis(20));
     let consumer = builder.handler(move |m| {
         calls.push(body_text(m));
         while go.load(SeqCst) == 0 {

@@ -1,4 +1,4 @@
-//! Delivery counting (`MaxDeliveries`) and per-message attempt limits.
+//! Delivery counting (`max_deliveries`) and per-message attempt limits.
 
 use std::{
     sync::{
@@ -10,7 +10,7 @@ use std::{
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
-    config::{OnError, Persist, StartFrom},
+    config::{Assignment, Commit, OnError, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,
     producer::Record,
@@ -46,23 +46,36 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
     let cases: [(&str, Configure, bool, bool); 8] = [
         // Topic, policy, whether the message is dead-lettered, whether the lane continues.
         ("given-up-default", |b| b, true, true),
-        ("given-up", |b| b.on_error(OnError::BestEffort), false, true),
+        ("given-up", |b| b.on_error(OnError::Skip), false, true),
         (
             "given-up-batches",
-            |b| b.on_error(OnError::BestEffort).batch_size(3),
+            |b| b.on_error(OnError::Skip).batch_size(3),
             false,
             true,
         ),
-        ("given-up-park", |b| b.dead_letter_after(3), true, true),
+        (
+            "given-up-park",
+            |b| b.on_error(OnError::DeadLetter).retries(3),
+            true,
+            true,
+        ),
         (
             "given-up-sync",
-            |b| b.dead_letter_after(3).persist(Persist::SyncMessage),
+            |b| {
+                b.on_error(OnError::DeadLetter)
+                    .retries(3)
+                    .commit(Commit::Message)
+            },
             true,
             true,
         ),
         (
             "given-up-static",
-            |b| b.dead_letter_after(3).instance_of(0, 1),
+            |b| {
+                b.on_error(OnError::DeadLetter)
+                    .retries(3)
+                    .assignment(Assignment::Static { index: 0, count: 1 })
+            },
             true,
             true,
         ),
@@ -99,7 +112,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
             } else {
                 status.reason.clone()
             };
-            for part in [&*ids[0].to_string(), "delivered 20 times", "MaxDeliveries"] {
+            for part in [&*ids[0].to_string(), "delivered 20 times", "max_deliveries"] {
                 assert!(error_text.contains(part), "{part}: {error_text}");
             }
             assert!(seen.all().is_empty() && status.failures == 1, "{topic}");
@@ -129,7 +142,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
             for part in [
                 &*ids[0].to_string(),
                 "event=message_skipped",
-                "MaxDeliveries",
+                "max_deliveries",
             ] {
                 assert!(lines[0].contains(part), "{part}: {}", lines[0]);
             }
@@ -142,7 +155,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
     let builder = streams
         .consumer("given-up-hook")
         .name("c")
-        .on_error(OnError::BestEffort)
+        .on_error(OnError::Skip)
         .classify(classifier);
     let consumer = recording(builder, &seen).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -170,7 +183,7 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
         ("off", |b| b.max_deliveries(0), 99),
         (
             "kept-nowhere",
-            |b| b.persist(Persist::None).start_from(StartFrom::Beginning),
+            |b| b.commit(Commit::Never).start_from(StartFrom::Beginning),
             99,
         ),
         ("forgiven", |b| b, 20),
@@ -200,10 +213,7 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
 #[test]
 fn healthy_lane_records_only_its_first_delivery() {
     let server = server();
-    for (topic, persist) in [
-        ("once", Persist::AsyncBatch),
-        ("once-sync", Persist::SyncBatch),
-    ] {
+    for (topic, persist) in [("once", Commit::Interval), ("once-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
         let bodies: Vec<String> = (0..500).map(|n| n.to_string()).collect();
         let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
@@ -211,7 +221,7 @@ fn healthy_lane_records_only_its_first_delivery() {
         let seen = Seen::default();
         let start = || {
             let builder = streams.consumer(topic).name("c").batch_size(20);
-            recording(builder.persist(persist), &seen).start().unwrap()
+            recording(builder.commit(persist), &seen).start().unwrap()
         };
         let consumer = start();
         seen.wait_for(500);
@@ -314,8 +324,10 @@ fn max_attempts_header_lowers_retry_limit() {
     let builder = streams
         .consumer(topic)
         .name("c")
-        .dead_letter_after(2)
-        .dead_letter_delays(Duration::ZERO, Duration::ZERO);
+        .on_error(OnError::DeadLetter)
+        .retries(2)
+        .retry_backoff(Duration::ZERO)
+        .retry_backoff_max(Duration::ZERO);
     let consumer = builder.handler(failing(&seen)).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let letters = read_dead_letters(&streams, topic);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Persist, PositionAhead},
+    config::Commit,
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
     health::{PartitionStatus, Rule, Status},
     testing::{PrivateServer, eventually},
@@ -39,7 +39,7 @@ impl GapRecorder {
         let gap_sink = gaps.clone();
         let builder = builder
             .name("c")
-            .block(SOON)
+            .block_timeout(SOON)
             .on_gap(move |gap| gap_sink.push(gap.clone()));
         let consumer = recording(builder, &seen).start().unwrap();
         Self {
@@ -234,7 +234,7 @@ fn trim_under_slow_consumer_reports_gap() {
             .name("c")
             .batch_size(4)
             .read_ahead(ahead)
-            .block(SOON)
+            .block_timeout(SOON)
             .on_gap(move |gap| gap_sink.push(gap.clone()))
             .on_lane_start(move |_| started.push(Instant::now()))
             .handler(move |m| {
@@ -512,7 +512,11 @@ fn position_past_stream_end_waits_for_reset() {
         recorder.status().state == LaneState::Ahead
     });
     let status = recorder.status();
-    assert!(status.reason.contains("PositionAhead"), "{}", status.reason);
+    assert!(
+        status.reason.contains("streamlane reset"),
+        "{}",
+        status.reason
+    );
     let health = streams.health();
     assert_eq!(
         (health.status, health.rule),
@@ -540,34 +544,6 @@ fn position_past_stream_end_waits_for_reset() {
     wait_until_running(&recorder.consumer);
     assert_eq!(recorder.gaps.len(), 0);
     assert_eq!(streams.health().status, Status::Healthy);
-}
-
-#[test]
-fn position_ahead_policy_resumes_automatically() {
-    let server = server();
-    for (topic, ahead) in [
-        ("far-begin", PositionAhead::Beginning),
-        ("far-tail", PositionAhead::Tail),
-    ] {
-        let streams = open(&server.url(), topic, 1);
-        handle(&streams, topic, &refs(&ten()));
-        server
-            .command(&["HSET", &positions(topic), "0", FUTURE_ID])
-            .unwrap();
-        let recorder = GapRecorder::start(streams.consumer(topic).position_ahead(ahead));
-        let gap = recorder.expect_gap();
-        assert_eq!((gap.cause, gap.lost), (GapCause::Ahead, None));
-        let mut want = ten();
-        if ahead == PositionAhead::Tail {
-            want.clear();
-        }
-        let new = publish_to(&streams, topic, 0, &["new"]);
-        want.push("new".into());
-        assert_eq!(recorder.seen.wait_for(want.len()), want);
-        recorder.consumer.stop();
-        assert_eq!(stored_position(&server, topic, "c", 0), Some(new[0]));
-        handle(&streams, topic, &["after"]);
-    }
 }
 
 #[test]
@@ -612,12 +588,9 @@ fn gap_without_ordinal_is_not_a_warning() {
 #[test]
 fn deleted_positions_are_restored_from_memory() {
     let server = server();
-    for (topic, persist) in [
-        ("pos-async", Persist::AsyncBatch),
-        ("pos-sync", Persist::SyncBatch),
-    ] {
+    for (topic, persist) in [("pos-async", Commit::Interval), ("pos-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
-        let recorder = GapRecorder::start(streams.consumer(topic).persist(persist));
+        let recorder = GapRecorder::start(streams.consumer(topic).commit(persist));
         let ids = publish_to(&streams, topic, 0, &refs(&ten()));
         wait_until("the position to be committed", || {
             stored_position(&server, topic, "c", 0) == Some(ids[9])
@@ -713,7 +686,7 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
         .read_ahead(false);
     let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
     let (all, gap_sink) = (seen.clone(), gaps.clone());
-    let builder = builder.name("c").block(SOON);
+    let builder = builder.name("c").block_timeout(SOON);
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(String::from_utf8_lossy(m.body()).into_owned());
@@ -830,8 +803,8 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
     let interval = Duration::from_secs(2);
     let hook_calls = Seen::default();
     let hook_sink = hook_calls.clone();
-    let builder = streams.consumer("backwards").name("c").block(SOON);
-    let builder = builder.persist_interval(interval).on_gap(move |_| {
+    let builder = streams.consumer("backwards").name("c").block_timeout(SOON);
+    let builder = builder.commit_interval(interval).on_gap(move |_| {
         hook_sink.push(());
         std::thread::sleep(interval + interval / 2);
     });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    config::{Persist, StartFrom},
+    config::{Commit, StartFrom},
     consumer::LaneState,
     health::Rule,
     testing::{Client, PrivateServer},
@@ -23,7 +23,7 @@ fn async_positions_are_stored_by_the_timer_and_at_stop() {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
         let seen = Seen::default();
-        let consumer = streams.consumer(topic).name("c").persist_interval(interval);
+        let consumer = streams.consumer(topic).name("c").commit_interval(interval);
         let consumer = recording(consumer, &seen).start().unwrap();
         seen.wait_for(3);
         if by_timer {
@@ -52,10 +52,10 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
     // At the start of each call, all earlier batches (or messages) must be committed.
     for (topic, persist, batches, calls) in [
-        ("sync-batch-b", Persist::SyncBatch, true, 3),
-        ("sync-batch-m", Persist::SyncBatch, false, 12),
-        ("sync-message-b", Persist::SyncMessage, true, 12),
-        ("sync-message-m", Persist::SyncMessage, false, 12),
+        ("sync-batch-b", Commit::Batch, true, 3),
+        ("sync-batch-m", Commit::Batch, false, 12),
+        ("sync-message-b", Commit::Message, true, 12),
+        ("sync-message-m", Commit::Message, false, 12),
     ] {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &bodies);
@@ -63,7 +63,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
             .consumer(topic)
             .name("c")
             .batch_size(4)
-            .persist(persist);
+            .commit(persist);
         let seen = Seen::default();
         let (record, socket) = (seen.clone(), server.socket_path());
         let record_position = move |id: StreamId| {
@@ -91,7 +91,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
         assert_eq!(seen.len(), calls, "{topic}: {seen:?}");
         for (first, at) in seen {
             let n = ids.iter().position(|id| *id == first).unwrap();
-            let finished = if persist == Persist::SyncBatch {
+            let finished = if persist == Commit::Batch {
                 n / 4 * 4
             } else {
                 n
@@ -114,7 +114,7 @@ fn sync_position_advances_past_filtered_messages() {
         .collect();
     let seen = Seen::default();
     let consumer = streams.consumer("sync-filter").name("c").filter(["A"]);
-    let consumer = recording(consumer.persist(Persist::SyncMessage), &seen)
+    let consumer = recording(consumer.commit(Commit::Message), &seen)
         .start()
         .unwrap();
     seen.wait_for(2);
@@ -140,7 +140,7 @@ fn persist_none_writes_no_positions() {
     let before = server.command(&["DBSIZE"]).unwrap();
     let seen = Seen::default();
     for handled in [20, 40] {
-        let consumer = streams.consumer("none").name("c").persist(Persist::None);
+        let consumer = streams.consumer("none").name("c").commit(Commit::Never);
         let consumer = consumer.start_from(StartFrom::Beginning);
         recording(consumer, &seen)
             .start()
@@ -222,10 +222,7 @@ fn ordinals_include_filtered_entries() {
 #[test]
 fn unknown_ordinal_is_recovered_at_tail() {
     let server = server();
-    for (topic, persist) in [
-        ("learns", Persist::AsyncBatch),
-        ("learns-sync", Persist::SyncBatch),
-    ] {
+    for (topic, persist) in [("learns", Commit::Interval), ("learns-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
         publish_to(&streams, topic, 0, &["0", "1", "2"]);
         server
@@ -236,7 +233,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
             .consumer(topic)
             .name("c")
             .start_from_when_missing(StartFrom::Now);
-        let consumer = recording(consumer.block(SOON).persist(persist), &seen)
+        let consumer = recording(consumer.block_timeout(SOON).commit(persist), &seen)
             .start()
             .unwrap();
         let ordinal = || field(&server, &(positions_key(topic) + ":meta"), "0:ordinal");
@@ -258,7 +255,7 @@ fn async_commit_failure_does_not_stop_processing() {
     let consumer = streams
         .consumer("wrong-type")
         .name("c")
-        .persist_interval(SOON);
+        .commit_interval(SOON);
     let consumer = recording(consumer, &seen).start().unwrap();
     wait_until_running(&consumer);
     set_wrong_type(&server, &positions_key("wrong-type"));
@@ -313,16 +310,13 @@ fn async_commit_failure_does_not_stop_processing() {
 #[test]
 fn sync_commit_failure_blocks_lane() {
     let server = server();
-    for (topic, persist) in [
-        ("waits-b", Persist::SyncBatch),
-        ("waits-m", Persist::SyncMessage),
-    ] {
+    for (topic, persist) in [("waits-b", Commit::Batch), ("waits-m", Commit::Message)] {
         let streams = open(&server.url(), topic, 1);
         let seen = Seen::default();
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .persist(persist)
+            .commit(persist)
             .batch_size(2);
         let consumer = recording(consumer, &seen).start().unwrap();
         wait_until_running(&consumer);
@@ -338,7 +332,7 @@ fn sync_commit_failure_blocks_lane() {
             let status = &consumer.partitions()[0];
             status.state == LaneState::Blocked && status.reason.contains("WRONGTYPE")
         });
-        let unstored = if persist == Persist::SyncBatch { 2 } else { 1 };
+        let unstored = if persist == Commit::Batch { 2 } else { 1 };
         assert_eq!(seen.len(), unstored, "{topic}: {:?}", seen.all());
         assert_eq!(streams.health().rule, Rule::Blocked);
         server.command(&["DEL", &positions_key(topic)]).unwrap();
@@ -369,9 +363,9 @@ fn sync_commit_failure_blocks_lane() {
 fn stored_positions_never_move_backwards() {
     let server = server();
     for (topic, persist) in [
-        ("forward-a", Persist::AsyncBatch),
-        ("forward-b", Persist::SyncBatch),
-        ("forward-m", Persist::SyncMessage),
+        ("forward-a", Commit::Interval),
+        ("forward-b", Commit::Batch),
+        ("forward-m", Commit::Message),
     ] {
         let streams = open(&server.url(), topic, 4);
         let monitor = Monitor::of(&server);
@@ -380,9 +374,9 @@ fn stored_positions_never_move_backwards() {
             .consumer(topic)
             .name("c")
             .batch_size(7)
-            .persist(persist);
-        if persist == Persist::AsyncBatch {
-            consumer = consumer.persist_interval(Duration::from_millis(1));
+            .commit(persist);
+        if persist == Commit::Interval {
+            consumer = consumer.commit_interval(Duration::from_millis(1));
         }
         let consumer = recording(consumer, &seen).start().unwrap();
         let publisher = streams.publisher(topic).unwrap();
@@ -416,7 +410,7 @@ fn flush_commits_partitions_in_chunks() {
     let streams = open(&server.url(), "forty", 40);
     let seen = Seen::default();
     let consumer = recording(
-        streams.consumer("forty").name("c").persist_interval(NEVER),
+        streams.consumer("forty").name("c").commit_interval(NEVER),
         &seen,
     );
     let consumer = consumer.start().unwrap();

@@ -4,7 +4,7 @@ use std::thread;
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
-    config::{Persist, StartFrom, TopicSettings},
+    config::{Commit, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
     idempotency::{ForwardResult, SourcePosition},
     producer::{Publish, Record},
@@ -15,8 +15,8 @@ use streamlane::{
 use crate::support::*;
 
 fn open_with(server: &PrivateServer, pod: &str, topic: TopicSettings) -> Streams {
-    let settings = Settings::default().connection_string(server.url());
-    let settings = settings.pod_name(pod).topic_refresh(SHORT);
+    let settings = Settings::default().url(server.url());
+    let settings = settings.instance_name(pod).topic_refresh(SHORT);
     Streams::open(settings.with_topic("t", topic)).unwrap()
 }
 
@@ -25,7 +25,7 @@ fn partitions(n: u32) -> TopicSettings {
 }
 
 fn consumer(streams: &Streams) -> ConsumerBuilder {
-    streams.consumer("t").name("c").block(SHORT)
+    streams.consumer("t").name("c").block_timeout(SHORT)
 }
 
 fn send(streams: &Streams, partition: u32, body: &str) -> StreamId {
@@ -71,17 +71,17 @@ fn replay_runs_on_the_lane_that_owns_its_partition() {
 fn large_body_is_replayed_under_each_layout_and_commit_mode() {
     let body = "x".repeat(100_000);
     for (is_co_located, persist) in [
-        (true, Persist::None),
-        (true, Persist::SyncMessage),
-        (false, Persist::SyncBatch),
+        (true, Commit::Never),
+        (true, Commit::Message),
+        (false, Commit::Batch),
     ] {
         let (server, seen) = (server(), Seen::default());
         let topic = partitions(2).co_locate_partitions(is_co_located);
-        let streams = open_with(&server, "a", topic.claim_check(true));
+        let streams = open_with(&server, "a", topic.claim_check_above(64 << 10));
         let id = send(&streams, 1, &body);
         let record = seen.clone();
         let _consumer = consumer(&streams)
-            .persist(persist)
+            .commit(persist)
             .start_from(StartFrom::Beginning)
             .handler(move |m| only_replays(m).map(|()| record.push((m.id(), body_text(m)))))
             .start()

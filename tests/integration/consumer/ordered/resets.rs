@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{OnError, Persist, StartFrom},
+    config::{Commit, OnError, StartFrom},
     consumer::{ConsumerBuilder, HasHandler, LaneState},
     testing::{Aof, PrivateServer},
     *,
@@ -53,22 +53,22 @@ fn filled(server: &PrivateServer, topic: &str, n: u32) -> (Streams, Vec<StreamId
 /// Returns a builder that polls for markers frequently.
 fn quick(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
-    builder.persist_interval(SOON)
+    builder.commit_interval(SOON)
 }
 
 #[test]
 fn running_consumer_applies_reset_marker() {
     let server = server();
     for (topic, persist) in [
-        ("live-async", Persist::AsyncBatch),
-        ("live-sync", Persist::SyncBatch),
-        ("live-message", Persist::SyncMessage),
+        ("live-async", Commit::Interval),
+        ("live-sync", Commit::Batch),
+        ("live-message", Commit::Message),
     ] {
         let (streams, ids) = filled(&server, topic, 20);
         let seen = Seen::default();
-        let builder = quick(&streams, topic).persist(persist);
+        let builder = quick(&streams, topic).commit(persist);
         // The reset must interrupt a blocking read.
-        let consumer = recording(builder.block(Duration::from_secs(15)), &seen);
+        let consumer = recording(builder.block_timeout(Duration::from_secs(15)), &seen);
         let consumer = consumer.start().unwrap();
         seen.wait_for(20);
         wait_until("the position to be stored", || {
@@ -151,11 +151,7 @@ fn gated_handler(
 #[test]
 fn messages_read_before_reset_are_not_committed() {
     let server = server();
-    for persist in [
-        Persist::AsyncBatch,
-        Persist::SyncBatch,
-        Persist::SyncMessage,
-    ] {
+    for persist in [Commit::Interval, Commit::Batch, Commit::Message] {
         for batches in [false, true] {
             for (kind, to, result) in [
                 ("rewind", Some(1), Ok(())),
@@ -166,7 +162,7 @@ fn messages_read_before_reset_are_not_committed() {
                 let topic = format!("slow-{kind}-{batches}-{persist:?}");
                 let (streams, ids) = filled(&server, &topic, 10);
                 let seen = Seen::default();
-                let builder = quick(&streams, &topic).persist(persist);
+                let builder = quick(&streams, &topic).commit(persist);
                 let builder = builder.on_error(OnError::StopPartition);
                 let (builder, begun, end) = gated_handler(builder, &seen, batches, &["4"]);
                 let consumer = builder.start().unwrap();
@@ -191,7 +187,7 @@ fn messages_read_before_reset_are_not_committed() {
                 let replay = numbers(to.map_or(0, |n| n as u32 + 1)..10);
                 // A batch handler finishes its whole batch; a message handler stops after the
                 // current message.
-                let whole_batch = batches && persist != Persist::SyncMessage && kind != "failed";
+                let whole_batch = batches && persist != Commit::Message && kind != "failed";
                 let handled = [numbers(0..if whole_batch { 10 } else { 5 }), replay].concat();
                 assert_eq!(seen.wait_for(handled.len()), handled, "{topic}");
                 wait_until_cleared(&server, &topic);
@@ -306,7 +302,7 @@ fn marker_overrides_start_from() {
     set_marker(&server, "cold", 7, "0-0"); // No such partition.
     let seen = Seen::default();
     // The long interval keeps the flusher from finding the marker.
-    let builder = quick(&streams, "cold").persist_interval(Duration::from_hours(1));
+    let builder = quick(&streams, "cold").commit_interval(Duration::from_hours(1));
     let builder = builder.start_from(StartFrom::Now);
     let consumer = recording(builder, &seen).start().unwrap();
     wait_until("the marker to be applied", || {
@@ -339,7 +335,7 @@ fn persist_none_ignores_markers() {
     let (streams, _) = filled(&server, "unkept", 3);
     set_marker(&server, "unkept", 0, "0-0");
     let seen = Seen::default();
-    let builder = streams.consumer("unkept").persist(Persist::None).name("c");
+    let builder = streams.consumer("unkept").commit(Commit::Never).name("c");
     let consumer = recording(builder.start_from(StartFrom::Now), &seen)
         .start()
         .unwrap();
@@ -485,7 +481,7 @@ fn pending_reset_does_not_block_final_commit_of_other_partitions() {
     let streams = open(&server.url(), "groups", 20);
     let seen = Seen::default();
     let builder = streams.consumer("groups").name("c");
-    let builder = builder.persist_interval(Duration::from_mins(1));
+    let builder = builder.commit_interval(Duration::from_mins(1));
     let consumer = recording(builder, &seen).start().unwrap();
     let ids = [0, 17].map(|p| publish_to(&streams, "groups", p, &["x"])[0]);
     seen.wait_for(2);

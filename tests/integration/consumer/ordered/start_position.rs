@@ -1,4 +1,4 @@
-//! The initial position: `StartFrom` and `StartFromWhenMissing`.
+//! The initial position: `start_from` and `start_from_when_missing`.
 
 use std::{
     sync::mpsc,
@@ -6,7 +6,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{ConsumerSettings, Persist, StartFrom},
+    config::{Commit, ConsumerSettings, StartFrom},
     consumer::ConsumerBuilder,
     testing::PrivateServer,
     *,
@@ -73,12 +73,11 @@ fn new_consumer_uses_start_from_when_missing() {
     }
 }
 
-/// Configures `StartFromWhenMissing` with a date.
+/// Configures `start_from_when_missing` with a date.
 fn streams_with_date(server: &PrivateServer, topic: &str, name: &str) -> Streams {
     let entry = ConsumerSettings::new(topic)
-        .consumer(name)
-        .start_from_when_missing(StartFrom::Date)
-        .start_from_date(timestamp(PAST_MS));
+        .name(name)
+        .start_from_when_missing(StartFrom::Timestamp(timestamp(PAST_MS)));
     Streams::open(settings(&server.url(), topic, 1).with_consumer(entry)).unwrap()
 }
 
@@ -108,7 +107,7 @@ fn start_from_is_applied_once_per_value() {
     let builder = || streams.consumer("points").name("c");
     let beginning = || builder().start_from(StartFrom::Beginning);
     let now = || builder().start_from(StartFrom::Now);
-    let date = |ms| builder().start_from_date(timestamp(ms));
+    let date = |ms| builder().start_from(StartFrom::Timestamp(timestamp(ms)));
     let none: [&str; 0] = [];
     assert_eq!(run(builder()), IDS);
     assert_eq!(run(beginning()), IDS, "a reset");
@@ -147,7 +146,7 @@ fn start_from_is_deferred_while_other_instances_run() {
     let line = logged(&[
         "WARN",
         "event=start_from_ignored key=re:o:{shared}:c",
-        "StartFrom Beginning is not applied",
+        "start_from Beginning is not applied",
         &other[2..],
     ]);
     assert_eq!(line.len(), 1);
@@ -168,16 +167,16 @@ fn start_gated(builder: ConsumerBuilder, seen: &Seen<String>) -> (Consumer, mpsc
 #[test]
 fn start_from_now_is_resolved_before_start_returns() {
     let server = server();
-    for (topic, persist) in [("now", Persist::AsyncBatch), ("now-none", Persist::None)] {
+    for (topic, persist) in [("now", Commit::Interval), ("now-none", Commit::Never)] {
         let streams = open(&server.url(), topic, 2);
         publish_to(&streams, topic, 0, &["old"]);
         let last = publish_to(&streams, topic, 0, &["deleted"])[0];
         let key = format!("re:s:{{{topic}}}:0");
         server.command(&["XDEL", &key, &last.to_string()]).unwrap();
         let seen = Seen::default();
-        let builder = streams.consumer(topic).name("c").persist(persist);
+        let builder = streams.consumer(topic).name("c").commit(persist);
         let (consumer, hold) = start_gated(builder.start_from(StartFrom::Now), &seen);
-        let kept = (persist != Persist::None).then_some([last, StreamId::MIN]);
+        let kept = (persist != Commit::Never).then_some([last, StreamId::MIN]);
         for p in 0..2 {
             assert_eq!(
                 stored_position(&server, topic, "c", p),
@@ -201,7 +200,10 @@ fn start_date_is_inclusive() {
     let streams = filled(&server, "dated");
     let seen = Seen::default();
     let builder = streams.consumer("dated").name("c");
-    let (consumer, hold) = start_gated(builder.start_from_date(timestamp(PAST_MS)), &seen);
+    let (consumer, hold) = start_gated(
+        builder.start_from(StartFrom::Timestamp(timestamp(PAST_MS))),
+        &seen,
+    );
     let value = server
         .command(&["HGET", "re:p:{dated}:c", "0"])
         .unwrap()
@@ -220,10 +222,13 @@ fn start_date_is_inclusive() {
 fn persist_none_applies_start_from_every_time() {
     let server = server();
     let streams = filled(&server, "none");
-    let builder = || streams.consumer("none").name("c").persist(Persist::None);
+    let builder = || streams.consumer("none").name("c").commit(Commit::Never);
     for _ in 0..2 {
         assert_eq!(run(builder().start_from(StartFrom::Beginning)), IDS);
-        assert_eq!(run(builder().start_from_date(timestamp(PAST_MS))), IDS[2..]);
+        assert_eq!(
+            run(builder().start_from(StartFrom::Timestamp(timestamp(PAST_MS)))),
+            IDS[2..]
+        );
         assert!(run(builder().start_from(StartFrom::Now)).is_empty());
     }
     assert_eq!(
@@ -236,18 +241,13 @@ fn persist_none_applies_start_from_every_time() {
 fn incomplete_start_settings_are_rejected() {
     let server = server();
     let streams = filled(&server, "bad-start");
-    let builder = || streams.consumer("bad-start").name("c");
-    for (builder, key) in [
-        (builder().start_from(StartFrom::Date), "StartFromDate"),
-        (
-            builder().start_from_when_missing(StartFrom::Stored),
-            "StartFromWhenMissing",
-        ),
-    ] {
-        let e = recording(builder, &Seen::default()).start().unwrap_err();
-        assert!(
-            e.kind() == ErrorKind::Config && e.to_string().contains(key),
-            "{e}"
-        );
-    }
+    let builder = streams
+        .consumer("bad-start")
+        .name("c")
+        .start_from_when_missing(StartFrom::Stored);
+    let e = recording(builder, &Seen::default()).start().unwrap_err();
+    assert!(
+        e.kind() == ErrorKind::Config && e.to_string().contains("start_from_when_missing"),
+        "{e}"
+    );
 }

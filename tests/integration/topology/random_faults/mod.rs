@@ -60,7 +60,7 @@ fn run(topology: Topology, tls: bool) {
         .as_ref()
         .map_or_else(PrivateServer::builder, Pki::server);
     let deployment = Deployment::start(topology, &builder, tls, replicas as usize);
-    let mut settings = Settings::default().connection_string(deployment.url());
+    let mut settings = Settings::default().url(deployment.url());
     let mut secrets = vec![PASSWORD.to_owned()];
     if let Some(pki) = &pki {
         let (certificate, key) = pki.issue(&["client"], 2999);

@@ -183,12 +183,12 @@ impl TopicRecord {
                 builder = builder.claim_idle(2 * SECOND).claim_interval(ms(1500));
             }
             // Only the leases of the second instance expire during a failover.
-            let is_second = streams.settings().pod_name.as_deref() == Some("b");
+            let is_second = streams.settings().instance_name.as_deref() == Some("b");
             let ttl = if is_second { 4 * SECOND } else { 30 * SECOND };
             builder = builder
                 .lease_ttl(ttl)
                 .lease_renew(ms(1500))
-                .block(3 * SECOND);
+                .block_timeout(3 * SECOND);
         }
         let topic_record = Arc::clone(self);
         let builder = builder.handler(move |m: &Message<'_>| {
@@ -353,7 +353,7 @@ impl Workload {
             settings = settings.publish_timeout(3 * SECOND);
         }
         let instances =
-            ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().pod_name(pod))));
+            ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().instance_name(pod))));
         let (mut consumers, mut publishers, stop) = (Vec::new(), Vec::new(), Switch::default());
         consumers.extend(
             ALL_MODES
@@ -382,7 +382,7 @@ impl Workload {
                     });
                 // An idle lane checks for gaps between its reads.
                 builder
-                    .block(2 * SECOND)
+                    .block_timeout(2 * SECOND)
                     .handler(|_: &Message<'_>| Ok(()))
                     .start()
             })

@@ -97,7 +97,7 @@ impl Demo {
             .partitions(PARTITIONS)
             .when_full(WhenFull::DropOldest)
             .max_len(self.messages.into());
-        let settings = Settings::default().connection_string(url);
+        let settings = Settings::default().url(url);
         let streams = Streams::open(settings.with_topic(&topic, limits))?;
         let report = self.measure(&streams, &topic);
         let deleted = if self.url.is_none() || self.keep {

@@ -97,11 +97,11 @@ fn role(facts: &ServerFacts) -> Finding {
             }
             let message = format!(
                 "{layout}: SENTINEL FAILOVER or a manual promotion loses acknowledged messages if \
-                 WaitForReplicas is below {n}"
+                 wait_for_replicas is below {n}"
             );
             CheckStatus::Warn.finding("role", message).with_fix(format!(
                 "run CLIENT PAUSE 60000 WRITE on the primary first (see the failover guide), or set \
-                 WaitForReplicas to {n}"
+                 wait_for_replicas to {n}"
             ))
         }
         _ => CheckStatus::Unknown.finding("role", "the server does not report its role"),
@@ -208,7 +208,7 @@ fn eviction(facts: &ServerFacts) -> Finding {
             let victims = if policy.starts_with("allkeys") {
                 "whole topics and positions"
             } else {
-                "keys with a TTL: ClaimCheck bodies, dedupe markers, idempotency claims and locks"
+                "keys with a TTL: claim_check_above bodies, dedupe markers, idempotency claims and locks"
             };
             let evicted = facts.number("evicted_keys").unwrap_or(0);
             let message = format!(
@@ -340,7 +340,7 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
         return vec![
             CheckStatus::Error
                 .finding("topic", message)
-                .with_fix("check the topic name and --prefix"),
+                .with_fix("check the topic name and --key-prefix"),
         ];
     }
     if topic.partitions > MAX_PARTITIONS {

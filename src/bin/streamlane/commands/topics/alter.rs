@@ -12,7 +12,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, time::parse_duration},
+    args::{BuilderExt, GlobalArgs, parse_size, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{Output, format::with_commas, progress},
 };
@@ -25,7 +25,7 @@ use crate::{
 ///
 /// Shows what the new limits would delete and prompts for confirmation. Without
 /// options, shows the current limits. Running services apply the change within
-/// TopicRefreshMs. A service that starts with a larger explicit setting raises
+/// 5 seconds. A service that starts with a larger explicit setting raises
 /// the limit again.
 ///
 /// JSON output: one object with "topic", "before" and "after" (each with
@@ -42,10 +42,10 @@ pub(crate) struct Alter {
     max_len: Option<u64>,
     #[command(flatten)]
     backlog: BacklogArgs,
-    /// How partitions are trimmed
-    #[arg(long, value_enum, value_name = "MODE", ignore_case = true)]
-    trim: Option<TrimMode>,
-    /// Age limit, such as 7d, or `none`; enforced by services that set BackgroundTrimIntervalSeconds
+    /// How partitions are trimmed: `approx`, `exact` or `none`
+    #[arg(long, value_name = "MODE")]
+    trim: Option<Trim>,
+    /// Age limit, such as 7d, or `none`; enforced by services that set `retention`
     #[arg(long, value_name = "DURATION", value_parser = parse_age_limit)]
     retention: Option<AgeLimit>,
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
@@ -63,29 +63,14 @@ pub(crate) struct Alter {
 #[group(id = "backlog")]
 pub(super) struct BacklogArgs {
     /// What happens when consumers fall behind: `reject` new messages (default for new topics), or `drop_oldest`
-    #[arg(long, value_name = "CHOICE", value_parser = parse_when_full)]
+    #[arg(long, value_name = "CHOICE")]
     pub(super) when_full: Option<WhenFull>,
     /// Unprocessed messages per partition at which publishes are rejected
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) max_backlog: Option<u64>,
-    /// Size of the unprocessed messages per partition at which publishes are rejected
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Size of the unprocessed messages per partition at which publishes are rejected, such as 256MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) max_backlog_bytes: Option<u64>,
-}
-
-fn parse_when_full(text: &str) -> std::result::Result<WhenFull, &'static str> {
-    match &*text.to_ascii_lowercase().replace(['-', '_'], "") {
-        "reject" => Ok(WhenFull::Reject),
-        "dropoldest" => Ok(WhenFull::DropOldest),
-        _ => Err("expected reject or drop_oldest"),
-    }
-}
-
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum TrimMode {
-    Approx,
-    Exact,
-    None,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -149,11 +134,6 @@ impl Alter {
     }
 
     fn build(&self, admin: &Admin) -> AlterTopic {
-        let trim = self.trim.map(|mode| match mode {
-            TrimMode::Approx => Trim::Approx,
-            TrimMode::Exact => Trim::Exact,
-            TrimMode::None => Trim::None,
-        });
         let threshold = self.clamp_release_threshold;
         admin
             .alter(&self.topic)
@@ -164,7 +144,7 @@ impl Alter {
                 self.backlog.max_backlog_bytes,
                 AlterTopic::max_backlog_bytes,
             )
-            .option(trim, AlterTopic::trim)
+            .option(self.trim, AlterTopic::trim)
             .option(self.retention.map(|age| age.0), AlterTopic::retention)
             .option(threshold, AlterTopic::clamp_release_threshold)
             .flag(self.force, AlterTopic::force)
@@ -174,10 +154,10 @@ impl Alter {
 pub(super) fn to_json(limits: RetentionLimits) -> serde_json::Value {
     json!({
         "max_len": limits.max_len,
-        "trim": format!("{:?}", limits.trim),
+        "trim": limits.trim.to_string(),
         "retention_seconds": limits.retention.map(|age| age.as_secs()),
         "clamp_release_threshold": limits.clamp_release_threshold,
-        "when_full": if limits.when_full == WhenFull::Reject { "reject" } else { "drop_oldest" },
+        "when_full": limits.when_full.to_string(),
         "max_backlog": limits.max_backlog,
         "max_backlog_bytes": limits.max_backlog_bytes,
     })

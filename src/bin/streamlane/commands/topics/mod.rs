@@ -80,7 +80,7 @@ pub(crate) struct Describe {
 /// Create a topic
 ///
 ///   streamlane topics create orders --partitions 8 --max-len 1000000
-///   streamlane topics create cdc --stream cdc --body-field value
+///   streamlane topics create cdc --stream-keys cdc --body-field value
 ///
 /// If the topic already exists, leaves it unchanged and exits with status 1.
 ///
@@ -99,23 +99,23 @@ pub(crate) struct Create {
     #[command(flatten)]
     backlog: BacklogArgs,
     /// Use an existing stream as a partition (repeatable)
-    #[arg(long = "stream", value_name = "KEY", conflicts_with_all = ["partitions", "max_len", "backlog"])]
-    streams: Vec<String>,
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["partitions", "max_len", "backlog"])]
+    stream_keys: Vec<String>,
     /// Field that holds the message body
-    #[arg(long, value_name = "NAME", requires = "streams")]
+    #[arg(long, value_name = "NAME", requires = "stream_keys")]
     body_field: Option<String>,
     /// Field that holds the message key
-    #[arg(long, value_name = "NAME", requires = "streams")]
+    #[arg(long, value_name = "NAME", requires = "stream_keys")]
     key_field: Option<String>,
     /// Field that holds the message type
-    #[arg(long, value_name = "NAME", requires = "streams")]
+    #[arg(long, value_name = "NAME", requires = "stream_keys")]
     type_field: Option<String>,
     /// Name of the publishers' custom partitioner (default: xxh3)
     #[arg(long, value_name = "NAME")]
     partitioner: Option<String>,
-    /// Spread the partitions over the nodes of a cluster (CoLocatePartitions: false)
-    #[arg(long, conflicts_with = "streams")]
-    spread: bool,
+    /// With false, spread the partitions over the nodes of a cluster (default: true)
+    #[arg(long, value_name = "BOOL", conflicts_with = "stream_keys")]
+    co_locate_partitions: Option<bool>,
 }
 
 /// Add partitions to a topic
@@ -223,7 +223,10 @@ impl Describe {
 impl Create {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let settings = TopicSettings::default()
-            .flag(self.spread, |topic| topic.co_locate_partitions(false))
+            .option(
+                self.co_locate_partitions,
+                TopicSettings::co_locate_partitions,
+            )
             .option(self.partitions, TopicSettings::partitions)
             .option(self.max_len, TopicSettings::max_len)
             .option(self.backlog.when_full, TopicSettings::when_full)
@@ -232,8 +235,8 @@ impl Create {
                 self.backlog.max_backlog_bytes,
                 TopicSettings::max_backlog_bytes,
             )
-            .option(self.partitioner.as_ref(), TopicSettings::partitioner)
-            .stream_keys(&self.streams)
+            .option(self.partitioner.clone(), TopicSettings::partitioner_name)
+            .stream_keys(&self.stream_keys)
             .option(self.body_field.as_ref(), TopicSettings::body_field)
             .option(self.key_field.as_ref(), TopicSettings::key_field)
             .option(self.type_field.as_ref(), TopicSettings::type_field);

@@ -1,0 +1,46 @@
+//! The settings of one buffered publisher.
+
+use std::time::Duration;
+
+use super::codec::{DAY, FLAG, HOUR, MILLISECOND, Opt, SECOND, SettingCodec, duration, integer};
+
+section! {
+    /// Settings for the [buffered publisher](crate::Streams::buffered) of one topic. An entry of `publishers`, keyed
+    /// by topic name.
+    pub struct PublisherSettings in "publishers.<topic>." {
+        /// Maximum number of messages per batch.
+        batch_size: u32 = 500, integer(1, 100_000);
+        /// Maximum time a message waits for its batch to fill. With 0, messages are sent
+        /// immediately.
+        linger: Duration = 20 * MILLISECOND, duration(Duration::ZERO, HOUR);
+        /// Maximum number of messages queued in memory, including their bodies. The current batch
+        /// holds up to `batch_size` more.
+        buffer_size: u32 = 100_000, integer(1, 10_000_000);
+        /// The action when the buffer is full. If true, the oldest queued message is dropped. If
+        /// false, the caller blocks for up to `publish_timeout`.
+        drop_oldest: bool = false, FLAG;
+        /// How long, from enqueueing, to retry a message that was definitely not stored, and to wait for a reply.
+        /// Every message is attempted at least once. Unset: a message is retried until the publisher is closed, and a
+        /// reply may take 2 minutes.
+        delivery_timeout: Option<Duration> = None, Opt(duration(Duration::ZERO, DAY)),
+            set(time: Duration) Some(time);
+    }
+    internal {
+        /// How long dropping the last handle waits for queued messages. `close` takes its own timeout.
+        shutdown_timeout: Duration = 5 * SECOND, duration(Duration::ZERO, DAY);
+    }
+    plus {
+        /// The topic.
+        pub topic: String,
+    }
+}
+
+impl PublisherSettings {
+    /// Creates default settings for publishing to `topic`.
+    pub fn new(topic: impl Into<String>) -> Self {
+        Self {
+            topic: topic.into(),
+            ..Self::default()
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! Imports the settings files and environment variables of RedisEvents. No other module knows their names.
+
+mod names;
+mod source;
+
+use std::{collections::BTreeMap, env, fs, path::Path, time::Duration};
+
+use self::names::{Conversion, Converted, Entry, Row};
+use super::{
+    consumer::ConsumerSettings,
+    problem::{Problems, are_lookalikes, printable},
+    publisher::PublisherSettings,
+    root::Settings,
+    section::Section,
+    topic::TopicSettings,
+};
+use crate::{
+    error::{Error, Result},
+    wire::host_name,
+};
+
+impl Settings {
+    /// Imports a JSON settings file of RedisEvents, and that library's environment variables, which override it.
+    ///
+    /// The result has the defaults of RedisEvents, which **can lose messages**: a failed message is skipped, and a full
+    /// topic drops its oldest messages. See [interoperability](crate::guide::interoperability).
+    ///
+    /// - The variables are `Streams__*` in any case, `STREAMS_KEY_PREFIX`, `STREAMS_INSTANCE_COUNT` and
+    ///   `STREAMS_INSTANCE_INDEX`. A topic name in a variable matches a topic of the file regardless of case.
+    /// - `Trim` may be `None` only if `ASPNETCORE_ENVIRONMENT`, or else `DOTNET_ENVIRONMENT`, is `Development`.
+    /// - Keys without an effect, such as `ReaderThreads`, are warnings of [`check`](Self::check). `ResetOnStart` is
+    ///   an error, and `Buffered` is ignored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or is not JSON. Unknown keys and invalid values are reported together.
+    pub fn import_redis_events(path: impl AsRef<Path>) -> Result<Self> {
+        let path = path.as_ref();
+        let named = |e: Error| e.with_operation(format!("settings in {}", path.display()));
+        let json = fs::read_to_string(path)
+            .map_err(|e| named(Error::config("the file cannot be read").with_source(e)))?;
+        let mut variables = Vec::new();
+        for (name, value) in env::vars_os() {
+            let name = name.to_string_lossy().into_owned();
+            match value.into_string() {
+                Ok(value) => variables.push((name, value)),
+                Err(_) if !name.to_ascii_uppercase().starts_with("STREAMS_") => {}
+                Err(_) => {
+                    return Err(Error::config(format!(
+                        "the environment variable {name} is not UTF-8"
+                    )));
+                }
+            }
+        }
+        Self::import_redis_events_with(&json, variables).map_err(named)
+    }
+
+    /// Like [`import_redis_events`](Self::import_redis_events), with the given JSON and environment variables.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `import_redis_events`.
+    pub fn import_redis_events_with(
+        json: &str,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Self> {
+        let mut import = Import {
+            variables: variables.into_iter().collect(),
+            ..Import::default()
+        };
+        for (path, value) in source::from_json(json)? {
+            import.add(&path, value);
+        }
+        import.add_variables();
+        import.finish()
+    }
+}
+
+/// Collects the values of both sources by section, and then converts them.
+#[derive(Default)]
+struct Import {
+    variables: BTreeMap<String, String>,
+    root: Entry,
+    topics: BTreeMap<String, Entry>,
+    consumers: BTreeMap<u32, Entry>,
+    producers: BTreeMap<u32, Entry>,
+    problems: Problems,
+}
+
+impl Import {
+    fn variable(&self, name: &str) -> Option<String> {
+        self.variables
+            .get(name)
+            .filter(|value| !value.trim().is_empty())
+            .cloned()
+    }
+
+    /// Adds the environment. Its topic names are often upper case, so they are matched with those already known.
+    fn add_variables(&mut self) {
+        let pairs = self.variables.iter();
+        let pairs =
+            pairs.filter_map(|(name, value)| Some((source::variable_path(name)?, value.clone())));
+        let is_topic =
+            |(path, _): &source::Pair| path.len() > 1 && path[0].eq_ignore_ascii_case("Topics");
+        let (topics, others): (Vec<_>, Vec<_>) = pairs.partition(is_topic);
+        for (path, value) in others {
+            self.add(&path, value);
+        }
+        for (mut path, value) in topics {
+            let used = self.consumers.values().chain(self.producers.values());
+            let known = self.topics.keys().map(String::as_str);
+            let mut known: Vec<_> = known
+                .chain(used.filter_map(|entry| entry.get("Topic")))
+                .collect();
+            known.sort_unstable();
+            known.dedup();
+            if !known.contains(&&*path[1]) {
+                known.retain(|topic| are_lookalikes(topic, &path[1]));
+                match known[..] {
+                    [] => {}
+                    [topic] => path[1] = topic.into(),
+                    _ => {
+                        let text = format!("could mean any of {known:?}; use the exact name");
+                        self.problems
+                            .reject(format!("Streams:Topics:{}", printable(&path[1])), &text);
+                    }
+                }
+            }
+            self.add(&path, value);
+        }
+        for (name, variable) in [
+            ("Instances:Count", "STREAMS_INSTANCE_COUNT"),
+            ("Instances:Index", "STREAMS_INSTANCE_INDEX"),
+        ] {
+            let Some(value) = self.variable(variable) else {
+                continue;
+            };
+            for entry in self
+                .consumers
+                .values_mut()
+                .filter(|e| e.is("Instances:Mode", "Static"))
+            {
+                entry
+                    .0
+                    .entry(name)
+                    .or_insert_with(|| [(0, value.clone())].into());
+            }
+        }
+    }
+
+    /// Adds a value to its entry, replacing any earlier one.
+    fn add(&mut self, path: &[String], value: String) {
+        let section = path.first().map(|s| s.to_ascii_lowercase());
+        let index = path.get(1).and_then(|index| index.parse().ok());
+        let (entry, rows, (at, key)) = match (section.as_deref(), index) {
+            (Some("topics"), _) if path.len() > 2 => (
+                self.topics.entry(path[1].clone()).or_default(),
+                names::TOPICS,
+                path.split_at(2),
+            ),
+            (Some("consumers"), Some(i)) => (
+                self.consumers.entry(i).or_default(),
+                names::CONSUMERS,
+                path.split_at(2),
+            ),
+            (Some("producers"), Some(i)) => (
+                self.producers.entry(i).or_default(),
+                names::PRODUCERS,
+                path.split_at(2),
+            ),
+            _ => (&mut self.root, names::ROOT, path.split_at(0)),
+        };
+        let key = key.join(":");
+        let found = rows.iter().find_map(|(name, _, conversion)| {
+            let (key, item) = match conversion {
+                Conversion::List => key.rsplit_once(':')?,
+                _ => (&*key, "0"),
+            };
+            Some((
+                *name,
+                item.parse()
+                    .ok()
+                    .filter(|_| key.eq_ignore_ascii_case(name))?,
+            ))
+        });
+        if let Some((name, item)) = found {
+            entry.0.entry(name).or_default().insert(item, value);
+        } else {
+            let at = at.iter().fold("Streams:".to_owned(), |at, part| {
+                at + &printable(part) + ":"
+            });
+            self.problems
+                .reject_unknown(&at, &key, rows.iter().map(|row| row.0));
+        }
+    }
+
+    fn finish(mut self) -> Result<Settings> {
+        let environment = self
+            .variable("ASPNETCORE_ENVIRONMENT")
+            .or(self.variable("DOTNET_ENVIRONMENT"));
+        let is_development =
+            environment.is_some_and(|name| name.eq_ignore_ascii_case("Development"));
+        let mut s = Settings::default();
+        s.has_redis_events_defaults = true;
+        s.key_prefix = self.variable("STREAMS_KEY_PREFIX").unwrap_or(s.key_prefix);
+        if let (None, Some(index)) = (
+            self.variable("POD_NAME"),
+            self.variable("STREAMS_INSTANCE_INDEX"),
+        ) {
+            // RedisEvents derives the same instance ID.
+            s.instance_name = Some(format!("{}#{index}", host_name()));
+        }
+        let mut converter = Converter {
+            problems: &mut self.problems,
+            warnings: Vec::new(),
+        };
+        let mut s = converter.convert(s, "Streams:", &self.root, names::ROOT);
+        for (name, entry) in &self.topics {
+            let at = format!("Streams:Topics:{}:", printable(name));
+            if entry.is("Trim", "None") && !is_development {
+                let text = "None lets the topic grow until the server is full, and is only allowed if \
+                            ASPNETCORE_ENVIRONMENT or DOTNET_ENVIRONMENT is Development";
+                converter.problems.reject(format!("{at}Trim"), text);
+            }
+            let topic = TopicSettings::default().background_trim_interval(Duration::ZERO);
+            let topic = converter.convert(topic, &at, entry, names::TOPICS);
+            if topic.retention.is_some() && topic.background_trim_interval.is_zero() {
+                let text = "applies only to manual trims while BackgroundTrimIntervalSeconds is 0";
+                converter
+                    .warnings
+                    .push(format!("{at}RetentionSeconds {text}"));
+            }
+            s.topics.insert(name.clone(), topic);
+        }
+        for (i, entry) in &self.consumers {
+            let (consumer, at) = (
+                ConsumerSettings::default(),
+                format!("Streams:Consumers:{i}:"),
+            );
+            converter.require_topic(&at, entry);
+            s.consumers
+                .push(converter.convert(consumer, &at, entry, names::CONSUMERS));
+        }
+        for (i, entry) in &self.producers {
+            let at = format!("Streams:Producers:{i}:");
+            let publisher = PublisherSettings::new(converter.require_topic(&at, entry));
+            s.publishers
+                .push(converter.convert(publisher, &at, entry, names::PRODUCERS));
+        }
+        s.import_warnings = converter.warnings;
+        self.problems.into_result().map(|()| s)
+    }
+}
+
+struct Converter<'a> {
+    problems: &'a mut Problems,
+    warnings: Vec<String>,
+}
+
+impl Converter<'_> {
+    fn require_topic<'e>(&mut self, at: &str, entry: &'e Entry) -> &'e str {
+        entry.get("Topic").unwrap_or_else(|| {
+            self.problems
+                .conflict(at, &["Topic"], "is missing or blank; name the topic");
+            ""
+        })
+    }
+
+    /// Applies the values of `entry`, whose keys have the path prefix `at`. Blank values count as unset.
+    fn convert<S: Section>(&mut self, mut section: S, at: &str, entry: &Entry, rows: &[Row]) -> S {
+        for (name, setting, conversion) in rows {
+            let (Some(items), path) = (entry.0.get(name), format!("{at}{name}")) else {
+                continue;
+            };
+            let converted = match (conversion, entry.get(name)) {
+                _ if names::is_ignored_by_work_queue(entry, setting) => {
+                    Converted::Ignored("this is a work queue")
+                }
+                (Conversion::List, _) => Converted::Value(String::new()),
+                (_, None) => Converted::Nothing,
+                (Conversion::Same, Some(value)) => Converted::Value(value.into()),
+                (Conversion::Unit(unit), Some(value)) => Converted::Value(format!("{value}{unit}")),
+                (Conversion::With(convert), Some(value)) => convert(entry, value),
+                (Conversion::Choice(choices), _) => {
+                    let Some((_, value)) = choices.iter().find(|(old, _)| entry.is(name, old))
+                    else {
+                        let names: Vec<_> = choices.iter().map(|(old, _)| *old).collect();
+                        self.problems
+                            .reject(path, &format!("must be one of {}", names.join(", ")));
+                        continue;
+                    };
+                    Converted::Value((*value).into())
+                }
+            };
+            match converted {
+                Converted::Nothing => {}
+                Converted::Ignored(reason) => self
+                    .warnings
+                    .push(format!("{path} has no effect: {reason}")),
+                Converted::Rejected(reason) => self.problems.reject(path, reason),
+                Converted::Value(value) => {
+                    let values = match conversion {
+                        Conversion::List => items.values().cloned().collect(),
+                        _ => vec![value],
+                    };
+                    let key = S::all_keys().find(|key| key.name == *setting);
+                    if let Some(key) = key.filter(|key| !section.put(key, &values)) {
+                        self.problems.reject_value(path, key, &values.concat());
+                    }
+                }
+            }
+        }
+        section
+    }
+}
+
+#[cfg(test)]
+mod tests;

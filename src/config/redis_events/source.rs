@@ -1,0 +1,102 @@
+//! Reads JSON and environment variables the way .NET does.
+
+use super::super::document::Node;
+use crate::error::{Error, Result};
+
+/// A value and its path below `Streams`.
+pub(super) type Pair = (Vec<String>, String);
+
+/// Returns the values of the `Streams` section, or of the whole document if there is none.
+pub(super) fn from_json(text: &str) -> Result<Vec<Pair>> {
+    let document = serde_json::from_slice(&without_comments(text.as_bytes()));
+    let document = document.map_err(|e| Error::config(format!("invalid JSON: {e}")))?;
+    let Node::Table(sections) = &document else {
+        return Err(Error::config(
+            "invalid JSON: the top-level value must be an object",
+        ));
+    };
+    let streams = sections
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case("Streams"));
+    let mut pairs = Vec::new();
+    flatten(streams.map_or(&document, |(_, node)| node), &[], &mut pairs);
+    Ok(pairs)
+}
+
+fn flatten(node: &Node, path: &[String], pairs: &mut Vec<Pair>) {
+    let mut below = |name: String, node| flatten(node, &[path, &[name]].concat(), pairs);
+    match node {
+        Node::Null => {}
+        Node::List(items) => (0..)
+            .zip(items)
+            .for_each(|(i, node): (u32, _)| below(i.to_string(), node)),
+        Node::Table(table) => table
+            .iter()
+            .for_each(|(name, node)| below(name.clone(), node)),
+        Node::Text(text) => pairs.push((path.to_vec(), text.clone())),
+    }
+}
+
+/// Converts a name such as `Streams__Consumers__0__Topic` to a path.
+pub(super) fn variable_path(name: &str) -> Option<Vec<String>> {
+    let path = name.replace("__", ":");
+    let (first, rest) = path.split_once(':')?;
+    first
+        .eq_ignore_ascii_case("Streams")
+        .then(|| rest.split(':').map(Into::into).collect())
+}
+
+/// Replaces comments, trailing commas and the BOM with spaces, preserving line and column numbers.
+fn without_comments(text: &[u8]) -> Vec<u8> {
+    let mut out = text.to_vec();
+    if out.starts_with(b"\xef\xbb\xbf") {
+        out[..3].fill(b' ');
+    }
+    let mut i = 0;
+    // The last two significant bytes, and the offset of the last.
+    let mut last = (b' ', b' ', 0);
+    while i < out.len() {
+        let start = i;
+        match (out[i], out.get(i + 1)) {
+            (b'"', _) => {
+                i += 1;
+                while i < out.len() && out[i] != b'"' {
+                    i += if out[i] == b'\\' { 2 } else { 1 };
+                }
+                i += 1;
+            }
+            (b'/', Some(b'/')) => {
+                while i < out.len() && out[i] != b'\n' {
+                    out[i] = b' ';
+                    i += 1;
+                }
+                continue;
+            }
+            (b'/', Some(b'*')) => {
+                let rest = &out[i + 2..];
+                let Some(len) = rest.windows(2).position(|w| w == b"*/") else {
+                    break; // The JSON parser reports the unterminated comment.
+                };
+                for b in &mut out[i..i + len + 4] {
+                    if *b != b'\n' {
+                        *b = b' ';
+                    }
+                }
+                i += len + 4;
+                continue;
+            }
+            (b']' | b'}', _) => {
+                let (before, comma, at) = last;
+                if comma == b',' && !matches!(before, b'[' | b'{' | b',' | b' ') {
+                    out[at] = b' ';
+                }
+                i += 1;
+            }
+            _ => i += 1,
+        }
+        if !out[start].is_ascii_whitespace() {
+            last = (last.1, out[start], start);
+        }
+    }
+    out
+}

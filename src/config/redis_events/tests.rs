@@ -1,0 +1,240 @@
+//! Tests for the RedisEvents importer.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    config::{Assignment, Commit, Delivery, OnError, StartFrom, Trim, WhenFull},
+    runtime::clock::parse_timestamp,
+};
+
+fn import(json: &str, variables: &[(&str, &str)]) -> Result<Settings> {
+    let variables = variables
+        .iter()
+        .map(|&(name, value)| (name.into(), value.into()));
+    Settings::import_redis_events_with(json, variables)
+}
+
+#[test]
+fn every_row_names_a_setting() {
+    fn check<S: Section>(rows: &[Row]) {
+        for (_, setting, _) in rows.iter().filter(|row| !row.1.is_empty()) {
+            assert!(S::all_keys().any(|key| key.name == *setting), "{setting}");
+        }
+    }
+    check::<Settings>(names::ROOT);
+    check::<TopicSettings>(names::TOPICS);
+    check::<ConsumerSettings>(names::CONSUMERS);
+    check::<PublisherSettings>(names::PRODUCERS);
+}
+
+#[test]
+fn file_is_converted() {
+    let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    let json = r#"{ "Logging": { "Level": "// Debug" }, /* , } */ "streams": { // A comment.
+        "connectionstring": "h:1", "Consumer": null,
+        "Topics": { "t": { "Partitions": "8", "MaxLen": 9, "Trim": "EXACT", "RetentionSeconds": 60,
+            "BackgroundTrimIntervalSeconds": 5, "CoLocatePartitions": "False", "StateMetadata": true,
+            "ClampReleaseThreshold": 0.5 } },
+        "Consumers": [{ "Topic": "t", "Consumer": "c", "BatchSize": 5, "Filter": ["A", "B",],
+            "StartFrom": "date", "StartFromDate": "2026-01-31T08:00:00Z", "StartFromWhenMissing": "Now",
+            "Persist": "SyncBatch", "PersistIntervalMs": 6, "Backpressure": { "Enabled": true, "capacity": 1 },
+            "ReadMode": "POLL", "MaxIdleDelayMs": 10, "OnError": "Fail", "UnhealthyBlockSeconds": 12,
+            "UnhealthyStoppedSeconds": 15, "UnhealthyBehindSeconds": 16, "UnhealthyLagMs": 17,
+            "DegradedSilenceSeconds": 18, "ShutdownTimeoutSeconds": 14, "ContestedGraceSeconds": 19,
+            "ContestedRecheckSeconds": 20, "ResetOnStart": false, "UseConsumerGroup": false,
+            "Instances": { "Mode": "Static", "Count": 3, "Index": 1, "LeaseTtlSeconds": 6, "LeaseRenewSeconds": 1 } }],
+        "Producers": [{ "Topic": "p", "Buffered": true, "MaxWaitMs": 1, "MaxBatch": 2, "MaxQueue": 3,
+            "DropOldest": true }], } }"#;
+    fs::write(&file, format!("\u{feff}{json}")).unwrap();
+    let s = Settings::import_redis_events(&file).unwrap();
+    assert_eq!(s.check().unwrap(), [""; 0]);
+    assert_eq!((s.url, s.consumer_name), (Some("h:1".into()), None));
+    let (ms, seconds) = (Duration::from_millis, Duration::from_secs);
+    let topic = TopicSettings::default()
+        .partitions(8)
+        .max_len(9)
+        .trim(Trim::Exact);
+    let topic = topic
+        .retention(seconds(60))
+        .background_trim_interval(seconds(5));
+    let topic = topic.co_locate_partitions(false).state_metadata(true);
+    assert_eq!(s.topics["t"], topic.clamp_release_threshold(0.5));
+    let consumer = ConsumerSettings::new("t")
+        .name("c")
+        .batch_size(5)
+        .filter(["A", "B"])
+        .start_from(StartFrom::Timestamp(
+            parse_timestamp("2026-01-31T08:00:00Z").unwrap(),
+        ))
+        .start_from_when_missing(StartFrom::Now)
+        .commit(Commit::Batch)
+        .commit_interval(ms(6))
+        .read_ahead(false)
+        .poll_interval(ms(10))
+        .on_error(OnError::Fail)
+        .unhealthy_blocked(seconds(12))
+        .unhealthy_stopped(seconds(15))
+        .unhealthy_behind(seconds(16))
+        .degraded_lag(ms(17))
+        .degraded_silence(seconds(18))
+        .shutdown_timeout(seconds(14))
+        .contested_grace(seconds(19))
+        .contested_recheck(seconds(20))
+        .assignment(Assignment::Static { index: 1, count: 3 })
+        .lease_ttl(seconds(6))
+        .lease_renew(seconds(1));
+    assert_eq!(s.consumers, [consumer]);
+    let publisher = PublisherSettings::new("p").linger(ms(1)).batch_size(2);
+    assert_eq!(s.publishers, [publisher.buffer_size(3).drop_oldest(true)]);
+}
+
+#[test]
+fn defaults_are_those_of_redis_events() {
+    let s = import(
+        r#"{"Topics": {"t": {"RetentionSeconds": 5, "MaxLen": 5}}}"#,
+        &[],
+    )
+    .unwrap();
+    assert_eq!(s.topic("unlisted").when_full, Some(WhenFull::DropOldest));
+    assert!(!s.topic("t").is_trimmed_by_age());
+    assert!(s.check().unwrap()[0].contains("only to manual trims"));
+    let consumer = ConsumerSettings::new("t").resolved(s.has_redis_events_defaults);
+    assert_eq!(
+        (consumer.on_error, consumer.max_deliveries),
+        (OnError::Skip, 0)
+    );
+}
+
+#[test]
+fn keys_without_effect_are_warnings() {
+    let json = r#"{"Consumers": [{"Topic": "t", "UseConsumerGroup": true, "Persist": "SyncBatch", "ReaderThreads": 4,
+        "Backpressure": {"Enabled": false}, "UnhealthyBehindSeconds": 5, "Instances": {"Mode": "Static"},
+        "ReadMode": "Poll", "BlockMs": 5}]}"#;
+    let s = import(json, &[]).unwrap();
+    assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
+    let warnings = s.check().unwrap();
+    assert_eq!(warnings.len(), 6, "{warnings:#?}");
+    assert_eq!(
+        warnings[0],
+        "Streams:Consumers:0:Persist has no effect: this is a work queue"
+    );
+}
+
+#[test]
+fn environment_overrides_the_file() {
+    let json = r#"{"Topics": {"eu-ticks": {"MaxLen": 5}}, "Consumers": [
+        {"Topic": "orders", "Filter": ["x", "y"], "BatchSize": 1, "Instances": {"Mode": "Static"}}]}"#;
+    let variables = [
+        ("STREAMS__TOPICS__ORDERS__MAXLEN", "5000000"),
+        ("STREAMS__TOPICS__EU_TICKS__PARTITIONS", "3"),
+        ("STREAMS__TOPICS__REFUNDS__TRIM", "None"),
+        ("STREAMS__TOPICS__UNLISTED__MAXLEN", "7"),
+        ("STREAMS__CONSUMERS__1__TOPIC", "refunds"),
+        ("streams__consumers__0__batchsize", "7"),
+        ("Streams:Consumers:0:Filter:0", "z"),
+        ("STREAMS_KEY_PREFIX", "p "),
+        ("DOTNET_ENVIRONMENT", "development"),
+        ("STREAMS_INSTANCE_COUNT", "3"),
+        ("STREAMS_PORT", "x"),
+        ("STREAMS_INSTANCE_INDEX", "2"),
+    ];
+    let s = import(json, &variables).unwrap();
+    assert_eq!(s.topic("orders").max_len, 5_000_000);
+    assert_eq!(
+        s.topics["eu-ticks"],
+        TopicSettings::default().partitions(3).max_len(5)
+    );
+    assert_eq!(s.topic("refunds").trim, Trim::None);
+    // The code names a topic that the file does not.
+    let e = s.check_topic("unlisted").unwrap_err();
+    assert!(
+        e.message().starts_with("topics.UNLISTED: does not apply"),
+        "{e}"
+    );
+    assert_eq!((s.consumers[0].batch_size, &*s.key_prefix), (7, "p "));
+    assert_eq!(s.consumers[0].filter, ["z", "y"]);
+    assert_eq!(
+        s.consumers[0].assignment,
+        Assignment::Static { index: 2, count: 3 }
+    );
+    assert_eq!(s.consumers[1], ConsumerSettings::new("refunds"));
+    assert_eq!(s.instance_name, Some(format!("{}#2", host_name())));
+    let s = import(json, &variables[..variables.len() - 1]).unwrap();
+    assert_eq!(
+        s.consumers[0].assignment,
+        Assignment::StatefulSet { count: 3 }
+    );
+}
+
+#[test]
+fn all_errors_are_reported_with_the_names_of_redis_events() {
+    let json = r#"{"Consumr": "x", "ConnectionString": ["h,password=hunter2"], "Topics": {"t": {"Trim": "None"}, "T": {"MaxLen": 0}},
+        "Consumers": [{"Topc": "a", "StartFrom": "Date", "Persist": "Sync", "BlockMs": 0, "Delivery": "Ordered",
+            "UseConsumerGroup": true, "Instances": {"Count": 2}, "ResetOnStart": true}], "Producers": [{"MaxBatch": 1}]}"#;
+    let variables = [
+        ("ASPNETCORE_ENVIRONMENT", "Staging"),
+        ("DOTNET_ENVIRONMENT", "Development"),
+    ];
+    let e = import(json, &variables).unwrap_err();
+    let expected = [
+        "Consumr: unknown key; did you mean Consumer?",
+        "ConnectionString:0: unknown key",
+        "Consumers:0:Topc: unknown key; did you mean Topic?",
+        "Topics:T:MaxLen: \"0\" is not allowed",
+        "Topics:t:Trim: None lets the topic grow",
+        "Consumers:0:StartFrom: is Date, but",
+        "Consumers:0:Persist: must be one of AsyncBatch,",
+        "Consumers:0:BlockMs: \"0ms\" is not allowed",
+        "Consumers:0:UseConsumerGroup: must be true or false, and agree",
+        "Consumers:0:Instances:Count: requires",
+        "Consumers:0:ResetOnStart: is refused",
+        "Producers:0:Topic: is missing",
+    ];
+    assert_eq!(e.message().lines().count(), expected.len(), "{e}");
+    for (line, start) in e.message().lines().zip(expected) {
+        assert!(
+            line.starts_with(&format!("Streams:{start}")) && !line.contains("hunter2"),
+            "{line}"
+        );
+    }
+    let two_spellings = r#"{"Producers": [{"Topic": "ab"}, {"Topic": "Ab"}]}"#;
+    let e = import(two_spellings, &[("STREAMS__TOPICS__AB__MAXLEN", "1")]).unwrap_err();
+    assert!(e.message().contains("could mean any of"), "{e}");
+}
+
+#[test]
+fn invalid_json_error_has_line_column_and_path() {
+    let e = import("{ // comment\n  \"A\": 1,\n  \"B\" 2 }", &[]).unwrap_err();
+    assert!(e.message().contains("line 3 column 7"), "{e}");
+    for bad in [
+        "{,}",
+        "[1,,]",
+        "{\"A\": [,]}",
+        "{ /* }",
+        "\"x\"",
+        "[]",
+        "",
+        "{} {}",
+        &"[".repeat(100_000),
+    ] {
+        assert!(import(bad, &[]).is_err(), "{bad:.20}");
+    }
+    let e = Settings::import_redis_events("/no-such-file.json")
+        .unwrap_err()
+        .to_string();
+    assert!(
+        e.contains("no-such-file.json") && e.contains("cannot be read"),
+        "{e}"
+    );
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_input_never_panics(text in "\\PC*", name in "(Consumers|Topics|Filter|__|0|[A-Z_a-z:]){0,6}") {
+        let _ = import(&text, &[]);
+        let json = serde_json::json!({ &name: [{ &name: &text }] }).to_string();
+        let _ = import(&json, &[]).map(|s| s.check());
+        let _ = import("{}", &[(&format!("Streams__{name}"), &text)]).map(|s| s.check());
+    }
+}

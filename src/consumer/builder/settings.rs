@@ -1,0 +1,212 @@
+//! The builder methods that override a consumer's settings.
+
+use std::{sync::Arc, time::Duration};
+
+use super::ConsumerBuilder;
+use crate::config::{
+    AckDelete, Assignment, Commit, ConsumerSettings, Delivery, OnError, PartitionFilter, StartFrom,
+};
+
+/// Declares builder methods that call the [`ConsumerSettings`] setter of the same name.
+macro_rules! setters {
+    ($($(#[$doc:meta])+ pub fn $name:ident($arg:ident: $ty:ty);)+) => {$(
+        $(#[$doc])+
+        pub fn $name(self, $arg: $ty) -> Self {
+            self.with(move |settings| settings.$name($arg))
+        }
+    )+};
+}
+
+/// Settings. Each method overrides the field of [`ConsumerSettings`] with the same name, and no other, so the order of
+/// the calls does not matter. The [reference](crate::Settings) has the details and ranges.
+impl<H> ConsumerBuilder<H> {
+    /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
+    ///
+    /// Default: the name of the topic's only entry, then `consumer_name`, then the name of the executable.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Delivers only messages of these types and skips the rest. Default: all types.
+    pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let types: Vec<String> = types.into_iter().map(Into::into).collect();
+        self.with(move |s| s.filter(types))
+    }
+
+    /// Restricts this instance to the partitions for which `accepts` returns `true`. Default: all partitions.
+    ///
+    /// It is called often on background threads, so it must be fast and always give the same result for a partition.
+    /// A panic counts as `false`. Requires leased partitions, so neither a work queue nor a static assignment.
+    pub fn partition_filter(self, accepts: impl Fn(u32) -> bool + Send + Sync + 'static) -> Self {
+        self.with(move |mut s| {
+            s.partition_filter = Some(PartitionFilter(Arc::new(accepts)));
+            s
+        })
+    }
+
+    /// Sets a function that maps the retry number (from 1) to the delay before that retry. It takes precedence over
+    /// [`retry_backoff`](Self::retry_backoff).
+    ///
+    /// It runs on the lane's thread. If it panics, the built-in backoff applies.
+    pub fn retry_backoff_with(
+        mut self,
+        backoff: impl Fn(u32) -> Duration + Send + Sync + 'static,
+    ) -> Self {
+        self.hooks.backoff = Some(Arc::new(backoff));
+        self
+    }
+
+    setters! {
+        /// Sets how messages are distributed to the consumer's instances. Default: [`Delivery::Ordered`].
+        pub fn delivery(delivery: Delivery);
+
+        /// Sets where to start reading. Default: [`StartFrom::Stored`].
+        ///
+        /// Applies only once per consumer name, so a restart delivers the backlog even with [`StartFrom::Now`].
+        pub fn start_from(from: StartFrom);
+
+        /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
+        pub fn start_from_when_missing(from: StartFrom);
+
+        /// Sets when positions are committed. Default: [`Commit::Interval`].
+        pub fn commit(commit: Commit);
+
+        /// Sets the interval of background commits, and of checks for resets. Default: 1 s.
+        pub fn commit_interval(interval: Duration);
+
+        /// Sets the maximum number of messages per batch. Default: 100.
+        pub fn batch_size(messages: u32);
+
+        /// Sets the target size of one read, in bytes. Default: 256 KiB.
+        pub fn batch_bytes(bytes: u32);
+
+        /// Sets whether the next batch is prefetched while the handler runs. Default: `true`.
+        pub fn read_ahead(on: bool);
+
+        /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
+        pub fn block_timeout(timeout: Duration);
+
+        /// Sets how long to wait for a reply beyond `block_timeout` before reconnecting. Default: 3 s.
+        pub fn read_timeout(timeout: Duration);
+
+        /// Selects reads that do not block, with at most this delay between them. Default: blocking reads.
+        pub fn poll_interval(max: Duration);
+
+        /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
+        pub fn spin(spin: Duration);
+
+        /// Runs the handler on a pool of `workers` threads (1 to 1024), which all partitions and retries share.
+        /// Requires [`Delivery::WorkQueue`]. Default: no pool, and one handler call at a time per partition.
+        ///
+        /// Each worker has its own Redis connection, and calls a handler factory for each partition that it
+        /// serves. See the [guide](crate::guide::work_queues#worker-pool).
+        pub fn concurrency(workers: u32);
+
+        /// Limits the consumer's concurrent handler calls in this process. Default: one per partition,
+        /// plus one for retries in the queue modes.
+        pub fn max_in_flight(calls: u32);
+
+        /// Sets how long a pending message must be idle before another member claims it (queue modes).
+        /// A message is not idle while its handler runs. Default: 5 min.
+        pub fn claim_idle(idle: Duration);
+
+        /// Sets whether acknowledged messages are deleted (queue modes). Default: [`AckDelete::None`].
+        pub fn ack_delete(policy: AckDelete);
+
+        /// Sets the policy for handler errors that do not request an action. By default, an ordered
+        /// consumer dead-letters the message without retrying, and a queue uses [`OnError::Retry`].
+        pub fn on_error(policy: OnError);
+
+        /// Sets how often a failed message is retried before it is dead-lettered. Default: 5, or 0 for an ordered
+        /// consumer without [`on_error`](Self::on_error).
+        ///
+        /// See [`Admin::dead_letters`](crate::admin::Admin::dead_letters) to inspect and replay dead letters.
+        pub fn retries(retries: u32);
+
+        /// Sets the delay before the first retry, which doubles with each retry. Default: 1 s under
+        /// [`OnError::Retry`], and 100 ms under [`OnError::DeadLetter`].
+        pub fn retry_backoff(initial: Duration);
+
+        /// Sets the maximum delay before a retry. Default: 1 min under [`OnError::Retry`], and 10 s under
+        /// [`OnError::DeadLetter`].
+        pub fn retry_backoff_max(max: Duration);
+
+        /// Limits the deliveries of a message that crashes the process or hangs the handler.
+        ///
+        /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
+        /// means no limit. Default: 20.
+        pub fn max_deliveries(max: u32);
+
+        /// Sets the number of dead letters at which a failed message blocks its partition. Default: 100,000.
+        pub fn dead_letters_max_len(max: u64);
+
+        /// Sets whether a full dead-letter stream permanently deletes its oldest entries instead of
+        /// blocking the partition. Default: `false`.
+        pub fn dead_letters_evict(evict: bool);
+
+        /// Sets the approximate age at which dead letters are deleted. Default: zero (no limit).
+        pub fn dead_letters_max_age(age: Duration);
+
+        /// Sets how partitions are assigned to instances. Default: [`Assignment::Lease`].
+        pub fn assignment(assignment: Assignment);
+
+        /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
+        /// time. Default: 30 s.
+        pub fn lease_ttl(ttl: Duration);
+
+        /// Sets the maximum number of partitions this instance owns. Default: no limit.
+        pub fn max_partitions(partitions: u32);
+
+        /// Sets whether the partition of a [stalled](Self::degraded_stalled) handler is released to another instance.
+        /// Default: `false`.
+        pub fn release_stalled(on: bool);
+
+        /// Sets how long shutdown waits for running handlers. Default: 10 s.
+        pub fn shutdown_timeout(timeout: Duration);
+
+        /// Sets the lag above which a partition is degraded. Default: 2 min.
+        pub fn degraded_lag(max: Duration);
+
+        /// Sets how long a handler call may run before its partition is degraded. Zero disables the
+        /// check. Default: 5 min.
+        pub fn degraded_stalled(after: Duration);
+
+        /// Sets how long a caught-up consumer may receive no messages before it is degraded. Default:
+        /// zero (disabled).
+        pub fn degraded_silence(after: Duration);
+
+        /// Sets how long a partition may be blocked before it changes from degraded to unhealthy.
+        /// Default: 5 min.
+        pub fn unhealthy_blocked(after: Duration);
+
+        /// Sets how long a partition given up to another instance may have unread messages before it
+        /// changes from degraded to unhealthy. Default: 5 min.
+        pub fn unhealthy_stopped(after: Duration);
+
+        /// Sets how long a running partition may lag without any progress before it is unhealthy.
+        /// Default: zero (disabled).
+        pub fn unhealthy_behind(after: Duration);
+    }
+
+    // For this crate's tests, which cannot wait for the built-in values.
+    setters! {
+        #[doc(hidden)] pub fn lease_renew(interval: Duration);
+        #[doc(hidden)] pub fn claim_interval(interval: Duration);
+        #[doc(hidden)] pub fn retry_jitter(percent: u32);
+        #[doc(hidden)] pub fn retry_max_waiting(retries: u64);
+        #[doc(hidden)] pub fn contested_grace(grace: Duration);
+        #[doc(hidden)] pub fn contested_recheck(interval: Duration);
+        #[doc(hidden)] pub fn degraded_pending(max: Duration);
+        #[doc(hidden)] pub fn degraded_deliveries(deliveries: u32);
+        #[doc(hidden)] pub fn degraded_dead_letters(count: u32);
+    }
+
+    fn with(
+        mut self,
+        change: impl FnOnce(ConsumerSettings) -> ConsumerSettings + Send + 'static,
+    ) -> Self {
+        self.overrides.push(Box::new(change));
+        self
+    }
+}

@@ -1,0 +1,119 @@
+//! `Settings` as a field of an application's configuration, with the common configuration crates.
+
+use std::{env, process::Command, time::Duration};
+
+use figment::providers::{Env, Format, Toml};
+use serde::Deserialize;
+use streamlane::{
+    Settings,
+    config::{Delivery, StartFrom},
+};
+
+#[derive(Deserialize, Debug)]
+struct App {
+    streamlane: Settings,
+}
+
+const FILE: &str = r#"
+port = 8080
+
+[streamlane]
+url = "redis://:hunter2@localhost"
+
+[streamlane.topics.orders]
+partitions = 8
+max_backlog_bytes = "1GiB"
+
+[streamlane.consumers.billing]
+topic = "orders"
+delivery = "work_queue"
+start_from = 1970-01-02T00:00:00Z
+
+[streamlane.publishers.orders]
+linger = "5ms"
+"#;
+
+const VARIABLES: [(&str, &str); 5] = [
+    ("APP__STREAMLANE__PASSWORD", "1234"),
+    ("APP__STREAMLANE__TOPICS__ORDERS__MAX_LEN", "2000000"),
+    ("APP__STREAMLANE__CONSUMERS__BILLING__FILTER", "Placed,Paid"),
+    (
+        "APP__STREAMLANE__CONSUMERS__BILLING__COMMIT_INTERVAL",
+        "250ms",
+    ),
+    ("APP__STREAMLANE__PUBLISHERS__ORDERS__DROP_OLDEST", "true"),
+];
+
+type Load = fn(&str) -> Result<App, String>;
+
+fn with_toml(file: &str) -> Result<App, String> {
+    toml::from_str(file).map_err(|e| e.to_string())
+}
+
+fn with_config(file: &str) -> Result<App, String> {
+    let config = config::Config::builder()
+        .add_source(config::File::from_str(file, config::FileFormat::Toml))
+        .add_source(config::Environment::with_prefix("APP").separator("__"))
+        .build();
+    config
+        .and_then(config::Config::try_deserialize)
+        .map_err(|e| e.to_string())
+}
+
+fn with_figment(file: &str) -> Result<App, String> {
+    let figment =
+        figment::Figment::from(Toml::string(file)).merge(Env::prefixed("APP__").split("__"));
+    figment.extract().map_err(|e| e.to_string())
+}
+
+#[test]
+fn file_is_loaded_and_all_errors_are_reported() {
+    for load in [with_toml as Load, with_config, with_figment] {
+        let s = load(FILE).unwrap().streamlane;
+        s.check().unwrap();
+        assert_eq!(s.topic("orders").partitions, Some(8));
+        assert_eq!(s.topic("orders").max_backlog_bytes, 1 << 30);
+        assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
+        let day = std::time::UNIX_EPOCH + Duration::from_hours(24);
+        assert_eq!(s.consumers[0].start_from, StartFrom::Timestamp(day));
+        assert_eq!(s.publishers[0].linger, Duration::from_millis(5));
+
+        let e = load(&FILE.replace("url", "ur").replace("5ms", "5")).unwrap_err();
+        assert!(e.contains("ur: unknown key; did you mean url?"), "{e}");
+        assert!(
+            e.contains("publishers.orders.linger: \"5\" is not allowed"),
+            "{e}"
+        );
+        assert!(!e.contains("hunter2"), "{e}");
+    }
+    let e = toml::from_str::<Settings>("ur = 'redis://:hunter2@h'").unwrap_err();
+    assert!(!e.to_string().contains("hunter2"), "{e}");
+}
+
+#[test]
+fn environment_overrides_the_file() {
+    if env::var_os(VARIABLES[0].0).is_none() {
+        // Run again in a process that has the variables.
+        let mut test = Command::new(env::current_exe().unwrap());
+        let output = test
+            .arg("environment_overrides_the_file")
+            .envs(VARIABLES)
+            .output();
+        let report = String::from_utf8(output.unwrap().stdout).unwrap();
+        return assert!(report.contains("ok. 1 passed"), "{report}");
+    }
+    for load in [with_config as Load, with_figment] {
+        let s = load(FILE).unwrap().streamlane;
+        s.check().unwrap();
+        assert_eq!(s.password, Some("1234".into()));
+        let topic = s.topic("orders");
+        assert_eq!((topic.partitions, topic.max_len), (Some(8), 2_000_000));
+        assert_eq!(s.consumers[0].filter, ["Placed", "Paid"]);
+        assert_eq!(s.consumers[0].commit_interval, Duration::from_millis(250));
+        assert!(s.publishers[0].drop_oldest);
+
+        // The overlay is in lower case, so it misses the table.
+        let e = load(&FILE.replace("topics.orders", "topics.Orders")).unwrap_err();
+        assert!(e.contains("is spelled differently"), "{e}");
+    }
+}
