@@ -101,7 +101,7 @@ pub use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     handler::failure::{Failure, HandlerResult, OrAction},
     message::view::{Batch, Message},
-    producer::publisher::Publisher,
+    producer::{publisher::Publisher, record::Record, typed::MessageType},
     streams::Streams,
     wire::StreamId,
 };

@@ -10,6 +10,7 @@ use std::{
     fs,
     hash::Hash,
     mem::size_of,
+    time::Duration,
 };
 
 use source_tree::{Export, SourceTree};
@@ -19,24 +20,20 @@ use streamlane::{
         reset::{PartitionPreview, Reset, ResetPreview, ResetTo},
     },
     config::{ConnectionString, ConsumerSettings, PublisherSettings, Secret, TopicSettings},
-    consumer::{
-        ConsumerBuilder, Gap, GapCause, HasHandler, LaneState, NoHandler, Position, ShutdownReport,
-    },
+    consumer::{ConsumerBuilder, Gap, GapCause, LaneState, Position, ShutdownReport},
     handler::{Action, BatchHandler, MessageHandler, Schema, typed, typed_batch},
     health::{Health, PartitionStatus},
     idempotency::{Claim, ForwardResult, Forwarder, Idempotency, SourcePosition},
-    message::{
-        DecodeError, Fields, HeaderIter, Headers, Json, OwnedBatch, OwnedMessage, Scratch, Text,
-    },
+    message::{DecodeError, HeaderIter, Headers, Json, OwnedBatch, OwnedMessage, Scratch, Text},
     outbox::{
         AppendResult, Command, CommitResult, Condition, Outbox, PartialFailure, Reply, StateEvent,
         StateStore, Transaction,
     },
     producer::{
-        BufferedPublisher, CloseReport, DedicatedPublisher, DedupeBuilder, DelayBuilder,
-        FlushReport, PublishAck, PublishBuilder, Receipt, Record, ScheduledMessage, Undelivered,
-        WithType,
+        BufferedPublisher, CloseReport, DedicatedPublisher, FlushReport, Publish, PublishAck,
+        Receipt, ScheduledMessage,
     },
+    testing::{MemoryPublisher, TestConsumer, TestMessage},
     *,
 };
 
@@ -89,7 +86,6 @@ fn public_types_implement_expected_traits() {
     owned::<PartitionPreview>();
     owned::<Headers<'static>>();
     owned::<HeaderIter<'static>>();
-    owned::<Fields<'static>>();
     owned::<Text<'static>>();
     owned::<DecodeError>();
 
@@ -98,23 +94,14 @@ fn public_types_implement_expected_traits() {
     send_and_sync::<Receipt>();
     send_and_sync::<FlushReport>();
     send_and_sync::<CloseReport>();
-    send_and_sync::<Undelivered>();
     send_and_sync::<Error>();
     send_and_sync::<Failure>();
     send_and_sync::<Scratch>();
     owned::<Json>();
-    owned::<WithType<'static, str>>();
-    send_and_sync::<HasHandler>();
-    send_and_sync::<NoHandler>();
     send_and_sync::<Message<'static>>();
     send::<ConsumerBuilder>();
-    send::<ConsumerBuilder<HasHandler>>();
     send_and_sync::<Condition>();
-    send_and_sync::<Transaction<'static>>();
-    send::<PublishBuilder<'static, &Publisher>>();
-    send::<PublishBuilder<'static, &mut DedicatedPublisher>>();
-    send::<DedupeBuilder<'static, &Publisher>>();
-    send::<DelayBuilder<'static, &Publisher>>();
+    send_and_sync::<Transaction>();
     send_and_sync::<Claim>();
 
     small::<StreamId>();
@@ -163,12 +150,12 @@ fn handlers_can_be_boxed() {
         [Box::new(NoopHandler), Box::new(|_: &Message<'_>| Ok(()))];
     sendable(batches);
     sendable(messages);
-    let typed = typed::<Number>(|n: u64, _: &Message<'_>| {
+    let typed = typed::<Number>(Json::default(), |n: u64, _: &Message<'_>| {
         assert!(n > 0);
         Ok(())
     });
     sendable(typed);
-    sendable(typed_batch::<Number>(|n, batch| {
+    sendable(typed_batch::<Number>(Json::default(), |n, batch| {
         assert_eq!(n.len(), batch.len());
         Ok(())
     }));
@@ -178,6 +165,69 @@ struct Number;
 
 impl Schema for Number {
     type Of<'a> = u64;
+}
+
+/// Lines that users write out of habit.
+#[test]
+fn habitual_lines_compile_and_work() -> HandlerResult {
+    let (publisher, ttl) = (MemoryPublisher::new(1), Duration::from_secs(1));
+    let input = TestMessage::new("ann", "Order", "tea");
+    let m = input.message();
+    publisher.publish(m.key(), m.message_type(), m.body())?;
+    let copy = Record::new(m.message_type(), m.body());
+    publisher.send(&copy.clone().dedupe("id", ttl).partition(0).key(m.key()))?;
+
+    // Owned and borrowed parts can be mixed, and headers keep their order.
+    let mut records = vec![copy.key(m.key()).into_owned()];
+    for n in 0..2 {
+        let record = Record::new("T", serde_json::to_vec(&n)?).key(format!("k{n}"));
+        records.push(
+            record
+                .header("a", "1")
+                .header("b", n.to_string())
+                .header("c", "3"),
+        );
+    }
+    records.push(Record::json(m.message_type(), &[1])?);
+    assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+    let stored = publisher.messages();
+    let describe = |m: Message<'_>| format!("{} {}", m.key(), m.body().escape_ascii());
+    let stored_text: Vec<_> = stored.iter().map(|m| describe(m.message())).collect();
+    assert_eq!(
+        stored_text,
+        ["ann tea", "ann tea", "ann tea", "k0 0", "k1 1", " [1]"]
+    );
+    let headers = stored[4].message().headers();
+    assert_eq!(format!("{headers:?}"), "a=1; b=1; c=3");
+
+    assert_eq!(Some(7).or_dead_letter()?, 7);
+    let missing = [
+        (None::<u8>.or_dead_letter(), Action::DeadLetter),
+        (None.or_block(), Action::Block),
+        (None.or_stop(), Action::Stop),
+        (None.or_retry_after(ttl), Action::RetryAfter(ttl)),
+    ];
+    for (result, action) in missing {
+        assert_eq!(result.unwrap_err().action(), Some(action));
+    }
+
+    let score = Command::new("ZADD").key("scores").arg(1.5).arg(m.key());
+    let _ = |outbox: Outbox| {
+        outbox
+            .transaction()
+            .command(score)
+            .send(&records[0])
+            .commit()
+    };
+    let _ = |outbox: Outbox| {
+        outbox.update(|update| {
+            update.send(&records[0]);
+            Ok::<_, Error>(())
+        })
+    };
+    let _ = |streams: Streams| serde_json::to_string(&streams.health());
+    TestConsumer::new("orders", |c| c.handler(|_| Ok(())).batch_size(1).name("c"))?;
+    Ok(())
 }
 
 #[test]

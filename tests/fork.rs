@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     health::{HttpServer, Status},
     outbox::Outbox,
-    producer::{BufferedPublisher, DedicatedPublisher, Record},
+    producer::{BufferedPublisher, DedicatedPublisher},
     testing::{PrivateServer, eventually},
     *,
 };
@@ -74,12 +74,12 @@ impl Service {
         let message = || Record::new("T", "x");
         [
             self.shared.publish("k", "T", "x").map(drop),
-            self.shared.publish_batch(&[message()]).remove(0).map(drop),
+            self.shared.send_batch(&[message()]).remove(0).map(drop),
             self.dedicated.publish("k", "T", "x").map(drop),
             self.buffered.enqueue(&message()),
             self.outbox
                 .transaction()
-                .publish(message())
+                .send(&message())
                 .commit()
                 .map(drop),
             self.streams.admin().topics(None, 10).map(drop),
@@ -91,10 +91,9 @@ impl Service {
         self.buffered.flush(TIMEOUT).into_result().unwrap();
         let id = self
             .shared
-            .message("T", "x")
-            .partition(0)
-            .publish()
-            .unwrap();
+            .send(&Record::new("T", "x").partition(0))
+            .unwrap()
+            .id;
         assert!(eventually(TIMEOUT, || self
             .consumer
             .position(0)

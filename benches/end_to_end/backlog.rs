@@ -1,9 +1,8 @@
 //! Compares publishing to a topic that limits its backlog with one that drops its oldest messages.
 
 use streamlane::{
-    Batch, HandlerResult, Settings, StreamId, Streams,
+    Batch, HandlerResult, Record, Settings, Streams,
     config::{TopicSettings, WhenFull},
-    producer::Record,
 };
 
 use crate::{
@@ -39,9 +38,9 @@ fn round(bench: &Bench, when_full: WhenFull) -> BenchResult<Vec<f64>> {
         Ok(publisher.publish(KEY, TYPE, &body).map(drop)?)
     })?;
     let messages = vec![Record::new(TYPE, &body).key(KEY); BATCH];
-    let mut ids = Vec::<streamlane::Result<StreamId>>::with_capacity(BATCH);
+    let mut ids = Vec::with_capacity(BATCH);
     let batches = run_single(bench, BATCH, || {
-        publisher.publish_batch_into(&messages, &mut ids);
+        publisher.send_batch_into(&messages, &mut ids);
         Ok(ids.drain(..).try_for_each(|id| id.map(drop))?)
     })?;
     let at = |q| times.value_at_quantile(q) as f64 / 1e3;

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use streamlane::{
-    Message, Settings, Streams,
+    Message, Record, Settings, Streams,
     config::{Delivery, TopicSettings, WhenFull},
-    producer::Record,
 };
 
 use crate::{
@@ -70,7 +69,7 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
 
     for _ in 0..batches {
         publisher
-            .publish_batch(&batch)
+            .send_batch(&batch)
             .into_iter()
             .try_for_each(|id| id.map(drop))?;
     }

@@ -6,8 +6,9 @@ use serde::Deserialize;
 use streamlane::{
     Batch, Message,
     config::Delivery,
-    consumer::{ConsumerBuilder, HasHandler},
+    consumer::ConsumerBuilder,
     handler::{Schema, typed, typed_batch},
+    message::Json,
 };
 
 use crate::{
@@ -380,9 +381,9 @@ impl DrainBench<'_> {
 
     fn json(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.json(move |_| {
+            builder.messages(move |_| {
                 let mut lane_meter = meter.lane(0);
-                typed::<Trade<'_>>(move |trade, _| {
+                typed::<Trade<'_>>(Json::default(), move |trade, _| {
                     lane_meter.add(1, trade.size());
                     Ok(())
                 })
@@ -392,9 +393,9 @@ impl DrainBench<'_> {
 
     fn json_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
-            builder.json_batches(move |_| {
+            builder.batches(move |_| {
                 let mut lane_meter = meter.lane(0);
-                typed_batch::<Trade<'_>>(move |trades, _| {
+                typed_batch::<Trade<'_>>(Json::default(), move |trades, _| {
                     lane_meter.add(trades.len(), trades.iter().map(Trade::size).sum());
                     Ok(())
                 })
@@ -405,7 +406,7 @@ impl DrainBench<'_> {
     /// Drains the stream with a new consumer.
     fn run(
         &self,
-        handle: impl FnOnce(ConsumerBuilder, Meter) -> ConsumerBuilder<HasHandler>,
+        handle: impl FnOnce(ConsumerBuilder, Meter) -> ConsumerBuilder,
     ) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
         let builder = setup::reader(self.bench, self.topic).batch_size(self.count);

@@ -3,8 +3,7 @@
 use std::{fs, thread, time::Duration};
 
 use streamlane::{
-    Message,
-    producer::Record,
+    Message, Record,
     testing::{PrivateServer, Reply},
 };
 
@@ -45,7 +44,7 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
         .map(|p| Record::new(TYPE, &body).key(KEY).partition(p))
         .collect();
     let publish = || -> BenchResult<()> {
-        let ids = publisher.publish_batch(&each);
+        let ids = publisher.send_batch(&each);
         Ok(ids.into_iter().try_for_each(|id| id.map(drop))?)
     };
     publish()?;

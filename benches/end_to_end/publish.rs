@@ -4,10 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
 use streamlane::{
-    StreamId,
+    MessageType, Record, StreamId,
     idempotency::SourcePosition,
     outbox::{Command, Condition},
-    producer::{Record, WithType},
 };
 
 use crate::{
@@ -30,6 +29,13 @@ const BURST: usize = 100;
 
 /// A short dedupe TTL that keeps markers from filling the server.
 const MARKER_TTL: Duration = Duration::from_secs(1);
+
+#[derive(serde::Serialize)]
+struct Placed(String);
+
+impl MessageType for Placed {
+    const MESSAGE_TYPE: &'static str = "OrderPlaced";
+}
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let counts = || bench.options.counts.iter().map(|n| *n as usize);
@@ -57,17 +63,16 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         }));
 
         // With its quotes, this JSON string is as long as the other bodies.
-        let text = "x".repeat(size - 2);
+        let text = Placed("x".repeat(size - 2));
         cases.push(single(bench, "shared, JSON", move || {
-            publisher.publish_json(KEY, &WithType("OrderPlaced", &text))
+            publisher.publish_json(KEY, &text)
         }));
 
         let (mut once, mut ids) = (publisher.dedicated(), 0_u64..);
         cases.push(single(bench, "dedicated, dedupe id", move || {
             let id = ids.next().map(u64::to_be_bytes).unwrap_or_default();
-            let m = once.message(TYPE, body).key(KEY);
-            m.dedupe(&[id, body.len().to_be_bytes()].concat(), MARKER_TTL)
-                .publish()
+            let m = Record::new(TYPE, body).key(KEY);
+            once.send(&m.dedupe(&[id, body.len().to_be_bytes()].concat(), MARKER_TTL))
                 .map(StreamId::from)
         }));
         let (forwarder, mut positions) = (bench.streams.forwarder(TOPIC)?, 1_u64..);
@@ -84,7 +89,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let counted = move || {
             let message = Record::new(TYPE, body).key(KEY);
             let count = Command::new("INCR").key(&state);
-            outbox.transaction().command(count).publish(message)
+            outbox.transaction().command(count).send(&message)
         };
         let conditional = {
             let counted = counted.clone();
@@ -113,13 +118,13 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         for n in counts() {
             let messages = vec![Record::new(TYPE, body).key(KEY); n];
             let mut dedicated = publisher.dedicated();
-            let mut ids = Vec::<streamlane::Result<StreamId>>::with_capacity(n);
+            let mut ids = Vec::with_capacity(n);
             cases.push(many(
                 bench,
                 format!("dedicated, batches of {n}"),
                 n,
                 move || {
-                    dedicated.publish_batch_into(&messages, &mut ids);
+                    dedicated.send_batch_into(&messages, &mut ids);
                     ids.drain(..).try_for_each(|id| id.map(drop))
                 },
             ));
@@ -149,7 +154,7 @@ pub(crate) fn shared_batches(bench: &Bench, body: &[u8], n: usize) -> BenchResul
     let publisher = bench.streams.publisher(TOPIC)?;
     let messages = vec![Record::new(TYPE, body).key(KEY); n];
     run_single(bench, n, || {
-        let ids = publisher.publish_batch(&messages);
+        let ids = publisher.send_batch(&messages);
         Ok(ids.into_iter().try_for_each(|id| id.map(drop))?)
     })
 }

@@ -7,9 +7,8 @@ use std::{
 };
 
 use streamlane::{
-    Message, Settings, Streams,
+    Message, Record, Settings, Streams,
     config::{Delivery, OnError},
-    producer::Record,
 };
 
 use crate::{
@@ -107,7 +106,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         .map(|n| Record::new("Job", b"").partition(n % 2))
         .collect();
     let started = Instant::now();
-    for result in publisher.publish_batch(&jobs) {
+    for result in publisher.send_batch(&jobs) {
         result?;
         finished.recv_timeout(Duration::from_mins(1))?;
     }

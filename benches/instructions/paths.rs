@@ -4,10 +4,10 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, Message, StreamId, Streams,
-    consumer::{ConsumerBuilder, HasHandler},
+    Batch, Message, Record, Streams,
+    consumer::ConsumerBuilder,
     handler::{Schema, typed},
-    producer::Record,
+    message::Json,
     testing::PrivateServer,
 };
 
@@ -123,7 +123,7 @@ fn drain(
     streams: &Streams,
     topic: &str,
     n: u64,
-    handler: impl FnOnce(ConsumerBuilder, Countdown) -> ConsumerBuilder<HasHandler>,
+    handler: impl FnOnce(ConsumerBuilder, Countdown) -> ConsumerBuilder,
 ) -> BenchResult<()> {
     let (all, done) = mpsc::sync_channel(1);
     let builder = streams.consumer(topic).name("counted").batch_size(BATCH);
@@ -190,9 +190,9 @@ fn messages(streams: &Streams, n: u64) -> BenchResult<()> {
 
 fn json(streams: &Streams, n: u64) -> BenchResult<()> {
     drain(streams, "json", n, |builder, countdown| {
-        builder.json(move |_| {
+        builder.messages(move |_| {
             let mut countdown = countdown.clone();
-            typed::<Order<'_>>(move |o, m| {
+            typed::<Order<'_>>(Json::default(), move |o, m| {
                 let texts = [o.customer, o.symbol, o.side, o.venue, o.comment];
                 let bytes = texts.iter().map(|t| t.len()).sum::<usize>();
                 let valid = o.firm && o.id == 1_234_567 && o.quantity == 250_000 && o.price > 1.0;
@@ -222,9 +222,9 @@ fn shared(streams: &Streams, n: u64) -> BenchResult<()> {
 fn publish_batches(streams: &Streams, n: u64) -> BenchResult<()> {
     let mut publisher = streams.publisher("plain")?.dedicated();
     let messages = vec![Record::new(TYPE, PLAIN).key(KEY); BATCH as usize];
-    let mut ids = Vec::<streamlane::Result<StreamId>>::with_capacity(messages.len());
+    let mut ids = Vec::with_capacity(messages.len());
     for _ in 0..n / u64::from(BATCH) {
-        publisher.publish_batch_into(&messages, &mut ids);
+        publisher.send_batch_into(&messages, &mut ids);
         for id in ids.drain(..) {
             id?;
         }

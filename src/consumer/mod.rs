@@ -28,7 +28,7 @@ mod state;
 mod supervisor;
 
 pub use self::{
-    builder::{ConsumerBuilder, HasHandler, NoHandler},
+    builder::ConsumerBuilder,
     handle::ShutdownReport,
     lane::{Gap, GapCause, RevokeCause},
     polling::{PolledBatch, PollingConsumer},

@@ -12,8 +12,7 @@ use crate::message::MessagePack;
 /// Decodes message bodies into values of type `V`, which may borrow from the body for `'a`.
 ///
 /// [`Json`] is built in. To add a format, implement this trait for the values it can decode, and
-/// pass it to [`codec`](crate::consumer::ConsumerBuilder::codec) or
-/// [`codec_batches`](crate::consumer::ConsumerBuilder::codec_batches):
+/// pass it to [`typed`](super::typed), [`typed_owned`](super::typed_owned) or [`typed_batch`](super::typed_batch):
 ///
 /// ```
 /// use streamlane::HandlerResult;
@@ -70,16 +69,4 @@ impl<'a, V: Deserialize<'a>> Codec<'a, V> for MessagePack {
     fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V> {
         Ok(self.parse(body, scratch)?)
     }
-}
-
-/// Combines a typed handler with codec `C` into a boxed [`MessageHandler`](crate::handler::MessageHandler)
-/// or [`BatchHandler`](crate::handler::BatchHandler).
-///
-/// This is equivalent to a bound on the codec, but the compiler defers it until the handler type is
-/// inferred. A bound on the codec would reject single-type codecs too early.
-#[diagnostic::on_unimplemented(
-    message = "`{C}` does not implement `Codec` for the value type of `{Self}`"
-)]
-pub(crate) trait DecodedBy<C, H: ?Sized> {
-    fn decoded_by(self, codec: C) -> Box<H>;
 }

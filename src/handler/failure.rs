@@ -252,7 +252,7 @@ impl fmt::Display for HandlerPanic {
 
 impl StdError for HandlerPanic {}
 
-/// Attaches an [`Action`] to an error in a handler.
+/// Attaches an [`Action`] to an error in a handler. For an `Option`, `None` is the error.
 ///
 /// ```
 /// use streamlane::{HandlerResult, Message, OrAction};
@@ -309,6 +309,26 @@ impl<T, E: Into<Box<dyn StdError + Send + Sync>> + 'static> OrAction<T> for Resu
 
     fn or_stop(self) -> HandlerResult<T> {
         self.map_err(|e| Failure::from_error(Some(Action::Stop), e))
+    }
+}
+
+const MISSING_VALUE: &str = "a required value is missing";
+
+impl<T> OrAction<T> for Option<T> {
+    fn or_block(self) -> HandlerResult<T> {
+        self.ok_or(MISSING_VALUE).or_block()
+    }
+
+    fn or_retry_after(self, delay: Duration) -> HandlerResult<T> {
+        self.ok_or(MISSING_VALUE).or_retry_after(delay)
+    }
+
+    fn or_dead_letter(self) -> HandlerResult<T> {
+        self.ok_or(MISSING_VALUE).or_dead_letter()
+    }
+
+    fn or_stop(self) -> HandlerResult<T> {
+        self.ok_or(MISSING_VALUE).or_stop()
     }
 }
 

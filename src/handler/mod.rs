@@ -1,20 +1,20 @@
-//! Traits for the code that processes messages.
+//! Traits and adapters for the code that processes messages.
 //!
 //! Most consumers need none of them: pass a closure to
 //! [`handler`](crate::consumer::ConsumerBuilder::handler) or
-//! [`json_handler`](crate::consumer::ConsumerBuilder::json_handler). The traits are for handlers that
+//! [`json_handler`](crate::consumer::ConsumerBuilder::json_handler). This module is for handlers that
 //! keep state per partition or decode without allocating.
 //!
 //! | Input | One message | A batch |
 //! |---|---|---|
 //! | Raw bytes | [`MessageHandler`] or a closure | [`BatchHandler`] or a closure |
-//! | Decoded values | [`TypedHandler`] or [`typed()`] | [`TypedBatchHandler`] or [`typed_batch()`] |
+//! | Decoded values | [`typed()`] or [`typed_owned()`] | [`typed_batch()`] |
 //!
 //! Implement [`Codec`] to decode a format other than JSON. A handler that fails can request an
 //! [`Action`] with [`OrAction`](crate::OrAction). See [error
 //! handling](crate::guide::error_handling).
 
-// Handlers: `traits` for raw messages; `typed` and `typed_batch` for values decoded by a `codec`.
+// Handlers: `traits` for raw messages; `typed` for values decoded by a `codec`.
 // Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next.
 
 mod codec;
@@ -24,18 +24,14 @@ mod policy;
 mod report;
 mod traits;
 mod typed;
-mod typed_batch;
 
 pub use self::{
     codec::Codec,
     failure::Action,
     traits::{BatchHandler, MessageHandler},
-    typed::{Schema, TypedHandler, typed},
-    typed_batch::{TypedBatchHandler, typed_batch},
+    typed::{Schema, typed, typed_batch, typed_owned},
 };
 pub(crate) use self::{
-    codec::DecodedBy,
     failure::{Failure, HandlerResult},
     policy::{FailedCall, FailureDecision, NextAction, decide},
-    typed::SharedClosure,
 };

@@ -1,101 +1,21 @@
 //! Handlers that receive decoded values.
 
-use std::{marker::PhantomData, sync::Arc};
+use std::mem;
 
 use super::{
-    codec::{Codec, DecodedBy},
+    codec::Codec,
     decode_buffers::DecodeBuffers,
-    failure::HandlerResult,
-    traits::MessageHandler,
+    failure::{Failure, HandlerResult},
+    traits::{BatchHandler, MessageHandler},
 };
-use crate::message::Message;
+use crate::{
+    message::{Batch, Message, recycle_vec},
+    runtime::unwind,
+};
 
-/// Handles the decoded messages of one partition, one at a time and in order.
+/// Names a decoded type that can borrow from the lane's buffers, for [`typed`] and [`typed_batch`].
 ///
-/// `Value<'a>` is generic over a lifetime, so that values can borrow their strings:
-///
-/// ```
-/// use serde::Deserialize;
-/// use streamlane::{HandlerResult, Message};
-/// use streamlane::handler::TypedHandler;
-///
-/// #[derive(Deserialize)]
-/// struct Order<'a> {
-///     cents: u64,
-///     customer: &'a str,
-/// }
-///
-/// struct Ledger {
-///     total: u64,
-/// }
-///
-/// impl TypedHandler for Ledger {
-///     type Value<'a> = Order<'a>;
-///
-///     fn handle(&mut self, order: Order<'_>, _: &Message<'_>) -> HandlerResult {
-///         self.total += order.cents;
-///         Ok(())
-///     }
-/// }
-/// ```
-///
-/// Borrowed data cannot outlive the call:
-///
-/// ```compile_fail,E0521
-/// # use serde::Deserialize;
-/// # use streamlane::{HandlerResult, Message};
-/// # use streamlane::handler::TypedHandler;
-/// # #[derive(Deserialize)]
-/// # struct Order<'a> { customer: &'a str }
-/// struct Postman;
-/// impl TypedHandler for Postman {
-///     type Value<'a> = Order<'a>;
-///     fn handle(&mut self, order: Order<'_>, _: &Message<'_>) -> HandlerResult {
-///         std::thread::spawn(move || println!("{}", order.customer)); // escapes the call
-///         Ok(())
-///     }
-/// }
-/// ```
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` does not implement `TypedHandler`",
-    note = "for a closure that takes an owned value, use `json_handler` or `codec_handler`",
-    note = "for a borrowed value, wrap the closure: `typed::<Order<'static>>(|order, message| Ok(()))`"
-)]
-pub trait TypedHandler: Send {
-    /// The decoded type, which may borrow from the lane's buffers for `'a`.
-    ///
-    /// The [`Codec`] determines its bounds. JSON requires [`Deserialize`](serde::Deserialize).
-    type Value<'a>;
-
-    /// Processes a decoded message. Returning `Ok` marks it as processed.
-    ///
-    /// # Errors
-    ///
-    /// See [`MessageHandler::handle`]. If decoding fails, this method is not called. The message
-    /// then fails with an ordinary [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error,
-    /// unless the codec requests another action.
-    fn handle(&mut self, value: Self::Value<'_>, message: &Message<'_>) -> HandlerResult;
-}
-
-/// Specifies the lifetime-generic value type of a closure that is used as a [`TypedHandler`] or
-/// [`TypedBatchHandler`](crate::handler::TypedBatchHandler).
-///
-/// ```
-/// # use serde::Deserialize;
-/// use streamlane::handler::{Schema, typed};
-/// # #[derive(Deserialize)]
-/// # struct Order<'a> { id: u64, customer: &'a str }
-///
-/// impl Schema for Order<'static> {
-///     type Of<'a> = Order<'a>;
-/// }
-///
-/// let handler = typed::<Order>(|order, message| {
-///     println!("{} {} {}", message.id(), order.id, order.customer);
-///     Ok(())
-/// });
-/// # drop(handler);
-/// ```
+/// For an owned type, write `impl Schema for Order { type Of<'a> = Order; }`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` does not implement `Schema`",
     note = "add `impl Schema for Order<'static> {{ type Of<'a> = Order<'a>; }}`, or for an owned \
@@ -106,79 +26,153 @@ pub trait Schema {
     type Of<'a>;
 }
 
-/// Creates a [`TypedHandler`] from a closure. See [`Schema`] for an example.
+/// Creates a handler for [`messages`](crate::consumer::ConsumerBuilder::messages) that decodes each body before it
+/// calls `handle`. The value can borrow its strings, so decoding need not allocate.
+///
+/// If decoding fails, `handle` is not called. The message then fails with an ordinary
+/// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error, unless the codec requests another action.
+///
+/// ```no_run
+/// # fn main() -> streamlane::Result<()> {
+/// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// use streamlane::{handler::{Schema, typed}, message::Json};
+///
+/// #[derive(serde::Deserialize)]
+/// struct Order<'a> {
+///     customer: &'a str,
+///     cents: u64,
+/// }
+///
+/// impl Schema for Order<'static> {
+///     type Of<'a> = Order<'a>;
+/// }
+///
+/// let billing = streams.consumer("orders").messages(|_partition| {
+///     typed::<Order>(Json::default(), |order, message| {
+///         println!("{} {} {}", message.id(), order.customer, order.cents);
+///         Ok(())
+///     })
+/// });
+/// let consumer = billing.start()?;
+/// # Ok(()) }
+/// ```
+///
+/// Borrowed data cannot outlive the call:
+///
+/// ```compile_fail,E0521
+/// # use streamlane::{handler::{Schema, typed}, message::Json};
+/// # #[derive(serde::Deserialize)]
+/// # struct Order<'a> { customer: &'a str }
+/// # impl Schema for Order<'static> { type Of<'a> = Order<'a>; }
+/// typed::<Order>(Json::default(), |order, _| {
+///     std::thread::spawn(move || println!("{}", order.customer)); // escapes the call
+///     Ok(())
+/// });
+/// ```
 pub fn typed<S: Schema>(
-    handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
-) -> impl for<'a> TypedHandler<Value<'a> = S::Of<'a>> {
-    Closure(handle, PhantomData::<fn() -> S>)
-}
-
-pub(super) struct Closure<S, F>(pub(super) F, pub(super) PhantomData<fn() -> S>);
-
-impl<S, F> TypedHandler for Closure<S, F>
-where
-    S: Schema,
-    F: FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
-{
-    type Value<'a> = S::Of<'a>;
-
-    fn handle(&mut self, value: S::Of<'_>, message: &Message<'_>) -> HandlerResult {
-        (self.0)(value, message)
-    }
-}
-
-/// A closure that takes owned values and is shared by all lanes.
-pub(crate) struct SharedClosure<T, F>(Arc<F>, PhantomData<fn(T)>);
-
-impl<T, F: Fn(T, &Message<'_>) -> HandlerResult> SharedClosure<T, F> {
-    pub(crate) fn new(handle: &Arc<F>) -> Self {
-        Self(Arc::clone(handle), PhantomData)
-    }
-}
-
-impl<T, F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync> TypedHandler
-    for SharedClosure<T, F>
-{
-    type Value<'a> = T;
-
-    fn handle(&mut self, value: T, message: &Message<'_>) -> HandlerResult {
-        (self.0)(value, message)
-    }
-}
-
-/// Adapts a [`TypedHandler`] to [`MessageHandler`].
-struct Decoded<C, H> {
-    codec: C,
-    handler: H,
-    buffers: DecodeBuffers,
-}
-
-impl<C, H> MessageHandler for Decoded<C, H>
-where
-    H: TypedHandler,
-    C: for<'a> Codec<'a, H::Value<'a>> + Send,
-{
-    fn handle(&mut self, message: &Message<'_>) -> HandlerResult {
-        let scratch = &mut self.buffers.acquire(1)[0];
-        let value = self.codec.decode(message.body(), scratch);
+    mut codec: impl for<'a> Codec<'a, S::Of<'a>> + Send,
+    mut handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
+) -> impl MessageHandler {
+    let mut buffers = DecodeBuffers::default();
+    move |message: &Message<'_>| {
+        let value = codec.decode(message.body(), &mut buffers.acquire(1)[0]);
         let value = value.map_err(|e| e.with_decode_context(message));
-        let result = value.and_then(|value| self.handler.handle(value, message));
+        let result = value.and_then(|value| handle(value, message));
         // Skipped on panic, when the buffers are dropped with the handler.
-        self.buffers.release(1);
+        buffers.release(1);
         result
     }
 }
 
-impl<C, H> DecodedBy<C, dyn MessageHandler> for H
-where
-    H: TypedHandler + 'static,
-    C: for<'a> Codec<'a, H::Value<'a>> + Send + 'static,
-{
-    fn decoded_by(self, codec: C) -> Box<dyn MessageHandler> {
-        Box::new(Decoded {
-            codec,
-            handler: self,
-            buffers: DecodeBuffers::default(),
-        })
+/// Like [`typed`], for an owned value, which needs no [`Schema`]:
+/// `typed_owned(codec, |quote: Quote, message| Ok(()))`.
+pub fn typed_owned<T>(
+    codec: impl for<'a> Codec<'a, T> + Send,
+    handle: impl FnMut(T, &Message<'_>) -> HandlerResult + Send,
+) -> impl MessageHandler {
+    struct Owned<T>(T);
+    impl<T> Schema for Owned<T> {
+        type Of<'a> = T;
     }
+    typed::<Owned<T>>(codec, handle)
+}
+
+/// Like [`typed`], for [`batches`](crate::consumer::ConsumerBuilder::batches). `values[i]` is decoded from
+/// `batch.get(i)`.
+///
+/// Bodies are decoded sequentially on the lane's thread before `handle` is called. A small
+/// document takes about 0.5 µs, less than passing it to another thread would.
+///
+/// A message that fails to decode or is [`malformed`](crate::Message::malformed) does not affect
+/// the others. The batch ends before it, the consumer's error policy applies to that message alone,
+/// and the remaining messages form the next batch. [`Batch::done`] and handler errors apply only to
+/// the messages that `handle` received.
+///
+/// ```
+/// # use streamlane::{handler::{Schema, typed_batch}, message::Json};
+/// # #[derive(serde::Deserialize)]
+/// # struct Order<'a> { customer: &'a str }
+/// # impl Schema for Order<'static> { type Of<'a> = Order<'a>; }
+/// let handler = typed_batch::<Order>(Json::default(), |orders, batch| {
+///     for (order, message) in orders.iter().zip(batch) {
+///         println!("{} {}", message.id(), order.customer);
+///     }
+///     Ok(())
+/// });
+/// ```
+pub fn typed_batch<S: Schema<Of<'static>: Send>>(
+    mut codec: impl for<'a> Codec<'a, S::Of<'a>> + Clone + Send,
+    mut handle: impl FnMut(&[S::Of<'_>], &Batch<'_>) -> HandlerResult + Send,
+) -> impl BatchHandler {
+    // An unused copy, cloned to replace `codec` after a panic.
+    let pristine = codec.clone();
+    let mut buffers = DecodeBuffers::default();
+    // Empty between calls; only the allocation is reused.
+    let mut spare: Vec<S::Of<'static>> = Vec::new();
+    move |batch: &Batch<'_>| {
+        // Both are dropped if the handler panics.
+        let mut in_use = mem::take(&mut buffers);
+        let mut values = recycle_vec(mem::take(&mut spare));
+        let count = batch.len();
+        let decoded = decode_all(&mut codec, batch, in_use.acquire(count), &mut values);
+        let decoded = decoded.unwrap_or_else(|payload| {
+            codec = pristine.clone();
+            Err(Failure::panicked("codec", payload))
+        });
+        let result = match decoded {
+            // The first message failed to decode, so fail only that message.
+            Err(failure) if values.is_empty() => {
+                batch.truncate(1);
+                Err(failure)
+            }
+            // A later failure recurs at the start of the next batch.
+            _ => {
+                batch.truncate(values.len());
+                handle(&values, batch)
+            }
+        };
+        spare = recycle_vec(values);
+        in_use.release(count);
+        buffers = in_use;
+        result
+    }
+}
+
+/// Decodes messages into `values`, stopping at the first error or codec panic.
+fn decode_all<'a, C: Codec<'a, V>, V>(
+    codec: &mut C,
+    batch: &Batch<'a>,
+    buffers: &'a mut [Vec<u8>],
+    values: &mut Vec<V>,
+) -> Result<HandlerResult, String> {
+    unwind::catch(|| {
+        for (message, scratch) in batch.messages().zip(buffers) {
+            if let Some(reason) = message.malformed() {
+                return Err(Failure::malformed(reason));
+            }
+            let value = codec.decode(message.body(), scratch);
+            values.push(value.map_err(|e| e.with_decode_context(&message))?);
+        }
+        Ok(())
+    })
 }

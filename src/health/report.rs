@@ -2,10 +2,12 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use serde::Serialize;
+
 use crate::{assignment::Ownership, metrics::Backlog};
 
 /// The health of a process or a partition.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub enum Status {
     /// Working normally.
     Healthy,
@@ -22,7 +24,7 @@ macro_rules! rules {
         pub enum $name:ident { $( $(#[$vattr:meta])* $variant:ident: $status:ident, )+ }
     ) => {
         $(#[$attr])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
         #[non_exhaustive]
         pub enum $name { $( $(#[$vattr])* $variant, )+ }
 
@@ -157,7 +159,7 @@ pub struct HealthContext {
     pub liveness_failures: Vec<String>,
 }
 
-/// The health of all consumers and publishers in a process. Displays as one line.
+/// The health of all consumers and publishers in a process. Displays as one line, and implements `Serialize`.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -168,7 +170,7 @@ pub struct HealthContext {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Health {
     /// The overall status.
@@ -187,7 +189,7 @@ pub struct Health {
 }
 
 /// One detected health problem.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Reason {
     /// The rule that matched.
@@ -201,7 +203,7 @@ pub struct Reason {
 
 /// Machine-readable health details. Only [`consumers`](Self::consumers) includes consumers that
 /// were stopped on request.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize)]
 #[non_exhaustive]
 pub struct HealthData {
     /// The number of consumers.

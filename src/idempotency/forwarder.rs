@@ -34,7 +34,7 @@ use crate::{
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use streamlane::{OrAction, Streams};
 /// use streamlane::idempotency::{ForwardResult, SourcePosition};
-/// use streamlane::producer::Record;
+/// use streamlane::Record;
 ///
 /// # let server = streamlane::testing::PrivateServer::start()?;
 /// # let streams = Streams::connect(server.url())?;
@@ -392,11 +392,11 @@ impl ForwardState {
         let mut args = 5;
         for (m, p) in messages.iter().zip(partitions) {
             let entry = context.entry(m, &mut self.encode_buffers)?;
-            let payload = encoder.claim_check().payload(m.body, *p);
+            let payload = encoder.claim_check().payload(entry.body, *p);
             let count = encoder.script_arg_count(&entry);
             resp::arg_number(&mut appends, count as u64);
             encoder.script_args(&mut appends, &entry, payload.as_ref());
-            payloads.extend(payload.map(|payload| (payload, m.body)));
+            payloads.extend(payload.map(|payload| (payload, &m.body)));
             args += 1 + count;
         }
         let out = &mut self.out;

@@ -49,7 +49,7 @@ use crate::{
 /// A forwarder stores its markers in the scope named after its target topic, where every forwarded
 /// ID counts as completed. Use distinct scope names, such as `shipping/labels`.
 ///
-/// If the work is a publish, use [`PublishBuilder::dedupe`](crate::producer::PublishBuilder::dedupe), which stores the message
+/// If the work is a publish, use [`Record::dedupe`](crate::Record::dedupe), which stores the message
 /// and marker atomically.
 #[derive(Clone)]
 pub struct Idempotency {

@@ -9,9 +9,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// Encodes values of type `V` as message bodies. [`Codec`](crate::handler::Codec) decodes them.
 ///
-/// Pass an implementation to [`publish_with`](crate::Publisher::publish_with) or
-/// [`Scratch::encode`](crate::message::Scratch::encode). See [codecs](crate::guide::codecs) for an
-/// example.
+/// Pass an implementation to [`Scratch::encode`](crate::message::Scratch::encode). See
+/// [codecs](crate::guide::codecs) for an example.
 pub trait Encode<V: ?Sized> {
     /// Appends the encoded value to `out`.
     ///
@@ -19,7 +18,7 @@ pub trait Encode<V: ?Sized> {
     ///
     /// # Errors
     ///
-    /// The publisher discards any partial output, and returns the error as the source of an
+    /// `Scratch` discards any partial output, and returns the error as the source of an
     /// [`ErrorKind::Argument`].
     fn encode(&self, value: &V, out: &mut Vec<u8>) -> Result<(), Box<dyn StdError + Send + Sync>>;
 }

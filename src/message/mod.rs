@@ -1,6 +1,6 @@
 //! The parts of a received [`Message`] or [`Batch`].
 //!
-//! [`Text`], [`Headers`] and [`Fields`] borrow from the receive buffer, so they are valid only
+//! [`Text`] and [`Headers`] borrow from the receive buffer, so they are valid only
 //! during the handler call. To keep a message, copy it into an [`OwnedMessage`] or [`OwnedBatch`].
 //!
 //! [`Json`] is the default codec, and [`Scratch`] holds reusable buffers for JSON.
@@ -32,7 +32,7 @@ pub(crate) use self::{
 };
 pub use self::{
     scratch::{Json, Scratch},
-    view::{Fields, Messages, OwnedBatch, OwnedMessage, Text},
+    view::{Messages, OwnedBatch, OwnedMessage, Text},
 };
 pub use crate::wire::{DecodeError, HeaderIter, Headers};
 

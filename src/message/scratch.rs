@@ -3,7 +3,9 @@
 //! Bodies are copied before decoding, because in-place parsing would corrupt the arena for
 //! redelivery. The copy costs about 1% of the parse.
 
-use std::{any::type_name, cell::Cell, error::Error as StdError, fmt, marker::PhantomData, mem};
+use std::{
+    any::type_name, cell::Cell, error::Error as StdError, fmt, marker::PhantomData, mem, ops::Range,
+};
 
 use serde::{Deserialize, Serialize, de::DeserializeSeed};
 use simd_json::{Buffers, Tape, fill_tape_padded};
@@ -113,6 +115,8 @@ pub struct Scratch {
     text: Vec<u8>,
     /// An unmodified copy of the document, made only for the `serde_json` fallback.
     original: Vec<u8>,
+    /// The location of each body of a batch in `text`.
+    bodies: Vec<Range<usize>>,
 }
 
 impl fmt::Debug for Scratch {
@@ -154,9 +158,10 @@ impl Scratch {
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
-    /// let mut scratch = streamlane::message::Scratch::default();
+    /// # use streamlane::{Record, message::Scratch};
+    /// let mut scratch = Scratch::default();
     /// let body = scratch.encode_json(&["gift", "fragile"])?;
-    /// publisher.message("OrderNoted", body).key("order-1").header("source", "web").publish()?;
+    /// publisher.send(&Record::new("OrderNoted", body).key("order-1").header("source", "web"))?;
     /// # Ok(()) }
     /// ```
     ///
@@ -179,6 +184,37 @@ impl Scratch {
         self.text.clear();
         append_body(codec, value, &mut self.text)?;
         Ok(&self.text)
+    }
+
+    /// Like [`encode`](Self::encode), for the bodies of a batch. Returns them in the order of `values`.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("ticks")?;
+    /// # use streamlane::{Record, message::{Json, Scratch}};
+    /// let (json, mut scratch) = (Json::default(), Scratch::default());
+    /// let bodies = scratch.encode_batch(&json, &[101.5, 101.7])?;
+    /// let records: Vec<_> = bodies.map(|body| Record::new("Tick", body).key("EURUSD")).collect();
+    /// let results = publisher.send_batch(&records);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the codec fails for any value.
+    pub fn encode_batch<T, C: Encode<T>>(
+        &mut self,
+        codec: &C,
+        values: &[T],
+    ) -> Result<impl ExactSizeIterator<Item = &[u8]> + use<'_, T, C>> {
+        self.text.clear();
+        self.bodies.clear();
+        for value in values {
+            let start = self.text.len();
+            append_body(codec, value, &mut self.text)?;
+            self.bodies.push(start..self.text.len());
+        }
+        Ok(self.bodies.iter().map(|body| &self.text[body.clone()]))
     }
 }
 

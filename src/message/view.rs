@@ -17,7 +17,7 @@ use super::{index::IndexEntry, scratch::Scratch};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{Interrupt, STOP},
-    resp::{ByteRange, Cursor},
+    resp::Cursor,
     runtime::fence::Fence,
     wire::{DecodeError, Field, Headers, StreamId},
 };
@@ -377,21 +377,21 @@ impl<'a> Message<'a> {
     }
 
     /// Returns the retry limit set by the publisher. See
-    /// [`Record::max_attempts`](crate::producer::Record::max_attempts).
+    /// [`Record::max_attempts`](crate::Record::max_attempts).
     pub fn max_attempts(&self) -> Option<u32> {
         self.headers().max_attempts()
     }
 
-    /// Returns the entry's raw fields, including unknown and repeated ones.
+    /// Returns the entry's raw fields as name and value, in stored order, including unknown and repeated ones.
     ///
     /// An externally stored body (`claim_check_above`) appears as an empty `b` and a reference in `x`. Use
     /// [`body`](Self::body) for its contents.
-    pub fn fields(&self) -> Fields<'a> {
-        Fields {
-            cursor: Cursor::new(self.arena, self.entry.fields as usize),
-            arena: self.arena,
-            left: self.entry.pairs,
-        }
+    pub fn fields(&self) -> impl ExactSizeIterator<Item = (&'a [u8], &'a [u8])> + Clone + use<'a> {
+        let arena = self.arena;
+        let mut cursor = Cursor::new(arena, self.entry.fields as usize);
+        // Cannot fail: the entry was already parsed.
+        let mut text = move || cursor.text().ok().flatten().unwrap_or_default().of(arena);
+        (0..self.entry.pairs).map(move |_| (text(), text()))
     }
 
     /// Returns the value of a [raw field](Self::fields), or the last value if the name is repeated.
@@ -527,31 +527,6 @@ impl fmt::Debug for Message<'_> {
     }
 }
 
-/// The fields of an entry, as (name, value) pairs in stored order.
-#[derive(Clone, Debug)]
-pub struct Fields<'a> {
-    cursor: Cursor<'a>,
-    arena: &'a [u8],
-    left: u32,
-}
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = (&'a [u8], &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
-        // Cannot fail: the entry was already parsed.
-        let mut text =
-            || -> Option<ByteRange> { self.cursor.text().ok().map(Option::unwrap_or_default) };
-        let (name, value) = (text()?, text()?);
-        Some((name.of(self.arena), value.of(self.arena)))
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left as usize, Some(self.left as usize))
-    }
-}
-
 /// Borrowed text that is usually UTF-8 but does not have to be.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text<'a>(&'a [u8]);
@@ -580,6 +555,12 @@ impl<'a> Text<'a> {
     /// Returns `true` if the text is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+impl AsRef<[u8]> for Text<'_> {
+    fn as_ref(&self) -> &[u8] {
+        self.0
     }
 }
 

@@ -6,6 +6,7 @@ use redis::{ToRedisArgs, Value};
 
 use crate::{
     error::{Error, ErrorKind},
+    message::Text,
     resp,
     wire::{MAX_ID_BYTES, StreamId},
 };
@@ -56,7 +57,7 @@ impl Command {
         self.push_arg(key.as_ref(), true)
     }
 
-    /// Adds an argument: a string, bytes, an integer or a stream ID.
+    /// Adds an argument: a string, bytes, a number or a stream ID.
     pub fn arg(self, arg: impl ToArg) -> Self {
         arg.with_bytes(|bytes| self.push_arg(bytes, false))
     }
@@ -162,22 +163,15 @@ impl fmt::Debug for Command {
     }
 }
 
-/// A value usable as a [`Command`] argument: a string, bytes, an integer or a stream ID, owned or
+/// A value usable as a [`Command`] argument: a string, bytes, a number or a stream ID, owned or
 /// borrowed.
-pub trait ToArg: sealed::Sealed {
-    /// Calls the closure with the encoded value.
-    #[doc(hidden)]
+pub trait ToArg {
+    /// Calls `to` with the encoded value and returns its result.
     fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R;
-}
-
-mod sealed {
-    pub trait Sealed {}
 }
 
 macro_rules! arguments {
     ($($t:ty, |$v:ident| $bytes:expr;)*) => {$(
-        impl sealed::Sealed for $t {}
-
         impl ToArg for $t {
             fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
                 let $v = self;
@@ -198,18 +192,17 @@ arguments! {
     usize, |v| v.to_string().as_bytes();
     i32, |v| v.to_string().as_bytes();
     i64, |v| v.to_string().as_bytes();
+    f32, |v| v.to_string().as_bytes();
+    f64, |v| v.to_string().as_bytes();
+    Text<'_>, |v| v.as_bytes();
     StreamId, |v| v.encode(&mut [0; MAX_ID_BYTES]);
 }
-
-impl<const N: usize> sealed::Sealed for [u8; N] {}
 
 impl<const N: usize> ToArg for [u8; N] {
     fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
         to(self)
     }
 }
-
-impl<T: sealed::Sealed + ?Sized> sealed::Sealed for &T {}
 
 impl<T: ToArg + ?Sized> ToArg for &T {
     fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {

@@ -46,7 +46,7 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
 /// # fn main() -> Result<(), streamlane::Error> {
 /// use streamlane::Streams;
 /// use streamlane::outbox::{Command, CommitResult, Condition};
-/// use streamlane::producer::Record;
+/// use streamlane::Record;
 ///
 /// let outbox = Streams::connect("redis://127.0.0.1:6379")?.outbox("orders")?;
 /// let order = outbox.state_key("order-1")?;
@@ -54,7 +54,7 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
 ///     .transaction()
 ///     .when(Condition::hash_equal(&order, "version", 7))
 ///     .command(Command::new("HSET").key(&order).arg("version").arg(8).arg("paid").arg("yes"))
-///     .publish(Record::new("OrderPaid", br#"{"id":1}"#).key("order-1"))
+///     .send(&Record::new("OrderPaid", br#"{"id":1}"#).key("order-1"))
 ///     .commit()?;
 /// match commit {
 ///     CommitResult::Committed(done) => println!("published as {}", done.ids[0]),
@@ -199,7 +199,7 @@ impl Outbox {
     }
 
     /// Begins a transaction. Nothing is sent before [`commit`](Transaction::commit).
-    pub fn transaction<'a>(&self) -> Transaction<'a> {
+    pub fn transaction(&self) -> Transaction {
         Transaction {
             outbox: self.clone(),
             parts: TransactionParts::default(),
@@ -222,7 +222,7 @@ impl Outbox {
         reply.map_err(|e| self.context.target.add_context(e))
     }
 
-    fn commit(&self, parts: &TransactionParts<'_>) -> Result<CommitResult> {
+    fn commit(&self, parts: &TransactionParts) -> Result<CommitResult> {
         let deadline = Deadline::after(self.context.timeout);
         parts.check(&self.context)?;
         self.lock(deadline)?.commit(parts, deadline)
@@ -245,13 +245,12 @@ impl fmt::Debug for Outbox {
 /// A builder for an [`Outbox`] transaction.
 #[derive(Debug)]
 #[must_use = "nothing is sent before `commit` is called"]
-pub struct Transaction<'a> {
-    /// Owned, so that `'a` depends only on the messages.
+pub struct Transaction {
     outbox: Outbox,
-    parts: TransactionParts<'a>,
+    parts: TransactionParts,
 }
 
-impl<'a> Transaction<'a> {
+impl Transaction {
     /// Adds a precondition. The transaction runs only if all conditions hold.
     pub fn when(mut self, condition: Condition) -> Self {
         self.parts.conditions.push(condition);
@@ -265,9 +264,9 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// Adds a message to publish. Messages are published in the order they were added.
-    pub fn publish(mut self, message: Record<'a>) -> Self {
-        self.parts.messages.push(message);
+    /// Copies a message to publish at the commit. Messages are published in the order they were added.
+    pub fn send(mut self, record: &Record<'_>) -> Self {
+        self.parts.add_record(record);
         self
     }
 

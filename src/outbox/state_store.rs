@@ -21,7 +21,7 @@ use crate::{
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use streamlane::{StreamId, Streams};
 /// use streamlane::outbox::AppendResult;
-/// use streamlane::producer::Record;
+/// use streamlane::Record;
 ///
 /// # let server = streamlane::testing::PrivateServer::start()?;
 /// # let streams = Streams::connect(server.url())?;
@@ -162,12 +162,12 @@ impl StateStore {
         })
     }
 
-    fn transaction<'a>(
+    fn transaction(
         &self,
-        name: &'a str,
+        name: &str,
         expected: Option<u64>,
-        events: &'a [Record<'_>],
-    ) -> Result<Transaction<'a>> {
+        events: &[Record<'_>],
+    ) -> Result<Transaction> {
         let key = self.outbox.state_key(name)?;
         if events.is_empty() {
             let reason = "there are no events to append";
@@ -180,11 +180,11 @@ impl StateStore {
         let mut encode_buffers = EncodeBuffers::default();
         for event in events {
             let append = self.append_command(&key, event, &mut encode_buffers)?;
-            let mut message = event.reborrow();
-            if message.key.is_empty() {
-                message.key = name.as_bytes();
+            let mut record = event.clone();
+            if record.key.is_empty() {
+                record = record.key(name);
             }
-            transaction = transaction.command(append).publish(message);
+            transaction = transaction.command(append).send(&record);
         }
         Ok(transaction)
     }
@@ -201,8 +201,8 @@ impl StateStore {
             context.entry(event, encode_buffers)?
         } else {
             Entry {
-                body: event.body,
-                message_type: event.message_type,
+                body: &event.body,
+                message_type: &event.message_type,
                 ..Entry::default()
             }
         };

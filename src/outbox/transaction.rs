@@ -27,13 +27,17 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct TransactionParts<'a> {
+pub(super) struct TransactionParts {
     pub(super) conditions: Vec<Condition>,
     pub(super) commands: Vec<Command>,
-    pub(super) messages: Vec<Record<'a>>,
+    pub(super) messages: Vec<Record<'static>>,
 }
 
-impl TransactionParts<'_> {
+impl TransactionParts {
+    pub(super) fn add_record(&mut self, record: &Record<'_>) {
+        self.messages.push(record.clone().into_owned());
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.conditions.is_empty() && self.commands.is_empty() && self.messages.is_empty()
     }
@@ -154,7 +158,7 @@ impl TransactionConnection {
 
     pub(super) fn commit(
         &mut self,
-        parts: &TransactionParts<'_>,
+        parts: &TransactionParts,
         deadline: Deadline,
     ) -> Result<CommitResult> {
         let target = Arc::clone(&self.context.target);
@@ -164,11 +168,7 @@ impl TransactionConnection {
         commit
     }
 
-    fn try_commit(
-        &mut self,
-        parts: &TransactionParts<'_>,
-        deadline: Deadline,
-    ) -> Result<CommitResult> {
+    fn try_commit(&mut self, parts: &TransactionParts, deadline: Deadline) -> Result<CommitResult> {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
@@ -189,7 +189,7 @@ impl TransactionConnection {
 
     fn execute(
         &mut self,
-        parts: &TransactionParts<'_>,
+        parts: &TransactionParts,
         routes: &TransactionRoutes<'_>,
         deadline: Deadline,
     ) -> Result<CommitResult> {
@@ -239,7 +239,7 @@ impl TransactionConnection {
 
     fn route<'e>(
         &self,
-        parts: &TransactionParts<'_>,
+        parts: &TransactionParts,
         encoder: &'e Encoder,
     ) -> Result<TransactionRoutes<'e>> {
         let spread = !self.context.topic.settings.co_locate_partitions;
@@ -276,7 +276,7 @@ impl TransactionConnection {
     /// outside a transaction.
     fn begin(
         &mut self,
-        parts: &TransactionParts<'_>,
+        parts: &TransactionParts,
         c: &mut Connection,
         deadline: Deadline,
     ) -> Result<BeginResult> {
@@ -316,11 +316,7 @@ impl TransactionConnection {
     }
 
     /// Encodes the user commands, the messages and `EXEC`.
-    fn encode(
-        &mut self,
-        parts: &TransactionParts<'_>,
-        routes: &TransactionRoutes<'_>,
-    ) -> Result<()> {
+    fn encode(&mut self, parts: &TransactionParts, routes: &TransactionRoutes<'_>) -> Result<()> {
         let out = &mut self.out;
         out.clear();
         for command in &parts.commands {
@@ -337,7 +333,7 @@ impl TransactionConnection {
 
 /// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
 fn split_exec_reply(
-    parts: &TransactionParts<'_>,
+    parts: &TransactionParts,
     routes: &TransactionRoutes<'_>,
     values: Vec<Value>,
 ) -> Result<CommitResult> {

@@ -68,7 +68,7 @@ impl PublishContext {
         error: impl FnOnce(&R) -> Option<Error>,
     ) -> R {
         let first = messages.first();
-        let first = first.map_or((&[][..], None), |m| (m.message_type, m.partition));
+        let first = first.map_or((&[][..], None), |m| (&*m.message_type, m.partition));
         let span = self
             .trace
             .start_publish(&self.topic.name, messages.len(), first);
@@ -89,7 +89,7 @@ impl PublishContext {
         m: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<Entry<'a>> {
-        if m.dedupe.is_none() {
+        if m.dedupe_marker().is_none() {
             return self.build_entry(m, encode_buffers);
         }
         let reason =
@@ -104,10 +104,10 @@ impl PublishContext {
         m: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<(Entry<'a>, Option<Dedupe<'a>>)> {
-        if let Some(Dedupe { id, ttl }) = m.dedupe {
+        if let Some(Dedupe { id, ttl }) = m.dedupe_marker() {
             check_marker("publish", id, ttl).map_err(|e| self.add_context(e))?;
         }
-        Ok((self.build_entry(m, encode_buffers)?, m.dedupe))
+        Ok((self.build_entry(m, encode_buffers)?, m.dedupe_marker()))
     }
 
     /// Builds the entry and runs every check that needs no server.

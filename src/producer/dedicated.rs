@@ -2,14 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use serde::Serialize;
+
 use super::{
-    builder::{PublishBuilder, PublishTarget},
     context::PublishContext,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     record::Record,
     topic_connection::TopicConnection,
     topic_writer::TopicWriter,
+    typed::{MessageType, with_json_record},
 };
 use crate::{error::Result, runtime::Deadline, wire::StreamId};
 
@@ -60,41 +62,65 @@ impl DedicatedPublisher {
         Ok(self.send(&m)?.id)
     }
 
-    /// Returns a message builder. See [`Publisher::message`](crate::Publisher::message).
-    pub fn message<'a, T, B>(
-        &'a mut self,
-        message_type: &'a T,
-        body: &'a B,
-    ) -> PublishBuilder<'a, &'a mut Self>
+    /// Serializes a value as JSON, publishes it and returns its stream ID.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::publish_json`](crate::Publisher::publish_json).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the value's `Serialize` implementation panics. Nothing is sent.
+    pub fn publish_json<V>(&mut self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
-        T: AsRef<[u8]> + ?Sized,
-        B: AsRef<[u8]> + ?Sized,
+        V: MessageType + Serialize + ?Sized,
     {
-        PublishBuilder {
-            publisher: self,
-            message: Record::new(message_type, body),
-        }
+        with_json_record(key.as_ref(), value, |record| {
+            let record = record.map_err(|e| self.context().reject(e))?;
+            Ok(self.send(record)?.id)
+        })
     }
 
-    /// Publishes several messages. See
-    /// [`Publisher::publish_batch`](crate::Publisher::publish_batch).
+    /// Publishes a [`Record`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::send`](crate::Publisher::send).
+    pub fn send(&mut self, record: &Record<'_>) -> Result<PublishAck> {
+        let deadline = Deadline::after(self.writer.context().timeout);
+        self.writer.publish(record, deadline)
+    }
+
+    /// Publishes several messages. See [`Publisher::send_batch`](crate::Publisher::send_batch).
     #[must_use = "individual messages may have failed"]
-    pub fn publish_batch(&mut self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
-        let mut results = Vec::with_capacity(messages.len());
-        self.publish_batch_into(messages, &mut results);
+    pub fn send_batch(&mut self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        let mut results = Vec::with_capacity(records.len());
+        self.send_batch_into(records, &mut results);
         results
     }
 
-    /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
-    ///
-    /// `R` is [`StreamId`], or [`PublishAck`] to also see which messages were duplicates.
-    pub fn publish_batch_into<R: From<PublishAck>>(
+    /// Like [`send_batch`](Self::send_batch), but appends to `results`. Does not allocate in steady state.
+    pub fn send_batch_into(
         &mut self,
-        messages: &[Record<'_>],
-        results: &mut Vec<Result<R>>,
+        records: &[Record<'_>],
+        results: &mut Vec<Result<PublishAck>>,
     ) {
         let deadline = Deadline::after(self.writer.context().timeout);
-        self.writer.publish_batch(messages, deadline, results);
+        self.writer.publish_batch(records, deadline, results);
+    }
+
+    /// Stores a message in Redis for later delivery.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::schedule`](crate::Publisher::schedule).
+    pub fn schedule(
+        &mut self,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<ScheduledMessage> {
+        let deadline = Deadline::after(self.writer.context().timeout);
+        self.writer.schedule(record, when, deadline)
     }
 
     /// Cancels a delayed message and returns whether it was still scheduled.
@@ -113,17 +139,5 @@ impl DedicatedPublisher {
     /// core.
     pub fn set_spin(&mut self, spin: Duration) {
         self.writer.connection.set_spin(spin);
-    }
-}
-
-impl PublishTarget for &mut DedicatedPublisher {
-    fn send(self, message: &Record<'_>) -> Result<PublishAck> {
-        let deadline = Deadline::after(self.writer.context().timeout);
-        self.writer.publish(message, deadline)
-    }
-
-    fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        let deadline = Deadline::after(self.writer.context().timeout);
-        self.writer.schedule(message, when, deadline)
     }
 }

@@ -22,13 +22,13 @@ use crate::{
     wire::{Entry, StreamId, decimal},
 };
 
-/// When a delayed message is due, on the server clock.
+/// When a delayed message is due, on the server clock. Times are rounded up to milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DeliveryTime {
     /// After a delay of up to 10 years.
     After(Duration),
-    /// At a timestamp.
+    /// At a timestamp. A time in the past is due immediately.
     At(SystemTime),
 }
 
@@ -62,7 +62,7 @@ fn delay_too_long() -> Error {
 }
 
 /// A handle to a message scheduled for later delivery. See
-/// [`PublishBuilder::deliver_after`](super::PublishBuilder::deliver_after).
+/// [`Publisher::schedule`](crate::Publisher::schedule).
 ///
 /// Use it to [cancel](crate::Publisher::cancel) the message. To cancel from another process,
 /// convert it to a string and parse it there.

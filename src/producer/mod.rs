@@ -6,8 +6,9 @@
 //! | [`DedicatedPublisher`] | Give one thread its own connection |
 //! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
 //!
-//! [`PublishBuilder`] adds headers, deduplication or a delay to one message. Batches consist of
-//! [`Record`]s. See [publishing](crate::guide::publishing).
+//! The blocking publishers have the same methods: `publish` and `publish_json` for simple messages, and `send`,
+//! `send_batch` and `schedule` for a [`Record`](crate::Record). A buffered publisher has `enqueue` and `enqueue_json`,
+//! which return before the message is stored. See [publishing](crate::guide::publishing).
 //!
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
 //! Redis](crate::guide::testing).
@@ -15,14 +16,13 @@
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`.
-// Input: `record`, `builder` and `typed`, validated by `context` and `marker`. `routing` selects the
+// Input: `record` and `typed`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed` and
 // `durability`.
 
 mod batch_trim;
 mod buffered;
-mod builder;
 mod claim_check;
 mod connections;
 mod context;
@@ -35,12 +35,12 @@ mod marker;
 mod multiplexer;
 mod pipeline;
 pub(crate) mod publisher;
-mod record;
+pub(crate) mod record;
 pub(crate) mod routing;
 mod topic_connection;
 mod topic_writer;
 mod traits;
-mod typed;
+pub(crate) mod typed;
 
 pub(crate) use self::{
     buffered::SenderHandle,
@@ -50,18 +50,17 @@ pub(crate) use self::{
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},
     publisher::Publisher,
+    record::Record,
     topic_connection::{TopicConnection, release_if_large, requires_reconnect},
     topic_writer::error_of,
 };
 pub use self::{
-    buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt, Undelivered},
-    builder::{DedupeBuilder, DelayBuilder, PublishBuilder},
+    buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     durability::Unconfirmed,
-    record::Record,
+    record::IntoBytes,
     traits::{Enqueue, Publish},
-    typed::{MessageType, TypedMessage, WithType},
 };
 pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -12,9 +12,9 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
+use serde::Serialize;
 
 use super::{
-    builder::{PublishBuilder, PublishTarget},
     connections::{PublisherConnections, TopicRoutes},
     context::{EncodeBuffers, PublishContext, lock_until},
     dedicated::DedicatedPublisher,
@@ -25,6 +25,7 @@ use super::{
     record::Record,
     topic_connection::TopicConnection,
     topic_writer::{TopicWriter, error_of},
+    typed::{MessageType, with_json_record},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
@@ -164,7 +165,7 @@ impl Publisher {
     ///   sent. [`ErrorKind::TopicFull`] means that a consumer is too far behind.
     /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
     ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
-    ///   [dedupe ID](PublishBuilder::dedupe). The same applies to [`ErrorKind::NotDurable`].
+    ///   [dedupe ID](Record::dedupe). The same applies to [`ErrorKind::NotDurable`].
     pub fn publish(
         &self,
         key: impl AsRef<[u8]>,
@@ -175,33 +176,66 @@ impl Publisher {
         Ok(self.send(&m)?.id)
     }
 
-    /// Returns a builder for a message with headers or other options.
+    /// Serializes a value as JSON, publishes it and returns its stream ID.
+    ///
+    /// Blocks like [`publish`](Self::publish) and does not allocate in steady state. To name the message type or set
+    /// other options, [`send`](Self::send) a [`Record::json`]. For other formats, see [codecs](crate::guide::codecs).
     ///
     /// ```no_run
+    /// # use serde::Serialize;
+    /// # use streamlane::MessageType;
+    /// # #[derive(Serialize)] struct OrderPlaced<'a> { id: u64, customer: &'a str }
+    /// # impl MessageType for OrderPlaced<'_> { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
-    /// let id = publisher
-    ///     .message("OrderPlaced", br#"{"id":1}"#)
-    ///     .key("order-1")
-    ///     .correlation_id("checkout-77")
-    ///     .header("source", "web")
-    ///     .publish()?;
-    /// # drop(id);
+    /// publisher.publish_json("order-1", &OrderPlaced { id: 1, customer: "Ada" })?;
     /// # Ok(()) }
     /// ```
-    pub fn message<'a, T, B>(
-        &'a self,
-        message_type: &'a T,
-        body: &'a B,
-    ) -> PublishBuilder<'a, &'a Self>
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`publish`](Self::publish). If serialization fails, as for NaN or infinity, returns
+    /// [`ErrorKind::Argument`] and sends nothing.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the value's `Serialize` implementation panics. Nothing is sent, and other callers
+    /// are unaffected.
+    pub fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
-        T: AsRef<[u8]> + ?Sized,
-        B: AsRef<[u8]> + ?Sized,
+        V: MessageType + Serialize + ?Sized,
     {
-        PublishBuilder {
-            publisher: self,
-            message: Record::new(message_type, body),
+        with_json_record(key.as_ref(), value, |record| {
+            Ok(self.send(record.map_err(|e| self.context().reject(e))?)?.id)
+        })
+    }
+
+    /// Like [`publish`](Self::publish), for a [`Record`] with headers, a dedupe ID or other options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`publish`](Self::publish), or if an option is invalid. With a [dedupe ID](Record::dedupe), the call
+    /// is safe to retry after any error.
+    pub fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(shared.context.timeout);
+        if record.size() >= shared.min_writer_bytes || record.dedupe_marker().is_some() {
+            let writer = shared.writer(deadline);
+            let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
+            return writer.publish(record, deadline);
         }
+        let publish = || {
+            let id = CallState::with_local(|state| shared.publish(record, state, deadline));
+            id.or_else(|e| shared.retry_if_redirected(e, record, deadline))
+        };
+        let id = if shared.context.trace.has_spans() {
+            let records = slice::from_ref(record);
+            shared.context.with_span(records, publish, error_of)
+        } else {
+            publish()
+        };
+        id.map(PublishAck::new)
+            .inspect_err(|e| shared.context.counts.count_failure(e))
     }
 
     /// Publishes messages in order in one pipeline and returns a result for each.
@@ -213,29 +247,69 @@ impl Publisher {
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`.
     /// Concurrent batches run one at a time, except in a cluster or if the topic waits for replicas or disk.
     #[must_use = "individual messages may have failed"]
-    pub fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
-        let mut results = Vec::with_capacity(messages.len());
-        self.publish_batch_into(messages, &mut results);
+    pub fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        let mut results = Vec::with_capacity(records.len());
+        self.send_batch_into(records, &mut results);
         results
     }
 
-    /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
-    ///
-    /// `R` is [`StreamId`], or [`PublishAck`] to also see which messages were duplicates.
-    pub fn publish_batch_into<R: From<PublishAck>>(
-        &self,
-        messages: &[Record<'_>],
-        results: &mut Vec<Result<R>>,
-    ) {
+    /// Like [`send_batch`](Self::send_batch), but appends to `results`. Does not allocate in steady state.
+    pub fn send_batch_into(&self, records: &[Record<'_>], results: &mut Vec<Result<PublishAck>>) {
         let context = &*self.shared.context;
         let deadline = Deadline::after(context.timeout);
         match self.shared.writer(deadline) {
-            Ok(mut writer) => writer.publish_batch(messages, deadline, results),
-            Err(e) => results.extend(messages.iter().map(|_| {
+            Ok(mut writer) => writer.publish_batch(records, deadline, results),
+            Err(e) => results.extend(records.iter().map(|_| {
                 context.counts.count_failure(&e);
                 Err(e.clone())
             })),
         }
+    }
+
+    /// Stores a message in Redis for later delivery. It is invisible to consumers until it is due.
+    ///
+    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run scripts.
+    ///
+    /// - Every process that uses the topic polls for due messages about once per second. The holder
+    ///   of a 3 s lease publishes them; scheduling the next due message takes the lease. Delivery
+    ///   is accurate to milliseconds while the scheduling process runs, and to about 4 s if it
+    ///   crashes. If no process is running, the message waits until one starts.
+    /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
+    ///   then by scheduling order.
+    /// - The partition and the `MaxLen` used for trimming are fixed at scheduling time, even if the
+    ///   topic grows.
+    /// - Scheduled messages use Redis memory that neither `MaxLen` nor any other setting limits.
+    ///   Their bodies are always stored inline, regardless of `ClaimCheck`.
+    /// - If a due message cannot be published, for example because the stream key has the wrong
+    ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
+    ///
+    /// A running process must publish the message when it is due. That process needs ACL
+    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
+    /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
+    /// keys. This process logs a warning if it lacks any of them.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # use std::time::Duration;
+    /// # use streamlane::{Record, producer::DeliveryTime};
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+    /// let due = Record::new("PaymentDue", r#"{"id":1}"#).key("order-1");
+    /// let reminder = publisher.schedule(&due, DeliveryTime::After(Duration::from_secs(900)))?;
+    /// // The order was paid in time.
+    /// publisher.cancel(&reminder)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`send`](Self::send), or if the time is before 1970 or more than 10 years ahead. After an unknown
+    /// outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
+    pub fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(shared.context.timeout);
+        let writer = shared.writer(deadline);
+        let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
+        writer.schedule(record, when, deadline)
     }
 
     /// Cancels a delayed message that any publisher scheduled on this topic.
@@ -259,38 +333,6 @@ impl Publisher {
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
     pub fn dedicated(&self) -> DedicatedPublisher {
         DedicatedPublisher::new(Arc::clone(&self.shared.context))
-    }
-}
-
-impl PublishTarget for &Publisher {
-    fn send(self, message: &Record<'_>) -> Result<PublishAck> {
-        let shared = &*self.shared;
-        let deadline = Deadline::after(shared.context.timeout);
-        if message.size() >= shared.min_writer_bytes || message.dedupe.is_some() {
-            let writer = shared.writer(deadline);
-            let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
-            return writer.publish(message, deadline);
-        }
-        let publish = || {
-            let id = CallState::with_local(|state| shared.publish(message, state, deadline));
-            id.or_else(|e| shared.retry_if_redirected(e, message, deadline))
-        };
-        let id = if shared.context.trace.has_spans() {
-            let message = slice::from_ref(message);
-            shared.context.with_span(message, publish, error_of)
-        } else {
-            publish()
-        };
-        id.map(PublishAck::new)
-            .inspect_err(|e| shared.context.counts.count_failure(e))
-    }
-
-    fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        let shared = &*self.shared;
-        let deadline = Deadline::after(shared.context.timeout);
-        let writer = shared.writer(deadline);
-        let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
-        writer.schedule(message, when, deadline)
     }
 }
 

@@ -1,89 +1,166 @@
 //! A message to publish.
 
-use std::{fmt, time::Duration};
+use std::{borrow::Cow, fmt, time::Duration};
 
-use smallvec::SmallVec;
+use serde::Serialize;
 
 use super::marker::Dedupe;
 use crate::{
     error::{Error, ErrorKind, Result},
+    message::{
+        Text,
+        encode::{JsonEncoder, append_body},
+    },
     wire::{self, Entry, MAX_ATTEMPTS_LEN},
 };
 
-/// A message to publish. It borrows its contents and allocates only if it has more than four
-/// headers.
+/// A message to publish, with its options. The setters can be called in any order.
 ///
-/// ```
-/// use streamlane::producer::Record;
+/// Each part is borrowed if you pass a reference, and owned if you pass a `String` or `Vec<u8>`. A record
+/// allocates only for an owned header, or for more than four headers.
 ///
-/// let m = Record::new("OrderPlaced", br#"{"id":1}"#).key("order-1").header("source", "web");
-/// assert_eq!(m.body().len(), 8);
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+/// use streamlane::Record;
+///
+/// publisher.send(&Record::new("OrderPlaced", "2 x tea").key("order-1").header("source", "web"))?;
+///
+/// let mut records = Vec::new();
+/// for id in 2..100 {
+///     records.push(Record::json("OrderNoted", &["gift"])?.key(format!("order-{id}")));
+/// }
+/// for result in publisher.send_batch(&records) {
+///     result?;
+/// }
+/// # Ok(()) }
 /// ```
-#[derive(Clone, Default)]
+#[derive(Clone)]
+#[must_use = "a record does nothing until it is sent"]
 pub struct Record<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) message_type: &'a [u8],
-    pub(crate) body: &'a [u8],
-    pub(crate) correlation_id: &'a [u8],
-    pub(crate) traceparent: Option<&'a [u8]>,
-    pub(crate) headers: SmallVec<[(&'a [u8], &'a [u8]); 4]>,
+    pub(crate) key: Cow<'a, [u8]>,
+    pub(crate) message_type: Cow<'a, [u8]>,
+    pub(crate) body: Cow<'a, [u8]>,
+    pub(crate) correlation_id: Cow<'a, [u8]>,
+    pub(crate) traceparent: Option<Cow<'a, [u8]>>,
+    /// The first headers, while they are borrowed. A `SmallVec` would make `'a` invariant.
+    inline_headers: [Option<(&'a [u8], &'a [u8])>; 4],
+    other_headers: Vec<[Cow<'a, [u8]>; 2]>,
     pub(crate) partition: Option<u32>,
-    pub(crate) dedupe: Option<Dedupe<'a>>,
-    pub(crate) max_attempts: Option<u32>,
+    dedupe: Option<(Cow<'a, [u8]>, Duration)>,
+    max_attempts: Option<u32>,
+}
+
+/// A borrowed or owned part of a [`Record`].
+///
+/// Implemented for references to strings and bytes, and for `String`, `Vec<u8>`, `Cow` and [`Text`].
+pub trait IntoBytes<'a> {
+    /// Converts the value without copying it.
+    fn into_bytes(self) -> Cow<'a, [u8]>;
+}
+
+impl<'a, T: AsRef<[u8]> + ?Sized> IntoBytes<'a> for &'a T {
+    fn into_bytes(self) -> Cow<'a, [u8]> {
+        self.as_ref().into()
+    }
+}
+
+impl<'a> IntoBytes<'a> for Text<'a> {
+    fn into_bytes(self) -> Cow<'a, [u8]> {
+        self.as_bytes().into()
+    }
+}
+
+impl<'a> IntoBytes<'a> for String {
+    fn into_bytes(self) -> Cow<'a, [u8]> {
+        Vec::from(self).into()
+    }
+}
+
+impl<'a> IntoBytes<'a> for Vec<u8> {
+    fn into_bytes(self) -> Cow<'a, [u8]> {
+        self.into()
+    }
+}
+
+impl<'a, T: AsRef<[u8]> + ToOwned<Owned: IntoBytes<'a>> + ?Sized> IntoBytes<'a> for Cow<'a, T> {
+    fn into_bytes(self) -> Cow<'a, [u8]> {
+        match self {
+            Self::Borrowed(value) => value.into_bytes(),
+            Self::Owned(value) => value.into_bytes(),
+        }
+    }
 }
 
 impl<'a> Record<'a> {
     /// Creates a message with the given type and body, and no key.
-    pub fn new<T, B>(message_type: &'a T, body: &'a B) -> Self
-    where
-        T: AsRef<[u8]> + ?Sized,
-        B: AsRef<[u8]> + ?Sized,
-    {
+    #[inline]
+    pub fn new(message_type: impl IntoBytes<'a>, body: impl IntoBytes<'a>) -> Self {
         Self {
-            message_type: message_type.as_ref(),
-            body: body.as_ref(),
-            ..Self::default()
+            key: Cow::Borrowed(&[]),
+            message_type: message_type.into_bytes(),
+            body: body.into_bytes(),
+            correlation_id: Cow::Borrowed(&[]),
+            traceparent: None,
+            inline_headers: [None; 4],
+            other_headers: Vec::new(),
+            partition: None,
+            dedupe: None,
+            max_attempts: None,
         }
+    }
+
+    /// Creates a message whose body is `value` as JSON.
+    ///
+    /// Allocates the body. To reuse a buffer, or for another codec, use [`Scratch`](crate::message::Scratch).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if serialization fails or the value contains NaN or infinity.
+    pub fn json<V: Serialize + ?Sized>(
+        message_type: impl IntoBytes<'a>,
+        value: &V,
+    ) -> Result<Self> {
+        let mut body = Vec::new();
+        append_body(&JsonEncoder, value, &mut body)?;
+        Ok(Self::new(message_type, body))
     }
 
     /// Sets the partitioning key.
     ///
     /// Messages with the same key go to the same partition, in order. Messages with an empty key
     /// are distributed round-robin.
-    #[must_use]
-    pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
-        self.key = key.as_ref();
+    #[inline]
+    pub fn key(mut self, key: impl IntoBytes<'a>) -> Self {
+        self.key = key.into_bytes();
         self
     }
 
     /// Adds a header. Publishing fails if there are more than 64 headers or they encode to more
     /// than 8192 bytes.
-    #[must_use]
-    pub fn header<N, V>(mut self, name: &'a N, value: &'a V) -> Self
-    where
-        N: AsRef<[u8]> + ?Sized,
-        V: AsRef<[u8]> + ?Sized,
-    {
-        self.headers.push((name.as_ref(), value.as_ref()));
+    pub fn header(mut self, name: impl IntoBytes<'a>, value: impl IntoBytes<'a>) -> Self {
+        let free = self.inline_headers.iter_mut().find(|slot| slot.is_none());
+        let free = free.filter(|_| self.other_headers.is_empty());
+        match (free, name.into_bytes(), value.into_bytes()) {
+            (Some(slot), Cow::Borrowed(name), Cow::Borrowed(value)) => *slot = Some((name, value)),
+            (_, name, value) => self.other_headers.push([name, value]),
+        }
         self
     }
 
     /// Sets the correlation ID, which links related messages. An empty ID means none.
-    #[must_use]
-    pub fn correlation_id<C: AsRef<[u8]> + ?Sized>(mut self, id: &'a C) -> Self {
-        self.correlation_id = id.as_ref();
+    pub fn correlation_id(mut self, id: impl IntoBytes<'a>) -> Self {
+        self.correlation_id = id.into_bytes();
         self
     }
 
     /// Sets the W3C trace context, such as `00-4bf9…-00f0…-01`.
-    #[must_use]
-    pub fn traceparent<T: AsRef<[u8]> + ?Sized>(mut self, traceparent: &'a T) -> Self {
-        self.traceparent = Some(traceparent.as_ref());
+    pub fn traceparent(mut self, traceparent: impl IntoBytes<'a>) -> Self {
+        self.traceparent = Some(traceparent.into_bytes());
         self
     }
 
     /// Sets the partition, overriding key-based routing. The key is still stored.
-    #[must_use]
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
@@ -98,43 +175,89 @@ impl<'a> Record<'a> {
     ///
     /// The value is stored in decimal in the `streamlane-max-attempts` header, which counts towards
     /// the header limits.
-    #[must_use]
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = Some(attempts);
         self
     }
 
-    /// Returns a copy with a shorter lifetime. Needed because `SmallVec` is invariant.
-    pub(crate) fn reborrow(&self) -> Record<'_> {
-        Record {
-            key: self.key,
-            message_type: self.message_type,
-            body: self.body,
-            correlation_id: self.correlation_id,
-            traceparent: self.traceparent,
-            headers: self.headers.iter().copied().collect(),
-            partition: self.partition,
-            dedupe: self.dedupe,
-            max_attempts: self.max_attempts,
-        }
-    }
-
-    /// Suppresses duplicates with the same `id` for `ttl`. See
-    /// [`PublishBuilder::dedupe`](super::PublishBuilder::dedupe) for the limits.
+    /// Stores the message at most once per `id` within `ttl`.
     ///
-    /// In a batch, collect [`PublishAck`](super::PublishAck) results
-    /// to see which messages were duplicates. Buffered
-    /// publishers and transactions reject messages with a dedupe ID.
-    #[must_use]
-    pub fn dedupe<I: AsRef<[u8]> + ?Sized>(mut self, id: &'a I, ttl: Duration) -> Self {
-        let id = id.as_ref();
-        self.dedupe = Some(Dedupe { id, ttl });
+    /// Use this to retry safely after an [unknown outcome](crate::Outcome::Unknown), or to publish
+    /// from a handler that may see redeliveries. A script atomically stores the message and a
+    /// marker holding its stream ID. Until the marker expires, later calls return that ID without
+    /// appending.
+    ///
+    /// - A message still counts as published after it is deleted or trimmed.
+    /// - `ttl` is measured on the server clock from the first publish. It must cover all retries.
+    /// - IDs are compared bytewise within the topic. If `CoLocatePartitions` is false, they are
+    ///   compared per partition, so retry with the same key; adding partitions between attempts can
+    ///   then cause a duplicate.
+    /// - A message without a key or partition is routed by its dedupe ID.
+    /// - Dedupe IDs are independent of [`Idempotency`](crate::idempotency::Idempotency) IDs.
+    /// - If Redis loses the marker (a crash without fsync, a failover), the message can be stored
+    ///   again.
+    ///
+    /// `id` must be 1 to 1024 bytes and not blank. `ttl` must be at least 1 ms and is rounded up to
+    /// milliseconds. Requires permission to run scripts.
+    ///
+    /// A [scheduled](crate::Publisher::schedule) duplicate returns the original message's handle. While that marker
+    /// exists, sending the same ID without a delay fails. Cancelling does not remove the marker. The TTL starts at
+    /// scheduling, so it should exceed the delay plus any retries.
+    ///
+    /// Buffered publishers, transactions and forwarders reject a record with a dedupe ID.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # use std::time::Duration;
+    /// # use streamlane::Record;
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+    /// let day = Duration::from_secs(24 * 60 * 60);
+    /// let order = Record::new("OrderPlaced", "2 x tea").key("order-1").dedupe("order-1/placed", day);
+    /// let ack = publisher.send(&order).or_else(|_| publisher.send(&order))?;
+    /// if ack.repeated {
+    ///     println!("already published as {}", ack.id);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn dedupe(mut self, id: impl IntoBytes<'a>, ttl: Duration) -> Self {
+        self.dedupe = Some((id.into_bytes(), ttl));
         self
     }
 
     /// Returns the body.
-    pub fn body(&self) -> &'a [u8] {
-        self.body
+    pub fn body(&self) -> &[u8] {
+        &self.body
+    }
+
+    /// Copies the borrowed parts, so that the record can outlive them.
+    pub fn into_owned(self) -> Record<'static> {
+        let own = |part: Cow<'_, [u8]>| Cow::Owned(part.into_owned());
+        let headers = self.headers().map(|(n, v)| [own(n.into()), own(v.into())]);
+        Record {
+            inline_headers: [None; 4],
+            other_headers: headers.collect(),
+            key: own(self.key),
+            message_type: own(self.message_type),
+            body: own(self.body),
+            correlation_id: own(self.correlation_id),
+            traceparent: self.traceparent.map(own),
+            partition: self.partition,
+            dedupe: self.dedupe.map(|(id, ttl)| (own(id), ttl)),
+            max_attempts: self.max_attempts,
+        }
+    }
+
+    /// Returns the headers in the order they were added.
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let others = self.other_headers.iter().map(|[n, v]| (&**n, &**v));
+        self.inline_headers.iter().map_while(|h| *h).chain(others)
+    }
+
+    #[inline]
+    pub(crate) fn dedupe_marker(&self) -> Option<Dedupe<'_>> {
+        self.dedupe
+            .as_ref()
+            .map(|(id, ttl)| Dedupe { id, ttl: *ttl })
     }
 
     /// Builds the entry, encoding its headers into `headers`. Fails if it exceeds `limit` bytes.
@@ -146,16 +269,16 @@ impl<'a> Record<'a> {
         limit: usize,
     ) -> Result<Entry<'e>> {
         headers.clear();
-        match self.max_attempts {
-            None => wire::pack(headers, self.headers.iter().copied()),
-            Some(attempts) => pack_with_max_attempts(headers, self, attempts),
-        }?;
+        let has_headers = self.inline_headers[0].is_some() || !self.other_headers.is_empty();
+        if has_headers || self.max_attempts.is_some() {
+            self.pack_headers(headers)?;
+        }
         let entry = Entry {
-            body: self.body,
-            message_type: self.message_type,
-            key: self.key,
-            correlation_id: self.correlation_id,
-            traceparent: self.traceparent.or(current_trace),
+            body: &self.body,
+            message_type: &self.message_type,
+            key: &self.key,
+            correlation_id: &self.correlation_id,
+            traceparent: self.traceparent.as_deref().or(current_trace),
             headers,
         };
         let size = entry.size();
@@ -166,20 +289,25 @@ impl<'a> Record<'a> {
         Ok(entry)
     }
 
+    /// Encodes the attempt limit first, so that it overrides a user header of the same name.
+    fn pack_headers(&self, out: &mut Vec<u8>) -> Result<()> {
+        let mut buf = [0; MAX_ATTEMPTS_LEN];
+        let limit = self.max_attempts.map(|n| wire::max_attempts(n, &mut buf));
+        wire::pack(out, limit.into_iter().chain(self.headers()))
+    }
+
     /// Returns the approximate size in bytes, excluding headers.
+    #[inline]
     pub(crate) fn size(&self) -> usize {
-        let traceparent = self.traceparent.unwrap_or_default();
-        let parts = [self.body, self.message_type, self.key, self.correlation_id];
+        let traceparent = self.traceparent.as_deref().unwrap_or_default();
+        let parts = [
+            &self.body,
+            &self.message_type,
+            &self.key,
+            &self.correlation_id,
+        ];
         parts.iter().map(|part| part.len()).sum::<usize>() + traceparent.len()
     }
-}
-
-/// Encodes the headers with the attempt limit first, so that it overrides a user header of the same
-/// name.
-fn pack_with_max_attempts(out: &mut Vec<u8>, m: &Record<'_>, attempts: u32) -> Result<()> {
-    let mut buf = [0; MAX_ATTEMPTS_LEN];
-    let cap = wire::max_attempts(attempts, &mut buf);
-    wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
 }
 
 /// Shows only the type and body length, because keys and bodies may contain personal data.

@@ -18,13 +18,13 @@ pub(crate) fn route(
     match m.partition {
         Some(p) => check_partition(p, partitions).map(|()| p),
         // Route by dedupe ID so that a retry finds the marker.
-        None if m.key.is_empty() => Ok(match m.dedupe {
+        None if m.key.is_empty() => Ok(match m.dedupe_marker() {
             Some(dedupe) => partition_of(dedupe.id, partitions),
             None => keyless(),
         }),
         None => match &topic.custom_partitioner {
-            None => Ok(partition_of(m.key, partitions)),
-            Some(custom) => custom.partition(m.key, partitions),
+            None => Ok(partition_of(&m.key, partitions)),
+            Some(custom) => custom.partition(&m.key, partitions),
         },
     }
 }

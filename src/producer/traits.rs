@@ -9,17 +9,15 @@ use serde::Serialize;
 
 use super::{
     buffered::{BufferedPublisher, FlushReport},
-    builder::{PublishBuilder, PublishTarget},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     publisher::Publisher,
     record::Record,
-    typed::{TypedMessage, with_record},
+    typed::{MessageType, with_json_record},
 };
 use crate::{
     error::{Error, Result},
-    message::encode::{Encode, JsonEncoder},
     wire::StreamId,
 };
 
@@ -32,15 +30,15 @@ pub trait Publish: Send + Sync {
     ///
     /// # Errors
     ///
-    /// See [`Publisher::publish`].
-    fn send(&self, message: &Record<'_>) -> Result<PublishAck>;
+    /// See [`Publisher::send`].
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck>;
 
-    /// Stores a record for [later delivery](PublishBuilder::deliver_after).
+    /// Stores a record for later delivery.
     ///
     /// # Errors
     ///
-    /// See [`DelayBuilder::publish`](super::DelayBuilder::publish).
-    fn schedule(&self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
+    /// See [`Publisher::schedule`].
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
 
     /// Cancels a delayed message and returns whether it was still scheduled.
     ///
@@ -49,10 +47,10 @@ pub trait Publish: Send + Sync {
     /// See [`Publisher::cancel`].
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool>;
 
-    /// Publishes messages in order and returns a result for each. See [`Publisher::publish_batch`].
+    /// Publishes messages in order and returns a result for each. See [`Publisher::send_batch`].
     #[must_use = "individual messages may have failed"]
-    fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
-        messages.iter().map(|m| Ok(self.send(m)?.id)).collect()
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        records.iter().map(|record| self.send(record)).collect()
     }
 
     /// Publishes a message and returns its stream ID.
@@ -85,46 +83,11 @@ pub trait Publish: Send + Sync {
     fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
         Self: Sized,
-        V: TypedMessage<Value: Serialize> + ?Sized,
+        V: MessageType + Serialize + ?Sized,
     {
-        self.publish_with(&JsonEncoder, key, value)
-    }
-
-    /// Like [`publish_json`](Self::publish_json), with another [codec](crate::guide::codecs).
-    ///
-    /// # Errors
-    ///
-    /// See [`publish_json`](Self::publish_json).
-    fn publish_with<V>(
-        &self,
-        codec: &impl Encode<V::Value>,
-        key: impl AsRef<[u8]>,
-        value: &V,
-    ) -> Result<StreamId>
-    where
-        Self: Sized,
-        V: TypedMessage + ?Sized,
-    {
-        with_record(codec, key.as_ref(), value, |m| {
-            Ok(self.send(m.map_err(|e| self.on_encode_error(e))?)?.id)
+        with_json_record(key.as_ref(), value, |record| {
+            Ok(self.send(record.map_err(|e| self.on_encode_error(e))?)?.id)
         })
-    }
-
-    /// Returns a builder for a message with headers or other options. See [`Publisher::message`].
-    fn message<'a, T, B>(
-        &'a self,
-        message_type: &'a T,
-        body: &'a B,
-    ) -> PublishBuilder<'a, &'a dyn Publish>
-    where
-        Self: Sized,
-        T: AsRef<[u8]> + ?Sized,
-        B: AsRef<[u8]> + ?Sized,
-    {
-        PublishBuilder {
-            publisher: self,
-            message: Record::new(message_type, body),
-        }
     }
 }
 
@@ -138,14 +101,14 @@ pub trait Enqueue: Send + Sync {
     /// # Errors
     ///
     /// See [`BufferedPublisher::enqueue`].
-    fn enqueue(&self, message: &Record<'_>) -> Result<()>;
+    fn enqueue(&self, record: &Record<'_>) -> Result<()>;
 
     /// Copies a message into the queue, or fails if it is full.
     ///
     /// # Errors
     ///
     /// See [`BufferedPublisher::try_enqueue`].
-    fn try_enqueue(&self, message: &Record<'_>) -> Result<()>;
+    fn try_enqueue(&self, record: &Record<'_>) -> Result<()>;
 
     /// Sends the queued messages, blocking for up to `timeout`. See [`BufferedPublisher::flush`].
     fn flush(&self, timeout: Duration) -> FlushReport;
@@ -163,39 +126,11 @@ pub trait Enqueue: Send + Sync {
     fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
     where
         Self: Sized,
-        V: TypedMessage<Value: Serialize> + ?Sized,
+        V: MessageType + Serialize + ?Sized,
     {
-        self.enqueue_with(&JsonEncoder, key, value)
-    }
-
-    /// Like [`enqueue_json`](Self::enqueue_json), with another [codec](crate::guide::codecs).
-    ///
-    /// # Errors
-    ///
-    /// See [`enqueue_json`](Self::enqueue_json).
-    fn enqueue_with<V>(
-        &self,
-        codec: &impl Encode<V::Value>,
-        key: impl AsRef<[u8]>,
-        value: &V,
-    ) -> Result<()>
-    where
-        Self: Sized,
-        V: TypedMessage + ?Sized,
-    {
-        with_record(codec, key.as_ref(), value, |m| {
-            self.enqueue(m.map_err(|e| self.on_encode_error(e))?)
+        with_json_record(key.as_ref(), value, |record| {
+            self.enqueue(record.map_err(|e| self.on_encode_error(e))?)
         })
-    }
-}
-
-impl PublishTarget for &dyn Publish {
-    fn send(self, message: &Record<'_>) -> Result<PublishAck> {
-        Publish::send(self, message)
-    }
-
-    fn schedule(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        Publish::schedule(self, message, when)
     }
 }
 
@@ -204,20 +139,20 @@ impl Publish for Publisher {
         self.context().reject(error)
     }
 
-    fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
-        PublishTarget::send(self, message)
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        self.send(record)
     }
 
-    fn schedule(&self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-        PublishTarget::schedule(self, message, when)
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        self.schedule(record, when)
     }
 
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
         self.cancel(delayed)
     }
 
-    fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
-        self.publish_batch(messages)
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        self.send_batch(records)
     }
 }
 
@@ -229,14 +164,14 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
         publisher.context().reject(error)
     }
 
-    fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.send(message)
+        publisher.send(record)
     }
 
-    fn schedule(&self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.schedule(message, when)
+        publisher.schedule(record, when)
     }
 
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
@@ -244,9 +179,9 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
         publisher.cancel(delayed)
     }
 
-    fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
         let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.publish_batch(messages)
+        publisher.send_batch(records)
     }
 }
 
@@ -255,12 +190,12 @@ impl Enqueue for BufferedPublisher {
         self.context().reject(error)
     }
 
-    fn enqueue(&self, message: &Record<'_>) -> Result<()> {
-        self.enqueue(message)
+    fn enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.enqueue(record)
     }
 
-    fn try_enqueue(&self, message: &Record<'_>) -> Result<()> {
-        self.try_enqueue(message)
+    fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.try_enqueue(record)
     }
 
     fn flush(&self, timeout: Duration) -> FlushReport {
@@ -276,20 +211,20 @@ macro_rules! forward {
                 P::on_encode_error(self, error)
             }
 
-            fn send(&self, message: &Record<'_>) -> Result<PublishAck> {
-                P::send(self, message)
+            fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+                P::send(self, record)
             }
 
-            fn schedule(&self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
-                P::schedule(self, message, when)
+            fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+                P::schedule(self, record, when)
             }
 
             fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
                 P::cancel(self, delayed)
             }
 
-            fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
-                P::publish_batch(self, messages)
+            fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+                P::send_batch(self, records)
             }
         }
 
@@ -298,12 +233,12 @@ macro_rules! forward {
                 P::on_encode_error(self, error)
             }
 
-            fn enqueue(&self, message: &Record<'_>) -> Result<()> {
-                P::enqueue(self, message)
+            fn enqueue(&self, record: &Record<'_>) -> Result<()> {
+                P::enqueue(self, record)
             }
 
-            fn try_enqueue(&self, message: &Record<'_>) -> Result<()> {
-                P::try_enqueue(self, message)
+            fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+                P::try_enqueue(self, record)
             }
 
             fn flush(&self, timeout: Duration) -> FlushReport {

@@ -107,8 +107,8 @@ fn status(streams: &Streams) -> Value {
     let health = streams.health();
     let mut status = json!({
         "health": {
-            "status": format!("{:?}", health.status),
-            "rule": format!("{:?}", health.rule),
+            "status": health.status,
+            "rule": health.rule,
             "description": health.description,
         },
         "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),

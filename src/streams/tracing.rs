@@ -11,7 +11,7 @@ impl Streams {
     /// Installs a callback that returns the calling thread's trace context.
     ///
     /// `current` runs on the publishing thread for every message without an explicit
-    /// [`traceparent`](crate::producer::Record::traceparent), so it should be fast. It may itself publish a
+    /// [`traceparent`](crate::Record::traceparent), so it should be fast. It may itself publish a
     /// small message that has a `traceparent`. Publishing a batch or a deduplicated message from it
     /// can deadlock.
     ///

@@ -11,7 +11,7 @@ use super::message::{TestMessage, encode_reply};
 use crate::{
     config::{ConsumerSettings, Settings},
     consumer::{
-        ConsumerBuilder, HasHandler,
+        ConsumerBuilder,
         lane::{
             CallPlan, Control, FailedMessage, FetchedBatch, LaneId, LaneIo, LaneResources,
             OfflineLane, Step, StoredDeadLetter, Tracker,
@@ -85,7 +85,7 @@ impl TestConsumer {
     /// Fails if the names or options are invalid, like [`ConsumerBuilder::start`].
     pub fn new(
         topic: &str,
-        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
         Self::with_settings(&Settings::default().consumer_name("test"), topic, configure)
     }
@@ -99,7 +99,7 @@ impl TestConsumer {
     pub fn with_settings(
         settings: &Settings,
         topic: &str,
-        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
         let mut offline = Settings::default().url("unix:///dev/null");
         offline.consumer_name.clone_from(&settings.consumer_name);

@@ -26,7 +26,7 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// `test`. IDs increase in order of creation.
 ///
 /// ```
-/// use streamlane::{producer::Record, testing::TestMessage};
+/// use streamlane::{Record, testing::TestMessage};
 ///
 /// let order = Record::new("OrderPlaced", "2 x tea").key("ann").header("region", "eu");
 /// let order = TestMessage::from_record(&order).with_attempt(3);

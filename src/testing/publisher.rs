@@ -148,7 +148,7 @@ impl MemoryPublisher {
 impl MemoryTopic {
     /// Validates, routes and copies a record.
     fn prepare(&self, m: &Record<'_>) -> Result<TestMessage> {
-        if let Some(dedupe) = m.dedupe {
+        if let Some(dedupe) = m.dedupe_marker() {
             check_marker("publish", dedupe.id, dedupe.ttl)?;
         }
         let mut headers = Vec::new();
@@ -185,11 +185,11 @@ impl MemoryTopic {
     }
 
     fn marker(&self, m: &Record<'_>) -> Option<MemoryMarker> {
-        self.markers.get(m.dedupe?.id).copied()
+        self.markers.get(m.dedupe_marker()?.id).copied()
     }
 
     fn set_marker(&mut self, m: &Record<'_>, marker: MemoryMarker) {
-        if let Some(dedupe) = m.dedupe {
+        if let Some(dedupe) = m.dedupe_marker() {
             self.markers.insert(dedupe.id.into(), marker);
         }
     }
@@ -253,7 +253,7 @@ impl Publish for MemoryPublisher {
 
 impl Enqueue for MemoryPublisher {
     fn enqueue(&self, record: &Record<'_>) -> Result<()> {
-        if record.message_type.is_empty() || record.dedupe.is_some() {
+        if record.message_type.is_empty() || record.dedupe_marker().is_some() {
             return reject("a buffered message needs a type and cannot have a dedupe id");
         }
         let mut topic = self.0.lock();

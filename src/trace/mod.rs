@@ -91,7 +91,7 @@ pub struct Span<'a> {
 }
 
 /// The data available at the end of a span.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct SpanEnd<'a> {
     /// The stream ID of the last published message.
@@ -99,13 +99,18 @@ pub struct SpanEnd<'a> {
     /// The partition of the last published message.
     pub partition: Option<u32>,
     /// The error, if the operation failed. For a batch, the first error.
-    pub error: Option<&'a dyn SpanError>,
+    pub error: Option<&'a dyn fmt::Display>,
 }
 
-/// An error reported to [`SpanHooks::end`]. Implemented for all `Display + Debug` types.
-pub trait SpanError: fmt::Display + fmt::Debug {}
-
-impl<E: fmt::Display + fmt::Debug> SpanError for E {}
+impl fmt::Debug for SpanEnd<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SpanEnd")
+            .field("id", &self.id)
+            .field("partition", &self.partition)
+            .field("error", &self.error.map(ToString::to_string))
+            .finish()
+    }
+}
 
 /// The value of a span attribute.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -400,11 +405,11 @@ pub(crate) struct OpenSpan {
 }
 
 impl OpenSpan {
-    pub(crate) fn end(mut self, error: Option<&dyn SpanError>) {
+    pub(crate) fn end(mut self, error: Option<&dyn fmt::Display>) {
         self.close(error);
     }
 
-    fn close(&mut self, error: Option<&dyn SpanError>) {
+    fn close(&mut self, error: Option<&dyn fmt::Display>) {
         let stored = PUBLISHING.replace(self.outer).and_then(|p| p.stored);
         if let Some(token) = self.token.take() {
             let end = SpanEnd {

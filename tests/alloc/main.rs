@@ -30,12 +30,14 @@ use std::{
 use counting::AllocCount;
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    Batch, Consumer, HandlerResult, Message, Result, Settings, StreamId, Streams,
+    Batch, Consumer, HandlerResult, Message, MessageType, Record, Result, Settings, StreamId,
+    Streams,
     config::{Commit, Delivery, OnError, PublisherSettings, TopicSettings},
-    consumer::{ConsumerBuilder, HasHandler},
-    handler::{Codec, Schema, TypedBatchHandler, typed, typed_batch},
+    consumer::ConsumerBuilder,
+    handler::{BatchHandler, Codec, Schema, typed, typed_batch},
+    message::Json,
     message::Scratch,
-    producer::{BufferedPublisher, DedicatedPublisher, MessageType, Record, WithType},
+    producer::{BufferedPublisher, DedicatedPublisher, PublishAck},
     testing::{PrivateServer, Reply},
 };
 use window::{Pacer, Window};
@@ -179,7 +181,7 @@ impl Fixture {
         for p in 0..PARTITIONS as u32 {
             let chunk = vec![message.clone().partition(p); 500];
             for _ in 0..each.div_ceil(chunk.len()) {
-                assert!(publisher.publish_batch(&chunk).iter().all(Result::is_ok));
+                assert!(publisher.send_batch(&chunk).iter().all(Result::is_ok));
             }
         }
     }
@@ -258,18 +260,18 @@ fn publish_one(publisher: &mut DedicatedPublisher, n: usize) {
         let key = [b'k', n as u8];
         publisher.publish(key, "OrderPlaced", BODY).unwrap();
     } else {
-        let id = publisher
-            .message("OrderPlaced", BODY)
-            .key("order-4711")
-            .correlation_id("checkout-77")
-            .traceparent(TRACE)
-            .header("source", "web")
-            .publish();
+        let id = publisher.send(
+            &Record::new("OrderPlaced", BODY)
+                .key("order-4711")
+                .correlation_id("checkout-77")
+                .traceparent(TRACE)
+                .header("source", "web"),
+        );
         id.unwrap();
     }
 }
 
-fn result_buffer(results: usize) -> Vec<Result<StreamId>> {
+fn result_buffer(results: usize) -> Vec<Result<PublishAck>> {
     Vec::with_capacity(results)
 }
 
@@ -283,8 +285,8 @@ fn publish_deduplicated(fixture: &Fixture) -> Vec<AllocCount> {
     let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let call = move |n: usize| {
         let id = n.to_be_bytes();
-        let draft = publisher.message("OrderPlaced", BODY).key(&id);
-        let published = draft.dedupe(&id, Duration::from_mins(1)).publish();
+        let draft = Record::new("OrderPlaced", BODY).key(&id);
+        let published = publisher.send(&draft.dedupe(&id, Duration::from_mins(1)));
         assert_ne!(published.unwrap().id, StreamId::MIN);
     };
     on_publisher_threads(vec![Box::new(call)], 1)
@@ -304,7 +306,7 @@ fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let (batch, mut results) = (vec![order(); BATCH], result_buffer(BATCH));
     let call = move |_| {
         results.clear();
-        publisher.publish_batch_into(&batch, &mut results);
+        publisher.send_batch_into(&batch, &mut results);
         assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
@@ -316,7 +318,7 @@ fn shared_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let call = move |_| {
         results.clear();
         for publisher in &publishers {
-            publisher.publish_batch_into(&batch, &mut results);
+            publisher.send_batch_into(&batch, &mut results);
         }
         assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
     };
@@ -332,9 +334,8 @@ fn shared_publish(fixture: &Fixture) -> Vec<AllocCount> {
                 publisher.publish([b'k', n as u8], "OrderPlaced", BODY)
             } else {
                 publisher
-                    .message("OrderPlaced", BODY)
-                    .header("a", "b")
-                    .publish()
+                    .send(&Record::new("OrderPlaced", BODY).header("a", "b"))
+                    .map(StreamId::from)
             };
             id.unwrap();
         })
@@ -408,7 +409,7 @@ fn shared_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
             let id = if n.is_multiple_of(2) {
                 publisher.publish_json([b'k', n as u8], &PLACED)
             } else {
-                publisher.publish_json("k", &WithType("OrderNoted", &PLACED))
+                publisher.publish_json("k", &&PLACED)
             };
             id.unwrap();
         })
@@ -420,18 +421,24 @@ fn shared_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
 fn msgpack_publish(fixture: &Fixture) -> Vec<AllocCount> {
     let publisher = fixture.streams.publisher("published").unwrap();
     let codec = streamlane::message::MessagePack::new().compress_above(Some(0));
+    let mut scratch = Scratch::default();
     let call = move |_| {
-        publisher.publish_with(&codec, "k", &PLACED).unwrap();
+        let body = scratch.encode(&codec, &PLACED).unwrap();
+        publisher.publish("k", Placed::MESSAGE_TYPE, body).unwrap();
     };
     on_publisher_threads(vec![Box::new(call)], 1)
 }
 
 fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
-    let (batch, mut results) = ([("k", PLACED); BATCH], Vec::with_capacity(BATCH));
+    let (values, mut results) = ([PLACED; BATCH], Vec::with_capacity(BATCH));
+    let (json, mut scratch) = (Json::default(), Scratch::default());
     let call = move |_| {
         results.clear();
-        publisher.publish_json_batch_into(&batch, &mut results);
+        let mut bodies = scratch.encode_batch(&json, &values).unwrap();
+        let record = |_| Record::new(Placed::MESSAGE_TYPE, bodies.next().unwrap()).key("k");
+        let batch: [_; BATCH] = std::array::from_fn(record);
+        publisher.send_batch_into(&batch, &mut results);
         assert!(results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
@@ -442,8 +449,8 @@ fn json_with_options(fixture: &Fixture) -> Vec<AllocCount> {
     let mut scratch = Scratch::default();
     let call = move |_| {
         let body = scratch.encode_json(&PLACED).unwrap();
-        let message = publisher.message(Placed::MESSAGE_TYPE, body).key("k");
-        message.header("source", "web").publish().unwrap();
+        let message = Record::new(Placed::MESSAGE_TYPE, body).key("k");
+        publisher.send(&message.header("source", "web")).unwrap();
     };
     on_publisher_threads(vec![Box::new(call)], 1)
 }
@@ -453,7 +460,7 @@ fn json_with_options(fixture: &Fixture) -> Vec<AllocCount> {
 /// Measures a consumer's lanes and, if present, its flusher.
 fn measure_lanes(
     flusher: bool,
-    start: impl FnOnce(Box<dyn Fn() -> Pacer + Send + Sync>) -> ConsumerBuilder<HasHandler>,
+    start: impl FnOnce(Box<dyn Fn() -> Pacer + Send + Sync>) -> ConsumerBuilder,
 ) -> Vec<AllocCount> {
     let window = Arc::new(Window::new(PARTITIONS));
     let shared_handle = Arc::clone(&window);
@@ -531,7 +538,7 @@ fn polled_batches(fixture: &Fixture) -> Vec<AllocCount> {
 fn reading_messages(
     builder: ConsumerBuilder,
     pacer: Box<dyn Fn() -> Pacer + Send + Sync>,
-) -> ConsumerBuilder<HasHandler> {
+) -> ConsumerBuilder {
     builder.messages(move |_| {
         let mut pacer = pacer();
         move |m: &Message<'_>| -> HandlerResult {
@@ -566,9 +573,9 @@ impl Schema for Order<'static> {
 fn json_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("json").commit_interval(FLUSH_INTERVAL);
-        builder.json(move |_| {
+        builder.messages(move |_| {
             let mut pacer = pacer();
-            typed::<Order>(move |order, _| {
+            typed::<Order>(Json::default(), move |order, _| {
                 assert!(order.id == 4711 && order.customer == "a customer's name");
                 pacer.advance(1);
                 Ok(())
@@ -577,8 +584,11 @@ fn json_handler(fixture: &Fixture) -> Vec<AllocCount> {
     })
 }
 
-fn orders(mut pacer: Pacer) -> impl for<'a> TypedBatchHandler<Value<'a> = Order<'a>> {
-    typed_batch::<Order>(move |orders, batch| {
+fn orders(
+    codec: impl for<'a> Codec<'a, Order<'a>> + Clone + Send,
+    mut pacer: Pacer,
+) -> impl BatchHandler {
+    typed_batch::<Order>(codec, move |orders, batch| {
         assert_eq!(orders.len(), batch.len());
         for order in orders {
             assert!(order.id == 4711 && order.customer == "a customer's name");
@@ -593,7 +603,7 @@ fn json_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
         let builder = fixture
             .reader("json-batches")
             .commit_interval(FLUSH_INTERVAL);
-        builder.json_batches(move |_| orders(pacer()))
+        builder.batches(move |_| orders(Json::default(), pacer()))
     })
 }
 
@@ -614,9 +624,9 @@ impl<'a> Codec<'a, Order<'a>> for CopyingCodec {
 fn codec_handler(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("codec").commit_interval(FLUSH_INTERVAL);
-        builder.codec(CopyingCodec, move |_| {
+        builder.messages(move |_| {
             let mut pacer = pacer();
-            typed::<Order>(move |order, _| {
+            typed::<Order>(CopyingCodec, move |order, _| {
                 assert!(order.id == 4711 && order.customer == "a customer's name");
                 pacer.advance(1);
                 Ok(())
@@ -630,7 +640,7 @@ fn codec_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
         let builder = fixture
             .reader("codec-batches")
             .commit_interval(FLUSH_INTERVAL);
-        builder.codec_batches(CopyingCodec, move |_| orders(pacer()))
+        builder.batches(move |_| orders(CopyingCodec, pacer()))
     })
 }
 
@@ -708,7 +718,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
         let mut to_each = |n: usize| {
             for _ in 0..n {
                 results.clear();
-                publisher.publish_batch_into(&messages, &mut results);
+                publisher.send_batch_into(&messages, &mut results);
                 assert!(results.iter().all(Result::is_ok));
             }
         };

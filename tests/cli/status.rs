@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamlane::{
-    HandlerResult, Message, OrAction, Settings, Streams,
+    HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{Delivery, TopicSettings},
     testing::{PrivateServer, eventually},
 };
@@ -69,10 +69,7 @@ fn status_matches_stored_positions() {
     let publisher = streams.publisher("far").unwrap();
     for n in 0..7 {
         publisher
-            .message("T", "x")
-            .partition(1)
-            .key(&format!("{n}"))
-            .publish()
+            .send(&Record::new("T", "x").partition(1).key(&format!("{n}")))
             .unwrap();
     }
     let lines = status(&server, "far", 0);
@@ -111,7 +108,7 @@ fn status_reports_gap_and_position_ahead() {
     // Trim unread entries.
     let publisher = streams.publisher("odd").unwrap();
     for _ in 0..10 {
-        publisher.message("T", "x").partition(0).publish().unwrap();
+        publisher.send(&Record::new("T", "x").partition(0)).unwrap();
     }
     query(&server, "XTRIM re:s:{odd}:0 MAXLEN 3");
     query(&server, "HSET re:p:{odd}:billing 1 9999999999999-0");

@@ -10,7 +10,8 @@ use std::{
 };
 
 use streamlane::{
-    StreamId,
+    Record, StreamId,
+    producer::DeliveryTime,
     testing::{PrivateServer, eventually},
 };
 
@@ -120,8 +121,8 @@ fn entry() {
     for n in 0_u64.. {
         let body = format!("{}-{n}", process::id());
         let delay = Duration::from_millis(n * 7919 % MAX_DELAY_MS);
-        let m = publisher.message("T", &body).key(&body);
-        let delayed = m.deliver_after(delay).publish().unwrap();
+        let m = Record::new("T", &body).key(&body);
+        let delayed = publisher.schedule(&m, DeliveryTime::After(delay)).unwrap();
         let due = delayed.due().duration_since(UNIX_EPOCH).unwrap();
         let line = format!("{body} {}.\n", due.as_millis());
         log.write_all(line.as_bytes()).unwrap();

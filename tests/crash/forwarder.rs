@@ -7,9 +7,8 @@ use std::{
 };
 
 use streamlane::{
-    HandlerResult, Message, OrAction, StreamId, Streams,
+    HandlerResult, Message, OrAction, Record, StreamId, Streams,
     idempotency::{ForwardResult, SourcePosition},
-    producer::Record,
     testing::{PrivateServer, eventually},
 };
 

@@ -11,10 +11,9 @@ use std::{
 };
 
 use streamlane::{
-    Batch, ErrorKind, HandlerResult, Message, Streams,
+    Batch, ErrorKind, HandlerResult, Message, Record, Streams,
     config::{Delivery, TopicSettings},
     metrics::Backlog,
-    producer::Record,
     testing::{PrivateServer, eventually},
 };
 
@@ -140,7 +139,7 @@ fn publish_all(streams: &Streams, [acknowledged, full, out_of_memory]: [&AtomicU
     for chunk in numbers(0..MESSAGES).chunks(1000) {
         let mut batch: Vec<_> = chunk.iter().map(|n| Record::new("N", n).key(n)).collect();
         wait_up_to(PIPELINE_TIMEOUT, "room", || {
-            let mut results = publisher.publish_batch(&batch).into_iter();
+            let mut results = publisher.send_batch(&batch).into_iter();
             batch.retain(|_| {
                 let result = results.next().unwrap();
                 let counter = match &result {
@@ -202,7 +201,7 @@ fn stage() {
             let records: Vec<_> = good
                 .map(|m| Record::new("N", m.body()).key(m.body()))
                 .collect();
-            for result in next.publish_batch(&records) {
+            for result in next.send_batch(&records) {
                 result?;
             }
         } else {
@@ -255,7 +254,7 @@ fn publisher() {
     let batch = vec![Record::new("N", "0"); 10];
     loop {
         if let Some(e) = publisher
-            .publish_batch(&batch)
+            .send_batch(&batch)
             .into_iter()
             .find_map(Result::err)
         {

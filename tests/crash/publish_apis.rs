@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use streamlane::{
-    Result, StreamId, Streams,
+    MessageType, Record, Result, StreamId, Streams,
     idempotency::{ForwardResult, SourcePosition},
     outbox::{AppendResult, Command, Condition},
-    producer::{PublishAck, Receipt, Record, WithType},
+    producer::{PublishAck, Receipt},
     testing::{PrivateServer, Reply},
 };
 
@@ -109,8 +109,8 @@ impl PublishApi {
             let publish_fn = |p| {
                 let publisher = publisher.clone();
                 one_by_one(move |_, body| {
-                    let message = publisher.message("T", body).key(KEY).partition(p);
-                    message.publish().map(newly_stored)
+                    let message = Record::new("T", body).key(KEY).partition(p);
+                    publisher.send(&message).map(from_ack)
                 })
             };
             return (0..PARTITIONS).map(publish_fn).collect();
@@ -138,24 +138,21 @@ impl PublishApi {
                     };
                     let messages: Vec<_> = bodies.iter().map(message).collect();
                     let mut results = Vec::new();
-                    publisher.publish_batch_into(&messages, &mut results);
+                    publisher.send_batch_into(&messages, &mut results);
                     results.into_iter().map(|r| r.map(from_ack)).collect()
                 })
             }
             Self::Json => {
                 let publisher = streams.publisher(topic).unwrap();
-                one_by_one(move |n, _| {
-                    publisher
-                        .publish_json(KEY, &WithType("T", &n))
-                        .map(newly_stored)
-                })
+                one_by_one(move |n, _| publisher.publish_json(KEY, &Number(n)).map(newly_stored))
             }
             Self::JsonBatch => {
                 let publisher = streams.publisher(topic).unwrap();
                 Box::new(move |numbers| {
-                    let values: Vec<_> = numbers.iter().map(|n| (KEY, WithType("T", n))).collect();
-                    let results = publisher.publish_json_batch(&values);
-                    results.into_iter().map(|r| r.map(newly_stored)).collect()
+                    let record = |n| Record::json("T", n).unwrap().key(KEY);
+                    let results =
+                        publisher.send_batch(&numbers.iter().map(record).collect::<Vec<_>>());
+                    results.into_iter().map(|r| r.map(from_ack)).collect()
                 })
             }
             Self::Buffered => {
@@ -176,8 +173,8 @@ impl PublishApi {
             Self::Dedupe => {
                 let publisher = streams.publisher(topic).unwrap();
                 one_by_one(move |_, body| {
-                    let message = publisher.message("T", body).key(KEY).dedupe(body, TTL);
-                    message.publish().map(from_ack)
+                    let message = Record::new("T", body).key(KEY).dedupe(body, TTL);
+                    publisher.send(&message).map(from_ack)
                 })
             }
             Self::Outbox => {
@@ -188,7 +185,7 @@ impl PublishApi {
                     let set = Command::new("HSET").key(&key).arg(n).arg("");
                     let message = Record::new("T", body).key(KEY);
                     let transaction = outbox.transaction().when(not_published).command(set);
-                    let commit = transaction.publish(message).commit()?;
+                    let commit = transaction.send(&message).commit()?;
                     Ok(commit
                         .committed()
                         .map_or(DUPLICATE, |done| newly_stored(done.ids[0])))
@@ -264,6 +261,13 @@ const DUPLICATE: Stored = Stored {
     id: None,
     duplicate: true,
 };
+
+#[derive(serde::Serialize)]
+struct Number(u64);
+
+impl MessageType for Number {
+    const MESSAGE_TYPE: &'static str = "T";
+}
 
 fn newly_stored(id: StreamId) -> Stored {
     Stored {

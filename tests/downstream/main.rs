@@ -15,10 +15,10 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
 use streamlane::{
-    Settings, Streams,
+    Record, Settings, Streams,
     event_sourcing::{Event, RedisViewStore, ViewStore},
-    handler::Codec,
-    message::{Json, MessagePack},
+    handler::{Codec, typed_owned},
+    message::{Json, MessagePack, Scratch},
     outbox::{Command, Reply},
     testing::PrivateServer,
 };
@@ -61,11 +61,13 @@ fn assert_round_trip(streams: &Streams, topic: &str) {
     let (json, packed) = (format!("{topic}-json"), format!("{topic}-packed"));
     let handler = move |price: Price, _: &streamlane::Message<'_>| Ok(sender.send(price)?);
     let codec = MessagePack::new().compress_above(Some(0));
-    let value = streamlane::producer::WithType("Price", &PRICE);
     let publisher = |topic| streams.publisher(topic).unwrap();
-    publisher(&json).publish_json("k", &value).unwrap();
+    publisher(&json)
+        .send(&Record::json("Price", &PRICE).unwrap())
+        .unwrap();
+    let mut scratch = Scratch::default();
     publisher(&packed)
-        .publish_with(&codec, "k", &value)
+        .publish("k", "Price", scratch.encode(&codec, &PRICE).unwrap())
         .unwrap();
     let consumer = |topic| streams.consumer(topic).name("c");
     let _json = consumer(&json)
@@ -73,7 +75,7 @@ fn assert_round_trip(streams: &Streams, topic: &str) {
         .start()
         .unwrap();
     let _packed = consumer(&packed)
-        .codec_handler(codec, handler)
+        .messages(move |_| typed_owned(codec.clone(), handler.clone()))
         .start()
         .unwrap();
     for _ in 0..2 {

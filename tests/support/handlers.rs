@@ -10,11 +10,7 @@ use std::{
     time::Duration,
 };
 
-use streamlane::{
-    consumer::{ConsumerBuilder, HasHandler},
-    testing::eventually,
-    *,
-};
+use streamlane::{consumer::ConsumerBuilder, testing::eventually, *};
 
 use super::{WAIT_TIMEOUT, wait_until};
 
@@ -59,7 +55,7 @@ impl<T: Clone> Seen<T> {
 }
 
 /// Adds a handler that records each message body as a string.
-pub fn recording(builder: ConsumerBuilder, seen: &Seen<String>) -> ConsumerBuilder<HasHandler> {
+pub fn recording(builder: ConsumerBuilder, seen: &Seen<String>) -> ConsumerBuilder {
     let seen = seen.clone();
     builder.messages(move |_| {
         let seen = seen.clone();
@@ -139,7 +135,7 @@ impl HandlerGate {
         wait_until("a handler to be called", || self.entered.load(SeqCst) > n);
     }
 
-    pub fn on(&self, builder: ConsumerBuilder) -> ConsumerBuilder<HasHandler> {
+    pub fn on(&self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let gate = self.clone();
         builder.handler(move |m: &Message<'_>| gate.enter(m))
     }

@@ -172,9 +172,9 @@ pub fn fill_backlog(server: &PrivateServer, topic: &str, each: usize) {
     let bodies: Vec<_> = (0..each).map(|n| n.to_string()).collect();
     let publisher = open(&server.url(), topic, 8).publisher(topic).unwrap();
     for p in 0..8 {
-        let record = |body| producer::Record::new("T", body).key("k").partition(p);
+        let record = |body| Record::new("T", body).key("k").partition(p);
         let batch: Vec<_> = bodies.iter().map(record).collect();
-        for result in publisher.publish_batch(&batch) {
+        for result in publisher.send_batch(&batch) {
             result.unwrap();
         }
     }

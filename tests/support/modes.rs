@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use streamlane::{
     HandlerResult, Message, StreamId,
     config::Delivery::{self, LeasedQueue, Ordered, WorkQueue},
-    consumer::{ConsumerBuilder, HasHandler},
+    consumer::ConsumerBuilder,
     testing::PrivateServer,
 };
 
@@ -88,7 +88,7 @@ impl Mode {
         self,
         builder: ConsumerBuilder,
         handler: impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
-    ) -> ConsumerBuilder<HasHandler> {
+    ) -> ConsumerBuilder {
         if self.has_batch_handler {
             return builder.batch_handler(move |batch| batch.each(&handler));
         }

@@ -10,7 +10,6 @@ use streamlane::{
     config::TopicSettings,
     idempotency::{ForwardResult, SourcePosition},
     metrics::PublishStats,
-    producer::Record,
     *,
 };
 
@@ -31,7 +30,7 @@ pub fn publish_batch(streams: &Streams, topic: &str, range: std::ops::Range<u32>
         .iter()
         .map(|body| Record::new("T", body).key("key"))
         .collect();
-    for result in streams.publisher(topic).unwrap().publish_batch(&batch) {
+    for result in streams.publisher(topic).unwrap().send_batch(&batch) {
         result.unwrap();
     }
 }
@@ -47,14 +46,18 @@ pub fn publish_to(
     bodies
         .iter()
         .map(|body| {
-            let draft = publisher.message("T", *body).key("k");
-            draft.partition(partition).publish().unwrap()
+            let draft = Record::new("T", *body).key("k");
+            publisher.send(&draft.partition(partition)).unwrap().id
         })
         .collect()
 }
 
 #[track_caller]
-pub fn assert_publish_fails(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Error {
+pub fn assert_publish_fails<T: std::fmt::Debug>(
+    result: Result<T>,
+    kind: ErrorKind,
+    outcome: Outcome,
+) -> Error {
     let e = result.unwrap_err();
     assert_eq!((e.kind(), e.outcome()), (kind, outcome), "{e}");
     e
@@ -97,28 +100,28 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
 
     let next = || NEXT_ID.fetch_add(1, Relaxed);
     let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
-        let draft = p.message("T", m.body).key(m.key);
+        let draft = Record::new("T", m.body).key(m.key);
         let draft = match m.partition {
             Some(p) => draft.partition(p),
             None => draft,
         };
         match id {
-            Some(id) => draft.dedupe(id, DAY).publish().map(|p| p.id),
-            None => draft.publish(),
+            Some(id) => p.send(&draft.dedupe(id, DAY)).map(|p| p.id),
+            None => p.send(&draft).map(StreamId::from),
         }
     };
-    let only = |mut results: Vec<Result<StreamId>>| {
+    let only = |mut results: Vec<Result<producer::PublishAck>>| {
         assert_eq!(results.len(), 1);
-        results.remove(0)
+        results.remove(0).map(StreamId::from)
     };
     let dedicated =
-        move |m: TestMessage<'_>| only(dedicated.dedicated().publish_batch(&[m.outgoing()]));
+        move |m: TestMessage<'_>| only(dedicated.dedicated().send_batch(&[m.outgoing()]));
     let mut apis: Vec<(_, PublishFn)> = vec![
         ("shared", Box::new(move |m| draft(&shared, m, None))),
         ("dedicated", Box::new(dedicated)),
         (
             "batch",
-            Box::new(move |m| only(batch.publish_batch(&[m.outgoing()]))),
+            Box::new(move |m| only(batch.send_batch(&[m.outgoing()]))),
         ),
         (
             "once",
@@ -163,7 +166,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
         (
             "outbox",
             Box::new(move |m| {
-                let commit = outbox.transaction().publish(m.outgoing()).commit()?;
+                let commit = outbox.transaction().send(&m.outgoing()).commit()?;
                 Ok(commit.committed().unwrap().ids[0])
             }),
         ),

@@ -55,7 +55,7 @@ pub struct TopicDescription {
     pub max_len: Option<u64>,
     /// The retention limits in effect. [`Admin::alter`] changes them.
     pub limits: RetentionLimits,
-    /// The number of delayed messages ([`PublishBuilder::deliver_after`](crate::producer::PublishBuilder::deliver_after)).
+    /// The number of delayed messages ([`Publisher::schedule`](crate::Publisher::schedule)).
     pub delayed: u64,
 }
 

@@ -4,7 +4,7 @@ mod settings;
 
 use std::{fmt, sync::Arc};
 
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 
 use super::{
     Gap,
@@ -18,10 +18,7 @@ use crate::{
     config::ConsumerSettings,
     context::Context,
     error::{Error, ErrorKind, Result},
-    handler::{
-        Action, BatchHandler, Codec, DecodedBy, Failure, HandlerResult, MessageHandler,
-        SharedClosure, TypedBatchHandler, TypedHandler,
-    },
+    handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler, typed_owned},
     message::{Batch, Json, Message},
 };
 
@@ -47,37 +44,23 @@ use crate::{
 /// # drop(consumer); Ok(()) }
 /// ```
 #[must_use = "a consumer does nothing before `start`"]
-pub struct ConsumerBuilder<H = NoHandler> {
+pub struct ConsumerBuilder {
     context: Arc<Context>,
     topic: String,
     name: Option<String>,
     overrides: Vec<SettingsOverride>,
     hooks: Hooks,
-    handler: H,
-}
-
-/// Type state of a [`ConsumerBuilder`] without a handler.
-#[derive(Clone, Copy, Debug)]
-pub struct NoHandler;
-
-/// Type state of a [`ConsumerBuilder`] with a handler.
-pub struct HasHandler(HandlerFactory);
-
-impl fmt::Debug for HasHandler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HasHandler")
-    }
+    handler: Option<HandlerFactory>,
 }
 
 /// A builder option that overrides the loaded settings.
 type SettingsOverride = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + Send>;
 
-impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
+impl fmt::Debug for ConsumerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder")
             .field("topic", &self.topic)
             .field("name", &self.name)
-            .field("handler", &self.handler)
             .finish_non_exhaustive()
     }
 }
@@ -90,7 +73,7 @@ impl ConsumerBuilder {
             name: None,
             overrides: Vec::new(),
             hooks: Hooks::default(),
-            handler: NoHandler,
+            handler: None,
         }
     }
 
@@ -99,29 +82,16 @@ impl ConsumerBuilder {
     /// All lanes call the same closure concurrently. For mutable state without a lock, use
     /// [`messages`](Self::messages), which creates a handler for each partition.
     ///
-    /// `?` accepts any error, including `anyhow::Error`. See [error
-    /// handling](crate::guide::error_handling).
-    pub fn handler<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    /// `?` accepts any error, including `anyhow::Error`, so wrap a function with its own error type as
+    /// `|message| Ok(audit(message)?)`. See [error handling](crate::guide::error_handling).
+    pub fn handler<F>(self, handle: F) -> Self
     where
         F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
-    {
-        self.handler_fn(handle)
-    }
-
-    /// Like [`handler`](Self::handler), for a function with its own error type, such as
-    /// `fn(&Message) -> anyhow::Result<()>`.
-    ///
-    /// Errors go to the [`classify`](Self::classify) hook and then to the error policy. A closure
-    /// that ends in `Ok(())` needs `handler` instead, because Rust cannot infer its error type.
-    pub fn handler_fn<F, E>(self, handle: F) -> ConsumerBuilder<HasHandler>
-    where
-        F: Fn(&Message<'_>) -> Result<(), E> + Send + Sync + 'static,
-        E: Into<Failure>,
     {
         let handle = Arc::new(handle);
         self.messages(move |_| {
             let handle = Arc::clone(&handle);
-            move |m: &Message<'_>| handle(m).map_err(E::into)
+            move |m: &Message<'_>| handle(m)
         })
     }
 
@@ -129,29 +99,21 @@ impl ConsumerBuilder {
     /// `.json_handler(|order: Order, message| Ok(()))`.
     ///
     /// If decoding fails, the closure is not called and the error policy applies. For values that
-    /// borrow their strings, use [`json`](Self::json).
-    pub fn json_handler<T, F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    /// borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to [`messages`](Self::messages).
+    pub fn json_handler<T, F>(self, handle: F) -> Self
     where
         T: DeserializeOwned + 'static,
         F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
     {
-        self.codec_handler(Json::default(), handle)
-    }
-
-    /// Like [`json_handler`](Self::json_handler), but decodes with another [`Codec`]. Each lane
-    /// clones `codec`.
-    pub fn codec_handler<C, T, F>(self, codec: C, handle: F) -> ConsumerBuilder<HasHandler>
-    where
-        C: for<'a> Codec<'a, T> + Clone + Send + Sync + 'static,
-        T: 'static,
-        F: Fn(T, &Message<'_>) -> HandlerResult + Send + Sync + 'static,
-    {
         let handle = Arc::new(handle);
-        self.codec(codec, move |_| SharedClosure::new(&handle))
+        self.messages(move |_| {
+            let handle = Arc::clone(&handle);
+            typed_owned(Json::default(), move |value, m| handle(value, m))
+        })
     }
 
     /// Like [`handler`](Self::handler), but for batches.
-    pub fn batch_handler<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    pub fn batch_handler<F>(self, handle: F) -> Self
     where
         F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
     {
@@ -167,7 +129,7 @@ impl ConsumerBuilder {
     /// Each lane has its own handler. `make` is called on the lane's thread with the partition
     /// number, when the lane starts and after the handler panics. If `make` itself panics, the lane
     /// keeps its current handler, or restarts after one second if it has none.
-    pub fn batches<F, B>(self, make: F) -> ConsumerBuilder<HasHandler>
+    pub fn batches<F, B>(self, make: F) -> Self
     where
         F: Fn(u32) -> B + Send + Sync + 'static,
         B: BatchHandler + 'static,
@@ -179,71 +141,12 @@ impl ConsumerBuilder {
     ///
     /// See [`batches`](Self::batches) for `make`. A closure must annotate its argument type:
     /// `.messages(|_partition| |m: &Message<'_>| Ok(()))`.
-    pub fn messages<F, M>(self, make: F) -> ConsumerBuilder<HasHandler>
+    pub fn messages<F, M>(self, make: F) -> Self
     where
         F: Fn(u32) -> M + Send + Sync + 'static,
         M: MessageHandler + 'static,
     {
         self.with_handler(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
-    }
-
-    /// Sets a handler that receives one decoded JSON message at a time.
-    ///
-    /// See [`batches`](Self::batches) for `make`, and [`typed`](crate::handler::typed) to use a closure.
-    pub fn json<F, T>(self, make: F) -> ConsumerBuilder<HasHandler>
-    where
-        F: Fn(u32) -> T + Send + Sync + 'static,
-        T: TypedHandler + 'static,
-        for<'a> T::Value<'a>: Deserialize<'a>,
-    {
-        self.codec(Json::default(), make)
-    }
-
-    /// Sets a handler that receives batches of decoded JSON messages.
-    ///
-    /// See [`batches`](Self::batches) for `make`, and [`typed_batch`](crate::handler::typed_batch) to use a
-    /// closure.
-    pub fn json_batches<F, T>(self, make: F) -> ConsumerBuilder<HasHandler>
-    where
-        F: Fn(u32) -> T + Send + Sync + 'static,
-        T: TypedBatchHandler + 'static,
-        for<'a> T::Value<'a>: Deserialize<'a>,
-    {
-        self.codec_batches(Json::default(), make)
-    }
-
-    /// Like [`json`](Self::json), but decodes with a custom [`Codec`]. Each lane
-    /// clones `codec`.
-    #[expect(
-        private_bounds,
-        reason = "the bound only requires that the codec decodes the handler's values"
-    )]
-    pub fn codec<C, F, T>(self, codec: C, make: F) -> ConsumerBuilder<HasHandler>
-    where
-        C: Clone + Send + Sync + 'static,
-        F: Fn(u32) -> T + Send + Sync + 'static,
-        T: TypedHandler + DecodedBy<C, dyn MessageHandler> + 'static,
-    {
-        self.with_handler(Arc::new(move |p| {
-            Handler::Messages(make(p).decoded_by(codec.clone()))
-        }))
-    }
-
-    /// Like [`json_batches`](Self::json_batches), but decodes with a custom
-    /// [`Codec`]. Each lane clones `codec`.
-    #[expect(
-        private_bounds,
-        reason = "the bound only requires that the codec decodes the handler's values"
-    )]
-    pub fn codec_batches<C, F, T>(self, codec: C, make: F) -> ConsumerBuilder<HasHandler>
-    where
-        C: Clone + Send + Sync + 'static,
-        F: Fn(u32) -> T + Send + Sync + 'static,
-        T: TypedBatchHandler + DecodedBy<C, dyn BatchHandler> + 'static,
-    {
-        self.with_handler(Arc::new(move |p| {
-            Handler::Batches(make(p).decoded_by(codec.clone()))
-        }))
     }
 
     /// Starts a consumer without a handler, which the application [polls](crate::guide::polling) from its own loop.
@@ -252,9 +155,13 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails like `start`, and if `concurrency` is set.
+    /// Fails like `start`, and if a handler or `concurrency` is set.
     pub fn start_polling(mut self) -> Result<PollingConsumer> {
         let settings = self.take_settings()?;
+        if self.handler.is_some() {
+            let message = "a polling consumer never calls its handler; remove it, or call `start`";
+            return Err(Error::new(ErrorKind::Config, "start", message));
+        }
         if settings.concurrency.is_some() {
             let message =
                 "concurrency has no effect on a polling consumer; remove it, or set a handler";
@@ -265,20 +172,20 @@ impl ConsumerBuilder {
         })
     }
 
-    fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
-        ConsumerBuilder {
-            context: self.context,
-            topic: self.topic,
-            name: self.name,
-            overrides: self.overrides,
-            hooks: self.hooks,
-            handler: HasHandler(factory),
-        }
+    fn with_handler(mut self, factory: HandlerFactory) -> Self {
+        self.handler = Some(factory);
+        self
+    }
+
+    fn take_handler(&mut self) -> Result<HandlerFactory> {
+        let message = "the consumer has no handler; set one, or call `start_polling`";
+        let missing = || Error::new(ErrorKind::Config, "start", message);
+        self.handler.take().ok_or_else(missing)
     }
 }
 
 /// Hooks.
-impl<H> ConsumerBuilder<H> {
+impl ConsumerBuilder {
     /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
     ///
     /// It runs on the lane's thread after a failure. If it returns `None` or panics, a
@@ -304,7 +211,7 @@ impl<H> ConsumerBuilder<H> {
     /// let consumer = streams
     ///     .consumer("orders")
     ///     .classify(|e| e.is::<LedgerError>().then_some(Action::Block))
-    ///     .handler_fn(post) // waits while the ledger is down
+    ///     .handler(|message| Ok(post(message)?)) // waits while the ledger is down
     ///     .start()?;
     /// # drop(consumer); Ok(()) }
     /// ```
@@ -392,7 +299,7 @@ impl<H> ConsumerBuilder<H> {
     }
 }
 
-impl ConsumerBuilder<HasHandler> {
+impl ConsumerBuilder {
     /// Starts the consumer, with one lane for each partition assigned to this instance.
     ///
     /// Creates the topic if needed. Start positions are resolved and, unless `commit` is `never`,
@@ -403,19 +310,21 @@ impl ConsumerBuilder<HasHandler> {
     ///
     /// # Errors
     ///
-    /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
+    /// Fails if no handler is set, the settings are invalid or do not match the existing topic, a consumer with this
     /// topic and name is already running in this process, or the server is unreachable. Returns
     /// [`ErrorKind::Stopped`] if [`Streams::stop`](crate::Streams::stop) is called while
     /// waiting for the server.
     pub fn start(mut self) -> Result<Consumer> {
         let settings = self.take_settings()?;
-        startup::start(&self.context, &settings, self.handler.0, self.hooks)
+        let handler = self.take_handler()?;
+        startup::start(&self.context, &settings, handler, self.hooks)
     }
 
     /// Validates the settings and prepares the consumer's lanes, without connecting.
     #[cfg(feature = "testing")]
     pub(crate) fn offline_resources(mut self) -> Result<super::lane::LaneResources> {
         let settings = self.take_settings()?;
-        startup::offline_resources(&self.context, &settings, self.handler.0, self.hooks)
+        let handler = self.take_handler()?;
+        startup::offline_resources(&self.context, &settings, handler, self.hooks)
     }
 }

@@ -19,7 +19,7 @@ macro_rules! setters {
 
 /// Settings. Each method overrides the field of [`ConsumerSettings`] with the same name, and no other, so the order of
 /// the calls does not matter. The [reference](crate::Settings) has the details and ranges.
-impl<H> ConsumerBuilder<H> {
+impl ConsumerBuilder {
     /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
     ///
     /// Default: the name of the topic's only entry, then `consumer_name`, then the name of the executable.

@@ -10,10 +10,9 @@ use std::{sync::mpsc, time::Duration};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    OrAction, Streams,
+    MessageType, OrAction, Streams,
     config::{Delivery, OnError},
-    consumer::{ConsumerBuilder, HasHandler},
-    producer::MessageType,
+    consumer::ConsumerBuilder,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,7 +30,7 @@ impl MessageType for Email {
 fn mailer(
     consumer: ConsumerBuilder,
     send: impl Fn(&str) -> anyhow::Result<()> + Send + Sync + 'static,
-) -> ConsumerBuilder<HasHandler> {
+) -> ConsumerBuilder {
     consumer
         .name("mailer")
         .delivery(Delivery::WorkQueue)

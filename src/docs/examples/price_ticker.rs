@@ -10,10 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{
-    HandlerResult, Message, Streams,
-    producer::{Enqueue, Record},
-};
+use streamlane::{HandlerResult, Message, Record, Streams, producer::Enqueue};
 
 const SYMBOLS: [&str; 3] = ["EURUSD", "GBPUSD", "USDJPY"];
 const LAST_PRICE: u64 = 1000;

@@ -8,7 +8,11 @@ mod support;
 use std::{sync::mpsc, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use streamlane::{HandlerResult, Message, Streams, handler::TypedHandler, producer::MessageType};
+use streamlane::{
+    MessageType, Streams,
+    handler::{Schema, typed},
+    message::Json,
+};
 
 #[derive(Serialize, Deserialize)]
 struct OrderPlaced<'a> {
@@ -20,19 +24,8 @@ impl MessageType for OrderPlaced<'_> {
     const MESSAGE_TYPE: &'static str = "OrderPlaced";
 }
 
-/// Each partition has its own handler, so handler state needs no lock.
-struct Billing {
-    charges: mpsc::Sender<u64>,
-}
-
-impl TypedHandler for Billing {
-    type Value<'a> = OrderPlaced<'a>;
-
-    fn handle(&mut self, order: OrderPlaced<'_>, _: &Message<'_>) -> HandlerResult {
-        println!("charging {} {} cents", order.customer, order.cents);
-        self.charges.send(order.cents)?;
-        Ok(())
-    }
+impl Schema for OrderPlaced<'static> {
+    type Of<'a> = OrderPlaced<'a>;
 }
 
 fn main() -> support::Result {
@@ -49,8 +42,13 @@ fn main() -> support::Result {
         .consumer(&sandbox.topic)
         .name("billing")
         .filter([OrderPlaced::MESSAGE_TYPE])
-        .json(move |_partition| Billing {
-            charges: sender.clone(),
+        .messages(move |_partition| {
+            // Each partition has its own handler, so handler state needs no lock.
+            let sender = sender.clone();
+            typed::<OrderPlaced<'_>>(Json::default(), move |order, _| {
+                println!("charging {} {} cents", order.customer, order.cents);
+                Ok(sender.send(order.cents)?)
+            })
         })
         .start()?;
     consumer.drain(Duration::from_secs(30))?;

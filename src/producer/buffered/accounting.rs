@@ -4,7 +4,7 @@ use std::ops::{AddAssign, Sub};
 
 use crossbeam_channel::Receiver;
 
-use super::queued_message::{BoxedMessage, Undelivered};
+use super::queued_message::BoxedMessage;
 use crate::error::{Error, Outcome};
 
 /// Message counts by outcome.
@@ -104,7 +104,7 @@ pub(super) struct Accounting {
     flushes: Vec<PendingFlush>,
     flush_count: u64,
     /// Messages left unsent when the sender exited.
-    unsent: Vec<Undelivered>,
+    unsent: Vec<BoxedMessage>,
     /// Whether the final drain has happened.
     sealed: bool,
     /// Uncounted messages that missed the final drain, until their callers withdraw them.
@@ -193,8 +193,8 @@ impl Accounting {
     }
 
     /// Drains the queue and counts the messages as returned.
-    pub(super) fn drain(&mut self) -> Vec<Undelivered> {
-        let messages: Vec<_> = self.queue.try_iter().map(Undelivered).collect();
+    pub(super) fn drain(&mut self) -> Vec<BoxedMessage> {
+        let messages: Vec<_> = self.queue.try_iter().collect();
         self.taken += messages.len() as u64;
         let returned = Totals {
             returned: messages.len() as u64,
@@ -205,12 +205,12 @@ impl Accounting {
     }
 
     /// Stores unsent messages for `close` to return.
-    pub(super) fn store_unsent(&mut self, messages: impl IntoIterator<Item = Undelivered>) {
+    pub(super) fn store_unsent(&mut self, messages: impl IntoIterator<Item = BoxedMessage>) {
         self.unsent.extend(messages);
     }
 
     /// Drains the queue for the last time. Later messages must be [withdrawn](Self::withdraw).
-    pub(super) fn seal(&mut self) -> Vec<Undelivered> {
+    pub(super) fn seal(&mut self) -> Vec<BoxedMessage> {
         self.sealed = true;
         self.drain()
     }
@@ -227,7 +227,7 @@ impl Accounting {
         Some(self.late.swap_remove(own))
     }
 
-    pub(super) fn take_unsent(&mut self) -> Vec<Undelivered> {
+    pub(super) fn take_unsent(&mut self) -> Vec<BoxedMessage> {
         std::mem::take(&mut self.unsent)
     }
 

@@ -20,14 +20,20 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use serde::Serialize;
 
+pub use self::receipt::Receipt;
 use self::{
     accounting::{FlushResult, Totals},
     queue::{OverflowPolicy, SharedQueue},
+    queued_message::BoxedMessage,
     sender::BatchSender,
 };
-pub use self::{queued_message::Undelivered, receipt::Receipt};
-use super::{context::PublishContext, record::Record};
+use super::{
+    context::PublishContext,
+    record::Record,
+    typed::{MessageType, with_json_record},
+};
 use crate::{
     config::PublisherSettings,
     error::{Error, ErrorKind, Result},
@@ -47,7 +53,7 @@ use crate::{
 /// # fn main() -> Result<(), streamlane::Error> {
 /// use std::time::Duration;
 /// use streamlane::Streams;
-/// use streamlane::producer::Record;
+/// use streamlane::Record;
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let ticks = streams.buffered("ticks")?;
@@ -162,7 +168,7 @@ pub struct CloseReport {
     /// Message outcomes. Its `returned` count includes the `undelivered` messages.
     pub report: FlushReport,
     /// Messages that were definitely not stored before the timeout, oldest first.
-    pub undelivered: Vec<Undelivered>,
+    pub undelivered: Vec<Record<'static>>,
 }
 
 /// Owns the sender thread and closes the publisher on drop.
@@ -229,9 +235,29 @@ impl BufferedPublisher {
     /// - [`ErrorKind::Argument`]: the message is invalid. It must have a type and no dedupe ID.
     /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
     /// - [`ErrorKind::Stopped`]: the publisher is closed.
-    pub fn enqueue(&self, message: &Record<'_>) -> Result<()> {
+    pub fn enqueue(&self, record: &Record<'_>) -> Result<()> {
         self.shared()
-            .enqueue(message, None, self.shared().overflow_policy())
+            .enqueue(record, None, self.shared().overflow_policy())
+    }
+
+    /// Serializes a value as JSON on the calling thread and [enqueues](Self::enqueue) it. Does not allocate in
+    /// steady state.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`enqueue`](Self::enqueue). If serialization fails, as for NaN or infinity, returns
+    /// [`ErrorKind::Argument`] and queues nothing.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the value's `Serialize` implementation panics. Nothing is queued.
+    pub fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
+    where
+        V: MessageType + Serialize + ?Sized,
+    {
+        with_json_record(key.as_ref(), value, |record| {
+            self.enqueue(record.map_err(|e| self.context().reject(e))?)
+        })
     }
 
     /// Like [`enqueue`](Self::enqueue), but always fails immediately if the queue is full.
@@ -239,8 +265,8 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// See [`enqueue`](Self::enqueue).
-    pub fn try_enqueue(&self, message: &Record<'_>) -> Result<()> {
-        self.shared().enqueue(message, None, OverflowPolicy::Fail)
+    pub fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.shared().enqueue(record, None, OverflowPolicy::Fail)
     }
 
     /// Like [`enqueue`](Self::enqueue), but blocks for up to `timeout` if the queue is full,
@@ -249,9 +275,9 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// See [`enqueue`](Self::enqueue).
-    pub fn enqueue_timeout(&self, message: &Record<'_>, timeout: Duration) -> Result<()> {
+    pub fn enqueue_timeout(&self, record: &Record<'_>, timeout: Duration) -> Result<()> {
         self.shared()
-            .enqueue(message, None, OverflowPolicy::Block(timeout))
+            .enqueue(record, None, OverflowPolicy::Block(timeout))
     }
 
     /// Like [`enqueue`](Self::enqueue), but allocates and returns a [`Receipt`] for the message's
@@ -260,10 +286,10 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// See [`enqueue`](Self::enqueue).
-    pub fn enqueue_tracked(&self, message: &Record<'_>) -> Result<Receipt> {
+    pub fn enqueue_tracked(&self, record: &Record<'_>) -> Result<Receipt> {
         let (result_tx, receipt) = Receipt::new();
         let policy = self.shared().overflow_policy();
-        self.shared().enqueue(message, Some(result_tx), policy)?;
+        self.shared().enqueue(record, Some(result_tx), policy)?;
         Ok(receipt)
     }
 
@@ -284,11 +310,11 @@ impl BufferedPublisher {
     /// Use it to redirect messages during an outage. The batch being assembled or sent is not
     /// included. The receipts of the returned messages report that they were not stored.
     #[must_use = "the returned messages were not stored and are lost if dropped"]
-    pub fn reclaim(&self) -> Vec<Undelivered> {
+    pub fn reclaim(&self) -> Vec<Record<'static>> {
         if self.context().target.process().is_forked() {
             return Vec::new();
         }
-        self.shared().drain()
+        to_records(self.shared().drain())
     }
 
     /// Closes the publisher for all handles and returns the messages that could not be sent.
@@ -308,7 +334,7 @@ impl BufferedPublisher {
         let (result, undelivered) = self.handle.close(timeout);
         CloseReport {
             report: self.report(result),
-            undelivered,
+            undelivered: to_records(undelivered),
         }
     }
 
@@ -359,6 +385,10 @@ impl BufferedPublisher {
     }
 }
 
+fn to_records(messages: Vec<BoxedMessage>) -> Vec<Record<'static>> {
+    messages.into_iter().map(|m| m.to_record()).collect()
+}
+
 /// Creates another handle to the same queue. Its first report starts from this handle's last
 /// report.
 impl Clone for BufferedPublisher {
@@ -381,7 +411,7 @@ impl fmt::Debug for BufferedPublisher {
 }
 
 impl SenderHandle {
-    fn close(&self, timeout: Duration) -> (FlushResult, Vec<Undelivered>) {
+    fn close(&self, timeout: Duration) -> (FlushResult, Vec<BoxedMessage>) {
         self.shared.close(timeout);
         let mut accounting = self.shared.accounting.lock();
         let (unsent, sender_exited) = (accounting.take_unsent(), accounting.sender_exited);
@@ -495,8 +525,9 @@ mod tests {
 
     /// Formats every field of a message for comparison.
     fn parts(m: &Record<'_>) -> String {
-        let texts = [m.key, m.message_type, m.body, m.correlation_id];
-        let (trace, headers, p) = (m.traceparent, &m.headers, m.partition);
+        let texts = [&m.key, &m.message_type, &m.body, &m.correlation_id];
+        let headers: Vec<_> = m.headers().collect();
+        let (trace, p) = (&m.traceparent, m.partition);
         format!("{texts:?} {trace:?} {headers:?} {p:?}")
     }
 
@@ -509,6 +540,7 @@ mod tests {
             .correlation_id("c")
             .traceparent("")
             .header("", "v")
+            .header("owned", String::from("x"))
             .header("n", "1:2")
             .partition(3);
         let given = [full, Record::new("T", ""), Record::new("T", "x").key("k")];
@@ -518,7 +550,7 @@ mod tests {
         let back = publisher.reclaim();
         assert_eq!(back.len(), given.len());
         for (m, back) in given.iter().zip(&back) {
-            assert_eq!(parts(m), parts(&back.message()));
+            assert_eq!(parts(m), parts(back));
         }
         let debug = format!("{:?}", back[0]);
         assert!(
@@ -560,7 +592,7 @@ mod tests {
             ErrorKind::Stopped
         );
         let undelivered = publisher.close(LONG).undelivered;
-        let bodies: Vec<_> = undelivered.iter().map(|m| m.message().body()).collect();
+        let bodies: Vec<_> = undelivered.iter().map(Record::body).collect();
         assert_eq!(bodies, [b"early"]);
     }
 

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{
     accounting::{Accounting, FlushResult, Totals},
     notifier::Notifier,
-    queued_message::{BoxedMessage, BufferPool, Undelivered},
+    queued_message::{BoxedMessage, BufferPool},
 };
 use crate::{
     config::PublisherSettings,
@@ -211,19 +211,19 @@ impl SharedQueue {
     }
 
     /// Drains the queue and fails the receipts of the drained messages.
-    pub(super) fn drain(&self) -> Vec<Undelivered> {
+    pub(super) fn drain(&self) -> Vec<BoxedMessage> {
         let mut messages = self.accounting.lock().drain();
         self.completed.notify_all();
         self.mark_returned(&mut messages);
         messages
     }
 
-    fn mark_returned(&self, messages: &mut [Undelivered]) {
+    fn mark_returned(&self, messages: &mut [BoxedMessage]) {
         let n = messages.len() as u64;
         self.context.counts.sub(PublishCounter::Queued, n);
         self.context.counts.add(PublishCounter::Returned, n);
         for m in messages {
-            m.0.complete(|| {
+            m.complete(|| {
                 let description = "message was returned unsent";
                 Err(self.error(ErrorKind::Stopped, description))
             });
@@ -240,7 +240,7 @@ impl SharedQueue {
     }
 
     /// Records that the sender has exited, leaving the given messages unsent.
-    pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = Undelivered>) {
+    pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = BoxedMessage>) {
         let mut unsent: Vec<_> = unsent.collect();
         self.closing.store(true, Ordering::Relaxed);
         self.mark_returned(&mut unsent);

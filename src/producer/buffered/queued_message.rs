@@ -1,9 +1,6 @@
 //! Queued messages, encoded once into pooled buffers.
 
-use std::{
-    fmt,
-    thread::{self, ThreadId},
-};
+use std::thread::{self, ThreadId};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
@@ -81,7 +78,7 @@ impl QueuedMessage {
             Some(p) => Route::Partition(p),
             None if m.key.is_empty() => Route::RoundRobin,
             None if context.topic.settings.custom_partitioner.is_some() => Route::Custom,
-            None => Route::Key(hash_of(m.key)),
+            None => Route::Key(hash_of(&m.key)),
         };
         self.queued_ms = clock::coarse_ms();
         self.queued_by = Some(THREAD_ID.with(|id| *id));
@@ -101,7 +98,7 @@ impl QueuedMessage {
 
     #[cold]
     fn custom_partition(&self, encoder: &Encoder) -> Result<u32> {
-        let keyed = Record::default().key(self.entry().key);
+        let keyed = Record::new("", "").key(self.entry().key);
         encoder.route(&keyed, || encoder.next_partition())
     }
 
@@ -130,6 +127,22 @@ impl QueuedMessage {
         let mut next = || Some(cursor.text().ok()??.of(&self.fields));
         let pairs = std::iter::from_fn(|| next().zip(next()));
         Entry::from_pairs(pairs).expect("`fill` encodes a body and a type")
+    }
+
+    /// Returns the original record, with any trace context that was captured when it was enqueued.
+    pub(super) fn to_record(&self) -> Record<'static> {
+        let entry = self.entry();
+        let mut record = Record::new(entry.message_type, entry.body)
+            .key(entry.key)
+            .correlation_id(entry.correlation_id);
+        record.traceparent = entry.traceparent.map(Into::into);
+        for (name, value) in Headers::new(entry.headers).iter().flatten() {
+            record = record.header(name, value);
+        }
+        if let Route::Partition(p) = self.route {
+            record = record.partition(p);
+        }
+        record.into_owned()
     }
 
     /// Returns the encoded size in bytes.
@@ -184,33 +197,6 @@ impl BufferPool {
         if self.put.len().saturating_mul(queued.capacity()) <= MAX_POOL_BYTES {
             let _ = self.put.try_send(queued);
         }
-    }
-}
-
-/// A message returned by a [`BufferedPublisher`](crate::producer::BufferedPublisher). It was definitely not
-/// stored.
-pub struct Undelivered(pub(super) BoxedMessage);
-
-impl Undelivered {
-    /// Returns the original message for republishing, including any trace context captured when it
-    /// was enqueued.
-    pub fn message(&self) -> Record<'_> {
-        let entry = self.0.entry();
-        let mut m = Record::new(entry.message_type, entry.body)
-            .key(entry.key)
-            .correlation_id(entry.correlation_id);
-        m.traceparent = entry.traceparent;
-        m.headers = Headers::new(entry.headers).iter().flatten().collect();
-        if let Route::Partition(p) = self.0.route {
-            m.partition = Some(p);
-        }
-        m
-    }
-}
-
-impl fmt::Debug for Undelivered {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Undelivered").field(&self.message()).finish()
     }
 }
 

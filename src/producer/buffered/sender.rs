@@ -13,11 +13,8 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    accounting::Totals,
-    deferred::DeferredMessages,
-    queue::SharedQueue,
-    queued_message::{BoxedMessage, Undelivered},
-    stall_check::StallCheck,
+    accounting::Totals, deferred::DeferredMessages, queue::SharedQueue,
+    queued_message::BoxedMessage, stall_check::StallCheck,
 };
 use crate::{
     config::Address,
@@ -31,7 +28,6 @@ use crate::{
         topic_connection::TopicConnection,
     },
     runtime::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
-    trace::SpanError,
     wire::StreamId,
 };
 
@@ -183,8 +179,7 @@ impl BatchSender {
             self.complete();
         }
         self.deferred.return_to(&mut self.batch);
-        self.shared
-            .on_sender_exit(self.batch.drain(..).map(Undelivered));
+        self.shared.on_sender_exit(self.batch.drain(..));
     }
 
     fn run_loop(&mut self) {
@@ -338,7 +333,7 @@ impl BatchSender {
             SendResult::Retry(e) | SendResult::Failed(e) => Some(e),
         });
         if let Some(span) = span {
-            span.end(failed.map(|e| e as &dyn SpanError));
+            span.end(failed.map(|e| e as _));
         }
     }
 

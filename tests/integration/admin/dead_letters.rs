@@ -9,7 +9,7 @@ use std::{
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason, DeadLetters},
     config::{OnError, TopicSettings},
-    consumer::{ConsumerBuilder, HasHandler},
+    consumer::ConsumerBuilder,
     testing::PrivateServer,
     *,
 };
@@ -24,9 +24,9 @@ fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
     for i in 0..n {
         let of_type = if i % 3 == 0 { "Third" } else { "Other" };
         let (key, body) = (format!("k{i}"), i.to_string());
-        let draft = publisher.message(of_type, &body).key(&key);
+        let draft = Record::new(of_type, &body).key(&key);
         let draft = draft.header("n", "1").partition(i / 2 % 2);
-        draft.publish().unwrap();
+        publisher.send(&draft).unwrap();
     }
     consume(&streams, topic);
     assert_eq!(read_dead_letters(&streams, topic).len(), n as usize / 2);
@@ -49,7 +49,7 @@ fn consume(streams: &Streams, topic: &str) {
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 }
 
-fn dead_lettering(builder: ConsumerBuilder<HasHandler>) -> ConsumerBuilder<HasHandler> {
+fn dead_lettering(builder: ConsumerBuilder) -> ConsumerBuilder {
     builder
         .on_error(OnError::DeadLetter)
         .retries(1)

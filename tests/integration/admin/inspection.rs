@@ -97,12 +97,14 @@ fn entry_lookup_and_recent_entries_across_partitions() {
     let streams = open(&server.url(), "lookup", 3);
     let publisher = streams.publisher("lookup").unwrap();
     let stored = publisher
-        .message("OrderPlaced", "{}")
-        .key("k-1")
-        .header("source", "web")
-        .partition(2)
-        .publish()
-        .unwrap();
+        .send(
+            &Record::new("OrderPlaced", "{}")
+                .key("k-1")
+                .header("source", "web")
+                .partition(2),
+        )
+        .unwrap()
+        .id;
     let admin = streams.admin();
     let entry = admin.entry("lookup", 2, stored).unwrap().unwrap();
     assert_eq!((entry.id(), entry.partition()), (stored, 2));

@@ -21,8 +21,13 @@ fn publish_docs(streams: &Streams, topic: &str, sizes: &[usize]) -> Vec<StreamId
         .iter()
         .enumerate()
         .map(|(n, bytes)| json_document(n, *bytes));
-    docs.map(|doc| publisher.message("T", &doc).partition(0).publish().unwrap())
-        .collect()
+    docs.map(|doc| {
+        publisher
+            .send(&Record::new("T", &doc).partition(0))
+            .unwrap()
+            .id
+    })
+    .collect()
 }
 
 /// Reads partition 0 through each inspection API, oldest entry first.

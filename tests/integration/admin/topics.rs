@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use streamlane::{
     config::{Delivery, TopicSettings, Trim},
+    producer::DeliveryTime,
     testing::PrivateServer,
     *,
 };
@@ -137,10 +138,9 @@ fn describe_matches_server_state() {
         .unwrap();
     let publisher = streams.publisher("described").unwrap();
     for _ in 0..2 {
-        let later = publisher.message("T", "later").key("k");
-        later
-            .deliver_after(Duration::from_hours(1))
-            .publish()
+        let later = Record::new("T", "later").key("k");
+        publisher
+            .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
             .unwrap();
     }
     let seen = Seen::default();
@@ -250,8 +250,8 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     });
     wait_until("publishers to discover the new partitions", || {
         let to = streams.publisher("grown-up").unwrap();
-        let draft = to.message("T", "x").key("k").partition(3);
-        draft.publish().is_ok()
+        let draft = Record::new("T", "x").key("k").partition(3);
+        to.send(&draft).is_ok()
     });
     seen.wait_for(1);
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -325,15 +325,13 @@ fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "Bad", "x").unwrap();
     publisher.publish("k", "Good", vec![b'y'; 4096]).unwrap();
-    let draft = publisher.message("Good", "once").key("k");
-    draft
-        .dedupe("one", Duration::from_hours(1))
-        .publish()
+    let draft = Record::new("Good", "once").key("k");
+    publisher
+        .send(&draft.dedupe("one", Duration::from_hours(1)))
         .unwrap();
-    let later = publisher.message("Good", "later").key("k");
-    later
-        .deliver_after(Duration::from_hours(1))
-        .publish()
+    let later = Record::new("Good", "later").key("k");
+    publisher
+        .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
         .unwrap();
     for (name, delivery) in [("o", Delivery::Ordered), ("q", Delivery::WorkQueue)] {
         let seen = Seen::default();
@@ -485,12 +483,11 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     create_topic(&streams, "art", 1);
     let publisher = streams.publisher("a:part").unwrap();
     for p in 0..3 {
-        let large = publisher.message("T", &[b'y'; 4096]).key("k");
-        large.partition(p).publish().unwrap();
-        let later = publisher.message("T", "l").key("k").partition(p);
-        later
-            .deliver_after(Duration::from_hours(1))
-            .publish()
+        let large = Record::new("T", &[b'y'; 4096]).key("k");
+        publisher.send(&large.partition(p)).unwrap();
+        let later = Record::new("T", "l").key("k").partition(p);
+        publisher
+            .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
             .unwrap();
     }
     server

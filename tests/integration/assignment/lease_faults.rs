@@ -179,7 +179,11 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
     let body = "x".repeat(50_000);
     let mut published = Vec::new();
     for n in 0..2000 {
-        let publish = || publisher.message("T", &*body).partition(n % 8).publish();
+        let publish = || {
+            publisher
+                .send(&Record::new("T", &*body).partition(n % 8))
+                .map(StreamId::from)
+        };
         // Some servers return OOM intermittently while evicting.
         wait_until("the publish to succeed", || match publish() {
             Ok(id) => {

@@ -6,6 +6,7 @@ use streamlane::{
     __private::acl_table,
     admin::{reset::ResetTo, trim::TrimTo},
     config::{AckDelete, AclRole, Assignment, Delivery, OnError, TopicSettings},
+    producer::DeliveryTime,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -206,9 +207,7 @@ fn documented_rules_suffice_for_each_publishing_feature() {
     let streams = Streams::open(user("later", AclRole::Delay)).unwrap();
     let publisher = streams.publisher("later").unwrap();
     publisher
-        .message("T", "x")
-        .deliver_after(SHORT)
-        .publish()
+        .schedule(&Record::new("T", "x"), DeliveryTime::After(SHORT))
         .unwrap();
     wait_until("the delivery", || stream_len(&server, "later", 0) == 1);
 

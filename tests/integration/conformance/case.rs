@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use streamlane::{
     admin::dead_letters::DeadLetter,
     config::{OnError, TopicSettings},
-    consumer::{ConsumerBuilder, HasHandler, LaneState},
-    producer::{Publish, Record},
+    consumer::{ConsumerBuilder, LaneState},
+    producer::Publish,
     testing::{
         DeliveryReport, Disposition, MemoryPublisher, PrivateServer, Reply, TestConsumer,
         TestMessage,
@@ -252,10 +252,7 @@ impl Case {
 
     /// Consumes the published messages with the handler that `configure` sets. Returns the number of dead letters.
     #[track_caller]
-    pub fn run(
-        &self,
-        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder<HasHandler>,
-    ) -> usize {
+    pub fn run(&self, configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> usize {
         let configure = |builder| configure(self.mode.configure(builder));
         if !self.mode.is_double {
             let consumer = configure(self.streams.consumer(&self.topic))

@@ -7,7 +7,6 @@ use streamlane::{
     config::OnError,
     consumer::LaneState,
     health::{Rule, Status},
-    producer::Record,
     testing::{Direction, Disposition::*, Fault, Relay},
     *,
 };

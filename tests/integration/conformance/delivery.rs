@@ -13,7 +13,6 @@ use streamlane::{
     config::{OnError, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, GapCause, LaneState},
     health::Rule,
-    producer::Record,
     testing::Disposition::*,
     *,
 };

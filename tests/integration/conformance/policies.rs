@@ -8,7 +8,6 @@ use streamlane::{
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,
     health::{Rule, Status},
-    producer::Record,
     testing::Disposition::*,
     *,
 };

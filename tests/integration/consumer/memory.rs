@@ -34,8 +34,8 @@ fn lane_buffers_one_large_message_at_a_time() {
         .unwrap();
     let body = vec![b'x'; BODY];
     for n in 0..PARTITIONS * MESSAGES_PER_PARTITION as u32 {
-        let message = publisher.message("T", &body).partition(n % PARTITIONS);
-        message.publish().unwrap();
+        let message = Record::new("T", &body).partition(n % PARTITIONS);
+        publisher.send(&message).unwrap();
     }
     // Measure in a child process to exclude other tests.
     let output = Command::new(env::current_exe().unwrap())

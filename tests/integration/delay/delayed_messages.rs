@@ -9,6 +9,7 @@ use std::{
 use streamlane::{
     config::{TopicSettings, Trim},
     metrics::PublishStats,
+    producer::DeliveryTime,
     producer::ScheduledMessage,
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
@@ -61,8 +62,8 @@ fn delayed_messages_are_published_in_due_order() {
     let streams = open(&server.url(), "later", 1);
     let publisher = streams.publisher("later").unwrap();
     let delay = |body: &str, d: u64| {
-        let m = publisher.message("T", body).key("k");
-        m.deliver_after(ms(d)).publish().unwrap()
+        let m = Record::new("T", body).key("k");
+        publisher.schedule(&m, DeliveryTime::After(ms(d))).unwrap()
     };
     let before = server_ms(&server);
     let last = delay("last", 5000);
@@ -76,8 +77,8 @@ fn delayed_messages_are_published_in_due_order() {
     // Messages due in the same millisecond keep their scheduling order.
     let same = (0..50).map(|n| {
         let body = format!("same-{n}");
-        let m = publisher.message("T", &body).key("k");
-        m.deliver_at(due_at).publish().unwrap()
+        let m = Record::new("T", &body).key("k");
+        publisher.schedule(&m, DeliveryTime::At(due_at)).unwrap()
     });
     let same: Vec<_> = same.collect();
     let now = publisher.publish("k", "T", "now").unwrap();
@@ -109,7 +110,7 @@ fn delayed_messages_are_published_in_due_order() {
 
 /// Builds the nth edge-case message. A macro, because the publisher types differ.
 macro_rules! nth {
-    ($publisher:expr, $n:expr, $all:expr, $large:expr) => {{
+    ($n:expr, $all:expr, $large:expr) => {{
         let (message_type, body): (&[u8], &[u8]) = match $n {
             1 => (b"", b""),
             2 => (b"T", b""),
@@ -117,7 +118,7 @@ macro_rules! nth {
             4 => (b"T", $large),
             _ => (b"T", b"B"),
         };
-        let draft = $publisher.message(message_type, body);
+        let draft = Record::new(message_type, body);
         match $n {
             2 => draft.key("").correlation_id("").traceparent(""),
             3 => draft.key($all).correlation_id($all).traceparent($all),
@@ -142,13 +143,13 @@ fn delayed_entry_matches_directly_published_entry() {
         wait_until(description, || stream_len(&server, "bytes", 0) == expected);
     };
     for n in 0..6 {
-        nth!(publisher, n, all, large).publish().unwrap();
+        publisher.send(&nth!(n, all, large)).unwrap();
         published("the direct message");
-        let later = nth!(publisher, n, all, large).deliver_after(SHORT_DELAY);
-        later.publish().unwrap();
+        let later = DeliveryTime::After(SHORT_DELAY);
+        publisher.schedule(&nth!(n, all, large), later).unwrap();
         published("the delayed message");
-        let past = nth!(dedicated, n, all, large).deliver_at(UNIX_EPOCH);
-        past.publish().unwrap();
+        let past = DeliveryTime::At(UNIX_EPOCH);
+        dedicated.schedule(&nth!(n, all, large), past).unwrap();
         published("the overdue message");
     }
     let range = server.command(&["XRANGE", "re:s:{bytes}:0", "-", "+"]);
@@ -164,31 +165,41 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     let server = server();
     let streams = open(&server.url(), "times", 1);
     let publisher = streams.publisher("times").unwrap();
-    let draft = || publisher.message("T", "B").key("k");
+    let draft = || Record::new("T", "B").key("k");
     let due_times = [UNIX_EPOCH, SystemTime::now() - HOUR, SystemTime::now()];
     for due_at in due_times {
-        draft().deliver_at(due_at).publish().unwrap();
+        publisher
+            .schedule(&draft(), DeliveryTime::At(due_at))
+            .unwrap();
     }
-    draft().deliver_after(Duration::ZERO).publish().unwrap();
+    publisher
+        .schedule(&draft(), DeliveryTime::After(Duration::ZERO))
+        .unwrap();
     wait_until("all messages to be published", || {
         stream_len(&server, "times", 0) == 4
     });
     let years = 366 * 24 * HOUR;
     for (refused, named) in [
         (
-            draft().deliver_at(UNIX_EPOCH - SHORT_DELAY).publish(),
+            publisher.schedule(&draft(), DeliveryTime::At(UNIX_EPOCH - SHORT_DELAY)),
             "1970",
         ),
         (
-            draft().deliver_at(SystemTime::now() + 11 * years).publish(),
+            publisher.schedule(&draft(), DeliveryTime::At(SystemTime::now() + 11 * years)),
             "10 years",
         ),
         (
-            draft().deliver_at(UNIX_EPOCH + 5000 * years).publish(),
+            publisher.schedule(&draft(), DeliveryTime::At(UNIX_EPOCH + 5000 * years)),
             "10 years",
         ),
-        (draft().deliver_after(11 * years).publish(), "10 years"),
-        (draft().deliver_after(Duration::MAX).publish(), "10 years"),
+        (
+            publisher.schedule(&draft(), DeliveryTime::After(11 * years)),
+            "10 years",
+        ),
+        (
+            publisher.schedule(&draft(), DeliveryTime::After(Duration::MAX)),
+            "10 years",
+        ),
     ] {
         let e = refused.unwrap_err();
         assert_eq!(
@@ -198,15 +209,15 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
         );
         assert!(e.to_string().contains(named), "{e}");
     }
-    let far = draft().deliver_after(9 * years).publish().unwrap();
+    let far = publisher
+        .schedule(&draft(), DeliveryTime::After(9 * years))
+        .unwrap();
     assert!(publisher.cancel(&far).unwrap());
     let large = vec![b'x'; 6_000_000];
     let small = settings(&server.url(), "times", 1).max_message_bytes(5_000_000);
     let small = Streams::open(small).unwrap().publisher("times").unwrap();
     let e = small
-        .message("T", &large)
-        .deliver_after(SHORT_DELAY)
-        .publish()
+        .schedule(&Record::new("T", &large), DeliveryTime::After(SHORT_DELAY))
         .unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
@@ -226,8 +237,8 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     let streams = open(&server.url(), "withdrawn", 2);
     let publisher = streams.publisher("withdrawn").unwrap();
     let delay = |key: &str, after: Duration| {
-        let m = publisher.message("T", key).key(key);
-        m.deliver_after(after).publish().unwrap()
+        let m = Record::new("T", key).key(key);
+        publisher.schedule(&m, DeliveryTime::After(after)).unwrap()
     };
     let [first, second] = ["a", "b"].map(|key| delay(key, HOUR));
     let [third, fourth] = ["c", "d"].map(|key| delay(key, ms(600)));
@@ -267,8 +278,8 @@ fn lost_cancel_reply_reports_unknown() {
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "withdrawn-later", 1);
     let publisher = streams.publisher("withdrawn-later").unwrap();
-    let m = publisher.message("T", "B");
-    let delayed = m.deliver_after(HOUR).publish().unwrap();
+    let m = Record::new("T", "B");
+    let delayed = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     relay.fault(Direction::Replies, Fault::CutAfter(0));
     let e = publisher.cancel(&delayed).unwrap_err();
     assert_eq!(
@@ -287,14 +298,19 @@ fn partition_is_fixed_at_scheduling_time() {
     let delayed: Vec<_> = names
         .iter()
         .map(|k| {
-            let m = publisher.message("T", k).key(k);
-            m.deliver_after(ms(1500)).publish().unwrap()
+            let m = Record::new("T", k).key(k);
+            publisher
+                .schedule(&m, DeliveryTime::After(ms(1500)))
+                .unwrap()
         })
         .collect();
     let keyless: BTreeSet<_> = (0..4)
         .map(|_| {
-            let m = publisher.message("T", "keyless");
-            m.deliver_after(ms(1500)).publish().unwrap().partition()
+            let m = Record::new("T", "keyless");
+            publisher
+                .schedule(&m, DeliveryTime::After(ms(1500)))
+                .unwrap()
+                .partition()
         })
         .collect();
     assert_eq!(
@@ -304,8 +320,10 @@ fn partition_is_fixed_at_scheduling_time() {
     );
     let large = open(&server.url(), "grown", 6).publisher("grown").unwrap();
     // The first publisher does not know this partition yet.
-    let m = large.message("T", "new").partition(5);
-    m.deliver_after(Duration::ZERO).publish().unwrap();
+    let m = Record::new("T", "new").partition(5);
+    large
+        .schedule(&m, DeliveryTime::After(Duration::ZERO))
+        .unwrap();
     wait_until("all messages to be published", || {
         total(&server, "grown", 6) == 45
     });
@@ -327,9 +345,9 @@ fn non_colocated_partitions_have_separate_delay_queues() {
     let publisher = streams.publisher("apart").unwrap();
     for n in 0..40 {
         let (key, id) = (n.to_string(), format!("id-{n}"));
-        let m = publisher.message("T", &key).key(&key).dedupe(&id, HOUR);
+        let m = Record::new("T", &key).key(&key).dedupe(&id, HOUR);
         let delay = if n == 0 { HOUR } else { ms(300) };
-        let delayed = m.deliver_after(delay).publish().unwrap();
+        let delayed = publisher.schedule(&m, DeliveryTime::After(delay)).unwrap();
         let stream = format!("re:s:apart:{}", delayed.partition());
         if n == 0 {
             assert_eq!(
@@ -366,15 +384,19 @@ fn dedupe_id_schedules_message_once() {
     let server = server();
     let streams = open(&server.url(), "once-later", 1);
     let publisher = streams.publisher("once-later").unwrap();
-    let draft = |body: &'static str| publisher.message("T", body).dedupe("id", HOUR);
-    let first = draft("first").deliver_after(ms(800)).publish().unwrap();
-    let again = draft("again").deliver_at(UNIX_EPOCH).publish().unwrap();
+    let draft = |body: &'static str| Record::new("T", body).dedupe("id", HOUR);
+    let first = publisher
+        .schedule(&draft("first"), DeliveryTime::After(ms(800)))
+        .unwrap();
+    let again = publisher
+        .schedule(&draft("again"), DeliveryTime::At(UNIX_EPOCH))
+        .unwrap();
     assert!(!first.repeated() && again.repeated());
     assert_eq!(
         (first.due(), first.to_string()),
         (again.due(), again.to_string())
     );
-    let e = draft("at once").publish().unwrap_err();
+    let e = publisher.send(&draft("at once")).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied),
@@ -385,30 +407,37 @@ fn dedupe_id_schedules_message_once() {
         stream_len(&server, "once-later", 0) == 1
     });
     assert_eq!(stored_bodies(&server, "once-later", 0), ["first"]);
-    let late = draft("late").deliver_after(SHORT_DELAY).publish().unwrap();
+    let late = publisher
+        .schedule(&draft("late"), DeliveryTime::After(SHORT_DELAY))
+        .unwrap();
     assert!(late.repeated() && !publisher.cancel(&late).unwrap());
     // The dedupe ID was first used by a direct publish.
     let id = publisher
-        .message("T", "B")
-        .dedupe("other", HOUR)
-        .publish()
+        .send(&Record::new("T", "B").dedupe("other", HOUR))
         .unwrap();
-    let m = publisher.message("T", "B").dedupe("other", HOUR);
-    let repeated = m.deliver_after(SHORT_DELAY).publish().unwrap();
+    let m = Record::new("T", "B").dedupe("other", HOUR);
+    let repeated = publisher
+        .schedule(&m, DeliveryTime::After(SHORT_DELAY))
+        .unwrap();
     assert!(repeated.repeated() && due_ms(&repeated) == id.id.ms());
     assert!(!publisher.cancel(&repeated).unwrap());
     let status = status(&streams, "once-later");
     assert_eq!((status.scheduled, status.repeated), (1, 3));
     // A malformed dedupe marker.
     command_text(&server, &["SET", "re:once:{once-later}:odd", "~1 x"]);
-    let odd = || publisher.message("T", "B").dedupe("odd", HOUR);
-    let e = odd().deliver_after(SHORT_DELAY).publish().unwrap_err();
+    let odd = || Record::new("T", "B").dedupe("odd", HOUR);
+    let e = publisher
+        .schedule(&odd(), DeliveryTime::After(SHORT_DELAY))
+        .unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Config, Outcome::NotApplied),
         "{e}"
     );
-    assert_eq!(odd().publish().unwrap_err().kind(), ErrorKind::Config);
+    assert_eq!(
+        publisher.send(&odd()).unwrap_err().kind(),
+        ErrorKind::Config
+    );
 }
 
 #[test]
@@ -423,9 +452,11 @@ fn competing_schedulers_publish_each_message_once() {
         .map(|s| s.publisher("shared-delays").unwrap());
     for n in 0..600_u64 {
         let body = n.to_string();
-        let m = publishers[n as usize % 3].message("T", &body).key(&body);
+        let m = Record::new("T", &body).key(&body);
         // Vary the delays so that the scheduler lease changes owner.
-        m.deliver_after(ms(n * 7919 % 1500)).publish().unwrap();
+        publishers[n as usize % 3]
+            .schedule(&m, DeliveryTime::After(ms(n * 7919 % 1500)))
+            .unwrap();
     }
     let handled = seen.wait_for(600);
     let different: BTreeSet<_> = handled.iter().collect();
@@ -448,13 +479,15 @@ fn consumer_only_process_publishes_due_messages() {
     let gone = open(&server.url(), "left", 1);
     let publisher = gone.publisher("left").unwrap();
     drop(gone);
-    let m = publisher.message("T", "while it was there");
-    m.deliver_after(SHORT_DELAY).publish().unwrap();
+    let m = Record::new("T", "while it was there");
+    publisher
+        .schedule(&m, DeliveryTime::After(SHORT_DELAY))
+        .unwrap();
     wait_until("the publisher-only process to publish the message", || {
         stream_len(&server, "left", 0) == 1
     });
-    let m = publisher.message("T", "after it");
-    let delayed = m.deliver_after(HOUR).publish().unwrap();
+    let m = Record::new("T", "after it");
+    let delayed = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     drop(publisher);
     let make_due = make_due_command("re:dl:{left}", &delayed);
     server.command(&make_due).unwrap();
@@ -479,8 +512,10 @@ fn scheduler_lease_always_expires_or_is_released() {
     command_text(&server, &["SET", lease, "another", "PX", "3000"]);
     let head = server_ms(&server).to_string();
     command_text(&server, &["ZADD", "re:dl:{leased}", &head, "no-item"]);
-    let m = publisher.message("T", "B");
-    let due = m.deliver_after(ms(100)).publish().unwrap();
+    let m = Record::new("T", "B");
+    let due = publisher
+        .schedule(&m, DeliveryTime::After(ms(100)))
+        .unwrap();
     assert_eq!(
         command_text(&server, &["GET", lease]),
         "another",
@@ -500,8 +535,10 @@ fn scheduler_lease_always_expires_or_is_released() {
         keys(&server).is_empty()
     });
     // The lease always has a TTL.
-    let m = publisher.message("T", "B");
-    m.deliver_after(ms(1500)).publish().unwrap();
+    let m = Record::new("T", "B");
+    publisher
+        .schedule(&m, DeliveryTime::After(ms(1500)))
+        .unwrap();
     while stream_len(&server, "leased", 0) < 2 {
         match command_int(&server, &["PTTL", lease]) {
             -2 => {}
@@ -513,15 +550,17 @@ fn scheduler_lease_always_expires_or_is_released() {
         command_int(&server, &["EXISTS", lease]) == 0
     });
     // No lease is held for a message that is due much later.
-    let m = publisher.message("T", "B");
-    let far = m.deliver_after(HOUR).publish().unwrap();
+    let m = Record::new("T", "B");
+    let far = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     std::thread::sleep(ms(1200));
     assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
     assert!(publisher.cancel(&far).unwrap());
     // Shutdown releases the lease.
     let renewals = call_count(&server, "pexpire");
-    let m = publisher.message("T", "B");
-    m.deliver_after(ms(1900)).publish().unwrap();
+    let m = Record::new("T", "B");
+    publisher
+        .schedule(&m, DeliveryTime::After(ms(1900)))
+        .unwrap();
     wait_until("the scheduler to acquire the lease", || {
         command_int(&server, &["PTTL", lease]) > 0
     });
@@ -537,7 +576,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     let server = server();
     let streams = open(&server.url(), "bad-delays", 2);
     let publisher = streams.publisher("bad-delays").unwrap();
-    let draft = |body: &'static str, p: u32| publisher.message("T", body).partition(p);
+    let draft = |body: &'static str, p: u32| Record::new("T", body).partition(p);
     publisher.publish("", "T", "").unwrap();
     command_text(&server, &["SET", "re:s:{bad-delays}:1", "no stream"]);
     command_text(
@@ -548,12 +587,13 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
         &server,
         &["ZADD", "re:dl:{bad-delays}", "1", "broken", "2", "gone"],
     );
-    draft("stuck", 1)
-        .deliver_after(SHORT_DELAY)
-        .publish()
+    publisher
+        .schedule(&draft("stuck", 1), DeliveryTime::After(SHORT_DELAY))
         .unwrap();
     for body in ["one", "two"] {
-        draft(body, 0).deliver_after(ms(100)).publish().unwrap();
+        publisher
+            .schedule(&draft(body, 0), DeliveryTime::After(ms(100)))
+            .unwrap();
     }
     wait_until("the valid messages", || {
         stored_bodies(&server, "bad-delays", 0).ends_with(&["two".into()])
@@ -595,9 +635,7 @@ fn delayed_messages_survive_restart_and_oom() {
     let publisher = streams.publisher("restarted").unwrap();
     let delay = |body: &'static str, d: u64| {
         publisher
-            .message("T", body)
-            .deliver_after(ms(d))
-            .publish()
+            .schedule(&Record::new("T", body), DeliveryTime::After(ms(d)))
             .unwrap()
     };
     delay("first", 100);
@@ -623,9 +661,7 @@ fn delayed_messages_survive_restart_and_oom() {
         .unwrap();
     client.command(&["EXEC"]).unwrap();
     let e = publisher
-        .message("T", "no")
-        .deliver_after(SHORT_DELAY)
-        .publish()
+        .schedule(&Record::new("T", "no"), DeliveryTime::After(SHORT_DELAY))
         .unwrap_err();
     assert_eq!(
         e.server_error_kind(),
@@ -653,16 +689,14 @@ fn lost_scheduler_reply_causes_no_duplicates() {
     let streams = open(&relay.url(), "never-heard", 1);
     let publisher = streams.publisher("never-heard").unwrap();
     let delay = |d: u64| {
-        let m = publisher.message("T", "B");
-        m.deliver_after(ms(d)).publish().unwrap()
+        let m = Record::new("T", "B");
+        publisher.schedule(&m, DeliveryTime::After(ms(d))).unwrap()
     };
     for n in 1..=3 {
         let due = delay(1500).due();
         for _ in 0..9 {
             publisher
-                .message("T", "B")
-                .deliver_at(due)
-                .publish()
+                .schedule(&Record::new("T", "B"), DeliveryTime::At(due))
                 .unwrap();
         }
         wait_until("the scheduler to acquire the lease", || {
@@ -700,9 +734,7 @@ fn delayed_publish_applies_max_len() {
     for n in 0..10 {
         let body = n.to_string();
         publisher
-            .message("T", &body)
-            .deliver_after(SHORT_DELAY)
-            .publish()
+            .schedule(&Record::new("T", &body), DeliveryTime::After(SHORT_DELAY))
             .unwrap();
     }
     wait_until("the last three messages", || {
@@ -716,8 +748,8 @@ fn scheduler_releases_topic_when_last_handle_is_dropped() {
     let streams = open(&server.url(), "let-go", 1);
     let publisher = streams.publisher("let-go").unwrap();
     let lease = || command_int(&server, &["EXISTS", "re:dl:{let-go}:mover"]) == 1;
-    let m = publisher.message("T", "B");
-    let delayed = m.deliver_after(HOUR).publish().unwrap();
+    let m = Record::new("T", "B");
+    let delayed = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     let id = delayed.to_string();
     let id = id.rsplit(' ').next().unwrap();
     wait_until("the lease to be held", || {
@@ -782,8 +814,8 @@ fn corrupt_delay_queue_does_not_affect_other_topics() {
         publisher.publish("k", "T", "B").unwrap();
     }
     for n in 1..=3 {
-        let m = all[2].message("T", "B");
-        m.deliver_after(ms(1000)).publish().unwrap();
+        let m = Record::new("T", "B");
+        all[2].schedule(&m, DeliveryTime::After(ms(1000))).unwrap();
         wait_until("the message to be published", || {
             stream_len(&server, "sane", 0) == 1 + n
         });
@@ -827,9 +859,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
         warned("denied-delays")
     );
     let e = publisher
-        .message("T", "B")
-        .deliver_after(SHORT_DELAY)
-        .publish()
+        .schedule(&Record::new("T", "B"), DeliveryTime::After(SHORT_DELAY))
         .unwrap_err();
     assert_eq!(
         e.server_error_kind(),
@@ -863,8 +893,8 @@ fn scheduler_logs_required_acl_permissions() {
         let streams = Streams::open(settings).unwrap();
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", "B").unwrap();
-        let m = publisher.message("T", "B");
-        m.deliver_after(HOUR).publish().unwrap();
+        let m = Record::new("T", "B");
+        publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
         command_text(&server, &["ACL", "SETUSER", "part", &deny]);
         wait_until("a warning", || {
             let log_lines = warned("event=delayed_");
@@ -889,8 +919,10 @@ fn item_that_cannot_be_removed_is_not_published() {
     let server = server();
     let streams = open(&server.url(), "no-zrem", 1);
     let publisher = streams.publisher("no-zrem").unwrap();
-    let message = publisher.message("T", "B");
-    message.deliver_after(HOUR).publish().unwrap();
+    let message = Record::new("T", "B");
+    publisher
+        .schedule(&message, DeliveryTime::After(HOUR))
+        .unwrap();
     command_text(&server, &["ACL", "SETUSER", "default", "-zrem"]);
     let queue = "re:dl:{no-zrem}";
     let id = run_command(&server, &["ZRANGE", queue, "0", "0"]).items()[0].text();
@@ -907,8 +939,10 @@ fn items_handled_before_a_general_error_are_reported() {
     let server = server();
     let streams = open(&server.url(), "partial", 1);
     let publisher = streams.publisher("partial").unwrap();
-    let message = publisher.message("T", "B");
-    message.deliver_after(HOUR).publish().unwrap();
+    let message = Record::new("T", "B");
+    publisher
+        .schedule(&message, DeliveryTime::After(HOUR))
+        .unwrap();
     command_text(&server, &["ACL", "SETUSER", "default", "-xadd"]);
     let queue = "re:dl:{partial}";
     let id = server

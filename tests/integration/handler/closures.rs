@@ -6,8 +6,9 @@ use anyhow::Context;
 use streamlane::{
     Message,
     config::OnError,
-    consumer::{ConsumerBuilder, HasHandler},
+    consumer::ConsumerBuilder,
     handler::Action,
+    handler::typed_owned,
     message::Json,
     testing::{Disposition::*, TestConsumer, TestMessage},
 };
@@ -29,15 +30,14 @@ fn handle(message: &Message<'_>) -> anyhow::Result<()> {
 
 #[test]
 fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
-    let forms: [fn(ConsumerBuilder) -> ConsumerBuilder<HasHandler>; _] = [
+    let forms: [fn(ConsumerBuilder) -> ConsumerBuilder; _] = [
         |c| {
             c.handler(|message| {
                 u32::try_from(message.json::<Order>()?.cents)?;
                 Ok(())
             })
         },
-        |c| c.handler_fn(handle),
-        |c| c.handler_fn(|message| bill(message.json()?)),
+        |c| c.handler(|message| Ok(handle(message)?)),
         |c| {
             c.json_handler(|order: Order, message| {
                 assert_eq!(message.key(), &*order.customer);
@@ -46,7 +46,7 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
             })
         },
         |c| c.json_handler(|order, _| Ok(bill(order)?)),
-        |c| c.codec_handler(Json::default(), |order, _| Ok(bill(order)?)),
+        |c| c.messages(move |_| typed_owned(Json::default(), |order, _| Ok(bill(order)?))),
         |c| c.batch_handler(|batch| Ok(batch.each(handle)?)),
     ];
     let orders = ["1", "-1", "invalid"]
@@ -61,5 +61,23 @@ fn every_form_infers_its_types_and_keeps_the_error_for_classify() {
         let mut consumer = TestConsumer::new("orders", configure).unwrap();
         let results = orders.each_ref().map(|m| consumer.deliver(m).disposition);
         assert_eq!(results, [Processed, DeadLettered, Skipped]);
+    }
+}
+
+#[test]
+fn start_requires_a_handler_and_polling_refuses_one() {
+    let server = crate::support::server();
+    let streams = crate::support::open(&server.url(), "orders", 1);
+    let builder = || streams.consumer("orders").name("c");
+    for e in [
+        builder().start().err(),
+        builder().handler(|_| Ok(())).start_polling().err(),
+        TestConsumer::new("orders", |c| c).err(),
+    ] {
+        let e = e.unwrap();
+        assert!(
+            e.kind() == streamlane::ErrorKind::Config && e.to_string().contains("handler"),
+            "{e}"
+        );
     }
 }

@@ -4,10 +4,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
+    Record,
     config::Delivery,
     consumer::LaneState,
     handler::{Action, Schema, typed},
-    producer::WithType,
+    message::Json,
 };
 
 use crate::support::*;
@@ -69,16 +70,16 @@ fn published_json_is_consumed_as_the_same_value() {
     });
     for transfer in &sent {
         publisher
-            .publish_json("k", &WithType("T", transfer))
+            .send(&Record::json("T", &transfer).unwrap().key("k"))
             .unwrap();
     }
     for mode in MODES {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = streams.consumer("transfers").name(format!("{mode:?}"));
-        let builder = builder.delivery(mode).json(move |_| {
+        let builder = builder.delivery(mode).messages(move |_| {
             let record = record.clone();
-            typed::<Transfer>(move |transfer, _| {
+            typed::<Transfer>(Json::default(), move |transfer, _| {
                 record.push(transfer);
                 Ok(())
             })

@@ -11,8 +11,9 @@ use std::{
 use serde::Deserialize;
 use streamlane::{
     config::OnError,
-    consumer::{ConsumerBuilder, HasHandler, LaneState},
-    handler::{Action, Codec, Schema, TypedBatchHandler, TypedHandler, typed, typed_batch},
+    consumer::{ConsumerBuilder, LaneState},
+    handler::{Action, BatchHandler, Codec, MessageHandler, Schema, typed, typed_batch},
+    message::Json,
     testing::PrivateServer,
     *,
 };
@@ -82,9 +83,9 @@ fn decode_error_skips_only_that_message() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = skipping(&streams, topic).name("batches").batch_size(6);
-        let consumer = builder.json_batches(move |_| {
+        let consumer = builder.batches(move |_| {
             let record = record.clone();
-            typed_batch::<Order>(move |orders, batch| {
+            typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
                 Ok(())
             })
@@ -106,14 +107,16 @@ fn decode_error_skips_only_that_message() {
         // A message handler behaves the same.
         let seen = Seen::default();
         let record = seen.clone();
-        let consumer = skipping(&streams, topic).name("messages").json(move |_| {
-            let record = record.clone();
-            typed::<Order>(move |order, message| {
-                record.push(order.id.to_string());
-                assert!(message.body().starts_with(b"{"));
-                Ok(())
-            })
-        });
+        let consumer = skipping(&streams, topic)
+            .name("messages")
+            .messages(move |_| {
+                let record = record.clone();
+                typed::<Order>(Json::default(), move |order, message| {
+                    record.push(order.id.to_string());
+                    assert!(message.body().starts_with(b"{"));
+                    Ok(())
+                })
+            });
         let consumer = consumer.start().unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
@@ -200,9 +203,9 @@ fn handler_result_applies_only_to_delivered_messages() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = skipping(&streams, topic).batch_size(6);
-        let consumer = builder.json_batches(move |_| {
+        let consumer = builder.batches(move |_| {
             let record = record.clone();
-            typed_batch::<Order>(move |orders, batch| {
+            typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
                 if record.len() == 1 {
                     return first_result(batch);
@@ -231,9 +234,9 @@ fn strict_policy_stops_at_undecodable_message() {
         let seen = Seen::default();
         let record = seen.clone();
         let builder = streams.consumer(topic).name("c").on_error(policy);
-        let consumer = builder.json_batches(move |_| {
+        let consumer = builder.batches(move |_| {
             let record = record.clone();
-            typed_batch::<Order>(move |orders, batch| {
+            typed_batch::<Order>(Json::default(), move |orders, batch| {
                 record.push(words(orders, batch));
                 Ok(())
             })
@@ -263,9 +266,9 @@ fn malformed_entry_is_treated_as_decode_error() {
     xadd(&["b", &good(2), "t", "T", "k", ""]);
     let seen = Seen::default();
     let record = seen.clone();
-    let consumer = skipping(&streams, "no-message").json_batches(move |_| {
+    let consumer = skipping(&streams, "no-message").batches(move |_| {
         let record = record.clone();
-        typed_batch::<Order>(move |orders, batch| {
+        typed_batch::<Order>(Json::default(), move |orders, batch| {
             record.push(words(orders, batch));
             Ok(())
         })
@@ -307,14 +310,14 @@ fn serde_codec_borrows_from_body() {
     let record = seen.clone();
     let one_by_one = move |_| {
         let record = record.clone();
-        typed::<Tag>(move |Tag(tag), message| {
+        typed::<Tag>(BorrowingCodec, move |Tag(tag), message| {
             assert!(borrows_from(tag, message.body()));
             record.push(tag.to_owned());
             Ok(())
         })
     };
     let consumer = skipping(&streams, "straight");
-    let consumer = consumer.codec(BorrowingCodec, one_by_one).start().unwrap();
+    let consumer = consumer.messages(one_by_one).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["a", "b", "c"]);
     assert_eq!(consumer.partitions()[0].skipped, 1);
@@ -379,31 +382,28 @@ impl<'a, V: FromText<'a>> Codec<'a, V> for ShiftCodec {
     }
 }
 
-/// A handler implemented as a struct.
-struct Collect(Seen<String>);
-
-impl TypedHandler for Collect {
-    type Value<'a> = Letters<'a>;
-
-    fn handle(&mut self, Letters(letters): Letters<'_>, message: &Message<'_>) -> HandlerResult {
-        assert!(!borrows_from(letters[0], message.body()));
-        self.0.push(letters.concat());
-        Ok(())
-    }
+impl Schema for Letters<'static> {
+    type Of<'a> = Letters<'a>;
 }
 
-impl TypedBatchHandler for Collect {
-    type Value<'a> = Letters<'a>;
+fn collect(codec: ShiftCodec, seen: Seen<String>) -> impl MessageHandler {
+    typed::<Letters>(codec, move |Letters(letters), message| {
+        assert!(!borrows_from(letters[0], message.body()));
+        seen.push(letters.concat());
+        Ok(())
+    })
+}
 
-    fn handle(&mut self, values: &[Letters<'_>], batch: &Batch<'_>) -> HandlerResult {
+fn collect_batches(codec: ShiftCodec, seen: Seen<String>) -> impl BatchHandler {
+    typed_batch::<Letters>(codec, move |values, batch| {
         for (value, m) in values.iter().zip(batch) {
             let packed: Vec<u8> = value.0.join("-").bytes().map(|b| b + 1).collect();
             assert_eq!(m.body(), packed, "the body is as it was received");
         }
         let words: Vec<String> = values.iter().map(|v| v.0.concat()).collect();
-        self.0.push(words.join(" "));
+        seen.push(words.join(" "));
         Ok(())
-    }
+    })
 }
 
 #[test]
@@ -423,7 +423,7 @@ fn custom_codec_decodes_into_scratch_buffer() {
             broken: false,
             registry: Arc::default(),
         };
-        let outcome = |consumer: ConsumerBuilder<HasHandler>| {
+        let outcome = |consumer: ConsumerBuilder| {
             let consumer = consumer.start().unwrap();
             consumer.drain(WAIT_TIMEOUT).unwrap();
             consumer.partitions()[0].skipped
@@ -431,14 +431,16 @@ fn custom_codec_decodes_into_scratch_buffer() {
         let seen = Seen::default();
         let record = seen.clone();
         let batches = skipping(&streams, topic).name("batches");
-        let batches = batches.codec_batches(codec(), move |_| Collect(record.clone()));
+        let shift = codec();
+        let batches = batches.batches(move |_| collect_batches(shift.clone(), record.clone()));
         assert_eq!(outcome(batches), skipped, "{topic}");
         assert_eq!(seen.all(), calls, "{topic}");
 
         let seen = Seen::default();
         let record = seen.clone();
         let messages = skipping(&streams, topic).name("messages");
-        let messages = messages.codec(codec(), move |_| Collect(record.clone()));
+        let shift = codec();
+        let messages = messages.messages(move |_| collect(shift.clone(), record.clone()));
         assert_eq!(outcome(messages), skipped, "{topic}");
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
     }
@@ -469,7 +471,7 @@ fn classify_hook_can_inspect_codec_error() {
     let seen = Seen::default();
     let record = seen.clone();
     let builder = skipping(&streams, "classified").classify(classify);
-    let builder = builder.codec_batches(codec, move |_| Collect(record.clone()));
+    let builder = builder.batches(move |_| collect_batches(codec.clone(), record.clone()));
     let consumer = builder.start().unwrap();
     let status = wait_for_state(&consumer, 0, LaneState::Stopped);
     assert_eq!(
@@ -485,11 +487,11 @@ fn handler_is_reused_if_factory_panics() {
     let (seen, made) = (Seen::default(), AtomicU32::new(0));
     let record = seen.clone();
     let builder = streams.consumer("stays").name("c").batch_size(2);
-    let consumer = builder.json_batches(move |_| {
+    let consumer = builder.batches(move |_| {
         // The factory panics on its second call.
         assert_eq!(made.fetch_add(1, SeqCst), 0);
         let record = record.clone();
-        typed_batch::<Order>(move |orders, batch| {
+        typed_batch::<Order>(Json::default(), move |orders, batch| {
             record.push(words(orders, batch));
             assert!(record.len() > 1, "a bug at first");
             Ok(())

@@ -356,8 +356,8 @@ fn sampling_works_with_large_messages() {
     let publisher = streams.publisher("large-lag").unwrap();
     let body = vec![b'x'; 8 << 20];
     for p in 0..4 {
-        let draft = publisher.message("T", &body).partition(p);
-        draft.publish().unwrap();
+        let draft = Record::new("T", &body).partition(p);
+        publisher.send(&draft).unwrap();
     }
     let gate = HandlerGate::default();
     let consumer = streams.consumer("large-lag").name("c");

@@ -470,8 +470,8 @@ fn flushall_degrades_health_without_failing_liveness() {
     server.command(&["FLUSHALL"]).unwrap();
     wait_until("a message to be stored", || {
         let publisher = streams.publisher("flushed").unwrap();
-        let draft = |p| publisher.message("T", "after").partition(p);
-        (0..2).all(|p| draft(p).publish().is_ok())
+        let draft = |p| Record::new("T", "after").partition(p);
+        (0..2).all(|p| publisher.send(&draft(p)).is_ok())
     });
     poller.wait_for(Rule::Gap);
     seen.wait_for(4);

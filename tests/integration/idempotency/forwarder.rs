@@ -12,7 +12,6 @@ use std::{
 use streamlane::{
     config::TopicSettings,
     idempotency::{ForwardResult, Forwarder, SourcePosition},
-    producer::Record,
     testing::PrivateServer,
     *,
 };

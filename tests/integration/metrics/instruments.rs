@@ -14,7 +14,7 @@ use streamlane::{
     config::{Assignment, OnError, PublisherSettings, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},
-    producer::Record,
+    producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
@@ -84,15 +84,19 @@ fn publishing(peaks: &mut Peaks) {
     let settings = settings(&relay.url(), topic, 2).publish_timeout(3 * SECOND);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(topic).unwrap();
-    let draft = |p| publisher.message("T", "x").partition(p);
+    let draft = |p| Record::new("T", "x").partition(p);
     for _ in 0..2 {
-        draft(0).dedupe("once", HOUR).publish().unwrap();
+        publisher.send(&draft(0).dedupe("once", HOUR)).unwrap();
     }
-    draft(0).deliver_after(ms(50)).publish().unwrap();
+    publisher
+        .schedule(&draft(0), DeliveryTime::After(ms(50)))
+        .unwrap();
     let broken = ["SET", &stream_key(topic, 1), "no stream"];
     server.command(&broken).unwrap();
-    draft(1).publish().unwrap_err();
-    draft(1).deliver_after(ms(50)).publish().unwrap();
+    publisher.send(&draft(1)).unwrap_err();
+    publisher
+        .schedule(&draft(1), DeliveryTime::After(ms(50)))
+        .unwrap();
     let known = [
         "streams.published",
         "streams.publish.repeated",
@@ -103,7 +107,7 @@ fn publishing(peaks: &mut Peaks) {
     ];
     peaks.wait_for_nonzero(&streams, &known);
     relay.fault(Direction::Replies, Fault::BlackHole);
-    draft(0).publish().unwrap_err();
+    publisher.send(&draft(0)).unwrap_err();
     peaks.wait_for_nonzero(&streams, &["streams.publish.unknown"]);
 }
 
@@ -185,9 +189,7 @@ fn consuming(peaks: &mut Peaks) {
     let own = consumer.owned();
     let publisher = streams.publisher(topic).unwrap();
     publisher
-        .message("U", "")
-        .partition(own[0])
-        .publish()
+        .send(&Record::new("U", "").partition(own[0]))
         .unwrap();
     publish_to(&streams, topic, own[0], &["fine", "skip", "park", "panic"]);
     let payload = "0123456789abcdef0123456789abcdef 70000";
@@ -646,7 +648,7 @@ fn label_cardinality_is_bounded() {
         let all = all
             .iter()
             .map(|[key, of_type, body]| Record::new(of_type, body).key(key));
-        let stored = publisher.publish_batch(&all.collect::<Vec<_>>());
+        let stored = publisher.send_batch(&all.collect::<Vec<_>>());
         assert!(stored.iter().all(Result::is_ok));
     };
     let done = |n: f64| {

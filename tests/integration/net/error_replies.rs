@@ -303,7 +303,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         let body = seen.len() as u32;
         for p in 0..4 {
             let publisher = streams.publisher(topic).unwrap();
-            publisher.message("T", tag).partition(p).publish().unwrap();
+            publisher.send(&Record::new("T", tag).partition(p)).unwrap();
         }
         seen.wait_for(body as usize + 4);
         assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
@@ -358,8 +358,8 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         consumer.pause();
         let mut ids = Vec::new();
         for p in 0..4 {
-            let draft = publisher.message("T", "kept").partition(p);
-            ids.push(draft.publish().unwrap());
+            let draft = Record::new("T", "kept").partition(p);
+            ids.push(publisher.send(&draft).unwrap().id);
         }
         let need = |n: &str| server.command(&["CONFIG", "SET", "min-replicas-to-write", n]);
         need("1").unwrap();

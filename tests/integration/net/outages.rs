@@ -35,8 +35,8 @@ fn assert_resumes(
     for p in 0..partitions {
         let body = format!("{tag}-{p}");
         wait_until("a message to be stored", || {
-            let draft = publisher.message("T", &body).partition(p);
-            draft.publish().is_ok()
+            let draft = Record::new("T", &body).partition(p);
+            publisher.send(&draft).is_ok()
         });
     }
     wait_until("each partition to be read again", || {

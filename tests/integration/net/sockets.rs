@@ -8,7 +8,6 @@ use std::{
 
 use streamlane::{
     config::{Assignment, StartFrom},
-    producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -441,7 +440,7 @@ fn killed_connection_is_replaced_with_accurate_outcomes(Mode { delivery, .. }: M
     kill();
     let bodies = ["third", "fourth"];
     let batch = bodies.map(|b| Record::new("T", b).key("k"));
-    for stored in publisher.publish_batch(&batch) {
+    for stored in publisher.send_batch(&batch) {
         stored.unwrap();
     }
 

@@ -4,9 +4,8 @@ use std::{fmt::Write, fs, thread, time::Duration};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use streamlane::{
-    ErrorKind, Outcome, Settings, Streams,
+    ErrorKind, Outcome, Record, Settings, Streams,
     config::Credentials,
-    producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder},
 };
 

@@ -5,7 +5,6 @@ use std::thread;
 use streamlane::{
     config::{TopicSettings, Trim},
     outbox::{AppendResult, StateStore},
-    producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

@@ -14,7 +14,6 @@ use std::{
 use streamlane::{
     config::TopicSettings,
     outbox::{Command, CommitResult, Committed, Condition, Outbox, Reply, Transaction},
-    producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
@@ -31,11 +30,11 @@ fn outbox(url: &str) -> Outbox {
 }
 
 /// A transaction that sets the version in the state and publishes a message about it.
-fn set_version(outbox: &Outbox, version: u64) -> Transaction<'_> {
+fn set_version(outbox: &Outbox, version: u64) -> Transaction {
     outbox
         .transaction()
         .command(Command::new("HSET").key(STATE).arg("version").arg(version))
-        .publish(Record::new("Set", "B").key("o1"))
+        .send(&Record::new("Set", "B").key("o1"))
 }
 
 #[track_caller]
@@ -84,8 +83,8 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
             )
             .command(Command::new("HINCRBY").key(&key).arg("n").arg(-7))
             .command(Command::new("HGETALL").key(&key))
-            .publish(message())
-            .publish(Record::new("T", "0").partition(3))
+            .send(&message())
+            .send(&Record::new("T", "0").partition(3))
             .commit(),
     );
     let text = |t: &str| Reply::Text(t.into());
@@ -98,7 +97,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
     let published = streams
         .publisher("orders")
         .unwrap()
-        .publish_batch(&[message()]);
+        .send_batch(&[message()]);
     let all: Vec<_> = (0..4).flat_map(|p| entries(&server, "orders", p)).collect();
     let (explicit, stored): (Vec<_>, Vec<_>) = all.iter().partition(|(_, f)| f[1] == "0");
     assert_eq!(explicit[0].0, committed.ids[1].to_string());
@@ -107,7 +106,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
     };
     assert_eq!(ours, direct);
     assert_eq!(*first, committed.ids[0].to_string());
-    assert_eq!(*second, published[0].as_ref().unwrap().to_string());
+    assert_eq!(*second, published[0].as_ref().unwrap().id.to_string());
     let counts = &streams.publish_stats()[0];
     assert_eq!(counts.stored.iter().sum::<u64>(), 3);
     assert_eq!((counts.refused, counts.unknown), (0, 0));
@@ -172,7 +171,7 @@ fn commit_requires_all_conditions() {
         for condition in conditions {
             t = t.when(condition);
         }
-        let commit = t.publish(Record::new("T", "B")).commit().unwrap();
+        let commit = t.send(&Record::new("T", "B")).commit().unwrap();
         stored += i64::from(holds);
         assert_eq!(
             matches!(commit, CommitResult::Committed(_)),
@@ -214,8 +213,8 @@ fn invalid_transaction_is_rejected_before_sending() {
     let streams = open(&stub.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
     let message = || Record::new("T", "B");
-    let with = |c: Command| outbox.transaction().command(c).publish(message());
-    let when = |c: Condition| outbox.transaction().when(c).publish(message());
+    let with = |c: Command| outbox.transaction().command(c).send(&message());
+    let when = |c: Condition| outbox.transaction().when(c).send(&message());
     for (transaction, expected) in [
         (outbox.transaction(), vec!["at least one message"]),
         (
@@ -254,10 +253,7 @@ fn invalid_transaction_is_rejected_before_sending() {
     }
     assert_eq!(stub.count("HMGET"), 0, "nothing is sent");
     assert_fails(
-        outbox
-            .transaction()
-            .publish(message().partition(1))
-            .commit(),
+        outbox.transaction().send(&message().partition(1)).commit(),
         ErrorKind::Argument,
         Outcome::NotApplied,
     );
@@ -265,7 +261,7 @@ fn invalid_transaction_is_rejected_before_sending() {
     let small = Streams::open(small).unwrap().outbox("orders").unwrap();
     let large = Record::new("T", "more than ten bytes");
     assert_fails(
-        small.transaction().publish(large).commit(),
+        small.transaction().send(&large).commit(),
         ErrorKind::TooLarge,
         Outcome::NotApplied,
     );
@@ -289,22 +285,22 @@ fn non_colocated_transaction_is_limited_to_one_partition() {
     let settings = settings(&server.url(), "x", 1).with_topic("orders", topic);
     let outbox = Streams::open(settings).unwrap().outbox("orders").unwrap();
     let to = |p: u32| Record::new("T", "B").partition(p);
-    let two = outbox.transaction().publish(to(0)).publish(to(1));
+    let two = outbox.transaction().send(&to(0)).send(&to(1));
     let e = assert_fails(two.commit(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("co_locate_partitions=false"), "{e}");
     let key = outbox.state_key("o1").unwrap();
     let elsewhere = outbox
         .transaction()
         .command(Command::new("SET").key(&key).arg(1))
-        .publish(to(0));
+        .send(&to(0));
     let e = assert_fails(elsewhere.commit(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("re:s:orders:0"), "{e}");
     let committed = unwrap_committed(
         outbox
             .transaction()
             .command(Command::new("SET").key("{re:s:orders:2}:mine").arg(1))
-            .publish(to(2))
-            .publish(Record::new("T", "keyless ones follow"))
+            .send(&to(2))
+            .send(&Record::new("T", "keyless ones follow"))
             .commit(),
     );
     assert_eq!(committed.ids.len(), 2);
@@ -402,7 +398,7 @@ fn reader_never_sees_partial_transaction() {
             let mut t = outbox
                 .transaction()
                 .command(add)
-                .publish(Record::new("T", "B"));
+                .send(&Record::new("T", "B"));
             if n > 0 {
                 t = t.when(Condition::string_equal(&key, n));
             }
@@ -505,7 +501,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
     unwrap_committed(
         outbox
             .transaction()
-            .publish(Record::new("T", "first"))
+            .send(&Record::new("T", "first"))
             .commit(),
     );
     server.command(&["SET", STATE, "a string"]).unwrap();
@@ -513,8 +509,8 @@ fn runtime_error_in_exec_reports_partial_failure() {
         .transaction()
         .command(Command::new("INCR").key("{orders}n"))
         .command(Command::new("HSET").key(STATE).arg("a").arg("secret"))
-        .publish(Record::new("T", "1"))
-        .publish(Record::new("T", "2"));
+        .send(&Record::new("T", "1"))
+        .send(&Record::new("T", "2"));
     let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
     assert_eq!(e.server_error_kind(), Some(ServerErrorKind::WrongType));
     assert_eq!((e.server_code(), e.key()), (Some("WRONGTYPE"), Some(STATE)));
@@ -548,7 +544,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
     let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
     assert_eq!(e.partial_failure().unwrap().command, 0);
     assert_eq!(e.partial_failure().unwrap().published, [None]);
-    let alone = outbox.transaction().publish(Record::new("T", "B")).commit();
+    let alone = outbox.transaction().send(&Record::new("T", "B")).commit();
     let e = assert_fails(alone, ErrorKind::Server, Outcome::NotApplied);
     assert!(
         e.partial_failure().is_none() && e.key() == Some("re:s:{orders}:0"),
@@ -584,7 +580,7 @@ fn disconnect_before_exec_reports_not_applied() {
     let server = server();
     let relay = Arc::new(Relay::to(&server).unwrap());
     let outbox = outbox(&relay.url());
-    unwrap_committed(outbox.transaction().publish(Record::new("T", "B")).commit());
+    unwrap_committed(outbox.transaction().send(&Record::new("T", "B")).commit());
     let r = Arc::clone(&relay);
     let cut = between_round_trips(move || {
         r.close();
@@ -613,7 +609,7 @@ fn lost_exec_reply_reports_unknown() {
         Streams::open(settings(&relay.url(), "orders", 1).publish_timeout(Duration::from_secs(2)))
             .unwrap();
     let outbox = streams.outbox("orders").unwrap();
-    unwrap_committed(outbox.transaction().publish(Record::new("T", "B")).commit());
+    unwrap_committed(outbox.transaction().send(&Record::new("T", "B")).commit());
     let r = Arc::clone(&relay);
     let mute = between_round_trips(move || r.fault_existing(Direction::Replies, Fault::Swallow));
     let lost = thread::scope(|s| {
@@ -646,7 +642,7 @@ fn lost_exec_reply_reports_unknown() {
     );
     relay.heal();
     // The late reply must not be matched to the next request.
-    let after = unwrap_committed(outbox.transaction().publish(Record::new("T", "B")).commit());
+    let after = unwrap_committed(outbox.transaction().send(&Record::new("T", "B")).commit());
     let stored = entries(&server, "orders", 0);
     assert_eq!(stored[stored.len() - 1].0, after.ids[0].to_string());
     assert_eq!(streams.publish_stats()[0].unknown, 2);
@@ -659,7 +655,7 @@ fn commit_number(outbox: &Outbox, n: u64) -> Result<CommitResult> {
     let t = outbox
         .transaction()
         .when(Condition::hash_not_exists(STATE, n));
-    t.command(set).publish(Record::new("T", &body)).commit()
+    t.command(set).send(&Record::new("T", &body)).commit()
 }
 
 /// The numbers in the state and those in messages, sorted.
@@ -867,7 +863,7 @@ fn waiting_for_connection_respects_timeout() {
                 .outbox("orders")
                 .unwrap()
                 .transaction()
-                .publish(Record::new("T", "B"))
+                .send(&Record::new("T", "B"))
                 .commit(),
         );
         drop(leave);

@@ -4,7 +4,6 @@ use std::{thread, time::Duration};
 
 use streamlane::{
     outbox::{Command, Outbox, Reply},
-    producer::Record,
     testing::{Direction, Fault, Relay},
     *,
 };
@@ -22,7 +21,7 @@ fn increment(outbox: &Outbox, mut after_read: impl FnMut()) -> Result<()> {
         let n = update.read(&get())?.int().unwrap_or(0) + 1;
         after_read();
         update.command(Command::new("SET").key(KEY).arg(n));
-        update.publish(&Record::new("T", &n.to_string()));
+        update.send(&Record::new("T", &n.to_string()));
         Ok(())
     })
 }
@@ -85,7 +84,7 @@ fn failed_or_always_conflicting_update_publishes_nothing() {
     let streams = open_with_timeout(&server.url(), "t", Duration::from_secs(2));
     let outbox = streams.outbox("t").unwrap();
     let failed: anyhow::Result<()> = outbox.update(|update| {
-        update.publish(&Record::new("T", "B"));
+        update.send(&Record::new("T", "B"));
         anyhow::bail!("refused")
     });
     assert_eq!(failed.unwrap_err().to_string(), "refused");

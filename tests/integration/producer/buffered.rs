@@ -13,7 +13,7 @@ use std::{
 
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
-    producer::{FlushReport, Receipt, Record, Undelivered},
+    producer::{FlushReport, Receipt},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -94,8 +94,7 @@ fn enqueued_message_is_stored_unchanged() {
 
     let direct = Streams::open(settings(&server.url(), "orders", 4)).unwrap();
     let same = direct.publisher("orders").unwrap();
-    let m = same
-        .message("OrderPlaced", b"a\0b\xff")
+    let m = Record::new("OrderPlaced", b"a\0b\xff")
         .key(key)
         .correlation_id("c-1");
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -103,7 +102,7 @@ fn enqueued_message_is_stored_unchanged() {
         .traceparent(trace)
         .header("source", "web")
         .header("", "x:y");
-    let direct_id = m.publish().unwrap();
+    let direct_id = same.send(&m).unwrap().id;
     let all: Vec<_> = (0..4).map(|p| entries(&server, "orders", p)).collect();
     let home = all
         .iter()
@@ -432,11 +431,7 @@ fn flush_close_and_drop_time_out_during_outage() {
             // The report includes the cause.
             let reason = closed.report.error.as_ref().expect("a reason");
             assert_eq!(reason.kind(), ErrorKind::Connect, "{reason}");
-            let back: Vec<_> = closed
-                .undelivered
-                .iter()
-                .map(Undelivered::message)
-                .collect();
+            let back: Vec<_> = closed.undelivered.iter().cloned().collect();
             assert_eq!(back.len(), 10_001);
             assert!((0..10_000).all(|n| back[n].body() == n.to_string().as_bytes()));
             let e = orders.enqueue(&message("late")).unwrap_err();
@@ -497,7 +492,7 @@ fn close_aborts_unresponsive_connection() {
         stream_len(&server, "orders", 0).cast_unsigned()
     );
     assert_eq!(returned, closed.undelivered.len() as u64);
-    let first = closed.undelivered[0].message().body().to_vec();
+    let first = closed.undelivered[0].body().to_vec();
     assert_eq!(
         first,
         (unknown + 1).to_string().as_bytes(),
@@ -832,7 +827,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     assert_eq!(report.queued, 10 - report.returned);
     relay.refuse_new(false).unwrap();
     for m in &back {
-        orders.enqueue(&m.message()).unwrap();
+        orders.enqueue(m).unwrap();
     }
     assert_eq!(
         report_counts(&orders.flush(WAIT_TIMEOUT)),

@@ -17,8 +17,9 @@ use streamlane::{
     consumer::LaneState,
     handler::{Action, Schema, typed},
     idempotency::SourcePosition,
+    message::Json,
     outbox::Condition,
-    producer::Record,
+    producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -83,9 +84,9 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
                 Ok(())
             }
         }),
-        _ => builder.json(move |_| {
+        _ => builder.messages(move |_| {
             let to = to.clone();
-            typed::<Doc<'_>>(move |doc, m| {
+            typed::<Doc<'_>>(Json::default(), move |doc, m| {
                 assert!(m.body().ends_with(format!("{}\"}}", doc.text).as_bytes()) && doc.n < 1000);
                 to.push((m.id(), m.body().to_vec()));
                 Ok(())
@@ -199,13 +200,10 @@ fn payload_keys_follow_prefix_and_partition_hash_tag() {
     let publisher = streams.publisher("wide").unwrap();
     let body = json_document(1, 2000);
     publisher
-        .message("T", &body)
-        .key("k")
-        .partition(1)
-        .publish()
+        .send(&Record::new("T", &body).key("k").partition(1))
         .unwrap();
-    let once = publisher.message("T", &body).key("k").partition(0);
-    once.dedupe("id", HOUR).publish().unwrap();
+    let once = Record::new("T", &body).key("k").partition(0);
+    publisher.send(&once.dedupe("id", HOUR)).unwrap();
     for partition in 0..2 {
         let keys = scan(&server, &format!("p:x:{{p:s:wide:{partition}}}:*"));
         assert_eq!(keys.len(), 1, "{partition}");
@@ -276,9 +274,7 @@ fn failed_publish_leaves_no_payload() {
     let publisher = streams.publisher("none").unwrap();
     for repeated in [false, true] {
         let published = publisher
-            .message("T", &body)
-            .dedupe("id", HOUR)
-            .publish()
+            .send(&Record::new("T", &body).dedupe("id", HOUR))
             .unwrap();
         assert_eq!(published.repeated, repeated);
     }
@@ -287,7 +283,7 @@ fn failed_publish_leaves_no_payload() {
     let commit = outbox
         .transaction()
         .when(absent)
-        .publish(Record::new("T", &body))
+        .send(&Record::new("T", &body))
         .commit();
     assert!(commit.unwrap().committed().is_none());
     let forwarder = streams.forwarder("none").unwrap();
@@ -620,10 +616,7 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
         .collect();
     for body in &bodies {
         publisher
-            .message("T", body)
-            .key("k")
-            .header("own", "1")
-            .publish()
+            .send(&Record::new("T", body).key("k").header("own", "1"))
             .unwrap();
     }
     let consumer = streams
@@ -786,7 +779,7 @@ fn payload_fetches_respect_batch_bytes() {
     let body = json_document(0, MB);
     let messages = vec![Record::new("T", &body).key("k"); 100];
     let publisher = streams.publisher("many").unwrap();
-    assert!(publisher.publish_batch(&messages).iter().all(Result::is_ok));
+    assert!(publisher.send_batch(&messages).iter().all(Result::is_ok));
     assert_eq!(payloads(&server, "many").len(), 100);
     for (bytes, max_batch) in [(256 << 10, 1), (3 << 20, 3)] {
         let seen = Seen::default();
@@ -823,7 +816,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         .iter()
         .map(|b| Record::new("T", b).key("k"))
         .collect();
-    assert!(publisher.publish_batch(&messages).iter().all(Result::is_ok));
+    assert!(publisher.send_batch(&messages).iter().all(Result::is_ok));
     for (i, persist) in [Commit::Interval, Commit::Batch, Commit::Message]
         .into_iter()
         .enumerate()
@@ -918,9 +911,9 @@ fn denied_cleanup_does_not_hide_original_error() {
         .command(&["SET", "re:s:{kept}:0", "no stream"])
         .unwrap();
     let body = json_document(0, MB);
-    let message = || publisher.message("T", &body).key("k");
-    let once = message().dedupe("id", HOUR).publish().map(|p| p.id);
-    for refused in [message().publish(), once] {
+    let message = || Record::new("T", &body).key("k");
+    let once = publisher.send(&message().dedupe("id", HOUR));
+    for refused in [publisher.send(&message()), once] {
         let e = refused.unwrap_err();
         assert!(e.to_string().contains("WRONGTYPE"), "{e}");
     }
@@ -1011,10 +1004,9 @@ fn delayed_message_stays_inline() {
     let streams = open_claim_check(&server.url(), "later");
     let body = json_document(0, MB);
     let publisher = streams.publisher("later").unwrap();
-    let draft = publisher.message("T", &body).key("k");
-    draft
-        .deliver_after(Duration::from_millis(50))
-        .publish()
+    let draft = Record::new("T", &body).key("k");
+    publisher
+        .schedule(&draft, DeliveryTime::After(Duration::from_millis(50)))
         .unwrap();
     wait_until("the message to be published", || {
         stream_len(&server, "later", 0) == 1

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, error::Error as StdError};
 
 use serde::Serialize;
 use streamlane::{
-    ErrorKind,
+    ErrorKind, MessageType, Record,
     message::{Json, Scratch},
-    producer::{Encode, Enqueue, Publish, Record, WithType},
+    producer::{Encode, Enqueue, Publish},
 };
 
 use crate::support::*;
@@ -31,77 +31,57 @@ impl Encode<Letter> for Uppercase {
     }
 }
 
-/// Publishes `value` on each of the nine paths.
-fn publish_everywhere<V>(
-    streams: &streamlane::Streams,
-    codec: &impl Encode<V>,
-    value: &V,
-) -> [Option<ErrorKind>; 9] {
-    let (shared, buffered) = (
-        streams.publisher("t").unwrap(),
-        streams.buffered("t").unwrap(),
-    );
-    let (mut dedicated, outbox) = (shared.dedicated(), streams.outbox("t").unwrap());
-    let (typed, mut scratch) = (WithType("T", value), Scratch::default());
-    let errors = [
-        shared.publish_with(codec, "k", &typed).err(),
-        shared
-            .publish_batch_with(codec, &[("k", typed)])
-            .remove(0)
-            .err(),
-        dedicated.publish_with(codec, "k", &typed).err(),
-        dedicated
-            .publish_batch_with(codec, &[("k", typed)])
-            .remove(0)
-            .err(),
-        buffered.enqueue_with(codec, "k", &typed).err(),
-        Publish::publish_with(&shared, codec, "k", &typed).err(),
-        Enqueue::enqueue_with(&buffered, codec, "k", &typed).err(),
-        scratch
-            .encode(codec, value)
-            .and_then(|body| shared.message("T", body).publish())
-            .err(),
-        scratch
-            .encode(codec, value)
-            .and_then(|body| {
-                outbox
-                    .transaction()
-                    .publish(Record::new("T", body))
-                    .commit()
-            })
-            .err(),
-    ];
-    let _ = buffered.flush(HOUR);
-    errors.map(|e| e.map(|e| e.kind()))
+#[derive(Serialize)]
+struct Price(f64);
+
+impl MessageType for Price {
+    const MESSAGE_TYPE: &'static str = "Price";
 }
 
 #[test]
 fn every_path_encodes_values_and_rejects_invalid_ones() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
-    let rejected = [Some(ErrorKind::Argument); 9];
-    assert_eq!(
-        publish_everywhere(&streams, &Uppercase, &Letter(b'?')),
-        rejected
+    let (shared, buffered) = (
+        streams.publisher("t").unwrap(),
+        streams.buffered("t").unwrap(),
     );
+    let (mut dedicated, mut scratch) = (shared.dedicated(), Scratch::default());
+    let rejected = Some(ErrorKind::Argument);
+    for (price, letter, expected) in [(f64::NAN, b'?', rejected), (1.5, b'a', None)] {
+        let (price, letters) = (Price(price), [b'b', letter].map(Letter));
+        let errors = [
+            shared.publish_json("k", &price).err(),
+            dedicated.publish_json("k", &price).err(),
+            Publish::publish_json(&shared, "k", &price).err(),
+            Record::json("T", &price)
+                .and_then(|r| shared.send(&r))
+                .err(),
+            scratch
+                .encode(&Json::default(), &price)
+                .and_then(|body| shared.publish("k", "T", body))
+                .err(),
+            scratch
+                .encode(&Uppercase, &letters[1])
+                .and_then(|body| shared.publish("k", "T", body))
+                .err(),
+            scratch
+                .encode_batch(&Uppercase, &letters)
+                .map(|bodies| {
+                    let records: Vec<_> = bodies.map(|body| Record::new("T", body)).collect();
+                    shared.send_batch(&records)
+                })
+                .err(),
+            buffered.enqueue_json("k", &price).err(),
+            Enqueue::enqueue_json(&buffered, "k", &price).err(),
+        ];
+        assert_eq!(errors.map(|e| e.map(|e| e.kind())), [expected; 9]);
+    }
+    buffered.flush(HOUR).into_result().unwrap();
     assert_eq!(
-        publish_everywhere(&streams, &Json::default(), &f64::NAN),
-        rejected
+        stored_bodies(&server, "t", 0).join(" "),
+        "1.5 1.5 1.5 1.5 1.5 A B A 1.5 1.5"
     );
-    assert_eq!(
-        publish_everywhere(&streams, &Uppercase, &Letter(b'a')),
-        [None; 9]
-    );
-    let letters = b"b?c".map(Letter);
-    let batch = letters
-        .each_ref()
-        .map(|letter| ("k", WithType("T", letter)));
-    let results = streams
-        .publisher("t")
-        .unwrap()
-        .publish_batch_with(&Uppercase, &batch);
-    assert!(matches!(results[..], [Ok(_), Err(_), Ok(_)]));
-    assert_eq!(stored_bodies(&server, "t", 0).concat(), "AAAAAAAAABC");
 }
 
 #[test]

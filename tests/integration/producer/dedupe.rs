@@ -9,7 +9,8 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    producer::{PublishAck, Record},
+    producer::DeliveryTime,
+    producer::PublishAck,
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -42,28 +43,21 @@ fn duplicate_publish_returns_first_id() {
     let publisher = streams.publisher("orders").unwrap();
     let mut dedicated = publisher.dedicated();
     let draft = || {
-        publisher
-            .message("T", "B")
+        Record::new("T", "B")
             .key("k")
             .header("a", "b")
             .correlation_id("c")
     };
-    let first = draft().dedupe("id", HOUR).publish().unwrap();
+    let first = publisher.send(&draft().dedupe("id", HOUR)).unwrap();
     assert!(!first.repeated);
-    let plain = draft().publish().unwrap();
+    let plain = publisher.send(&draft()).unwrap().id;
     for again in [
-        draft().dedupe("id", HOUR).publish().unwrap(),
+        publisher.send(&draft().dedupe("id", HOUR)).unwrap(),
         publisher
-            .message("other", "body")
-            .key("k")
-            .dedupe("id", HOUR)
-            .publish()
+            .send(&Record::new("other", "body").key("k").dedupe("id", HOUR))
             .unwrap(),
         dedicated
-            .message("T", "B")
-            .key("k")
-            .dedupe("id", HOUR)
-            .publish()
+            .send(&Record::new("T", "B").key("k").dedupe("id", HOUR))
             .unwrap(),
     ] {
         assert_eq!((again.id, again.repeated), (first.id, true));
@@ -104,9 +98,7 @@ fn script_is_sent_only_after_noscript() {
     let publish = |n: u32| {
         let id = n.to_string();
         publisher
-            .message("T", &id)
-            .dedupe(&id, HOUR)
-            .publish()
+            .send(&Record::new("T", &id).dedupe(&id, HOUR))
             .unwrap();
     };
     (0..5).for_each(publish);
@@ -144,12 +136,10 @@ fn keyless_message_is_routed_by_dedupe_id() {
             for n in 0..20 {
                 let id = format!("id-{n}");
                 publisher
-                    .message("T", "B")
-                    .dedupe(&id, HOUR)
-                    .publish()
+                    .send(&Record::new("T", "B").dedupe(&id, HOUR))
                     .unwrap();
                 let batch = [Record::new("T", "B").dedupe(&id, HOUR)];
-                publisher.publish_batch(&batch).remove(0).unwrap();
+                publisher.send_batch(&batch).remove(0).unwrap();
             }
         }
         let tag = if colocated {
@@ -195,11 +185,11 @@ fn resend_after_lost_reply_appends_once() {
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
     // Open the batch connection, which dedupe publishes also use.
     publisher
-        .publish_batch(&[Record::new("T", "first").key("k")])
+        .send_batch(&[Record::new("T", "first").key("k")])
         .remove(0)
         .unwrap();
     relay.fault_existing(Direction::Replies, Fault::Swallow);
-    let once = |p: &Publisher| p.message("T", "lost").key("k").dedupe("id", HOUR).publish();
+    let once = |p: &Publisher| p.send(&Record::new("T", "lost").key("k").dedupe("id", HOUR));
     let other = publisher.clone();
     let lost = thread::spawn(move || once(&other));
     // The first EVALSHA fails with NOSCRIPT, and that reply is lost.
@@ -216,12 +206,7 @@ fn resend_after_lost_reply_appends_once() {
 
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     let other = publisher.clone();
-    let again = |p: &Publisher| {
-        p.message("T", "again")
-            .key("k")
-            .dedupe("id-2", HOUR)
-            .publish()
-    };
+    let again = |p: &Publisher| p.send(&Record::new("T", "again").key("k").dedupe("id-2", HOUR));
     let lost = thread::spawn(move || again(&other));
     wait_until("the message to be stored", || {
         stream_len(&server, "orders", 0) == 3
@@ -253,9 +238,7 @@ fn marker_outlives_deleted_entry_until_ttl() {
         .unwrap();
     let once = |ttl| {
         publisher
-            .message("T", "B")
-            .dedupe("id", ttl)
-            .publish()
+            .send(&Record::new("T", "B").dedupe("id", ttl))
             .unwrap()
     };
     let first = once(HOUR);
@@ -288,9 +271,7 @@ fn batch_reports_duplicates_per_message() {
         .publisher("orders")
         .unwrap();
     let before = publisher
-        .message("T", "a")
-        .dedupe("a", HOUR)
-        .publish()
+        .send(&Record::new("T", "a").dedupe("a", HOUR))
         .unwrap();
     command_text(&server, &["SCRIPT", "FLUSH"]);
     let batch = [
@@ -302,7 +283,7 @@ fn batch_reports_duplicates_per_message() {
         Record::new("T", "c").dedupe("c", HOUR),
     ];
     let mut results: Vec<Result<PublishAck>> = Vec::new();
-    publisher.publish_batch_into(&batch, &mut results);
+    publisher.send_batch_into(&batch, &mut results);
     let e = assert_publish_fails(
         results.remove(3).map(StreamId::from),
         ErrorKind::Argument,
@@ -326,8 +307,8 @@ fn batch_reports_duplicates_per_message() {
         .collect();
     let mut dedicated = publisher.dedicated();
     let [mut once, mut twice] = [Vec::new(), Vec::new()];
-    dedicated.publish_batch_into::<PublishAck>(&many, &mut once);
-    dedicated.publish_batch_into::<PublishAck>(&many, &mut twice);
+    dedicated.send_batch_into(&many, &mut once);
+    dedicated.send_batch_into(&many, &mut twice);
     for (a, b) in once.into_iter().zip(twice) {
         let (a, b) = (a.unwrap(), b.unwrap());
         assert!(!a.repeated && b.repeated && a.id == b.id);
@@ -340,7 +321,7 @@ fn dedupe_id_is_binary_safe_and_validated() {
     let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     let once = |id: &[u8], ttl| {
-        let result = publisher.message("T", "B").dedupe(id, ttl).publish();
+        let result = publisher.send(&Record::new("T", "B").dedupe(id, ttl));
         assert_publish_fails(
             result.map(StreamId::from),
             ErrorKind::Argument,
@@ -367,9 +348,7 @@ fn dedupe_id_is_binary_safe_and_validated() {
     for repeated in [false, true] {
         for id in ids {
             let done = publisher
-                .message("T", "B")
-                .dedupe(id, HOUR)
-                .publish()
+                .send(&Record::new("T", "B").dedupe(id, HOUR))
                 .unwrap();
             assert_eq!(done.repeated, repeated, "{}", id.escape_ascii());
         }
@@ -385,7 +364,7 @@ fn buffered_and_transactional_apis_reject_dedupe_id() {
     let outbox = streams.outbox("orders").unwrap();
     let state = streams.state_store("orders").unwrap();
     let mut transaction = outbox.transaction();
-    transaction = transaction.publish(Record::new("T", "B").dedupe("id", HOUR));
+    transaction = transaction.send(&Record::new("T", "B").dedupe("id", HOUR));
     let event = Record::new("T", "B").dedupe("id", HOUR);
     let buffered = streams.buffered("orders").unwrap();
     for e in [
@@ -411,9 +390,7 @@ fn dedupe_ids_and_idempotency_ids_are_independent() {
     assert!(claims.try_begin("id", HOUR).unwrap());
     assert!(
         !publisher
-            .message("T", "B")
-            .dedupe("id", HOUR)
-            .publish()
+            .send(&Record::new("T", "B").dedupe("id", HOUR))
             .unwrap()
             .repeated
     );
@@ -439,7 +416,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
         let publisher = user_without(&server, forbidden)
             .publisher("orders")
             .unwrap();
-        let result = publisher.message("T", "B").dedupe("id", HOUR).publish();
+        let result = publisher.send(&Record::new("T", "B").dedupe("id", HOUR));
         let e = assert_publish_fails(
             result.map(StreamId::from),
             ErrorKind::Server,
@@ -470,9 +447,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
     let url = format!("redis://u:p@127.0.0.1:{}", server.port());
     let publisher = open(&url, "orders", 1).publisher("orders").unwrap();
     let e = publisher
-        .message("T", "B")
-        .dedupe("id", HOUR)
-        .publish()
+        .send(&Record::new("T", "B").dedupe("id", HOUR))
         .unwrap_err();
     assert!(e.to_string().contains("~re:*{orders}*"), "{e}");
     publisher.publish("", "T", "B").unwrap();
@@ -482,9 +457,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
         .unwrap();
     assert!(
         !publisher
-            .message("T", "B")
-            .dedupe("id", HOUR)
-            .publish()
+            .send(&Record::new("T", "B").dedupe("id", HOUR))
             .unwrap()
             .repeated
     );
@@ -497,7 +470,7 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
         .publisher("orders")
         .unwrap();
     publisher.publish("", "T", "first").unwrap();
-    let once = |id: &str| publisher.message("T", "B").dedupe(id, HOUR).publish();
+    let once = |id: &str| publisher.send(&Record::new("T", "B").dedupe(id, HOUR));
     // Cache the script so that the next error is OOM, not NOSCRIPT.
     once("before").unwrap();
     command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
@@ -555,10 +528,10 @@ fn invalid_marker_is_reported_and_not_overwritten() {
         Record::new("T", "a").dedupe("id", HOUR),
         Record::new("T", "b"),
     ];
-    let mut results = publisher.publish_batch(&batch);
+    let mut results = publisher.send_batch(&batch);
     results.remove(1).unwrap();
-    let alone = publisher.message("T", "B").dedupe("id", HOUR).publish();
-    for result in [results.remove(0), alone.map(StreamId::from)] {
+    let alone = publisher.send(&Record::new("T", "B").dedupe("id", HOUR));
+    for result in [results.remove(0), alone] {
         let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
         assert!(e.to_string().contains("marker"), "{e}");
     }
@@ -575,13 +548,15 @@ fn marker_of_a_delayed_message_fails_only_that_message_of_a_batch() {
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
-    let delayed = publisher.message("T", "a").dedupe("id", HOUR);
-    delayed.deliver_after(HOUR).publish().unwrap();
+    let delayed = Record::new("T", "a").dedupe("id", HOUR);
+    publisher
+        .schedule(&delayed, DeliveryTime::After(HOUR))
+        .unwrap();
     let batch = [
         Record::new("T", "a").dedupe("id", HOUR),
         Record::new("T", "b"),
     ];
-    let mut results = publisher.publish_batch(&batch);
+    let mut results = publisher.send_batch(&batch);
     assert_eq!(stream_len(&server, "orders", 0), 1);
     assert_publish_fails(results.remove(0), ErrorKind::Argument, Outcome::NotApplied);
     results.remove(0).unwrap();
@@ -605,7 +580,7 @@ fn retries_across_server_kills_store_one_copy() {
                     let mut stored = BTreeMap::new();
                     for n in 0..EACH {
                         let id = format!("{t}-{n}");
-                        let once = || publisher.message("T", &id).dedupe(&id, HOUR).publish();
+                        let once = || publisher.send(&Record::new("T", &id).dedupe(&id, HOUR));
                         let mut done = None;
                         wait_until("a message to be stored", || {
                             done = once().ok();

@@ -5,7 +5,8 @@ use std::{thread, time::Duration};
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
     idempotency::SourcePosition,
-    producer::{Record, Unconfirmed},
+    producer::DeliveryTime,
+    producer::Unconfirmed,
     testing::{Aof, PrivateServer},
     *,
 };
@@ -90,8 +91,8 @@ fn retry_that_writes_nothing_waits_for_the_original() {
     let publisher = || connect().publisher("t").unwrap();
     let schedule = |id| {
         let publisher = publisher();
-        let message = publisher.message("T", "").dedupe(id, DAY);
-        message.deliver_after(HOUR).publish()
+        let message = Record::new("T", "").dedupe(id, DAY);
+        publisher.schedule(&message, DeliveryTime::After(HOUR))
     };
     let scheduled = schedule("cancelled").unwrap();
     let record = || Record::new("T", "");
@@ -99,14 +100,12 @@ fn retry_that_writes_nothing_waits_for_the_original() {
     let calls: [&(dyn Fn() -> Result<()> + Sync); 6] = [
         &|| {
             publisher()
-                .message("T", "")
-                .dedupe("a", DAY)
-                .publish()
+                .send(&Record::new("T", "").dedupe("a", DAY))
                 .map(drop)
         },
         &|| {
             publisher()
-                .publish_batch(&[record().dedupe("b", DAY)])
+                .send_batch(&[record().dedupe("b", DAY)])
                 .remove(0)
                 .map(drop)
         },
@@ -151,14 +150,14 @@ fn batch_waits_once() {
     // A wait of more than 500 ms takes several commands.
     wait_until("a batch with one WAIT", || {
         let before = call_count(&pair.primary, "wait");
-        assert!(publisher.publish_batch(&batch).iter().all(Result::is_ok));
+        assert!(publisher.send_batch(&batch).iter().all(Result::is_ok));
         call_count(&pair.primary, "wait") == before + 1
     });
 
     pair.stall();
     thread::scope(|s| {
         let before = call_count(&pair.primary, "wait");
-        let results = s.spawn(|| publisher.publish_batch(&batch));
+        let results = s.spawn(|| publisher.send_batch(&batch));
         wait_until("WAIT", || call_count(&pair.primary, "wait") > before);
         pair.primary.kill();
         let results = results.join().unwrap().into_iter();

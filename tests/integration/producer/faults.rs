@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
     health::{Rule, Status},
-    producer::Record,
+    producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
@@ -258,9 +258,10 @@ fn health_is_degraded_while_delayed_messages_are_rejected() {
         // Several, so that one is still waiting when the fault starts on a slow machine.
         for seconds in [10, 3, 1] {
             publisher
-                .message("T", "x")
-                .deliver_after(Duration::from_secs(seconds))
-                .publish()
+                .schedule(
+                    &Record::new("T", "x"),
+                    DeliveryTime::After(Duration::from_secs(seconds)),
+                )
                 .unwrap();
         }
         run(&server, fault);

@@ -7,12 +7,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
-use streamlane::{
-    message::Scratch,
-    producer::{MessageType, WithType},
-    testing::PrivateServer,
-    *,
-};
+use streamlane::{message::Scratch, testing::PrivateServer, *};
 
 use crate::support::*;
 
@@ -60,11 +55,11 @@ fn value_is_published_with_default_or_overridden_type() {
     let runtime = format!("Order{}", "Noted");
     publisher.publish_json("k", &placed(1)).unwrap();
     publisher
-        .publish_json("k", &WithType("Renamed", &placed(2)))
+        .send(&Record::json("Renamed", &placed(2)).unwrap().key("k"))
         .unwrap();
     dedicated.publish_json(b"k", &&placed(1)).unwrap();
     dedicated
-        .publish_json("", &WithType(&runtime, "text"))
+        .send(&Record::json(&runtime, "text").unwrap().key(""))
         .unwrap();
     let want = [
         ("OrderPlaced", ONE),
@@ -96,8 +91,8 @@ fn encoded_json_can_be_published_with_headers() {
     for id in [1, 2] {
         let value = placed(id);
         let body = scratch.encode_json(&value).unwrap();
-        let message = publisher.message(Placed::MESSAGE_TYPE, body).key("k");
-        message.header("source", "web").publish().unwrap();
+        let message = Record::new(Placed::MESSAGE_TYPE, body).key("k");
+        publisher.send(&message.header("source", "web")).unwrap();
     }
     let want = pairs(&[("OrderPlaced", ONE), ("OrderPlaced", TWO)]);
     assert_eq!(messages(&server, "options"), want);
@@ -124,11 +119,7 @@ impl Serialize for SerializeAction<'_> {
                     SerializeAction::Fail => return Err(S::Error::custom("not this one")),
                     SerializeAction::Panic => panic!("a bug in a serializer"),
                     SerializeAction::Publish(publisher) => {
-                        let within = [("k", WithType("Within", "batched"))];
-                        publisher
-                            .publish_json("k", &WithType("Within", "single"))
-                            .unwrap();
-                        assert!(publisher.publish_json_batch(&within)[0].is_ok());
+                        publisher.publish_json("k", &placed(1)).unwrap();
                     }
                 }
                 serializer.serialize_str("done")
@@ -150,17 +141,15 @@ impl MessageType for SerializeAction<'_> {
 
 const DONE: (&str, &str) = ("Done", r#"["before","done","after"]"#);
 
-/// Publishes `value` singly and in a batch, through a shared and a dedicated publisher.
+/// Publishes `value` through a shared and a dedicated publisher.
 fn publish_with_each_api(
     publisher: &Publisher,
     value: SerializeAction<'_>,
 ) -> Vec<Result<StreamId>> {
-    let mut dedicated = publisher.dedicated();
-    let mut results = vec![publisher.publish_json("k", &value)];
-    results.extend(publisher.publish_json_batch(&[("k", value)]));
-    results.push(dedicated.publish_json("k", &value));
-    dedicated.publish_json_batch_into(&[("k", &value)], &mut results);
-    results
+    vec![
+        publisher.publish_json("k", &value),
+        publisher.dedicated().publish_json("k", &value),
+    ]
 }
 
 #[test]
@@ -183,60 +172,13 @@ fn serialization_error_sends_nothing() {
             assert!(error_text.contains(part), "{part}: {error_text}");
         }
     }
-    assert_eq!(streams.publish_stats()[0].refused, 5);
+    assert_eq!(streams.publish_stats()[0].refused, 3);
     let keys = server.command(&["KEYS", "*"]).unwrap();
     assert!(keys.items().is_empty(), "the topic must not be created");
     let mut scratch = Scratch::default();
     let e = scratch.encode_json(&SerializeAction::Fail).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
     assert_eq!(scratch.encode_json("next").unwrap(), br#""next""#);
-}
-
-#[test]
-fn serialization_error_does_not_fail_its_batch() {
-    let server = server();
-    let streams = open(&server.url(), "batches", 1);
-    let publisher = streams.publisher("batches").unwrap();
-    let values = [
-        ("k", SerializeAction::Fail),
-        ("k", SerializeAction::Nothing),
-        ("", SerializeAction::Fail),
-        ("k", SerializeAction::Nothing),
-        ("k", SerializeAction::Fail),
-    ];
-    let refused = |results: &[Result<StreamId>]| {
-        let kinds = results.iter().map(|r| r.as_ref().err().map(Error::kind));
-        kinds.collect::<Vec<_>>()
-    };
-    let no = Some(ErrorKind::Argument);
-    let want = [no, None, no, None, no];
-    assert_eq!(refused(&publisher.publish_json_batch(&values)), want);
-    let mut dedicated = publisher.dedicated();
-    let mut results = vec![Ok(StreamId::new(7, 7))];
-    dedicated.publish_json_batch_into(&values, &mut results);
-    assert_eq!(results[0].as_ref().unwrap(), &StreamId::new(7, 7));
-    assert_eq!(refused(&results[1..]), want);
-    assert!(results[2].as_ref().unwrap() < results[4].as_ref().unwrap());
-    assert_eq!(messages(&server, "batches"), pairs(&[DONE; 4]));
-
-    // Per-message types and keys.
-    let values = [
-        ("a", WithType("A", &placed(1))),
-        ("b", WithType("B", &placed(2))),
-    ];
-    assert!(
-        publisher
-            .publish_json_batch(&values)
-            .iter()
-            .all(Result::is_ok)
-    );
-    let (a, b) = (("A", ONE), ("B", TWO));
-    assert_eq!(messages(&server, "batches")[4..], pairs(&[a, b]));
-    assert!(
-        publisher
-            .publish_json_batch::<&str, SerializeAction<'_>>(&[])
-            .is_empty()
-    );
 }
 
 #[test]
@@ -249,12 +191,6 @@ fn publisher_survives_serializer_panic() {
             s.spawn(|| {
                 for _ in 0..20 {
                     let panics = || publish_with_each_api(&publisher, SerializeAction::Panic);
-                    catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
-                    let batch = [
-                        ("k", SerializeAction::Nothing),
-                        ("k", SerializeAction::Panic),
-                    ];
-                    let panics = || publisher.publish_json_batch(&batch);
                     catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
                     publisher
                         .publish_json("k", &SerializeAction::Nothing)
@@ -274,10 +210,8 @@ fn serializer_can_publish_reentrantly() {
     for result in publish_with_each_api(&publisher, SerializeAction::Publish(&publisher)) {
         result.unwrap();
     }
-    let (single, batched) = (("Within", r#""single""#), ("Within", r#""batched""#));
-    let one = [single, batched, DONE];
-    assert_eq!(messages(&server, "nested"), pairs(&one.repeat(4)));
-    assert_eq!(stream_len(&server, "nested", 0), 12);
+    let expected = [("OrderPlaced", ONE), DONE].repeat(2);
+    assert_eq!(messages(&server, "nested"), pairs(&expected));
 }
 
 #[test]
@@ -297,7 +231,7 @@ fn enqueue_json_rejects_unserializable_values() {
     catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
     publisher.enqueue_json("k", &placed(1)).unwrap();
     publisher
-        .enqueue_json("k", &WithType("Renamed", &placed(2)))
+        .enqueue(&Record::json("Renamed", &placed(2)).unwrap().key("k"))
         .unwrap();
     let flushed = publisher.flush(WAIT_TIMEOUT);
     assert!(flushed.is_clean(), "{flushed:?}");

@@ -4,7 +4,7 @@ use std::{mem, thread};
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    producer::Record,
+    producer::DeliveryTime,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -27,7 +27,7 @@ fn publishers(streams: &Streams, count: u32) -> Vec<Publisher> {
 fn publish_both_ways(publisher: &Publisher) {
     publisher.publish("k", "T", "single").unwrap();
     let batch = [Record::new("T", "batch").key("k")];
-    publisher.publish_batch(&batch).remove(0).unwrap();
+    publisher.send_batch(&batch).remove(0).unwrap();
 }
 
 fn refreshing(url: &str) -> Settings {
@@ -119,16 +119,16 @@ fn idle_topics_follow_changes_by_other_clients() {
         .unwrap();
     let before = stream_len(&server, "t2", 0);
     exited
-        .message("T", "late")
-        .partition(0)
-        .deliver_after(ms(2100))
-        .publish()
+        .schedule(
+            &Record::new("T", "late").partition(0),
+            DeliveryTime::After(ms(2100)),
+        )
         .unwrap();
     drop(exited);
     wait_for_refreshes(&server, 20 + apis as u64);
 
-    all[0].message("T", "b").partition(2).publish().unwrap();
-    all[1].message("T", "b").partition(0).publish().unwrap();
+    all[0].send(&Record::new("T", "b").partition(2)).unwrap();
+    all[1].send(&Record::new("T", "b").partition(0)).unwrap();
     assert_eq!(stream_len(&server, "t1", 0), 10_901);
     for (topic, name, send) in &long {
         send(message).unwrap();
@@ -152,7 +152,9 @@ fn waiting_and_rejected_topics_do_not_affect_others() {
             stream_len(&server, "durable", 0) == 1
         });
         set_wrong_type(&server, &stream_key("t0", 0));
-        let e = all[0].message("T", "b").partition(0).publish().unwrap_err();
+        let e = all[0]
+            .send(&Record::new("T", "b").partition(0))
+            .unwrap_err();
         assert_eq!(e.key(), Some(&*stream_key("t0", 0)));
         publish_both_ways(&all[1]);
         assert!(!waiting.is_finished());
@@ -173,7 +175,7 @@ fn pool_grows_for_concurrent_batches_and_shrinks_afterwards() {
         for publisher in &all {
             s.spawn(|| {
                 publisher
-                    .publish_batch(&[Record::new("T", "b")])
+                    .send_batch(&[Record::new("T", "b")])
                     .remove(0)
                     .unwrap()
             });
@@ -256,7 +258,7 @@ fn batches_trim_with_few_commands_including_the_first_and_last() {
             }
         } else {
             batch.push(Record::new("T", "invalid").partition(0).dedupe("", SECOND));
-            let results = streams.publisher(topic).unwrap().publish_batch(&batch);
+            let results = streams.publisher(topic).unwrap().send_batch(&batch);
             assert_eq!(results.iter().position(Result::is_err), Some(90));
         }
         let commands = monitor.commands(&server, &["XADD"]);

@@ -8,9 +8,11 @@ use serde::{
 };
 use serde_json::{Value, json};
 use streamlane::{
+    Record,
     handler::Codec,
+    handler::typed_owned,
     message::{MessagePack, Scratch},
-    producer::{Encode, WithType},
+    producer::Encode,
 };
 
 use crate::support::*;
@@ -144,15 +146,17 @@ fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
     let values = [1, 100_000, 2, 2000].map(|n| json!({ "text": "x".repeat(n) }));
-    let batch = values.each_ref().map(|value| ("k", WithType("T", value)));
-    let results = streams
-        .publisher("t")
-        .unwrap()
-        .publish_batch_with(&CODEC, &batch);
+    let mut scratch = Scratch::default();
+    let bodies = scratch.encode_batch(&CODEC, &values).unwrap();
+    let batch: Vec<_> = bodies.map(|body| Record::new("T", body).key("k")).collect();
+    let results = streams.publisher("t").unwrap().send_batch(&batch);
     assert!(results.iter().all(Result::is_ok));
     let (sender, received) = mpsc::channel();
-    let consumer = worker(&streams, "t").codec_handler(CODEC, move |value: Value, m| {
-        Ok(sender.send((value, m.body()[0] == 0x92))?)
+    let consumer = worker(&streams, "t").messages(move |_| {
+        let sender = sender.clone();
+        typed_owned(CODEC, move |value: Value, m| {
+            Ok(sender.send((value, m.body()[0] == 0x92))?)
+        })
     });
     consumer
         .start()

@@ -6,7 +6,6 @@ use std::{
 };
 
 use streamlane::{
-    producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -30,7 +29,7 @@ fn batch_reconnects_after_readonly() {
     let stub = xadd_stub(|_| StubResponse::Reply(Reply::Error("READONLY You can't write".into())));
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     for round in 1..=2 {
-        for result in publisher.publish_batch(&vec![Record::new("T", "B"); 3]) {
+        for result in publisher.send_batch(&vec![Record::new("T", "B"); 3]) {
             let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
             assert_eq!(e.server_error_kind(), Some(ServerErrorKind::ReadOnly));
         }
@@ -82,7 +81,7 @@ fn disconnect_before_write_reports_not_applied() {
     );
     assert!(e.is_retryable(), "{e}");
     assert!(start.elapsed() < Duration::from_secs(1) + MARGIN);
-    for result in publisher.publish_batch(&vec![Record::new("T", "down"); 2]) {
+    for result in publisher.send_batch(&vec![Record::new("T", "down"); 2]) {
         assert_eq!(result.unwrap_err().outcome(), Outcome::NotApplied);
     }
     assert_eq!(stream_len(&server, "orders", 0), 1);
@@ -224,19 +223,19 @@ fn oom_rejection_keeps_connection_open() {
     publisher
         .publish("k", "T", "a failure to make the topic is not remembered")
         .unwrap();
-    for result in publisher.publish_batch(&[Record::new("T", "batches have another connection")]) {
+    for result in publisher.send_batch(&[Record::new("T", "batches have another connection")]) {
         result.unwrap();
     }
     let writers = xadd_clients(&server);
     assert_eq!(writers.len(), 2);
     memory("1");
     out_of_memory(publisher.publish("k", "T", "B"));
-    for result in publisher.publish_batch(&vec![Record::new("T", "B"); 3]) {
-        out_of_memory(result);
+    for result in publisher.send_batch(&vec![Record::new("T", "B"); 3]) {
+        out_of_memory(result.map(StreamId::from));
     }
     memory("0");
     publisher.publish("k", "T", "B").unwrap();
-    for result in publisher.publish_batch(&[Record::new("T", "B")]) {
+    for result in publisher.send_batch(&[Record::new("T", "B")]) {
         result.unwrap();
     }
     assert_eq!(xadd_clients(&server), writers);
@@ -322,11 +321,11 @@ fn publish_with_unknown_outcome_is_not_resent() {
     assert_eq!(stream_len(&server, "no-resend", 0), 3);
     // Resending is safe with a dedupe ID.
     let again = || {
-        publisher
-            .message("T", "3")
-            .key("k")
-            .dedupe("id", Duration::from_mins(1))
-            .publish()
+        publisher.send(
+            &Record::new("T", "3")
+                .key("k")
+                .dedupe("id", Duration::from_mins(1)),
+        )
     };
     assert!(!again().unwrap().repeated);
     relay.fault(Direction::Replies, Fault::Swallow);

@@ -1,10 +1,8 @@
 //! Partitioner selection and compatibility between publishers.
 
 use streamlane::{
-    config::TopicSettings,
-    idempotency::SourcePosition,
-    producer::{Partitioner, Record},
-    *,
+    config::TopicSettings, idempotency::SourcePosition, producer::DeliveryTime,
+    producer::Partitioner, *,
 };
 
 use crate::support::*;
@@ -30,7 +28,7 @@ fn mismatched_partitioner_is_rejected() {
     let murmur = open_with_partitioner(&server.url(), "orders", "murmur2")
         .publisher("orders")
         .unwrap();
-    let sent = murmur.message("T", "B").key("k").partition(3).publish();
+    let sent = murmur.send(&Record::new("T", "B").key("k").partition(3));
     sent.unwrap();
     assert_eq!(record("orders"), "murmur2");
 
@@ -46,9 +44,9 @@ fn mismatched_partitioner_is_rejected() {
             .publisher(topic)
             .unwrap();
         for result in [
-            publisher.publish("", "T", "B"),
-            publisher.message("T", "B").partition(0).publish(),
-            publisher.publish_batch(&[Record::new("T", "B")]).remove(0),
+            publisher.send(&Record::new("T", "B")),
+            publisher.send(&Record::new("T", "B").partition(0)),
+            publisher.send_batch(&[Record::new("T", "B")]).remove(0),
         ] {
             let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
             let text = e.to_string();
@@ -94,9 +92,9 @@ fn unknown_partitioner_requires_explicit_partition() {
         Record::new("T", "B").key("k"),
         Record::new("T", "B").key("k").partition(2),
     ];
-    let mut results = publisher.publish_batch(&batch);
+    let mut results = publisher.send_batch(&batch);
     results.pop().unwrap().unwrap();
-    for refused in [results.remove(0), publisher.publish("k", "T", "B")] {
+    for refused in [results.remove(0), publisher.send(&batch[0])] {
         let e = assert_publish_fails(refused, ErrorKind::Argument, Outcome::NotApplied);
         let text = e.to_string();
         assert!(
@@ -183,8 +181,9 @@ fn custom_partitioner_routes_every_api_and_excludes_other_names() {
     let publisher = streams.publisher("orders").unwrap();
     for (p, key) in (0..).zip(keys) {
         assert_eq!(stored_bodies(&server, "orders", p), vec![key; apis.len()]);
-        let delayed = publisher.message("T", "B").key(key).deliver_after(HOUR);
-        assert_eq!(delayed.publish().unwrap().partition(), p);
+        let delayed =
+            publisher.schedule(&Record::new("T", "B").key(key), DeliveryTime::After(HOUR));
+        assert_eq!(delayed.unwrap().partition(), p);
     }
 }
 
@@ -197,9 +196,9 @@ fn keyless_messages_are_spread_by_every_batching_api() {
     let batch = vec![Record::new("T", "B"); 320];
 
     let publisher = streams.publisher("jobs").unwrap();
-    drop(publisher.publish_batch(&batch));
+    drop(publisher.send_batch(&batch));
     assert_lengths(80);
-    drop(publisher.dedicated().publish_batch(&batch));
+    drop(publisher.dedicated().send_batch(&batch));
     assert_lengths(160);
 
     let buffered = streams.buffered("jobs").unwrap();
@@ -220,7 +219,7 @@ fn keyless_messages_are_spread_by_every_batching_api() {
     let outbox = streams.outbox("jobs").unwrap();
     let mut transaction = outbox.transaction();
     for _ in 0..320 {
-        transaction = transaction.publish(Record::new("T", "B"));
+        transaction = transaction.send(&Record::new("T", "B"));
     }
     assert!(transaction.commit().unwrap().committed().is_some());
     assert_lengths(400);

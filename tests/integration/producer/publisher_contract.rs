@@ -12,7 +12,6 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    producer::Record,
     testing::{Direction, Fault, Relay},
     trace::Traceparent,
     *,
@@ -133,13 +132,10 @@ fn debug_output_omits_body_and_key() {
     let streams = open(&server.url(), "orders", 1);
     let m = Record::new("T", "payload").key("person");
     let outbox = streams.outbox("orders").unwrap();
-    let publisher = streams.publisher("orders").unwrap();
-    let draft = publisher.message("T", "payload").key("person");
     for shown in [
         format!("{m:?}"),
-        format!("{:?}", outbox.transaction().publish(m.clone())),
-        format!("{draft:?}"),
-        format!("{:?}", draft.dedupe("person", DAY)),
+        format!("{:?}", outbox.transaction().send(&m)),
+        format!("{:?}", m.dedupe("person", DAY)),
     ] {
         let bytes = format!("{:?}", b"payload");
         let leaked = [&bytes[1..8], "payload", "person"].map(|t| shown.contains(t));
@@ -163,7 +159,7 @@ fn oversized_message_does_not_fail_its_batch() {
     let messages: Vec<_> = (0..30)
         .map(|n| Record::new("T", body(n)).key("k"))
         .collect();
-    for (n, result) in publisher.publish_batch(&messages).iter().enumerate() {
+    for (n, result) in publisher.send_batch(&messages).iter().enumerate() {
         match result {
             Ok(_) => assert_ne!(n % 10, 5),
             Err(e) => assert_eq!((n % 10, e.outcome()), (5, Outcome::NotApplied), "{n}: {e}"),
@@ -194,14 +190,14 @@ fn panicking_trace_hook_leaves_no_placeholder_results() {
     let first = messages[0].clone().traceparent("of its own");
     let messages = [first, messages[1].clone()];
     let publisher = streams.publisher("orders").unwrap();
-    let mut results: Vec<Result<StreamId>> = Vec::new();
-    let mut publish = || publisher.publish_batch_into(&messages, &mut results);
+    let mut results = Vec::new();
+    let mut publish = || publisher.send_batch_into(&messages, &mut results);
     catch_unwind(AssertUnwindSafe(&mut publish)).unwrap_err();
     panics.store(false, Relaxed);
     publish();
     let all: Vec<_> = results
         .into_iter()
-        .map(|r| r.unwrap().to_string())
+        .map(|r| r.unwrap().id.to_string())
         .collect();
     let there: Vec<_> = entries(&server, "orders", 0)
         .into_iter()
@@ -216,14 +212,14 @@ fn timeout_waiting_for_connection_is_counted() {
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", Duration::from_millis(300));
     let publisher = streams.publisher("orders").unwrap();
-    let once = || publisher.message("T", "b").dedupe("1", DAY).publish();
+    let once = || publisher.send(&Record::new("T", "b").dedupe("1", DAY));
     once().unwrap();
     relay.fault(Direction::Replies, Fault::BlackHole);
     thread::scope(|s| {
         let first = s.spawn(once);
         // Times out either before or after acquiring the connection.
         let batch = [Record::new("T", "b"), Record::new("T", "c")];
-        let results = publisher.publish_batch(&batch);
+        let results = publisher.send_batch(&batch);
         assert!(results.iter().all(Result::is_err));
         assert!(first.join().unwrap().is_err() || once().is_err());
     });

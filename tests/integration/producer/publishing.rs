@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, thread, time::Duration};
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    producer::Record,
     testing::Reply,
     *,
 };
@@ -33,13 +32,15 @@ fn all_message_fields_round_trip() {
     let publisher = streams.publisher("orders").unwrap();
     let body = "naïve\0日本";
     let id = publisher
-        .message("OrderPlaced", body)
-        .key("order-1")
-        .correlation_id("c-1")
-        .traceparent("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")
-        .header("source", "web")
-        .publish()
-        .unwrap();
+        .send(
+            &Record::new("OrderPlaced", body)
+                .key("order-1")
+                .correlation_id("c-1")
+                .traceparent("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")
+                .header("source", "web"),
+        )
+        .unwrap()
+        .id;
     let seen = Seen::default();
     let handler_seen = seen.clone();
     let handle = move |m: &Message<'_>| -> HandlerResult {
@@ -75,22 +76,19 @@ fn explicit_partition_overrides_key() {
     let publisher = streams.publisher("orders").unwrap();
     for p in 0..8 {
         publisher
-            .message("T", "B")
-            .key("same")
-            .partition(p)
-            .publish()
+            .send(&Record::new("T", "B").key("same").partition(p))
             .unwrap();
         let all = entries(&server, "orders", p);
         assert_eq!(all.len(), 1, "partition {p}");
         assert_eq!(all[0].1, ["b", "B", "t", "T", "k", "same"]);
     }
-    let beyond = publisher.message("T", "B").partition(8).publish();
+    let beyond = publisher.send(&Record::new("T", "B").partition(8));
     assert_publish_fails(beyond, ErrorKind::Argument, Outcome::NotApplied);
     let batch = [
         Record::new("T", "B").partition(99),
         Record::new("T", "B").partition(0),
     ];
-    let mut results = publisher.publish_batch(&batch);
+    let mut results = publisher.send_batch(&batch);
     assert!(results.pop().unwrap().is_ok());
     let e = assert_publish_fails(
         results.pop().unwrap(),
@@ -111,27 +109,35 @@ fn invalid_message_is_rejected_before_sending() {
         .unwrap()
         .publisher("orders")
         .unwrap();
-    let draft = || publisher.message("T", "B");
+    let draft = || Record::new("T", "B");
     let e = assert_publish_fails(
-        draft().partition(4).publish(),
+        publisher.send(&draft().partition(4)),
         ErrorKind::Argument,
         Outcome::NotApplied,
     );
     assert!(e.to_string().contains("out of range"), "{e}");
     let names: Vec<_> = (0..65).map(|n| n.to_string()).collect();
     let many = names.iter().fold(draft(), |d, n| d.header(n, ""));
-    let e = assert_publish_fails(many.publish(), ErrorKind::Argument, Outcome::NotApplied);
+    let e = assert_publish_fails(
+        publisher.send(&many),
+        ErrorKind::Argument,
+        Outcome::NotApplied,
+    );
     assert!(e.to_string().contains("64"), "{e}");
     let value = "v".repeat(8192);
-    let long = draft().header("x", &value).publish();
+    let long = publisher.send(&draft().header("x", &value));
     let e = assert_publish_fails(long, ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("8192"), "{e}");
     let large = "x".repeat(10_000);
     for too_large in [
         publisher.publish("", "", large.clone() + "x"),
         publisher.publish(&large, "T", ""),
-        draft().correlation_id(&large).publish(),
-        draft().traceparent(&large).publish(),
+        publisher
+            .send(&draft().correlation_id(&large))
+            .map(StreamId::from),
+        publisher
+            .send(&draft().traceparent(&large))
+            .map(StreamId::from),
     ] {
         let e = assert_publish_fails(too_large, ErrorKind::TooLarge, Outcome::NotApplied);
         assert!(
@@ -160,11 +166,9 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     let publisher = Streams::open(settings).unwrap().publisher("t1").unwrap();
     for n in 0..3 {
         let (body, key) = (format!("body-{n}"), format!("key-{n}"));
-        let draft = publisher.message("T", &body).key(&key).correlation_id("c1");
-        draft
-            .header("source", "web")
-            .header("k", "v")
-            .publish()
+        let draft = Record::new("T", &body).key(&key).correlation_id("c1");
+        publisher
+            .send(&draft.header("source", "web").header("k", "v"))
             .unwrap();
     }
     // The delay scheduler polls in the background.
@@ -272,12 +276,11 @@ fn xadd_uses_configured_trim_mode() {
             .unwrap()
             .publisher("orders")
             .unwrap();
-        let draft = publisher
-            .message("OrderPlaced", "{}")
+        let draft = Record::new("OrderPlaced", "{}")
             .key("order-1")
             .correlation_id("c1");
         assert_eq!(
-            draft.header("source", "web").publish().unwrap(),
+            publisher.send(&draft.header("source", "web")).unwrap().id,
             StreamId::new(1, 0)
         );
         publisher.publish("", "", "").unwrap();
@@ -305,10 +308,10 @@ fn each_message_of_a_batch_has_its_own_result() {
         .unwrap();
     let large = "x".repeat(101);
     let bodies = ["a", "b", &large, "c", "d", "e"];
-    let results = publisher.publish_batch(&bodies.map(|b| Record::new("T", b)));
+    let results = publisher.send_batch(&bodies.map(|b| Record::new("T", b)));
     assert_eq!(results.len(), 6);
     for (result, id) in [(&results[0], 1), (&results[1], 2), (&results[3], 3)] {
-        assert_eq!(*result.as_ref().unwrap(), StreamId::new(id, 0));
+        assert_eq!(result.as_ref().unwrap().id, StreamId::new(id, 0));
     }
     let mut results = results.into_iter();
     assert_publish_fails(
@@ -323,7 +326,7 @@ fn each_message_of_a_batch_has_its_own_result() {
         assert_eq!(e.endpoint(), Some(&*stub.addr().to_string()));
     }
     assert_eq!(stub.count("XADD"), 5);
-    let after = publisher.publish_batch(&[Record::new("T", "after")]);
+    let after = publisher.send_batch(&[Record::new("T", "after")]);
     assert!(after.iter().all(Result::is_ok));
     assert_eq!(
         xadd_connections(&stub).len(),
@@ -331,7 +334,7 @@ fn each_message_of_a_batch_has_its_own_result() {
         "the connection is reused after an error reply"
     );
     let sent_before = commands(&stub);
-    assert!(publisher.publish_batch(&[]).is_empty());
+    assert!(publisher.send_batch(&[]).is_empty());
     assert_eq!(commands(&stub), sent_before, "an empty batch sends nothing");
 }
 
@@ -341,7 +344,7 @@ fn large_batch_has_one_chunk_in_flight() {
     let streams = open_with_timeout(&stub.url(), "orders", Duration::from_secs(1));
     let publisher = streams.publisher("orders").unwrap();
     let many = vec![Record::new("T", "B"); 2000];
-    let results = publisher.publish_batch(&many);
+    let results = publisher.send_batch(&many);
     assert_eq!(results.len(), 2000);
     let unknown = results.iter().take_while(|r| {
         r.as_ref()
@@ -369,9 +372,9 @@ fn large_batch_is_stored_in_order() {
         .map(|b| Record::new("T", b).key("k"))
         .collect();
     let ids: Vec<_> = publisher
-        .publish_batch(&batch)
+        .send_batch(&batch)
         .into_iter()
-        .map(Result::unwrap)
+        .map(|ack| ack.unwrap().id)
         .collect();
     let stored = entries(&server, "many", 0);
     assert_eq!(stored.len(), 3000);

@@ -16,7 +16,6 @@ use std::{
 
 use serde::{Serialize, Serializer};
 use streamlane::{
-    producer::{MessageType, Record},
     testing::{Aof, Direction, Fault, PrivateServer, Relay},
     *,
 };
@@ -377,8 +376,8 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     let (go, within) = (Arc::new(Barrier::new(2)), publisher.clone());
     let barrier = Arc::clone(&go);
     let hook = move || {
-        let message = within.message("T", "from the hook");
-        message.traceparent("").publish().unwrap();
+        let message = Record::new("T", "from the hook");
+        within.send(&message.traceparent("")).unwrap();
         if thread::current().name() == Some("dawdler") {
             barrier.wait(); // The writer is now held.
             barrier.wait();
@@ -387,12 +386,7 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     };
     streams.trace_with(hook).unwrap();
     publisher.publish("k", "T", "first").unwrap();
-    let once = |id: &str| {
-        publisher
-            .message("T", "once")
-            .dedupe(id, WAIT_TIMEOUT)
-            .publish()
-    };
+    let once = |id: &str| publisher.send(&Record::new("T", "once").dedupe(id, WAIT_TIMEOUT));
     thread::scope(|scope| {
         let slow_caller = thread::Builder::new().name("dawdler".to_owned());
         let slow_caller = slow_caller.spawn_scoped(scope, || once("a")).unwrap();
@@ -401,7 +395,7 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
         let id = once("b").map(|p| p.id);
         let e = assert_publish_fails(id, ErrorKind::Timeout, Outcome::NotApplied);
         assert!(e.to_string().contains("other callers"), "{e}");
-        for result in publisher.publish_batch(&[Record::new("T", "x"), Record::new("T", "y")]) {
+        for result in publisher.send_batch(&[Record::new("T", "x"), Record::new("T", "y")]) {
             assert_publish_fails(result, ErrorKind::Timeout, Outcome::NotApplied);
         }
         go.wait();

@@ -5,7 +5,6 @@ use std::{thread, time::Duration};
 use streamlane::{
     config::{AckDelete, Delivery, TopicSettings, Trim},
     metrics::TrimReason,
-    producer::Record,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -394,7 +393,7 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
                 let all: Vec<_> = (0..500)
                     .map(|_| Record::new("T", &body[..]).key("k"))
                     .collect();
-                for stored in publisher.publish_batch(&all) {
+                for stored in publisher.send_batch(&all) {
                     stored.unwrap();
                 }
                 let len = stream_len(&server, &topic, 0).cast_unsigned();
@@ -442,7 +441,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
     // Trim the first entry while its handler is still running.
     let all: Vec<_> = (0..500).map(|_| Record::new("T", "x").key("k")).collect();
     for _ in 0..40 {
-        for stored in publisher.publish_batch(&all) {
+        for stored in publisher.send_batch(&all) {
             stored.unwrap();
         }
     }

@@ -6,7 +6,7 @@ use streamlane::{
     config::{Commit, StartFrom, TopicSettings, Trim, WhenFull},
     health::{Rule, Status},
     metrics::Value,
-    producer::Record,
+    producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
@@ -44,15 +44,18 @@ impl Fixture {
 
     fn publish(&self, partition: u32, body: &str) -> Result<StreamId> {
         self.publisher
-            .message("T", body)
-            .partition(partition)
-            .publish()
+            .send(&Record::new("T", body).partition(partition))
+            .map(StreamId::from)
     }
 
     /// Publishes one batch to partition 0.
-    fn publish_batch(&self, n: u64, body: &str) -> Result<Vec<StreamId>> {
+    fn send_batch(&self, n: u64, body: &str) -> Result<Vec<StreamId>> {
         let batch = vec![Record::new("T", body).partition(0); n as usize];
-        self.publisher.publish_batch(&batch).into_iter().collect()
+        self.publisher
+            .send_batch(&batch)
+            .into_iter()
+            .map(|ack| Ok(ack?.id))
+            .collect()
     }
 
     /// Publishes to partition 0 until it is full, and returns the stored IDs and the error.
@@ -133,7 +136,7 @@ fn only_processed_messages_are_trimmed() {
                 .max_len(50)
                 .trim(trim),
         );
-        let ids = f.publish_batch(1000, "x").unwrap();
+        let ids = f.send_batch(1000, "x").unwrap();
         let stream = stream_key(&f.topic, 0);
         // A RedisEvents consumer, and a group with a pending message.
         f.commit("foreign", ids[600]);
@@ -227,7 +230,7 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
         publish(to(1)).unwrap();
     }
     let mut dedicated = f.publisher.dedicated();
-    let published = dedicated.message("T", "x").partition(0).publish();
+    let published = dedicated.send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
     assert_eq!(f.len(), ids.len() as u64);
 
@@ -257,17 +260,17 @@ fn topic_without_consumers_recommends_dropping() {
     assert_eq!(alter.apply().unwrap_err().kind(), ErrorKind::Argument);
     alter.force().apply().unwrap();
     wait_until("the publisher follows", || f.publish(0, "x").is_ok());
-    f.publish_batch(1000, "x").unwrap();
+    f.send_batch(1000, "x").unwrap();
     assert!(f.len() <= 110);
 }
 
 #[test]
 fn any_room_admits_a_whole_batch_or_transaction() {
     let f = Fixture::new(limited());
-    f.publish_batch(LIMIT - 1, "x").unwrap();
-    let ids = f.publish_batch(2000, "x").unwrap();
+    f.send_batch(LIMIT - 1, "x").unwrap();
+    let ids = f.send_batch(2000, "x").unwrap();
     assert_eq!(
-        f.publish_batch(1, "x").unwrap_err().kind(),
+        f.send_batch(1, "x").unwrap_err().kind(),
         ErrorKind::TopicFull
     );
 
@@ -277,7 +280,7 @@ fn any_room_admits_a_whole_batch_or_transaction() {
         let publish = |_| Record::new("T", "x").partition(0);
         (0..500)
             .map(publish)
-            .fold(outbox.transaction(), outbox::Transaction::publish)
+            .fold(outbox.transaction(), |t, record| t.send(&record))
             .commit()
     };
     wait_until("room", || commit().is_ok());
@@ -295,10 +298,10 @@ fn processed_messages_do_not_count() {
             let f = Fixture::new(of_topic.max_len(100_000));
             f.commit(
                 "c",
-                *f.publish_batch(history, old_body).unwrap().last().unwrap(),
+                *f.send_batch(history, old_body).unwrap().last().unwrap(),
             );
             wait_until("room", || f.publish(0, body).is_ok());
-            let mut ids = f.publish_batch(expected / 2, body).unwrap();
+            let mut ids = f.send_batch(expected / 2, body).unwrap();
             ids.extend(f.fill(body).0);
             // The server rounds each allocation up.
             let range = expected * 2 / 3..=expected + 2;
@@ -328,7 +331,7 @@ fn size_limit_holds_for_mixed_sizes() {
             .partitions(1)
             .max_backlog_bytes(4 << 20),
     );
-    f.publish_batch(5000, "x").unwrap();
+    f.send_batch(5000, "x").unwrap();
     let stored = f.fill(&"x".repeat(100_000)).0.len();
     assert!((30..=44).contains(&stored), "{stored}");
 }
@@ -336,16 +339,16 @@ fn size_limit_holds_for_mixed_sizes() {
 #[test]
 fn small_messages_do_not_hide_earlier_large_ones() {
     let f = Fixture::new(limited().max_backlog(100_000).max_backlog_bytes(4 << 20));
-    f.commit("c", f.publish_batch(500, "x").unwrap()[499]);
+    f.commit("c", f.send_batch(500, "x").unwrap()[499]);
     let large = "x".repeat(100_000);
     let bodies = [vec![&*large; 50], vec!["x"; 200]].concat();
     let record = |body| Record::new("T", body).partition(0);
     let batch: Vec<_> = bodies.into_iter().map(record).collect();
-    assert!(f.publisher.publish_batch(&batch).iter().all(Result::is_ok));
+    assert!(f.publisher.send_batch(&batch).iter().all(Result::is_ok));
 
     let other = Streams::connect(f.server.url()).unwrap();
     let publisher = other.publisher(&f.topic).unwrap();
-    let published = publisher.message("T", "x").partition(0).publish();
+    let published = publisher.send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
 }
 
@@ -379,7 +382,7 @@ fn consumer_scan_completes_when_nothing_is_left_to_trim() {
     for delay in [SOON, 7 * SECOND] {
         thread::sleep(delay);
         let start = call_count(&f.server, "scan");
-        f.publish_batch(2, "x").unwrap();
+        f.send_batch(2, "x").unwrap();
         wait_until("a whole scan", || {
             call_count(&f.server, "scan") > start + 20
         });
@@ -420,10 +423,12 @@ fn buffered_messages_wait_in_order_while_other_partitions_continue() {
 #[test]
 fn due_messages_stay_scheduled_while_other_partitions_continue() {
     let f = Fixture::new(limited().max_backlog(300));
-    let ids = f.publish_batch(300, "x").unwrap();
+    let ids = f.send_batch(300, "x").unwrap();
     let schedule = |partition, body: &str| {
-        let message = f.publisher.message("T", body).partition(partition);
-        message.deliver_after(SOON).publish().unwrap();
+        let message = Record::new("T", body).partition(partition);
+        f.publisher
+            .schedule(&message, DeliveryTime::After(SOON))
+            .unwrap();
     };
     // More than one call of the script reads.
     for body in numbers(0..250) {
@@ -448,11 +453,13 @@ fn many_waiting_due_messages_do_not_starve_other_partitions() {
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_topic(&relay.url(), &topic, limited().max_backlog(1));
     let publisher = streams.publisher(&topic).unwrap();
-    let message = |partition| publisher.message("T", "x").partition(partition);
-    message(0).publish().unwrap();
-    wait_until("full", || message(0).publish().is_err());
+    let message = |partition| Record::new("T", "x").partition(partition);
+    publisher.send(&message(0)).unwrap();
+    wait_until("full", || publisher.send(&message(0)).is_err());
     for partition in [vec![0; 1200], vec![1]].concat() {
-        message(partition).deliver_after(HOUR).publish().unwrap();
+        publisher
+            .schedule(&message(partition), DeliveryTime::After(HOUR))
+            .unwrap();
     }
     // Skipping 1200 messages now takes longer than the interval at which they are checked again.
     relay.fault(Direction::Replies, Fault::Delay(SHORT));
@@ -483,7 +490,7 @@ in_modes!(handler_publishes_to_its_own_full_topic: ordered, ordered_batch, work_
 
 fn handler_publishes_to_its_own_full_topic(mode: Mode) {
     let f = Fixture::without_consumer(limited().partitions(1).max_backlog(5));
-    f.publish_batch(10, "first").unwrap();
+    f.send_batch(10, "first").unwrap();
     // Another client of the same process.
     let other = open_fast(&f.server.url(), &f.topic, TopicSettings::default());
     let (publisher, buffered) = (
@@ -564,7 +571,7 @@ fn recorded_choice_decides() {
 #[test]
 fn lowering_a_limit_deletes_only_processed_messages() {
     let f = Fixture::new(TopicSettings::default().partitions(1));
-    let ids = f.publish_batch(1000, "x").unwrap();
+    let ids = f.send_batch(1000, "x").unwrap();
     f.commit("c", ids[399]);
     let alter = f
         .streams
@@ -582,7 +589,7 @@ fn lowering_a_limit_deletes_only_processed_messages() {
 #[test]
 fn deleting_a_consumer_requires_force_if_it_would_lose_messages() {
     let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
-    let ids = f.publish_batch(100, "x").unwrap();
+    let ids = f.send_batch(100, "x").unwrap();
     let delete = f.streams.admin().delete_consumer(&f.topic, "c");
     f.commit("c", ids[49]);
     let e = delete.apply().unwrap_err().to_string();
@@ -605,7 +612,7 @@ fn health_and_metrics_warn_before_the_backlog_is_full() {
         });
         used
     };
-    let ids = f.publish_batch(79, "x").unwrap();
+    let ids = f.send_batch(79, "x").unwrap();
     wait_until("79%", || used() == Some(79.0));
     assert_eq!(f.streams.health().status, Status::Healthy);
 
@@ -627,7 +634,7 @@ fn health_and_metrics_warn_before_the_backlog_is_full() {
 #[test]
 fn trimming_frees_a_server_that_is_out_of_memory() {
     let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
-    let ids = f.publish_batch(2000, &"x".repeat(4096)).unwrap();
+    let ids = f.send_batch(2000, &"x".repeat(4096)).unwrap();
     run_command(&f.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
     assert_eq!(f.publish(0, "x").unwrap_err().server_code(), Some("OOM"));
     f.streams
@@ -652,7 +659,7 @@ fn spread_topic_limits_and_trims_each_partition() {
         of_topic.co_locate_partitions(false),
     );
     let publisher = streams.publisher("spread").unwrap();
-    let publish = |p| publisher.message("T", "x").partition(p).publish();
+    let publish = |p| publisher.send(&Record::new("T", "x").partition(p));
     let mut stored = 0;
     for partition in 0..6 {
         let accepted = (0..200).take_while(|_| publish(partition).is_ok()).count();

@@ -2,14 +2,13 @@
 
 use streamlane::{
     config::{ConsumerSettings, TopicSettings, WhenFull},
-    producer::Record,
     *,
 };
 
 use crate::support::{retention::*, *};
 
 fn send(publisher: &Publisher, count: usize) {
-    let results = publisher.publish_batch(&vec![Record::new("T", "x").partition(0); count]);
+    let results = publisher.send_batch(&vec![Record::new("T", "x").partition(0); count]);
     assert!(results.iter().all(Result::is_ok));
 }
 

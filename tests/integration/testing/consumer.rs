@@ -5,7 +5,6 @@ use std::time::Duration;
 use streamlane::{
     config::{ConsumerSettings, Delivery, OnError},
     consumer::ConsumerBuilder,
-    producer::Record,
     testing::{
         DeliveryReport,
         Disposition::{self, *},

@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use streamlane::{
     config::TopicSettings,
-    producer::{Enqueue, Partitioner, Publish, Record, WithType},
+    producer::DeliveryTime,
+    producer::{Enqueue, Partitioner, Publish},
     testing::{MemoryPublisher, TestMessage, error, server_error},
     *,
 };
@@ -29,19 +30,21 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
         publisher.publish("k".repeat(n), "T", "B").unwrap();
     }
     publisher
-        .publish_json("j", &WithType("J", &[1, 2]))
+        .send(&Record::json("J", &[1, 2]).unwrap().key("j"))
         .unwrap();
-    let message = || publisher.message("T", "B");
+    let message = || Record::new("T", "B");
     let full = message().partition(3).header("a", "b").correlation_id("c");
-    full.traceparent("p").max_attempts(2).publish().unwrap();
+    publisher
+        .send(&full.traceparent("p").max_attempts(2))
+        .unwrap();
 
     let once = |id| message().dedupe(id, DAY);
-    let [first, again] = ["now"; 2].map(|id| once(id).publish().unwrap());
+    let [first, again] = ["now"; 2].map(|id| publisher.send(&once(id)).unwrap());
     assert_eq!(
         (first.repeated, again.repeated, again.id),
         (false, true, first.id)
     );
-    let delayed = |id| once(id).deliver_after(HOUR).publish();
+    let delayed = |id| publisher.schedule(&once(id), DeliveryTime::After(HOUR));
     let [first, again] = ["later"; 2].map(|id| delayed(id).unwrap());
     assert_eq!((first.repeated(), again.repeated()), (false, true));
     let published = delayed("now").unwrap();
@@ -49,21 +52,22 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
     assert!(publisher.cancel(&again).unwrap() && !publisher.cancel(&first).unwrap());
 
     let (record, large) = (|| Record::new("T", "B").key("k"), [0; 1001]);
-    let mut results = publisher.publish_batch(&[Record::new("T", &large), record()]);
+    let mut results = publisher.send_batch(&[Record::new("T", &large), record()]);
     assert_publish_fails(results.remove(0), ErrorKind::TooLarge, Outcome::NotApplied);
     results.remove(0).unwrap();
     let larger = MemoryPublisher::new(5);
-    let foreign = larger
-        .message("T", "B")
-        .partition(4)
-        .deliver_after(HOUR)
-        .publish();
+    let foreign = larger.schedule(
+        &Record::new("T", "B").partition(4),
+        DeliveryTime::After(HOUR),
+    );
     for e in [
         publisher.cancel(&foreign.unwrap()).unwrap_err(),
-        message().partition(4).publish().unwrap_err(),
-        message().deliver_after(DAY * 4000).publish().unwrap_err(),
-        once(" ").publish().unwrap_err(),
-        once("later").publish().unwrap_err(),
+        publisher.send(&message().partition(4)).unwrap_err(),
+        publisher
+            .schedule(&message(), DeliveryTime::After(DAY * 4000))
+            .unwrap_err(),
+        publisher.send(&once(" ")).unwrap_err(),
+        publisher.send(&once("later")).unwrap_err(),
         buffered.enqueue(&Record::new("", "B")).unwrap_err(),
         buffered.enqueue(&record().dedupe("id", DAY)).unwrap_err(),
     ] {
@@ -71,7 +75,9 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
     }
 
     buffered.try_enqueue(&record()).unwrap();
-    buffered.enqueue_json("jj", &WithType("J", "text")).unwrap();
+    buffered
+        .enqueue(&Record::json("J", "text").unwrap().key("jj"))
+        .unwrap();
     assert_eq!(buffered.flush(WAIT_TIMEOUT).stored, 2);
 }
 
@@ -141,8 +147,8 @@ fn injected_failures_apply_once() {
 fn delayed_keyless_messages_are_spread_and_stored_by_due_time() {
     let publisher = MemoryPublisher::new(2);
     for (body, delay, partition) in [("c", DAY, 0), ("a", HOUR, 1), ("b", 2 * HOUR, 0)] {
-        let delayed = publisher.message("T", body).deliver_after(delay);
-        assert_eq!(delayed.publish().unwrap().partition(), partition);
+        let delayed = publisher.schedule(&Record::new("T", body), DeliveryTime::After(delay));
+        assert_eq!(delayed.unwrap().partition(), partition);
     }
     assert_eq!(
         (

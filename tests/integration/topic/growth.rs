@@ -12,7 +12,7 @@ use std::{
 
 use streamlane::{
     config::{Commit, StartFrom},
-    consumer::{ConsumerBuilder, HasHandler},
+    consumer::ConsumerBuilder,
     message::Text,
     testing::PrivateServer,
     *,
@@ -38,7 +38,7 @@ fn create_topic(server: &PrivateServer, topic: &str, partitions: u32) {
         .unwrap();
 }
 
-fn handling(builder: ConsumerBuilder, seen: &Handled) -> ConsumerBuilder<HasHandler> {
+fn handling(builder: ConsumerBuilder, seen: &Handled) -> ConsumerBuilder {
     let seen = seen.clone();
     builder.handler(move |m| {
         let text = |t: Text<'_>| t.to_string();
@@ -118,8 +118,8 @@ fn publishers_and_consumers_discover_new_partitions() {
     assert_eq!(seen.len(), sent + 2);
     // Explicit partitions are validated against the new count.
     let draft = streams.publisher("grows").unwrap();
-    draft.message("T", "").partition(5).publish().unwrap();
-    draft.message("T", "").partition(6).publish().unwrap_err();
+    draft.send(&Record::new("T", "").partition(5)).unwrap();
+    draft.send(&Record::new("T", "").partition(6)).unwrap_err();
 }
 
 /// There is no ordering between a key's old and new partition.
@@ -231,14 +231,14 @@ fn discovered_growth_is_shared_within_process() {
     let old = streams.publisher("grow-log").unwrap();
     old.publish("k", "T", "").unwrap();
     create_topic(&server, "grow-log", 4);
-    old.message("T", "").partition(3).publish().unwrap_err();
+    old.send(&Record::new("T", "").partition(3)).unwrap_err();
     assert_eq!(consumer.partitions().len(), 2);
     streams
         .publisher("grow-log")
         .unwrap()
         .publish("k", "T", "")
         .unwrap();
-    old.message("T", "").partition(3).publish().unwrap();
+    old.send(&Record::new("T", "").partition(3)).unwrap();
     wait_until("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 4
     });
@@ -296,7 +296,7 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
         wait_until("an error log", || log_count() > before);
         let all = server.command(&["HGETALL", meta]).unwrap().items().len();
         assert_eq!(all, 12, "damage {i}");
-        publisher.message("T", "").partition(2).publish().unwrap();
+        publisher.send(&Record::new("T", "").partition(2)).unwrap();
     }
     assert_eq!(
         server

@@ -9,7 +9,7 @@ use streamlane::{
     },
     config::{Delivery, TopicSettings, Trim, WhenFull},
     idempotency::SourcePosition,
-    producer::Record,
+    producer::DeliveryTime,
     testing::PrivateServer,
     *,
 };
@@ -94,16 +94,14 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
         let paths: [(&str, &mut dyn FnMut() -> bool); 10] = [
             ("single", &mut || publisher.publish("k", "T", "x").is_ok()),
             ("batch", &mut || {
-                publisher.publish_batch(&[message()])[0].is_ok()
+                publisher.send_batch(&[message()])[0].is_ok()
             }),
             ("dedicated", &mut || {
                 dedicated.publish("k", "T", "x").is_ok()
             }),
             ("dedupe", &mut || {
                 publisher
-                    .message("T", "x")
-                    .dedupe(&dedupe, HOUR)
-                    .publish()
+                    .send(&Record::new("T", "x").dedupe(&dedupe, HOUR))
                     .is_ok()
             }),
             ("claim check", &mut || {
@@ -111,14 +109,15 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
             }),
             ("delayed", &mut || {
                 publisher
-                    .message("T", "x")
-                    .deliver_after(Duration::from_millis(1))
-                    .publish()
+                    .schedule(
+                        &Record::new("T", "x"),
+                        DeliveryTime::After(Duration::from_millis(1)),
+                    )
                     .is_ok()
             }),
             ("buffered", &mut || buffered.enqueue(&message()).is_ok()),
             ("outbox", &mut || {
-                outbox.transaction().publish(message()).commit().is_ok()
+                outbox.transaction().send(&message()).commit().is_ok()
             }),
             ("state store", &mut || {
                 store.append_always("a", &[Record::new("T", "x")]).is_ok()
@@ -295,9 +294,7 @@ fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
     let streams = process(&server.url(), topic, exact(5));
     let publisher = streams.publisher(topic).unwrap();
     publisher
-        .message("T", "x")
-        .deliver_after(HOUR)
-        .publish()
+        .schedule(&Record::new("T", "x"), DeliveryTime::After(HOUR))
         .unwrap();
     streams.admin().alter(topic).max_len(500).apply().unwrap();
     append(&server, topic, 100);

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use streamlane::{
-    ErrorKind, Outcome, Settings, Streams,
+    ErrorKind, Outcome, Record, Settings, Streams,
     config::TopicSettings,
     health::Status,
     outbox::Command,
-    producer::Record,
     testing::{PrivateServer, eventually},
 };
 
@@ -182,7 +181,7 @@ fn cross_slot_settings_and_transactions_are_rejected() {
     let e = outbox
         .transaction()
         .command(elsewhere)
-        .publish(Record::new("T", "x"))
+        .send(&Record::new("T", "x"))
         .commit();
     assert_eq!(e.unwrap_err().kind(), ErrorKind::Argument);
 }

@@ -6,9 +6,9 @@ use std::{
 };
 
 use streamlane::{
-    Outcome, Settings, Streams,
+    Outcome, Record, Settings, Streams,
     outbox::Command,
-    producer::Record,
+    producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
 };
 
@@ -46,7 +46,7 @@ fn batch_publish_waits_for_slot_migration() {
     let batch = |ids: &[String]| {
         let message = |id| Record::new("T", id).key("k").dedupe(id, DAY);
         let messages: Vec<_> = ids.iter().map(message).collect();
-        let mut results = publisher.publish_batch(&messages).into_iter();
+        let mut results = publisher.send_batch(&messages).into_iter();
         results.try_for_each(|r| r.map(drop))
     };
     batch(&ids[..10]).unwrap();
@@ -246,8 +246,10 @@ fn delayed_messages_are_published_while_another_node_hangs() {
     let consumer = consumer.start().unwrap();
     let delay = |topic: &str, time| {
         let publisher = streams.publisher(topic).unwrap();
-        let draft = publisher.message("T", "later").key("k");
-        draft.deliver_after(time).publish().unwrap();
+        let draft = Record::new("T", "later").key("k");
+        publisher
+            .schedule(&draft, DeliveryTime::After(time))
+            .unwrap();
     };
     delay(hangs, Duration::from_secs(1));
     let node = cluster.owner(&format!("{{{hangs}}}")).unwrap();
@@ -286,7 +288,7 @@ fn lost_reply_on_cluster_reports_unknown() {
     let settings = settings(&relay.url(), "unsure", 1).publish_timeout(Duration::from_millis(800));
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("unsure").unwrap();
-    let batch = || publisher.publish_batch(&[Record::new("T", "batch")]);
+    let batch = || publisher.send_batch(&[Record::new("T", "batch")]);
     publisher.publish("k", "T", "first").unwrap();
     assert!(batch()[0].is_ok());
 

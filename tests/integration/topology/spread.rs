@@ -1,11 +1,11 @@
 //! Topics whose partitions are spread over the nodes of a cluster.
 
 use streamlane::{
-    ErrorKind, Message, Outcome, Settings, Streams,
+    ErrorKind, Message, Outcome, Record, Settings, Streams,
     admin::reset::ResetTo,
     config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
     health::Status,
-    producer::{Publish, Record},
+    producer::DeliveryTime,
     testing::{PrivateServer, eventually},
 };
 
@@ -99,7 +99,7 @@ fn every_publisher_works_across_nodes(
     let batch: Vec<_> = batch.collect();
     let ids = || {
         publisher
-            .publish_batch(&batch)
+            .send_batch(&batch)
             .into_iter()
             .map(Result::unwrap)
             .collect::<Vec<_>>()
@@ -119,12 +119,18 @@ fn every_publisher_works_across_nodes(
             .unwrap();
             expected.push(format!("{p} {body}"));
         }
-        let message = |body| publisher.message::<str, str>("T", body).partition(p);
-        message(&external).publish().unwrap();
-        message("delayed").deliver_after(SHORT).publish().unwrap();
+        let message = |body: &str| Record::new("T", body.to_owned()).partition(p);
+        publisher.send(&message(&external)).unwrap();
+        publisher
+            .schedule(&message("delayed"), DeliveryTime::After(SHORT))
+            .unwrap();
         assert!(
             publisher
-                .cancel(&message("never").deliver_after(DAY).publish().unwrap())
+                .cancel(
+                    &publisher
+                        .schedule(&message("never"), DeliveryTime::After(DAY))
+                        .unwrap()
+                )
                 .unwrap()
         );
         expected.extend(["deduped", "bad", "delayed"].map(|body| format!("{p} {body}")));
@@ -265,7 +271,7 @@ fn check_isolation(
     let publisher = streams.publisher("orders").unwrap();
     assert!(
         publisher
-            .publish_batch(&to_each_partition("before"))
+            .send_batch(&to_each_partition("before"))
             .iter()
             .all(Result::is_ok)
     );
@@ -274,7 +280,7 @@ fn check_isolation(
     fail(node);
 
     for is_known_down in [false, true] {
-        for (p, result) in (0..).zip(publisher.publish_batch(&to_each_partition("batch"))) {
+        for (p, result) in (0..).zip(publisher.send_batch(&to_each_partition("batch"))) {
             assert_eq!(result.is_ok(), up.contains(&p), "{p}: {result:?}");
             if let Err(e) = result {
                 assert!(
@@ -301,9 +307,11 @@ fn check_isolation(
             .enqueue(&Record::new("T", "during").partition(*p))
             .unwrap();
         buffered.enqueue(&Record::new("T", "during")).unwrap();
-        let message = || publisher.message("T", "during").partition(*p);
-        message().publish().unwrap();
-        message().deliver_after(SHORT).publish().unwrap();
+        let message = || Record::new("T", "during").partition(*p);
+        publisher.send(&message()).unwrap();
+        publisher
+            .schedule(&message(), DeliveryTime::After(SHORT))
+            .unwrap();
     }
     wait_for(&consumers, "during", 4 * up.len());
 
@@ -319,13 +327,11 @@ fn check_isolation(
     cluster.owner("orders").unwrap().kill();
     let message = Record::new("T", "x").partition(down[0]);
     publisher
-        .message("T", "x")
-        .partition(down[0])
-        .publish()
+        .send(&Record::new("T", "x").partition(down[0]))
         .unwrap();
     buffered.enqueue(&message).unwrap();
     buffered.flush(LONG).into_result().unwrap();
-    publisher.publish_batch(&[message]).remove(0).unwrap();
+    publisher.send_batch(&[message]).remove(0).unwrap();
 }
 
 #[test]
@@ -359,7 +365,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
         .handler(|_: &Message<'_>| Err("bad".into()))
         .start()
         .unwrap();
-    for result in publisher.publish_batch(&to_each_partition("x")) {
+    for result in publisher.send_batch(&to_each_partition("x")) {
         result.unwrap();
     }
     wait_for_dead_letters(&streams, "orders", 4);
@@ -371,7 +377,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
         .unwrap();
     cluster.nodes()[2 + primary].kill();
     for (result, p) in publisher
-        .publish_batch(&to_each_partition("x"))
+        .send_batch(&to_each_partition("x"))
         .into_iter()
         .zip(0..)
     {
@@ -387,7 +393,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
     // The retry of a duplicate writes to its node again, which must not end the wait for the other node.
     let duplicate = to(up[0]).dedupe("id", HOUR);
     publisher.send(&duplicate).unwrap();
-    let mut results = publisher.publish_batch(&[duplicate, to(down[0])]);
+    let mut results = publisher.send_batch(&[duplicate, to(down[0])]);
     assert_publish_fails(results.remove(1), ErrorKind::NotDurable, Outcome::Unknown);
     results.remove(0).unwrap();
 
@@ -519,9 +525,7 @@ fn failed_message_stays_pending_until_its_copy_is_replicated() {
     );
     lease_replica.pause().unwrap();
     publisher
-        .message("T", "x")
-        .partition(own[0])
-        .publish()
+        .send(&Record::new("T", "x").partition(own[0]))
         .unwrap();
     seen.wait_for(1);
     let is_acked = || pending_count(node, &stream("orders", own[0])) == 0;
@@ -552,7 +556,11 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
         builder.start().unwrap(),
         streams.publisher("orders").unwrap(),
     );
-    let publish = |body: &str, p| publisher.message("T", body).partition(p).publish().unwrap();
+    let publish = |body: &str, p| {
+        publisher
+            .send(&Record::new("T", body).partition(p))
+            .unwrap()
+    };
     publish("good", down[0]);
     publish("bad", down[0]);
     first.wait_for(1);

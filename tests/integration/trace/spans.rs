@@ -10,7 +10,7 @@ use std::{
 
 use streamlane::{
     config::PublisherSettings,
-    producer::Record,
+    producer::DeliveryTime,
     testing::PrivateServer,
     trace::{Span, SpanEnd, SpanHooks, Traceparent},
     *,
@@ -149,10 +149,9 @@ fn each_publish_has_one_span_with_result() {
     );
 
     // A dedupe publish with an explicit partition.
-    let once = publisher.message("Placed", "body").partition(1);
-    let once = once
-        .dedupe("id", Duration::from_hours(1))
-        .publish()
+    let once = Record::new("Placed", "body").partition(1);
+    let once = publisher
+        .send(&once.dedupe("id", Duration::from_hours(1)))
         .unwrap();
     let span = spans.take(NAME);
     assert_eq!(span.attribute("messaging.partition"), "1");
@@ -161,17 +160,17 @@ fn each_publish_has_one_span_with_result() {
         once.id.to_string()
     );
     let batch = ["a", "b", "c"].map(|body| Record::new(body, body).partition(0));
-    let results = publisher.publish_batch(&batch);
+    let results = publisher.send_batch(&batch);
     let span = spans.take(NAME);
     assert_eq!(span.attribute("messaging.batch.message_count"), "3");
     assert_eq!(span.attribute("messaging.message.type"), "a");
-    let last = results[2].as_ref().unwrap().to_string();
+    let last = results[2].as_ref().unwrap().id.to_string();
     assert_eq!(span.end_attribute("messaging.message_id"), last);
     let id = publisher.dedicated().publish("k", "T", "B").unwrap();
     let span = spans.take(NAME);
     assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
     let transaction = streams.outbox("spans-out").unwrap().transaction();
-    let commit = transaction.publish(Record::new("T", "B").partition(1));
+    let commit = transaction.send(&Record::new("T", "B").partition(1));
     let ids = commit.commit().unwrap().committed().unwrap().ids;
     let span = spans.take(NAME);
     assert_eq!(
@@ -179,10 +178,9 @@ fn each_publish_has_one_span_with_result() {
         ids[0].to_string()
     );
     assert_eq!(span.end_attribute("messaging.partition"), "1");
-    let later = publisher.message("T", "B");
-    later
-        .deliver_after(Duration::from_hours(1))
-        .publish()
+    let later = Record::new("T", "B");
+    publisher
+        .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
         .unwrap();
     assert_eq!(spans.take(NAME).error(), None);
 
@@ -194,7 +192,7 @@ fn each_publish_has_one_span_with_result() {
     let span = spans.take(NAME);
     assert_eq!(span.error(), Some(&*e.to_string()));
     assert_eq!(span.end.unwrap().0, []);
-    let mut results = publisher.publish_batch(&batch);
+    let mut results = publisher.send_batch(&batch);
     let e = results.remove(0).unwrap_err();
     assert_eq!(spans.take(NAME).error(), Some(&*e.to_string()));
 }
@@ -206,10 +204,10 @@ fn handler_span_is_child_of_message_trace() {
     let (streams, spans) = traced(&server, "spans-in");
     let publisher = streams.publisher("spans-in").unwrap();
     let publish = |body: &str, trace: Option<Traceparent>| {
-        let m = publisher.message("Placed", body).partition(0);
+        let m = Record::new("Placed", body).partition(0);
         match trace {
-            None => m.publish().unwrap(),
-            Some(t) => m.traceparent(t.as_str()).publish().unwrap(),
+            None => publisher.send(&m).unwrap(),
+            Some(t) => publisher.send(&m.traceparent(t.as_str())).unwrap(),
         }
     };
     let first = publish("first", Some(traceparent(1, 1)));
@@ -237,7 +235,7 @@ fn handler_span_is_child_of_message_trace() {
         ("messaging.batch.message_count", "1"),
         ("streams.consumer", "spans-c"),
         ("messaging.message.type", "Placed"),
-        ("messaging.message_id", &first.to_string()),
+        ("messaging.message_id", &first.id.to_string()),
     ];
     for (name, value) in expected {
         assert_eq!(ok.attribute(name), value, "{name}");
@@ -257,10 +255,10 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
         let (streams, spans) = traced(&server, topic);
         let publisher = streams.publisher(topic).unwrap();
         for trace in traces {
-            let m = publisher.message("T", "B").partition(0);
+            let m = Record::new("T", "B").partition(0);
             match trace {
-                None => m.publish().unwrap(),
-                Some(t) => m.traceparent(t.as_str()).publish().unwrap(),
+                None => publisher.send(&m).unwrap(),
+                Some(t) => publisher.send(&m.traceparent(t.as_str())).unwrap(),
             };
         }
         let consumer = streams.consumer(topic).name("c");

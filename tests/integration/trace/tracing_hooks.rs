@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    producer::Record,
+    Record,
     trace::{Traceparent, TracingHooks},
 };
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -44,7 +44,7 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
     let consumer = worker(&streams, "orders").on_error(streamlane::config::OnError::Skip);
     let consumer = consumer.handler(move |m| {
         tracing::info!("in the handler");
-        invoices.message("Invoice", "").partition(0).publish()?;
+        invoices.send(&Record::new("Invoice", "").partition(0))?;
         assert!(m.traceparent().is_none(), "a deliberate panic");
         Err("declined".into())
     });

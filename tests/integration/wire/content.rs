@@ -1,8 +1,7 @@
 //! Message fields are binary-safe, and malformed entries go through the error policy.
 
 use streamlane::{
-    config::OnError, consumer::LaneState, message::DecodeError, producer::Record,
-    testing::PrivateServer, *,
+    config::OnError, consumer::LaneState, message::DecodeError, testing::PrivateServer, *,
 };
 
 use crate::support::*;
@@ -87,18 +86,17 @@ fn arbitrary_bytes_round_trip() {
     let contents = edge_case_contents();
     let mut dedicated = publisher.dedicated();
     for c in &contents {
-        let mut m = dedicated
-            .message(&c.message_type, &c.body)
+        let mut m = Record::new(&c.message_type, &c.body)
             .key(&c.key)
             .correlation_id(&c.correlation_id);
         if let Some(t) = &c.traceparent {
             m = m.traceparent(t);
         }
         let m = c.headers.iter().fold(m, |m, (n, v)| m.header(n, v));
-        m.publish().unwrap();
+        dedicated.send(&m).unwrap();
     }
     let outgoing: Vec<_> = contents.iter().map(Content::outgoing).collect();
-    for result in publisher.publish_batch(&outgoing) {
+    for result in publisher.send_batch(&outgoing) {
         result.unwrap();
     }
     let seen = Seen::default();

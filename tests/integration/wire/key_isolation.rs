@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use streamlane::{
     config::{AckDelete, Delivery, OnError, TopicSettings},
+    producer::DeliveryTime,
     *,
 };
 
@@ -62,10 +63,9 @@ fn topic_and_consumer_names_never_collide_in_keys() {
     for topic in topics {
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", topic).unwrap();
-        let later = publisher.message("T", topic).key("k");
-        later
-            .deliver_after(Duration::from_hours(1))
-            .publish()
+        let later = Record::new("T", topic).key("k");
+        publisher
+            .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
             .unwrap();
     }
     for ((topic, name), (consumer, seen)) in all.iter().zip(consumers) {

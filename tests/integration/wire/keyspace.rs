@@ -13,7 +13,7 @@ use streamlane::{
     config::{Delivery, OnError, TopicSettings},
     idempotency::{ForwardResult, SourcePosition},
     outbox::{AppendResult, Command},
-    producer::Record,
+    producer::DeliveryTime,
     testing::PrivateServer,
     *,
 };
@@ -91,17 +91,19 @@ fn open_with(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> St
 fn publish_with_each_api(streams: &Streams, topic: &str) {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", vec![b'x'; 4096]).unwrap();
-    let once = publisher.message("T", "once").key("k");
-    once.dedupe("id", HOUR).publish().unwrap();
-    let later = publisher.message("T", "later").key("k");
-    later.deliver_after(HOUR).publish().unwrap();
+    let once = Record::new("T", "once").key("k");
+    publisher.send(&once.dedupe("id", HOUR)).unwrap();
+    let later = Record::new("T", "later").key("k");
+    publisher
+        .schedule(&later, DeliveryTime::After(HOUR))
+        .unwrap();
     // A short delay makes the scheduler create its lease key.
-    let soon = publisher.message("T", "soon").key("k");
-    soon.deliver_after(Duration::from_millis(1500))
-        .publish()
+    let soon = Record::new("T", "soon").key("k");
+    publisher
+        .schedule(&soon, DeliveryTime::After(Duration::from_millis(1500)))
         .unwrap();
     let batch = [Record::new("T", "a").key("k"), Record::new("T", "b")];
-    for stored in publisher.publish_batch(&batch) {
+    for stored in publisher.send_batch(&batch) {
         stored.unwrap();
     }
     streams
@@ -190,7 +192,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .transaction()
         .command(set)
         .command(view.arg("o1").arg("{}"));
-    let done = draft.publish(Record::new("T", "B").key("o1")).commit();
+    let done = draft.send(&Record::new("T", "B").key("o1")).commit();
     assert!(done.unwrap().committed().is_some());
     let store = streams.state_store("used").unwrap();
     let event = [Record::new("Deposited", "1")];

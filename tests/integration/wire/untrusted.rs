@@ -5,12 +5,13 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::{Value, json};
 use streamlane::{
-    ErrorKind, OrAction, StreamId, Streams,
+    ErrorKind, OrAction, Record, StreamId, Streams,
     config::{Delivery, OnError},
     consumer::LaneState,
     handler::Codec,
     message::{Json, MessagePack, Scratch},
     outbox::Command,
+    producer::DeliveryTime,
     testing::{PrivateServer, Reply},
 };
 
@@ -366,8 +367,10 @@ fn scheduling_ends_despite_a_corrupt_item_id() {
         &format!("ZADD re:dl:{{t}} {} 9999999999999999-x", due.ms()),
     );
     for _ in 0..2 {
-        let message = publisher.message("T", "1");
-        message.deliver_at(due.timestamp()).publish().unwrap();
+        let message = Record::new("T", "1");
+        publisher
+            .schedule(&message, DeliveryTime::At(due.timestamp()))
+            .unwrap();
     }
     assert_eq!(run(&server, "ZCARD re:dl:{t}").int(), Some(3));
 }

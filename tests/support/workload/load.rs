@@ -12,9 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{
-    Outcome, Publisher, Result, StreamId, Streams, producer::Record, testing::eventually,
-};
+use streamlane::{Outcome, Publisher, Record, Result, StreamId, Streams, testing::eventually};
 
 use super::{TOPIC, WAIT_TIMEOUT};
 use crate::{
@@ -72,8 +70,8 @@ pub fn publish(
     key: &str,
     body: &str,
 ) -> Result<StreamId> {
-    let message = publisher.message("T", body).key(key).partition(partition);
-    let result = message.publish();
+    let message = Record::new("T", body).key(key).partition(partition);
+    let result = publisher.send(&message).map(StreamId::from);
     log.record_all(event(partition, key, &result).iter())
         .unwrap();
     result
@@ -150,7 +148,8 @@ impl LoadStats {
         let messages: Vec<_> = twice()
             .map(|(p, key)| Record::new("T", "body").key(key).partition(*p))
             .collect();
-        let results = publisher.publish_batch(&messages);
+        let acks = publisher.send_batch(&messages).into_iter();
+        let results: Vec<_> = acks.map(|ack| ack.map(StreamId::from)).collect();
         let events: Vec<_> = twice()
             .zip(&results)
             .filter_map(|((p, key), result)| event(*p, key, result))

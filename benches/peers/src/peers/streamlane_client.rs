@@ -3,10 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::config::{StartFrom, TopicSettings, WhenFull};
-use streamlane::producer::DedicatedPublisher;
-use streamlane::{
-    Batch, Consumer, Message, Publisher, Settings, StreamId, Streams, producer::Record,
-};
+use streamlane::producer::{DedicatedPublisher, PublishAck};
+use streamlane::{Batch, Consumer, Message, Publisher, Record, Settings, Streams};
 
 use super::Peer;
 use crate::{BenchResult, KEY, MAX_LEN, TYPE, meter::Meter, workload::Workload};
@@ -16,7 +14,7 @@ struct Streamlane {
     style: Style,
     consumer: Option<Consumer>,
     messages: Vec<Record<'static>>,
-    ids: Vec<streamlane::Result<StreamId>>,
+    ids: Vec<streamlane::Result<PublishAck>>,
     streams: Streams,
 }
 
@@ -97,9 +95,9 @@ impl Peer for Streamlane {
         self.messages.extend((0..self.workload.batch).map(message));
         match &mut self.style {
             Style::Batches(dedicated) => {
-                dedicated.publish_batch_into(&self.messages, &mut self.ids);
+                dedicated.send_batch_into(&self.messages, &mut self.ids);
             }
-            Style::Messages(shared) => shared.publish_batch_into(&self.messages, &mut self.ids),
+            Style::Messages(shared) => shared.send_batch_into(&self.messages, &mut self.ids),
         }
         Ok(self.ids.drain(..).try_for_each(|id| id.map(drop))?)
     }

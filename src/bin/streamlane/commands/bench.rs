@@ -5,9 +5,8 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use streamlane::{
-    HandlerResult, Message, Publisher, Streams,
+    HandlerResult, Message, Publisher, Record, Streams,
     config::{TopicSettings, WhenFull},
-    producer::Record,
     testing::eventually,
 };
 
@@ -141,11 +140,11 @@ impl Bench {
             let key = |i| &keys[usize::try_from(next).unwrap_or(0).wrapping_add(i) % keys.len()];
             let call = now_ns();
             if batch_size == 1 {
-                results.push(dedicated.publish(key(0), "Bench", &body));
+                results.push(dedicated.send(&Record::new("Bench", &body).key(key(0))));
             } else {
                 let messages = (0..count).map(|i| Record::new("Bench", &body).key(key(i)));
                 let messages: Vec<_> = messages.collect();
-                dedicated.publish_batch_into(&messages, &mut results);
+                dedicated.send_batch_into(&messages, &mut results);
             }
             elapsed.push(now_ns() - call);
             for result in results.drain(..) {

@@ -6,10 +6,7 @@ use std::{
 };
 
 use serde_json::json;
-use streamlane::{
-    Publisher, Streams,
-    producer::{DeliveryTime, Publish as _, Record},
-};
+use streamlane::{Publisher, Record, Streams, producer::DeliveryTime};
 
 use crate::{
     args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
@@ -170,16 +167,18 @@ impl Publish {
                 .zip(&lines)
                 .map(|(n, text)| self.parse_line(n, text));
             let messages = messages.collect::<Result<Vec<_>>>()?;
-            for result in publisher.publish_batch(&messages) {
+            for result in publisher.send_batch(&messages) {
                 line += 1;
-                let id = result.map_err(|e| {
-                    CliError::failed(format!(
-                        "line {line}: {e}; {} earlier lines were published, and lines up \
+                let id = result
+                    .map_err(|e| {
+                        CliError::failed(format!(
+                            "line {line}: {e}; {} earlier lines were published, and lines up \
                              to {} may also have been published",
-                        published.position(),
-                        line + lines.len() as u64 - 1,
-                    ))
-                })?;
+                            published.position(),
+                            line + lines.len() as u64 - 1,
+                        ))
+                    })?
+                    .id;
                 published.inc(1);
                 out.show(&json!({ "id": id.to_string() }), id)?;
             }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use streamlane::{
     config::{Delivery, StartFrom},
     idempotency::SourcePosition,
-    producer::Record,
     *,
 };
 

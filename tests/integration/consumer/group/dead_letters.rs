@@ -228,11 +228,11 @@ fn forged_reference_reads_and_deletes_nothing() {
     ];
     let publisher = streams.publisher("forged-ref").unwrap();
     for reference in &forged {
-        let draft = publisher.message("T", "mine");
+        let draft = Record::new("T", "mine");
         let draft = draft
             .header("x-payload-ref", reference)
             .header("x", reference);
-        draft.publish().unwrap();
+        publisher.send(&draft).unwrap();
         run_command(
             &server,
             &[

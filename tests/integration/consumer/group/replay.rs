@@ -81,12 +81,11 @@ fn replay_keeps_key_and_headers() {
     let _ordered = ordered.start().unwrap();
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let publisher = streams.publisher("replay-fields").unwrap();
-    let draft = publisher.message("T", "body").key("k").header("h", "v");
-    let id = draft
-        .correlation_id("c-1")
-        .traceparent(trace)
-        .publish()
-        .unwrap();
+    let draft = Record::new("T", "body").key("k").header("h", "v");
+    let id = publisher
+        .send(&draft.correlation_id("c-1").traceparent(trace))
+        .unwrap()
+        .id;
     let letter = wait_for_dead_letters(&streams, "replay-fields", 1).remove(0);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "replay-fields");

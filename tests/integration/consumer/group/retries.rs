@@ -10,6 +10,7 @@ use streamlane::{
     admin::dead_letters::DeadLetterReason,
     config::{Delivery, OnError, Trim},
     health::PartitionStatus,
+    producer::DeliveryTime,
     testing::{Aof, PrivateServer, Reply, eventually},
     *,
 };
@@ -182,9 +183,7 @@ fn retries_and_delays_respect_max_len() {
     for n in 0..10 {
         let body = format!("late-{n}");
         publisher
-            .message("T", &body)
-            .deliver_after(TICK)
-            .publish()
+            .schedule(&Record::new("T", &body), DeliveryTime::After(TICK))
             .unwrap();
     }
     let all = dead_letter_admin(&streams, "retry-maxlen");

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, thread, time::Instant};
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason},
     config::OnError,
+    producer::DeliveryTime,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -67,10 +68,10 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let streams = open(&server.url(), topic, 2);
     let publisher = streams.publisher(topic).unwrap();
     let all: Vec<u8> = (0..=255).collect();
-    let draft = publisher.message("T", &all).key(b"k\0\r\n\xff");
+    let draft = Record::new("T", &all).key(b"k\0\r\n\xff");
     let draft = draft.header("name", b"\0value\xff").header("empty", "");
     let draft = draft.correlation_id("corr").partition(1);
-    draft.publish().unwrap();
+    publisher.send(&draft).unwrap();
     add(&server, &key, &[b"b", b"", b"t", b"T", b"k", b""]);
     add(&server, &key, &[b"b", b"", b"t", b"T"]);
     // A missing body is malformed, unlike an empty one.
@@ -227,11 +228,13 @@ fn binary_fields_survive_delay_and_retry_queues() {
     let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("binary-fields").unwrap();
     let draft = || {
-        let draft = publisher.message(&all, &all).key(&all);
+        let draft = Record::new(&all, &all).key(&all);
         draft.header("h", &all).correlation_id(&all)
     };
-    draft().publish().unwrap();
-    draft().deliver_after(TICK).publish().unwrap();
+    publisher.send(&draft()).unwrap();
+    publisher
+        .schedule(&draft(), DeliveryTime::After(TICK))
+        .unwrap();
     let calls = seen.wait_for(6);
     for call in &calls {
         assert_eq!(call.fields, calls[0].fields);
@@ -323,9 +326,11 @@ fn empty_and_absent_key_stay_distinct() {
     let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("empty-key").unwrap();
     // This library always writes the key field; other publishers may omit it.
-    publisher.message("T", "empty").publish().unwrap();
-    let later = publisher.message("T", "empty").key("");
-    later.deliver_after(TICK).publish().unwrap();
+    publisher.send(&Record::new("T", "empty")).unwrap();
+    let later = Record::new("T", "empty").key("");
+    publisher
+        .schedule(&later, DeliveryTime::After(TICK))
+        .unwrap();
     for _ in 0..2 {
         run_command(
             &server,
@@ -369,11 +374,9 @@ fn empty_and_absent_body_stay_distinct() {
         .start()
         .unwrap();
     let publisher = streams.publisher("empty-body").unwrap();
-    publisher.message("T", "").publish().unwrap();
+    publisher.send(&Record::new("T", "")).unwrap();
     publisher
-        .message("T", "")
-        .deliver_after(ms(10))
-        .publish()
+        .schedule(&Record::new("T", ""), DeliveryTime::After(ms(10)))
         .unwrap();
     let calls = seen.wait_for(6);
     wait_until_drained(&server, "empty-body", 1);
@@ -421,8 +424,8 @@ fn headers_survive_retry_dead_letter_and_replay() {
         .start()
         .unwrap();
     let publisher = streams.publisher("control-chars").unwrap();
-    let draft = publisher.message("T", "body").key(CONTROL);
-    draft.header(CONTROL, CONTROL).publish().unwrap();
+    let draft = Record::new("T", "body").key(CONTROL);
+    publisher.send(&draft.header(CONTROL, CONTROL)).unwrap();
     let letter = wait_for_dead_letters(&streams, "control-chars", 1).remove(0);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "control-chars");
@@ -488,11 +491,9 @@ fn reserved_looking_headers_do_not_affect_retries() {
         "!attempts",
     ];
     for name in names {
-        let draft = publisher.message("T", name);
-        draft
-            .header(name, "true")
-            .header("n", "1000000")
-            .publish()
+        let draft = Record::new("T", name);
+        publisher
+            .send(&draft.header(name, "true").header("n", "1000000"))
             .unwrap();
         run_command(
             &server,

@@ -154,13 +154,12 @@ fn dead_letter_keeps_fields_and_truncates_error() {
     let streams = open(&server.url(), "parts", 1);
     let publisher = streams.publisher("parts").unwrap();
     let body: Vec<u8> = (0..300_000u32).map(|i| (i % 251) as u8).collect();
-    let full = publisher
-        .message("Order\0Placed", &body)
+    let full = Record::new("Order\0Placed", &body)
         .key("")
         .header("tenant", "a:b")
         .correlation_id("c1")
         .traceparent("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-    full.publish().unwrap();
+    publisher.send(&full).unwrap();
     publisher.publish("k", "", "").unwrap();
     let many: Vec<String> = (0..3500)
         .flat_map(|n| [format!("f{n}"), n.to_string()])

@@ -13,7 +13,6 @@ use streamlane::{
     config::{Assignment, Commit, OnError, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,
-    producer::Record,
     testing::PrivateServer,
     *,
 };
@@ -292,29 +291,20 @@ fn max_attempts_header_lowers_retry_limit() {
     let streams = open(&server.url(), topic, 1);
     let publisher = streams.publisher(topic).unwrap();
     publisher
-        .message("T", "none")
-        .max_attempts(0)
-        .publish()
+        .send(&Record::new("T", "none").max_attempts(0))
         .unwrap();
     publisher
-        .message("T", "one")
-        .header("a", "b")
-        .max_attempts(1)
-        .publish()
+        .send(&Record::new("T", "one").header("a", "b").max_attempts(1))
         .unwrap();
     publisher
-        .message("T", "more")
-        .max_attempts(100)
-        .publish()
+        .send(&Record::new("T", "more").max_attempts(100))
         .unwrap();
     for garbage in ["", "-1", "x", "99999999999999999999999"] {
-        let draft = publisher
-            .message("T", "odd")
-            .header("streamlane-max-attempts", garbage);
-        draft.publish().unwrap();
+        let draft = Record::new("T", "odd").header("streamlane-max-attempts", garbage);
+        publisher.send(&draft).unwrap();
     }
     let many = [Record::new("T", "batch").max_attempts(1)];
-    publisher.publish_batch(&many).remove(0).unwrap();
+    publisher.send_batch(&many).remove(0).unwrap();
     let buffered = streams.buffered(topic).unwrap();
     buffered
         .enqueue(&Record::new("T", "queued").max_attempts(0))

@@ -110,7 +110,12 @@ fn sync_position_advances_past_filtered_messages() {
     let publisher = streams.publisher("sync-filter").unwrap();
     let ids: Vec<StreamId> = ["A", "B", "B", "A", "B"]
         .iter()
-        .map(|t| publisher.message(*t, "x").partition(0).publish().unwrap())
+        .map(|t| {
+            publisher
+                .send(&Record::new(*t, "x").partition(0))
+                .unwrap()
+                .id
+        })
         .collect();
     let seen = Seen::default();
     let consumer = streams.consumer("sync-filter").name("c").filter(["A"]);

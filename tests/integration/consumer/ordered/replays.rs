@@ -7,7 +7,6 @@ use streamlane::{
     config::{Commit, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
     idempotency::{ForwardResult, SourcePosition},
-    producer::{Publish, Record},
     testing::PrivateServer,
     *,
 };

@@ -8,7 +8,7 @@ use std::{
 
 use streamlane::{
     config::{Commit, OnError, StartFrom},
-    consumer::{ConsumerBuilder, HasHandler, LaneState},
+    consumer::{ConsumerBuilder, LaneState},
     testing::{Aof, PrivateServer},
     *,
 };
@@ -113,7 +113,7 @@ fn gated_handler(
     batches: bool,
     hold: &[&'static str],
 ) -> (
-    ConsumerBuilder<HasHandler>,
+    ConsumerBuilder,
     mpsc::Receiver<()>,
     mpsc::Sender<HandlerResult>,
 ) {

@@ -12,7 +12,6 @@ use streamlane::{
     consumer::GapCause,
     health::Rule,
     idempotency::SourcePosition,
-    producer::{Publish, Record},
     *,
 };
 
@@ -54,15 +53,14 @@ impl Api {
         fn each<T>(mut send: impl FnMut(&Record<'_>) -> Result<T> + 'static) -> SendRound {
             Box::new(move |round| round.iter().map(|m| send(m).map(drop)).collect())
         }
-        let outcomes =
-            |ids: Vec<Result<StreamId>>| ids.into_iter().map(|id| id.map(drop)).collect();
+        let outcomes = |ids: Vec<Result<_>>| ids.into_iter().map(|id| id.map(drop)).collect();
         let publisher = streams.publisher(topic)?;
         Ok(match self {
             Self::Shared => each(move |m| publisher.send(m)),
-            Self::Deduplicated => Box::new(move |round| outcomes(publisher.publish_batch(round))),
+            Self::Deduplicated => Box::new(move |round| outcomes(publisher.send_batch(round))),
             Self::Dedicated => {
                 let mut dedicated = publisher.dedicated();
-                Box::new(move |round| outcomes(dedicated.publish_batch(round)))
+                Box::new(move |round| outcomes(dedicated.send_batch(round)))
             }
             Self::Buffered => {
                 let buffered = streams.buffered(topic)?;
@@ -72,12 +70,12 @@ impl Api {
                     let ids = receipts
                         .into_iter()
                         .map(|r| r?.wait(2 * PROGRESS_TIMEOUT).unwrap());
-                    outcomes(ids.collect())
+                    ids.map(|id| id.map(drop)).collect()
                 })
             }
             Self::Outbox => {
                 let outbox = streams.outbox(topic)?;
-                each(move |m| outbox.transaction().publish(m.clone()).commit())
+                each(move |m| outbox.transaction().send(m).commit())
             }
             Self::StateStore => {
                 let store = streams.state_store(topic)?;

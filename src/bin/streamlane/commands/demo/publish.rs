@@ -6,10 +6,7 @@ use std::{
 };
 
 use indicatif::ProgressBar;
-use streamlane::{
-    Error, Publisher, Result, StreamId,
-    producer::{DedicatedPublisher, Record},
-};
+use streamlane::{Error, Publisher, Record, Result, StreamId, producer::DedicatedPublisher};
 
 use super::workload::{
     BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,
@@ -97,19 +94,23 @@ impl PublishWorker {
             }
             if phase == Phase::Single {
                 let key = &self.keys[MessageTag::of(self.number, from).key as usize];
-                results.push(self.publisher.publish(key, MESSAGE_TYPE, bodies[0]));
+                results.push(
+                    self.publisher
+                        .send(&Record::new(MESSAGE_TYPE, &bodies[0]).key(key)),
+                );
             } else {
                 let records: Vec<_> = (names.zip(&bodies))
                     .map(|(n, body)| {
                         Record::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
                     })
                     .collect();
-                self.publisher.publish_batch_into(&records, &mut results);
+                self.publisher.send_batch_into(&records, &mut results);
             }
             let elapsed = now_ns() - stamp;
             bar.inc(results.iter().flatten().count() as u64);
             for result in results.drain(..) {
-                self.ids.push(*result.as_ref().unwrap_or(&StreamId::MIN));
+                self.ids
+                    .push(result.as_ref().map_or(StreamId::MIN, |ack| ack.id));
                 self.error = self.error.take().or(result.err());
             }
             if self.error.is_none() {

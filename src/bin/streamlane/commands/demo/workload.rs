@@ -8,7 +8,7 @@ use serde::Serialize;
 pub(crate) const PUBLISHERS: usize = 2;
 pub(crate) const PARTITIONS: u32 = 4;
 pub(crate) const KEYS: usize = 1000;
-/// Messages per `publish_batch` call.
+/// Messages per `send_batch` call.
 pub(crate) const BATCH: usize = 500;
 pub(crate) const BODY_BYTES: usize = 100;
 
