@@ -122,6 +122,16 @@ impl ConsumerEnv {
         self.settings.delivery == Delivery::WorkQueue
     }
 
+    /// A live reader has no leases, and stores nothing in Redis.
+    pub(crate) fn is_live(&self) -> bool {
+        self.settings.is_live
+    }
+
+    /// Returns whether this instance has a lane for every partition, without an assignment.
+    pub(crate) fn reads_all_partitions(&self) -> bool {
+        self.is_work_queue() || self.is_live()
+    }
+
     pub(crate) fn commit_mode(&self) -> CommitMode {
         let settings = &self.settings;
         CommitMode::from_settings(settings.delivery, settings.commit, settings.ack_delete)

@@ -2,8 +2,9 @@
 //!
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
-//! - **Features:** [publishing], [work queues](work_queues), [polling], [outbox and idempotency](outbox),
-//!   [codecs], [event sourcing](event_sourcing), [tracing],
+//! - **Features:** [publishing], [work queues](work_queues), [polling], [live readers](live_readers),
+//!   [outbox and idempotency](outbox),
+//!   [recipes], [codecs], [event sourcing](event_sourcing), [tracing],
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
 //!   [Redis Cluster](cluster), [operations], [performance], [sizing],
@@ -33,6 +34,7 @@ macro_rules! pages {
 [health]: crate::guide::health
 [interoperability]: crate::guide::interoperability
 [keys]: crate::guide::keys
+[live readers]: crate::guide::live_readers
 [log events]: crate::guide::log_events
 [metrics]: crate::guide::metrics
 [operations]: crate::guide::operations
@@ -40,6 +42,7 @@ macro_rules! pages {
 [performance]: crate::guide::performance
 [polling]: crate::guide::polling
 [publishing]: crate::guide::publishing
+[recipes]: crate::guide::recipes
 [retention]: crate::guide::retention
 [security]: crate::guide::security
 [settings reference]: crate::Settings
@@ -61,7 +64,9 @@ pages! {
     publishing: "publishing.md",
     work_queues: "work-queues.md",
     polling: "polling.md",
+    live_readers: "live-readers.md",
     outbox: "outbox.md",
+    recipes: "recipes.md",
     #[cfg(any(not(doctest), feature = "msgpack"))]
     codecs: "codecs.md",
     #[cfg(any(not(doctest), feature = "event-sourcing"))]

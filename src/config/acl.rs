@@ -44,6 +44,9 @@ roles! {
          xadd xautoclaim xclaim xdel xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid \
          xinfo|consumers xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim \
          zadd zcard zrange zrangebyscore zrem zscore";
+    LiveReader, "Live reader":
+        "client|setname eval exists getrange hmget info ping pttl strlen xinfo|stream xlen xrange xread \
+         xrevrange";
     Admin, "Admin API and command-line tool":
         "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
          hrandfield hset hsetnx info memory|usage ping pttl scan set time unlink xack xadd xdel \
@@ -132,7 +135,8 @@ impl AclRules {
 
     pub(crate) fn consumer(self, consumer: &ConsumerSettings) -> Self {
         let is_queue = consumer.delivery.is_queue();
-        self.with(AclRole::OrderedConsumer, !is_queue)
+        self.with(AclRole::OrderedConsumer, !is_queue && !consumer.is_live)
+            .with(AclRole::LiveReader, consumer.is_live)
             .with(AclRole::QueueConsumer, is_queue)
             .with(
                 AclRole::StaticAssignment,

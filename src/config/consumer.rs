@@ -2,7 +2,10 @@
 
 use std::{
     fmt,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -13,9 +16,12 @@ use super::{
     },
     section::Section as _,
 };
-use crate::runtime::{
-    clock::{self, IsoTimestamp},
-    unwind,
+use crate::{
+    runtime::{
+        clock::{self, IsoTimestamp},
+        unwind,
+    },
+    wire::StreamId,
 };
 
 const ZERO: Duration = Duration::ZERO;
@@ -166,6 +172,10 @@ section! {
     }
     plus {
         pub(crate) partition_filter: Option<PartitionFilter>,
+        /// Whether this describes a live reader, which stores nothing in Redis.
+        pub(crate) is_live: bool,
+        /// The ID after which a live reader starts, by partition.
+        pub(crate) start_after: Option<Vec<StreamId>>,
         /// The key of the entry in a file.
         pub(super) table_name: Option<String>,
     }
@@ -180,6 +190,9 @@ impl ConsumerSettings {
     /// Fills in the defaults that depend on other settings.
     pub(crate) fn resolved(&self, has_redis_events_defaults: bool) -> Self {
         let mut s = self.clone();
+        if self.is_live && !self.is_set("start_from") {
+            s.start_from = StartFrom::Now;
+        }
         if !self.is_set("on_error") {
             s.on_error = match (self.delivery, has_redis_events_defaults) {
                 (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Skip,
@@ -215,6 +228,15 @@ impl ConsumerSettings {
     /// Returns whether the next batch is prefetched.
     pub(crate) fn reads_ahead(&self) -> bool {
         self.read_ahead && !self.commit.is_sync()
+    }
+
+    /// Describes a live reader, with a name that is unique in this process.
+    pub(crate) fn live(topic: &str) -> Self {
+        static READERS: AtomicU64 = AtomicU64::new(1);
+        let name = format!("reader-{}", READERS.fetch_add(1, Relaxed));
+        let mut settings = Self::new(topic).name(name).commit(Commit::Never);
+        settings.is_live = true;
+        settings.on_error(OnError::StopPartition)
     }
 
     /// Returns whether this instance may own a partition. A filter that panics rejects it.

@@ -233,8 +233,52 @@ fn consumer_path(s: &Settings, c: &ConsumerSettings) -> String {
     )
 }
 
+/// Refuses the options of a live reader that need state in Redis.
+fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+    if c.start_after.is_some() && (!c.is_live || c.is_set("start_from")) {
+        v.conflict(
+            &["start_from"],
+            "start_after replaces start_from, and is only for a live reader; remove one of them, or \
+             reset the consumer with `Admin::reset`",
+        );
+    }
+    let needs_state = [
+        ("delivery", c.delivery != Delivery::Ordered),
+        ("commit", c.commit != Commit::Never),
+        (
+            "on_error",
+            matches!(c.on_error, OnError::DeadLetter | OnError::Retry),
+        ),
+        (
+            "assignment",
+            c.is_set("assignment") || c.partition_filter.is_some(),
+        ),
+    ];
+    let unused = [
+        "lease_ttl",
+        "max_partitions",
+        "release_stalled",
+        "dead_letters_max_len",
+        "dead_letters_evict",
+        "dead_letters_max_age",
+    ];
+    let unused = unused.map(|name| (name, c.is_set(name)));
+    for (name, _) in needs_state
+        .into_iter()
+        .chain(unused)
+        .filter(|r| r.1 && c.is_live)
+    {
+        v.conflict(
+            &[name],
+            "needs state in Redis, but a live reader reads all partitions and stores nothing; remove it, \
+             or use `Streams::consumer`",
+        );
+    }
+}
+
 fn check_consumer(s: &Settings, c: &ConsumerSettings, problems: &mut Problems) {
     let v = &mut Validator::new(c, consumer_path(s, c), problems);
+    check_live(c, v);
     let c = &c.resolved(s.has_redis_events_defaults);
     if c.topic.trim().is_empty() {
         v.conflict(&["topic"], "is missing or blank; name the topic");

@@ -294,7 +294,9 @@ impl Drain<'_> {
         let progress::Progress::Positions(positions) = &state.progress else {
             return Ok(None);
         };
-        if self.query(|c, timeout| commands::xlen(&env.keys.retries).run(c, timeout))? == 0 {
+        if env.is_live()
+            || self.query(|c, timeout| commands::xlen(&env.keys.retries).run(c, timeout))? == 0
+        {
             return Ok(None);
         }
         positions.replays.raise();

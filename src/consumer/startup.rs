@@ -22,7 +22,7 @@ use crate::{
     position::PositionTable,
     runtime::{Deadline, log},
     topic::{
-        ClientRole, Topic, TopicRef, count_streams, ensure_topic, register_consumer,
+        ClientRole, Topic, TopicRef, count_streams, ensure_topic, inspect_topic, register_consumer,
         warn_of_stream_with_topic_name,
     },
     wire::LeaseHolder,
@@ -98,12 +98,21 @@ fn join(
     hooks: Hooks,
 ) -> Result<ConsumerState> {
     let (topic, consumer) = (&*env.topic, &*env.name);
-    let partitions = context.watch_topic(topic, &env.topic_settings);
+    let partitions = if env.is_live() {
+        context.watch_topic_read_only(topic, &env.topic_settings)
+    } else {
+        context.watch_topic(topic, &env.topic_settings)
+    };
     context.expire_dead_letters(&partitions, consumer, env.settings.dead_letters_max_age);
     let assignor = assignor(context, env, holder);
     let (progress, count) = context.retry_until_ready(|| {
         let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
-        let (recorded, streams) = join_topic(env, c, &partitions)?;
+        let prepare = if env.is_live() {
+            find_topic
+        } else {
+            join_topic
+        };
+        let (recorded, streams) = prepare(env, c, &partitions)?;
         let progress = Progress::start(c, env, &assignor, &streams)?;
         partitions.update_and_notify(recorded);
         Ok((progress, streams.len() as u32))
@@ -155,6 +164,22 @@ fn join_topic(
     Ok((recorded, streams))
 }
 
+/// [`join_topic`] for a live reader, which neither creates the topic nor registers.
+fn find_topic(
+    env: &ConsumerEnv,
+    c: &mut Connection,
+    topic: &Topic,
+) -> Result<(u32, Vec<Box<[u8]>>)> {
+    let (count, exists) = inspect_topic(c, topic.to_ref(), Deadline::after(env.timeout))?;
+    if !exists {
+        log::warn!(
+            "the topic does not exist yet, waiting for its first messages (event=topic_missing {env})"
+        );
+    }
+    let streams = (0..count).map(|p| env.stream_key(p).into_bytes().into());
+    Ok((count, streams.collect()))
+}
+
 /// Creates the consumer's partition assignment strategy. Queues always use leases.
 fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> Assignor {
     let assignment = AssignmentContext {
@@ -162,6 +187,8 @@ fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> A
         tasks: Arc::clone(&context.renewers),
     };
     let (index, count) = match env.settings.assignment {
+        // A live reader is the only instance. Its assignment task is never started.
+        _ if env.is_live() => (Some(0), 1),
         Assignment::Lease => return Assignor::Lease(Arc::new(Lease::new(assignment, holder))),
         Assignment::Static { index, count } => (Some(index), count),
         Assignment::StatefulSet { count } => (None, count),

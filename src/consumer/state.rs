@@ -12,7 +12,7 @@ use super::{
     progress::Progress,
 };
 use crate::{
-    assignment::{Assignor, Ownership},
+    assignment::{Assignor, LeaseState, Ownership},
     consumer_env::ConsumerEnv,
     context::ConsumerStatus,
     error::{Error, ErrorKind},
@@ -130,7 +130,7 @@ impl ConsumerStatus for ConsumerState {
     }
 
     fn env_if_running(&self) -> Option<Arc<ConsumerEnv>> {
-        self.lanes.resources().map(|_| Arc::clone(&self.env))
+        (self.lanes.resources().is_some() && !self.env.is_live()).then(|| Arc::clone(&self.env))
     }
 
     fn commit_timeout(&self) -> Option<Error> {
@@ -141,8 +141,11 @@ impl ConsumerStatus for ConsumerState {
 
     fn ownership(&self) -> Ownership {
         let mut ownership = self.assignor.mailbox().ownership();
-        if self.env.is_work_queue() {
+        if self.env.reads_all_partitions() {
             ownership.owned = (0..self.table.len()).collect(); // Every member reads every partition.
+        }
+        if self.env.is_live() {
+            ownership.lease_state = LeaseState::Held; // It needs no lease to deliver.
         }
         ownership
     }
@@ -190,7 +193,7 @@ impl ConsumerStatus for ConsumerState {
     }
 
     fn sample(&self) -> Vec<SampleTarget> {
-        let resources = self.lanes.resources();
+        let resources = self.lanes.resources().filter(|_| !self.env.is_live());
         let mut dead_letter_key = resources.map(|r| r.env.keys.dead_letters.as_bytes().into());
         let mut targets = Vec::new();
         for lane in self.lanes.all() {

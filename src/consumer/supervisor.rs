@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    ops::Range,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -131,8 +132,10 @@ impl Supervisor {
     /// Starts the assignment task, and the lanes that need no assignment.
     fn start_lanes(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let state = &self.state;
-        self.spawn_assignor(timeout)?;
-        if state.env.is_work_queue() {
+        if !state.env.is_live() {
+            self.spawn_assignor(timeout)?;
+        }
+        if state.env.reads_all_partitions() {
             (0..state.table.len()).try_for_each(|p| self.start_lane(p))?;
         }
         if let Some(group) = state.progress.group() {
@@ -272,6 +275,18 @@ impl Supervisor {
         );
         self.tasks.lock().push(pool.spawn(self, reclaimer)?);
         Ok(())
+    }
+
+    /// Returns the partitions that were added to the topic and are not read yet.
+    fn new_partitions(&self) -> Range<u32> {
+        let state = &self.state;
+        // Counting the lanes of a live reader retries those that failed to start.
+        let known = if state.env.is_live() {
+            state.lanes.len() as u32
+        } else {
+            state.table.len()
+        };
+        known..state.partition_count.readable()
     }
 
     fn is_closing(&self) -> bool {
@@ -605,7 +620,7 @@ impl RunningConsumer for Supervisor {
     }
 
     fn has_new_partitions(&self) -> bool {
-        self.state.table.len() < self.state.partition_count.readable()
+        !self.new_partitions().is_empty()
     }
 
     fn add_partitions(
@@ -613,7 +628,7 @@ impl RunningConsumer for Supervisor {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<()> {
-        let added = self.state.table.len()..self.state.partition_count.readable();
+        let added = self.new_partitions();
         if added.is_empty() || self.state.lanes.resources().is_none() {
             return Ok(());
         }
@@ -631,13 +646,17 @@ impl RunningConsumer for Supervisor {
              (event=partitions_added {self} partitions={added:?})"
         );
         self.state.table.grow(added.end);
+        if env.is_live() {
+            added.into_iter().try_for_each(|p| self.start_lane(p))?;
+        }
         self.state.assignor.mailbox().request_renewal();
         Ok(())
     }
 
     fn replay_stream(&self) -> Option<&str> {
         let ConsumerState { env, lanes, .. } = &self.state;
-        (env.group().is_none() && lanes.resources().is_some()).then_some(&env.keys.retries)
+        let has_replays = env.group().is_none() && !env.is_live();
+        (has_replays && lanes.resources().is_some()).then_some(&env.keys.retries)
     }
 
     fn on_replays_found(&self) {

@@ -206,6 +206,25 @@ impl Context {
     /// Starts the background services for a topic. They run for as long as the result exists.
     pub(crate) fn watch_topic(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
         let (topic, counters) = (self.topics.open(name, settings), &self.counters);
+        self.start_watcher();
+        if !settings.has_existing_streams() {
+            (self.delays)
+                .start(|| DelayScheduler::new(&self.topics, &self.token, &counters.published));
+        }
+        if Trimmer::is_needed(&topic) {
+            self.wake_trimmer();
+        }
+        topic
+    }
+
+    /// Like [`watch_topic`](Self::watch_topic), but only detects new partitions.
+    pub(crate) fn watch_topic_read_only(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
+        self.start_watcher();
+        self.topics.open_read_only(name, settings)
+    }
+
+    fn start_watcher(&self) {
+        let counters = &self.counters;
         self.watcher.start(|| TopicWatcher {
             topics: TopicStates::new(&self.topics),
             interval: self.settings.topic_refresh,
@@ -215,14 +234,6 @@ impl Context {
             counters: counters.clone(),
             publisher_pools: Arc::clone(&self.publisher_pools),
         });
-        if !settings.has_existing_streams() {
-            (self.delays)
-                .start(|| DelayScheduler::new(&self.topics, &self.token, &counters.published));
-        }
-        if Trimmer::is_needed(&topic) {
-            self.wake_trimmer();
-        }
-        topic
     }
 
     /// Deletes a consumer's dead letters that are older than `age`, for as long as the topic is active.

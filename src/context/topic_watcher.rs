@@ -20,8 +20,8 @@ use crate::{
     retention::BacklogKeeper,
     runtime::{Deadline, LogThrottle, OutageLog, clock, log},
     topic::{
-        ServedTopic, Topic, TopicStates, count_streams, has_more_streams, read_partition_count,
-        restore_metadata,
+        ServedTopic, Topic, TopicStates, count_streams, has_more_streams, inspect_topic,
+        read_partition_count, restore_metadata,
     },
 };
 
@@ -64,13 +64,16 @@ impl Service for TopicWatcher {
     }
 
     fn run_round(&mut self, round: &mut Round, _: bool) {
-        let topics = self.topics.active().all();
-        let requests = topics.into_iter().filter(|t| t.take_refresh_request());
+        let (topics, mut read_only) =
+            (self.topics.active().all(), self.topics.active().read_only());
+        let requests =
+            (topics.into_iter().chain(read_only.clone())).filter(|t| t.take_refresh_request());
         if requests.count() == 0 && clock::now() < self.next_refresh {
             return self.backlogs.run_round(round, false);
         }
         restore_registrations(round, &self.consumers);
         self.refresh_topics(round);
+        refresh_read_only(round, &mut read_only);
         self.notify_consumers(round);
         self.find_replays(round);
         self.backlogs.run_round(round, true);
@@ -175,6 +178,22 @@ impl TopicWatcher {
             },
         );
     }
+}
+
+/// Counts the partitions of the topics of live readers.
+fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
+    let timeout = round.timeout();
+    round.for_each_server(
+        topics,
+        |topic| &topic.target,
+        |c, topics, errors| {
+            for topic in topics {
+                let found = inspect_topic(c, topic.to_ref(), Deadline::after(timeout));
+                topic.note_streams(errors.check(found)?.map_or(0, |(count, _)| count));
+            }
+            Ok(())
+        },
+    );
 }
 
 /// Reloads the retention limits.

@@ -254,6 +254,15 @@ impl Streams {
         ConsumerBuilder::for_topic(&self.context, topic.into())
     }
 
+    /// Returns a builder for a [live reader](crate::guide::live_readers) of `topic`.
+    ///
+    /// It reads all partitions, from the moment that it starts or [after given IDs](ConsumerBuilder::start_after).
+    /// It needs no name, stores nothing in Redis and does not keep messages from being trimmed. By default, a handler
+    /// error stops its partition.
+    pub fn reader(&self, topic: impl Into<String>) -> ConsumerBuilder {
+        ConsumerBuilder::for_live_reader(&self.context, topic.into())
+    }
+
     /// Stops all consumers in parallel and unblocks [`wait`](Self::wait).
     ///
     /// Afterwards, starting a consumer no longer waits for the server to become ready. Publishers

@@ -95,6 +95,7 @@ impl Streams {
                 .map(|m| (m.backlog, m.has_rejected))
                 .collect(),
             lost_tails: (self.context.topics.all().iter())
+                .chain(&self.context.topics.read_only())
                 .filter_map(|topic| Some((topic.name.clone(), topic.tails.recent_loss()?)))
                 .collect(),
             consumers: consumers.len(),

@@ -101,6 +101,29 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
+        Self::build(settings, |context| {
+            configure(ConsumerBuilder::for_topic(context, topic.into()))
+        })
+    }
+
+    /// Like [`new`](Self::new), for a [live reader](crate::Streams::reader).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic name or the options are invalid.
+    pub fn reader(
+        topic: &str,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    ) -> Result<Self> {
+        Self::build(&Settings::default(), |context| {
+            configure(ConsumerBuilder::for_live_reader(context, topic.into()))
+        })
+    }
+
+    fn build(
+        settings: &Settings,
+        builder: impl FnOnce(&Arc<Context>) -> ConsumerBuilder,
+    ) -> Result<Self> {
         let mut offline = Settings::default().url("unix:///dev/null");
         offline.consumer_name.clone_from(&settings.consumer_name);
         offline.consumers.clone_from(&settings.consumers);
@@ -109,7 +132,7 @@ impl TestConsumer {
         offline.has_redis_events_defaults = settings.has_redis_events_defaults;
         offline.max_message_bytes = settings.max_message_bytes;
         let context = Arc::new(Context::new(offline)?);
-        let builder = configure(ConsumerBuilder::for_topic(&context, topic.into()));
+        let builder = builder(&context);
         Ok(Self {
             resources: Arc::new(builder.offline_resources()?),
             lanes: BTreeMap::new(),

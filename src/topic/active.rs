@@ -22,6 +22,8 @@ pub(crate) struct ActiveTopics {
     registry: Arc<TopicRegistry>,
     watcher: Arc<Interrupt>,
     topics: Mutex<BTreeMap<String, TopicEntry>>,
+    /// The topics of live readers. No service writes to Redis for them.
+    read_only: Mutex<Vec<Weak<Topic>>>,
 }
 
 #[derive(Debug)]
@@ -45,6 +47,7 @@ impl ActiveTopics {
             registry: Arc::new(TopicRegistry::new(keys, target, client_name)),
             watcher: Arc::clone(watcher),
             topics: Mutex::default(),
+            read_only: Mutex::default(),
         }
     }
 
@@ -68,15 +71,41 @@ impl ActiveTopics {
             topic: Weak::new(),
             limits: Arc::new(LimitsCache::new(&self.keys, name, settings)),
         });
-        let topic = Arc::new(Topic::new(
-            TopicRef::new(&self.keys, name, settings),
-            self.server(name),
-            &entry.limits,
-            &self.registry,
-            &self.watcher,
-        ));
+        let topic = self.new_topic(name, settings, &entry.limits);
         entry.topic = Arc::downgrade(&topic);
         topic
+    }
+
+    /// Like [`open`](Self::open), but the topic is listed only by [`read_only`](Self::read_only).
+    pub(crate) fn open_read_only(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
+        let limits = Arc::new(LimitsCache::new(&self.keys, name, settings));
+        let topic = self.new_topic(name, settings, &limits);
+        let mut topics = self.read_only.lock();
+        topics.retain(|topic| topic.strong_count() > 0);
+        topics.push(Arc::downgrade(&topic));
+        topic
+    }
+
+    fn new_topic(
+        &self,
+        name: &str,
+        settings: &TopicSettings,
+        limits: &Arc<LimitsCache>,
+    ) -> Arc<Topic> {
+        let (topic, server) = (TopicRef::new(&self.keys, name, settings), self.server(name));
+        Arc::new(Topic::new(
+            topic,
+            server,
+            limits,
+            &self.registry,
+            &self.watcher,
+        ))
+    }
+
+    /// Returns the topic of each live reader.
+    pub(crate) fn read_only(&self) -> Vec<Arc<Topic>> {
+        let topics = self.read_only.lock();
+        topics.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Returns the active topics, sorted by name.

@@ -2,6 +2,7 @@
 
 use super::{
     existing::{check_streams, record_streams},
+    extra_partitions::count_streams,
     limits::RetentionRecord,
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
@@ -132,6 +133,34 @@ pub(crate) fn ensure_topic(
         raise_partitions(connection, topic, to, deadline)?;
     }
     Ok(streams)
+}
+
+/// Like [`ensure_topic`], but writes nothing. Returns the number of partitions to read, and whether the topic has
+/// metadata. Without it, the number is that of a new topic.
+pub(crate) fn inspect_topic(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    deadline: Deadline,
+) -> Result<(u32, bool)> {
+    let TopicRef {
+        keys,
+        name,
+        settings,
+    } = topic;
+    if settings.has_existing_streams() {
+        return Ok((settings.stream_keys.len() as u32, true));
+    }
+    let record = read_metadata(keys, name).run(connection, deadline)?;
+    if record.has_excess_partitions {
+        return Err(excess_partitions_error(name));
+    }
+    check_layout(connection, topic, deadline)?;
+    // A reader follows the recorded count, even if the topic has outgrown its settings.
+    let configured = settings.partitions.filter(|_| record.partitions.is_none());
+    let recorded = resolve_partitions(name, configured, &record)?.partitions();
+    let key = |p| keys.stream(name, p, settings.co_locate_partitions);
+    let count = count_streams(connection, key, recorded, deadline)?;
+    Ok((count, record.partitions.is_some()))
 }
 
 /// Repairs metadata that is missing or lists fewer than `seen` partitions. Returns the partition

@@ -32,7 +32,7 @@ pub(crate) use self::{
     backlog_meter::{BacklogMeter, Size},
     consumer_registry::{CommitMode, registered},
     consumer_scan::ConsumerScan,
-    create::{ensure_topic, infer_partition_count, restore_metadata},
+    create::{ensure_topic, infer_partition_count, inspect_topic, restore_metadata},
     credit::{HandlerScope, Measurement, PartitionCredit, Price, TopicId},
     existing::{date_position, read_existing, require_time_ids, warn_of_stream_with_topic_name},
     extra_partitions::{count_streams, has_more_streams},

@@ -3,8 +3,11 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::{
-    HandlerResult, Message, StreamId,
-    config::Delivery::{self, LeasedQueue, Ordered, WorkQueue},
+    HandlerResult, Message, StreamId, Streams,
+    config::{
+        Delivery::{self, LeasedQueue, Ordered, WorkQueue},
+        StartFrom,
+    },
     consumer::ConsumerBuilder,
     testing::PrivateServer,
 };
@@ -48,6 +51,8 @@ pub struct Mode {
     pub is_retry: bool,
     /// Whether `MemoryPublisher` and `TestConsumer` replace Redis.
     pub is_double: bool,
+    /// Whether a live reader replaces the consumer.
+    pub is_live: bool,
 }
 
 pub const WORKERS: u32 = 4;
@@ -67,11 +72,21 @@ impl Mode {
             is_polled: has(&["polling"]),
             is_retry: has(&["retry"]),
             is_double: has(&["double"]),
+            is_live: has(&["live"]),
         }
     }
 
     pub fn is_queue(self) -> bool {
         self.delivery != Ordered
+    }
+
+    /// Returns a builder for consumer `c` in this mode.
+    pub fn builder(self, streams: &Streams, topic: &str) -> ConsumerBuilder {
+        if self.is_live {
+            let reader = streams.reader(topic).name("c").block_timeout(SHORT);
+            return reader.start_from(StartFrom::Beginning);
+        }
+        self.configure(streams.consumer(topic))
     }
 
     /// Selects this mode for consumer `c`, with short intervals.

@@ -24,7 +24,8 @@ use crate::{
 
 /// Configures and starts a consumer.
 ///
-/// Created by [`Streams::consumer`](crate::Streams::consumer). Set a handler, then call [`start`](ConsumerBuilder::start).
+/// Created by [`Streams::consumer`](crate::Streams::consumer) or [`Streams::reader`](crate::Streams::reader).
+/// Set a handler, then call [`start`](ConsumerBuilder::start).
 ///
 /// # Examples
 ///
@@ -48,6 +49,7 @@ pub struct ConsumerBuilder {
     context: Arc<Context>,
     topic: String,
     name: Option<String>,
+    is_live: bool,
     overrides: Vec<SettingsOverride>,
     hooks: Hooks,
     handler: Option<HandlerFactory>,
@@ -66,11 +68,19 @@ impl fmt::Debug for ConsumerBuilder {
 }
 
 impl ConsumerBuilder {
+    pub(crate) fn for_live_reader(context: &Arc<Context>, topic: String) -> Self {
+        Self {
+            is_live: true,
+            ..Self::for_topic(context, topic)
+        }
+    }
+
     pub(crate) fn for_topic(context: &Arc<Context>, topic: String) -> Self {
         Self {
             context: Arc::clone(context),
             topic,
             name: None,
+            is_live: false,
             overrides: Vec::new(),
             hooks: Hooks::default(),
             handler: None,
@@ -290,8 +300,11 @@ impl ConsumerBuilder {
 
     /// Applies the builder options to the base settings.
     fn take_settings(&mut self) -> Result<ConsumerSettings> {
-        let mut settings =
-            (self.context.settings).consumer_for(&self.topic, self.name.as_deref())?;
+        let mut settings = match (self.is_live, self.name.as_deref()) {
+            (false, name) => self.context.settings.consumer_for(&self.topic, name)?,
+            (true, None) => ConsumerSettings::live(&self.topic),
+            (true, Some(name)) => ConsumerSettings::live(&self.topic).name(name),
+        };
         for change in self.overrides.drain(..) {
             settings = change(settings);
         }

@@ -3,8 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use super::ConsumerBuilder;
-use crate::config::{
-    AckDelete, Assignment, Commit, ConsumerSettings, Delivery, OnError, PartitionFilter, StartFrom,
+use crate::{
+    config::{
+        AckDelete, Assignment, Commit, ConsumerSettings, Delivery, OnError, PartitionFilter,
+        StartFrom,
+    },
+    wire::StreamId,
 };
 
 /// Declares builder methods that call the [`ConsumerSettings`] setter of the same name.
@@ -55,6 +59,18 @@ impl ConsumerBuilder {
     ) -> Self {
         self.hooks.backoff = Some(Arc::new(backoff));
         self
+    }
+
+    /// Makes a [live reader](crate::Streams::reader) start after these IDs, the first of which is for partition 0.
+    ///
+    /// Partitions without an ID are read from the beginning. Starting fails if there are more IDs than partitions,
+    /// or if this is not a live reader.
+    pub fn start_after(self, ids: impl IntoIterator<Item = StreamId>) -> Self {
+        let ids = ids.into_iter().collect();
+        self.with(move |mut s| {
+            s.start_after = Some(ids);
+            s
+        })
     }
 
     setters! {

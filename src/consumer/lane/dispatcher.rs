@@ -594,6 +594,8 @@ impl Dispatcher {
             default @ (None | Some(Action::NeverSkip)) => classify(control, failure).or(default),
             action => action,
         };
+        // A live reader cannot store a dead letter.
+        let action = action.filter(|action| !(env.is_live() && *action == Action::DeadLetter));
         let retryable = failure.retryable_error().filter(|_| {
             env.blocks_on_retryable_errors && matches!(action, None | Some(Action::NeverSkip))
         });

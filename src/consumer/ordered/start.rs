@@ -1,6 +1,6 @@
 //! Resolves a consumer's start positions.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{iter, ops::Range, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
@@ -277,6 +277,19 @@ fn initial_positions(
     env: &ConsumerEnv,
     streams: &[Box<[u8]>],
 ) -> Result<Vec<CommittedPosition>> {
+    if let Some(ids) = &env.settings.start_after {
+        let (given, count) = (ids.len(), streams.len());
+        if given > count {
+            let topic = &env.topic;
+            let message =
+                format!("start_after has {given} IDs, but topic {topic:?} has {count} partitions");
+            return Err(Error::config(message));
+        }
+        let given = ids
+            .iter()
+            .map(|&id| CommittedPosition { id, ordinal: None });
+        return Ok(given.chain(iter::repeat(ADDED)).take(count).collect());
+    }
     let from = env.settings.start_from;
     let each = (0..).zip(streams);
     each.map(|(p, key)| initial_position(connection, env, p, key, from))

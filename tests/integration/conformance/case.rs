@@ -34,6 +34,8 @@ pub struct Case {
     /// Holds the calls for `hold` messages.
     pub gate: HandlerGate,
     published: Seen<TestMessage>,
+    /// A restarted live reader continues after the last of these positions.
+    stopped_at: Seen<Vec<StreamId>>,
     /// The reports of the `TestConsumer`, in the order of `published`.
     reports: Seen<DeliveryReport>,
 }
@@ -122,6 +124,7 @@ impl Case {
             processed: Seen::default(),
             gate: HandlerGate::default(),
             published: Seen::default(),
+            stopped_at: Seen::default(),
             reports: Seen::default(),
         }
     }
@@ -233,8 +236,10 @@ impl Case {
             "use `expect`, `consume` or `run`, or add an exception to the row"
         );
         let streams = Streams::open(self.settings.clone().instance_name(pod))?;
-        let builder = configure(self.mode.configure(streams.consumer(&self.topic)));
-        Instance::start(self.mode, streams, builder, self.record(pod, handler))
+        let builder = configure(self.mode.builder(&streams, &self.topic));
+        let mut instance = Instance::start(self.mode, streams, builder, self.record(pod, handler))?;
+        instance.stopped_at = self.stopped_at.clone();
+        Ok(instance)
     }
 
     fn record<H: Fn(&Message<'_>) -> HandlerResult + Send + Sync>(
@@ -371,7 +376,13 @@ impl Case {
             delivery: self.mode.delivery,
             ..Mode::named("batch")
         };
-        let builder = mode.configure(streams.consumer(&self.topic));
+        let builder = if self.mode.is_live {
+            streams
+                .reader(&self.topic)
+                .start_after(self.stopped_at.all().pop().unwrap())
+        } else {
+            mode.configure(streams.consumer(&self.topic))
+        };
         let calls = Seen::default();
         let record = calls.clone();
         let handler = move |m: &Message<'_>| {

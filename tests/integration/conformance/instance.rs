@@ -16,6 +16,8 @@ use crate::support::*;
 /// One process with one consumer. Dropping it stops the consumer.
 pub struct Instance {
     pub streams: Streams,
+    /// The positions at each call of `stop` or `finish`.
+    pub stopped_at: Seen<Vec<StreamId>>,
     handle: Handle,
 }
 
@@ -46,7 +48,11 @@ impl Instance {
         } else {
             Handle::Handler(mode.set_handler(builder, handler).start()?)
         };
-        Ok(Self { streams, handle })
+        Ok(Self {
+            streams,
+            stopped_at: Seen::default(),
+            handle,
+        })
     }
 
     /// Calls a method of the consumer. A polling loop first finishes its batch, and does not poll during the call.
@@ -60,7 +66,9 @@ impl Instance {
     /// Stops the consumer, even during a handler call.
     pub fn stop(&self) -> ShutdownReport {
         self.streams.stop();
-        self.with(Consumer::stop)
+        let report = self.with(Consumer::stop);
+        self.stopped_at.push(report.positions.clone());
+        report
     }
 
     /// Processes the backlog and stops the consumer.
@@ -69,7 +77,9 @@ impl Instance {
         if let Handle::Polled(_) = self.handle {
             self.wait_until_committed();
         }
-        self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap()
+        let report = self.with(|consumer| consumer.drain(WAIT_TIMEOUT)).unwrap();
+        self.stopped_at.push(report.positions.clone());
+        report
     }
 
     /// Waits until Redis has no unprocessed messages for the consumer.

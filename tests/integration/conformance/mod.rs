@@ -145,6 +145,47 @@ promises! {
     outages::blocked_message_survives_more_restarts_than_max_deliveries except NEEDS_SERVER;
 }
 
+/// The promises that need no stored progress, dead letters or owners also hold for a live reader.
+mod live {
+    use super::{Mode, delivery, faults, health, lifecycle, outages, policies};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident;)+) => {$(
+            #[test]
+            fn $row() {
+                $module::$row(Mode::named("live"));
+            }
+        )+};
+    }
+
+    rows! {
+        delivery::every_message_is_delivered_once_and_committed;
+        delivery::filter_delivers_exact_types_and_commits_the_rest;
+        delivery::max_in_flight_limits_calls_and_starves_no_partition;
+        health::blocked_start_is_not_ready;
+        policies::best_effort_skips_only_the_failed_message;
+        policies::failure_logs_are_throttled;
+        policies::stopped_or_blocked_message_holds_up_later_ones;
+        policies::stopped_or_blocked_partition_does_not_hold_up_others;
+        policies::stopped_partition_is_reported;
+        policies::blocked_partition_is_reported_and_retried_with_backoff;
+        policies::on_fail_hook_runs_once_and_only_its_consumer_stops;
+        lifecycle::stop_interrupts_blocking_reads;
+        lifecycle::error_of_a_cancelled_call_is_not_a_failure;
+        lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout;
+        lifecycle::stalled_handler_is_reported;
+        lifecycle::paused_consumer_starts_no_calls_and_stays_healthy;
+        lifecycle::pause_during_a_backlog_repeats_and_loses_nothing;
+        lifecycle::paused_partition_does_not_hold_up_others;
+        lifecycle::drain_times_out_while_a_message_is_unprocessed;
+        lifecycle::nothing_is_delivered_until_on_assigned_succeeds;
+        faults::key_of_another_type_affects_only_its_partition;
+        outages::closed_connections_repeat_no_message;
+        outages::backlog_is_handled_on_a_full_server;
+        outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit;
+    }
+}
+
 exceptions! {
     NEEDS_SERVER: |m| m.is_double, "docs/testing.md",
         "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";

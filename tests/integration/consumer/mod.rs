@@ -4,6 +4,7 @@ mod basics;
 mod faults;
 mod group;
 mod lifecycle;
+mod live;
 mod liveness;
 mod memory;
 mod ordered;

@@ -283,6 +283,8 @@ pub(super) struct Workload {
     gap_topic: String,
     /// The mode and partition of each gap report.
     gaps: Seen<(Delivery, u32)>,
+    /// The numbers that a live reader of the first topic has received.
+    live: Seen<usize>,
     _consumers: Vec<Consumer>,
     instances: [Streams; 2],
     publishers: Vec<JoinHandle<()>>,
@@ -366,6 +368,12 @@ impl Workload {
                     .map(|mode| topic_record.consume(&instances[0], *mode, timeouts)),
             );
         }
+        let live = Seen::default();
+        consumers.push(retry(|| {
+            let (live, reader) = (live.clone(), instances[1].reader(&*records[0].topic));
+            let record = move |m: &Message<'_>| Ok(live.push(body_text(m).parse()?));
+            reader.handler(record).start()
+        }));
         let gaps = Seen::default();
         consumers.extend(GAP_MODES.map(|mode| {
             retry(|| {
@@ -402,6 +410,7 @@ impl Workload {
             records,
             gap_topic,
             gaps,
+            live,
             _consumers: consumers,
             instances,
             publishers,
@@ -490,6 +499,14 @@ impl Workload {
             publisher.join().unwrap();
         }
         let mut totals = Totals::default();
+        let find_unread = || {
+            let read = BTreeSet::from_iter(self.live.all());
+            let attempts = self.records[0].attempts.lock().unwrap();
+            let unread = |n: &usize| attempts[*n].is_acknowledged() && !read.contains(n);
+            let n = (0..attempts.len()).find(unread)?;
+            Some(format!("the live reader missed {n}: {:?}", attempts[n]))
+        };
+        totals.violations.extend(wait_for_none(find_unread).err());
         for topic_record in &self.records {
             totals
                 .violations

@@ -1,0 +1,212 @@
+//! Live readers. The conformance suite covers what they share with other consumers.
+
+use streamlane::{
+    config::{Assignment, Commit, Delivery, OnError, StartFrom, TopicSettings, WhenFull},
+    consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
+    health::Status,
+    testing::{Disposition, PrivateServer, TestConsumer, TestMessage},
+    *,
+};
+
+use crate::support::{replication::*, *};
+
+const READ_ONLY: &str = "ACL SETUSER viewer on nopass ~* +@read +client|setname +eval +info +ping";
+
+/// Connects as a user that cannot write, without settings for the topic.
+fn open_read_only(server: &PrivateServer) -> Streams {
+    capture_logs();
+    run_command(server, &READ_ONLY.split(' ').collect::<Vec<_>>());
+    let settings = Settings::default().url(server.url()).username("viewer");
+    let settings = settings.password("any").topic_refresh(SHORT);
+    Streams::open(settings.sample_interval(SECOND)).unwrap()
+}
+
+fn start(builder: ConsumerBuilder) -> (Consumer, Seen<String>, Seen<Gap>) {
+    let (seen, gaps) = (Seen::default(), Seen::default());
+    let reported = gaps.clone();
+    let builder = builder.on_gap(move |gap| reported.push(gap.clone()));
+    (recording(builder, &seen).start().unwrap(), seen, gaps)
+}
+
+#[test]
+fn each_reader_gets_all_new_messages_and_writes_nothing() {
+    let server = server();
+    let (writer, viewer) = (open(&server.url(), "t", 3), open_read_only(&server));
+    publish(&writer, "t", 0..10);
+    let readers = [(); 2].map(|()| start(viewer.reader("t")));
+    let mut polled = viewer.reader("t").start_polling().unwrap();
+
+    publish(&writer, "t", 10..40);
+    writer.admin().grow("t", 4).unwrap();
+    publish_to(&open(&server.url(), "t", 4), "t", 3, &["40"]);
+
+    let mut bodies = Vec::new();
+    wait_until("all messages to be polled", || {
+        if let Some(batch) = polled.poll(SHORT).unwrap() {
+            bodies.extend(batch.iter().map(|m| body_text(&m)));
+            batch.commit();
+        }
+        bodies.len() >= 31
+    });
+    assert_eq!(sort_numeric(bodies), numbers(10..41));
+    for (reader, seen, gaps) in &readers {
+        assert_eq!(sort_numeric(seen.wait_for(31)), numbers(10..41));
+        assert_eq!((reader.owned(), gaps.len()), (vec![0, 1, 2, 3], 0));
+    }
+    fresh_sample(&viewer, "t", 0);
+    wait_until("health", || viewer.health().status == Status::Healthy);
+    readers[0].0.drain(WAIT_TIMEOUT).unwrap();
+    viewer.stop();
+    let denied = run_command(&server, &["ACL", "LOG"]);
+    assert_eq!(denied.items(), [], "a command was denied");
+    assert_eq!(writer.admin().consumers("t").unwrap(), [""; 0]);
+}
+
+#[test]
+fn reader_waits_for_a_missing_topic_without_creating_it() {
+    let (server, topic) = (server(), unique_topic());
+    let viewer = open_read_only(&server);
+    let (reader, seen, gaps) = start(viewer.reader(&topic));
+    wait_until_running(&reader);
+    wait_for_log(&["event=topic_missing", &topic]);
+    assert_eq!(command_int(&server, &["DBSIZE"]), 0);
+
+    publish(&open(&server.url(), &topic, 5), &topic, 0..50);
+    assert_eq!(sort_numeric(seen.wait_for(50)), numbers(0..50));
+    assert_eq!(gaps.len(), 0);
+}
+
+#[test]
+fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
+    let server = server();
+    let streams = open(&server.url(), "t", 3);
+    let first = publish_to(&streams, "t", 0, &["0", "1", "2"]);
+    let second = publish_to(&streams, "t", 1, &["3", "4", "5", "6"]);
+    publish_to(&streams, "t", 2, &["7"]);
+    run_command(&server, &["XTRIM", &stream_key("t", 1), "MAXLEN", "1"]);
+
+    let (reader, seen, gaps) = start(streams.reader("t").start_after([first[1], second[0]]));
+    let positions = reader.drain(WAIT_TIMEOUT).unwrap().positions;
+    assert_eq!(sorted(seen.all()), ["2", "6", "7"]);
+    let gaps: Vec<_> = gaps.all().iter().map(|g| (g.partition, g.cause)).collect();
+    assert_eq!(gaps, [(1, GapCause::Uncounted)]);
+
+    publish_to(&streams, "t", 2, &["8"]);
+    let (reader, seen, gaps) = start(streams.reader("t").start_after(positions));
+    reader.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!((seen.all(), gaps.len()), (vec!["8".to_owned()], 0));
+}
+
+#[test]
+fn paused_reader_does_not_hold_back_retention() {
+    let server = server();
+    let topic = TopicSettings::default().partitions(1).max_len(100);
+    let topic = topic.when_full(WhenFull::Reject).max_backlog(1000);
+    let streams = open_with_topic(&server.url(), "t", topic);
+    let _consumer = start(streams.consumer("t").name("c").commit_interval(SOON));
+    let (reader, seen, gaps) = start(streams.reader("t"));
+    wait_until_running(&reader);
+    reader.pause();
+    wait_for_state(&reader, 0, LaneState::Paused);
+
+    for n in 0..50 {
+        publish_batch(&streams, "t", n * 100..(n + 1) * 100);
+    }
+    reader.resume();
+    wait_until("every message to be read or reported", || {
+        let lost: u64 = gaps.all().iter().filter_map(|gap| gap.lost).sum();
+        lost > 0 && lost + seen.len() as u64 == 5000
+    });
+}
+
+#[test]
+fn reader_continues_after_the_server_loses_its_data() {
+    let server = server();
+    let (writer, viewer) = (
+        open(&server.url(), "t", 1),
+        Streams::connect(server.url()).unwrap(),
+    );
+    publish(&writer, "t", 0..1);
+    let (_reader, seen, gaps) = start(viewer.reader("t"));
+    publish(&writer, "t", 1..3);
+    seen.wait_for(2);
+
+    drop(writer);
+    server.kill();
+    server.restart().unwrap();
+    gaps.wait_for(1);
+    publish(&open(&server.url(), "t", 1), "t", 3..5);
+    assert_eq!(seen.wait_for(4), numbers(1..5));
+}
+
+#[test]
+fn reader_reports_messages_that_a_failover_lost() {
+    let pair = Replicated::start();
+    let url = host_list([&pair.primary, &pair.replica]);
+    let writer = open(&pair.primary.url(), "t", 1);
+    publish(&writer, "t", 0..1);
+    let viewer = Streams::connect(url).unwrap();
+    let (_reader, seen, gaps) = start(viewer.reader("t").start_from(StartFrom::Beginning));
+    pair.catch_up();
+    pair.stall();
+    publish(&writer, "t", 1..3);
+    seen.wait_for(3);
+
+    drop(writer);
+    pair.primary.kill();
+    pair.promote();
+    assert_eq!(gaps.wait_for(1)[0].cause, GapCause::Failover);
+    publish(&open(&pair.replica.url(), "t", 1), "t", 3..5);
+    assert_eq!(seen.wait_for(5), numbers(0..5));
+}
+
+#[test]
+fn failed_message_is_never_dead_lettered() {
+    let fail = |b: ConsumerBuilder| b.handler(|_| Err(LedgerDown).or_dead_letter());
+    let skip = |b: ConsumerBuilder| fail(b.on_error(OnError::Skip));
+    let message = TestMessage::new("k", "T", "body");
+    for (consumer, expected) in [
+        (
+            TestConsumer::reader("t", fail),
+            Disposition::PartitionStopped,
+        ),
+        (TestConsumer::reader("t", skip), Disposition::Skipped),
+    ] {
+        assert_eq!(consumer.unwrap().deliver(&message).disposition, expected);
+    }
+
+    let (server, streams, _) = topic_with_messages("t", 1);
+    let reader = fail(streams.reader("t").start_from(StartFrom::Beginning));
+    let error = reader.start().unwrap().drain(WAIT_TIMEOUT).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Stopped);
+    assert_eq!(run_command(&server, &["KEYS", "*reader*"]).items(), []);
+}
+
+#[test]
+fn options_that_need_stored_state_are_refused() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let (reader, id) = (|| streams.reader("t"), StreamId::MIN);
+    for (builder, expected) in [
+        (reader().delivery(Delivery::WorkQueue), "delivery"),
+        (reader().commit(Commit::Interval), "commit"),
+        (reader().on_error(OnError::DeadLetter), "on_error"),
+        (reader().assignment(Assignment::Lease), "assignment"),
+        (reader().partition_filter(|p| p == 0), "assignment"),
+        (reader().lease_ttl(SECOND), "lease_ttl"),
+        (reader().start_from(StartFrom::Stored), "stores no position"),
+        (reader().start_after([id, id]), "has 1 partitions"),
+        (
+            reader().start_after([id]).start_from(StartFrom::Now),
+            "replaces",
+        ),
+        (
+            streams.consumer("t").start_after([id]),
+            "only for a live reader",
+        ),
+    ] {
+        let error = builder.handler(|_| Ok(())).start().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Config);
+        assert!(error.to_string().contains(expected), "{expected}: {error}");
+    }
+}
