@@ -72,7 +72,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         cases.push(single(bench, "dedicated, dedupe id", move || {
             let id = ids.next().map(u64::to_be_bytes).unwrap_or_default();
             let m = Record::new(TYPE, body).key(KEY);
-            once.send(&m.dedupe(&[id, body.len().to_be_bytes()].concat(), MARKER_TTL))
+            once.send(&m.dedupe([id, body.len().to_be_bytes()].concat(), MARKER_TTL))
                 .map(StreamId::from)
         }));
         let (forwarder, mut positions) = (bench.streams.forwarder(TOPIC)?, 1_u64..);

@@ -85,11 +85,23 @@ pub fn settings_table() -> String {
 fn rows<S: Section>() -> Vec<String> {
     let rows = S::KEYS.iter().map(|key| {
         let default = Some((key.get)(&S::default()).concat()).filter(|text| !text.is_empty());
+        // Rustdoc needs backticks around names.
+        let default = default.map(|text| {
+            if text.contains('_') {
+                format!("`{text}`")
+            } else {
+                text
+            }
+        });
+        let mut allowed = (key.allowed)();
+        if let Some(choices) = allowed.strip_prefix("one of ") {
+            allowed = format!("one of `{}`", choices.replace(", ", "`, `"));
+        }
         format!(
             "| `{}{}` | {} | {} | {} |\n",
             S::PATH,
             key.name,
-            (key.allowed)(),
+            allowed,
             default.as_deref().unwrap_or("unset"),
             key.description.trim()
         )

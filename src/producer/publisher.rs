@@ -276,10 +276,10 @@ impl Publisher {
     ///   crashes. If no process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
     ///   then by scheduling order.
-    /// - The partition and the `MaxLen` used for trimming are fixed at scheduling time, even if the
+    /// - The partition and the `max_len` used for trimming are fixed at scheduling time, even if the
     ///   topic grows.
-    /// - Scheduled messages use Redis memory that neither `MaxLen` nor any other setting limits.
-    ///   Their bodies are always stored inline, regardless of `ClaimCheck`.
+    /// - Scheduled messages use Redis memory that neither `max_len` nor any other setting limits.
+    ///   Their bodies are always stored inline, regardless of `claim_check_above`.
     /// - If a due message cannot be published, for example because the stream key has the wrong
     ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
     ///

@@ -189,7 +189,7 @@ impl<'a> Record<'a> {
     ///
     /// - A message still counts as published after it is deleted or trimmed.
     /// - `ttl` is measured on the server clock from the first publish. It must cover all retries.
-    /// - IDs are compared bytewise within the topic. If `CoLocatePartitions` is false, they are
+    /// - IDs are compared bytewise within the topic. If `co_locate_partitions` is false, they are
     ///   compared per partition, so retry with the same key; adding partitions between attempts can
     ///   then cause a duplicate.
     /// - A message without a key or partition is routed by its dedupe ID.

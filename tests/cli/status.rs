@@ -69,7 +69,7 @@ fn status_matches_stored_positions() {
     let publisher = streams.publisher("far").unwrap();
     for n in 0..7 {
         publisher
-            .send(&Record::new("T", "x").partition(1).key(&format!("{n}")))
+            .send(&Record::new("T", "x").partition(1).key(format!("{n}")))
             .unwrap();
     }
     let lines = status(&server, "far", 0);

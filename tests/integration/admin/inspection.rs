@@ -11,6 +11,7 @@ use std::{
 };
 
 use streamlane::{
+    admin::entries::StoredEntry,
     config::{Delivery, OnError},
     health::PartitionStatus,
     testing::PrivateServer,
@@ -55,7 +56,7 @@ fn entries_are_paginated_in_both_directions() {
         loop {
             let page = entries.page(from, 60).unwrap();
             assert!(page.items.len() <= 60);
-            seen.extend(page.items.iter().map(|e| e.id()));
+            seen.extend(page.items.iter().map(StoredEntry::id));
             pages += 1;
             from = page.next;
             if from.is_none() {
@@ -69,7 +70,7 @@ fn entries_are_paginated_in_both_directions() {
         assert_eq!((seen, pages), (expected, 5));
         let some = entries.since(id(10)).until(id(19));
         let page = some.page(None, 4).unwrap();
-        let ids: Vec<_> = page.items.iter().map(|e| e.id()).collect();
+        let ids: Vec<_> = page.items.iter().map(StoredEntry::id).collect();
         let (expected, next) = if newest_first {
             ([19, 18, 17, 16], id(15))
         } else {

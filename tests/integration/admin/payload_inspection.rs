@@ -77,7 +77,7 @@ fn external_payload_is_fetched_or_reported_missing() {
         let ids = publish_docs(&streams, topic, &sizes);
         let admin = streams.admin();
         for entries in read_with_each_api(&admin, topic) {
-            assert_eq!(entries.iter().map(|e| e.id()).collect::<Vec<_>>(), ids);
+            assert_eq!(entries.iter().map(StoredEntry::id).collect::<Vec<_>>(), ids);
             for (n, (entry, bytes)) in entries.iter().zip(sizes).enumerate() {
                 let body = json_document(n, bytes);
                 let state = (bytes > INLINE).then_some(PayloadState::Fetched);
@@ -138,7 +138,7 @@ fn payload_fetches_are_paged_and_optional() {
     let mut check_page = |entries: Vec<StoredEntry>| {
         let bodies = entries.iter().map(|e| e.body().len());
         assert!(bodies.sum::<usize>() <= PAGE);
-        seen.extend(entries.iter().map(|e| e.id()));
+        seen.extend(entries.iter().map(StoredEntry::id));
         seen.len()
     };
     let entries = admin.entries("apart-many", 0);
@@ -155,7 +155,7 @@ fn payload_fetches_are_paged_and_optional() {
     while check_page(follow.next(Duration::ZERO).unwrap()) < 2 * N {}
     assert_eq!(seen, [&ids[..], &ids].concat());
     let recent = admin.recent("apart-many", 1000).unwrap();
-    let newest: Vec<_> = recent.iter().rev().map(|e| e.id()).collect();
+    let newest: Vec<_> = recent.iter().rev().map(StoredEntry::id).collect();
     assert_eq!(newest, ids[N - newest.len()..]);
     assert!((16..=17).contains(&newest.len()), "{}", newest.len());
 

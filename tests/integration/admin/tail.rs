@@ -58,7 +58,7 @@ fn tail_starts_at_requested_position() {
     let from = |to| {
         let mut follow = admin.tail("followed-from", to).unwrap();
         let entries = follow.next(Duration::ZERO).unwrap();
-        let last = entries.last().map(|e| e.id());
+        let last = entries.last().map(StoredEntry::id);
         assert!(last.is_none() || follow.position(0) == last);
         assert_eq!(follow.position(1), None);
         bodies(&entries)

@@ -21,7 +21,7 @@ fn increment(outbox: &Outbox, mut after_read: impl FnMut()) -> Result<()> {
         let n = update.read(&get())?.int().unwrap_or(0) + 1;
         after_read();
         update.command(Command::new("SET").key(KEY).arg(n));
-        update.send(&Record::new("T", &n.to_string()));
+        update.send(&Record::new("T", n.to_string()));
         Ok(())
     })
 }

@@ -431,7 +431,7 @@ fn flush_close_and_drop_time_out_during_outage() {
             // The report includes the cause.
             let reason = closed.report.error.as_ref().expect("a reason");
             assert_eq!(reason.kind(), ErrorKind::Connect, "{reason}");
-            let back: Vec<_> = closed.undelivered.iter().cloned().collect();
+            let back = closed.undelivered;
             assert_eq!(back.len(), 10_001);
             assert!((0..10_000).all(|n| back[n].body() == n.to_string().as_bytes()));
             let e = orders.enqueue(&message("late")).unwrap_err();
