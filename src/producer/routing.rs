@@ -41,8 +41,8 @@ pub(crate) fn check_routing(topic: &TopicSettings) -> Result<()> {
 #[cold]
 fn unknown_partitioner(name: &str) -> Error {
     let reason = format!(
-        "the topic's Partitioner {name:?} is not built in, so a message with a key needs an \
-         explicit partition (--partition) or TopicSettings::custom_partitioner"
+        "the topic's partitioner {name:?} is not built in, so a message with a key needs an \
+         explicit partition (--partition) or TopicSettings::partitioner"
     );
     Error::new(ErrorKind::Argument, "publish", reason)
 }

@@ -18,7 +18,7 @@ use crate::{
 
 /// Maps message keys to partitions, instead of the default XXH3 hash.
 ///
-/// Set it with [`TopicSettings::custom_partitioner`](crate::config::TopicSettings::custom_partitioner).
+/// Set it with [`TopicSettings::partitioner`](crate::config::TopicSettings::partitioner).
 /// See [partitioning](crate::guide::publishing#partitioning) for an example.
 pub trait Partitioner: Send + Sync + 'static {
     /// Returns the name that is recorded with the topic. Publishers with another name are rejected.

@@ -86,7 +86,7 @@ pub(crate) fn check_partitioner(
         return Ok(());
     }
     Err(Error::config(format!(
-        "topic {topic:?} was created with partitioner {recorded:?} but Partitioner is \
+        "topic {topic:?} was created with partitioner {recorded:?} but its partitioner setting is \
          {configured:?}, which would route keys differently; set it to {recorded:?} or use \
          another topic"
     )))

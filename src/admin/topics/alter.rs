@@ -105,7 +105,7 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the age limit in whole seconds, or removes it. Processes with `retention` and
+    /// Sets the age limit in whole seconds, or removes it. Processes that set `retention` and
     /// [`Admin::trim_now`] enforce it.
     pub fn retention(mut self, age: Option<Duration>) -> Self {
         self.changes.seconds = Some(age.map_or(u64::MAX, |age| age.as_secs()));

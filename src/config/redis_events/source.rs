@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 /// A value and its path below `Streams`.
 pub(super) type Pair = (Vec<String>, String);
 
-/// Returns the values of the `Streams` section, or of the whole document if there is none.
+/// Returns the values of the `Streams` section. The document may also be that section, or lack it.
 pub(super) fn from_json(text: &str) -> Result<Vec<Pair>> {
     let document = serde_json::from_slice(&without_comments(text.as_bytes()));
     let document = document.map_err(|e| Error::config(format!("invalid JSON: {e}")))?;
@@ -15,11 +15,24 @@ pub(super) fn from_json(text: &str) -> Result<Vec<Pair>> {
             "invalid JSON: the top-level value must be an object",
         ));
     };
-    let streams = sections
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case("Streams"));
+    let find = |key: &str| {
+        sections
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(key))
+    };
+    let keys = [
+        "ConnectionString",
+        "Consumer",
+        "Topics",
+        "Consumers",
+        "Producers",
+    ];
     let mut pairs = Vec::new();
-    flatten(streams.map_or(&document, |(_, node)| node), &[], &mut pairs);
+    if let Some((_, streams)) = find("Streams") {
+        flatten(streams, &[], &mut pairs);
+    } else if keys.into_iter().any(|key| find(key).is_some()) {
+        flatten(&document, &[], &mut pairs);
+    }
     Ok(pairs)
 }
 

@@ -96,7 +96,11 @@ fn defaults_are_those_of_redis_events() {
         &[],
     )
     .unwrap();
-    assert_eq!(s.topic("unlisted").when_full, Some(WhenFull::DropOldest));
+    let without_section = import(r#"{"Logging": {"Level": "Debug"}}"#, &[]).unwrap();
+    assert_eq!(
+        without_section.topic("unlisted").when_full,
+        Some(WhenFull::DropOldest)
+    );
     assert!(!s.topic("t").is_trimmed_by_age());
     assert!(s.check().unwrap()[0].contains("only to manual trims"));
     let consumer = ConsumerSettings::new("t").resolved(s.has_redis_events_defaults);

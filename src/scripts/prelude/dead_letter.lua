@@ -14,7 +14,7 @@ local function append_dead_letter(key, first, on_added)
     if max_age ~= '0' then old_len = old_len - redis.call('XTRIM', key, 'MINID', ago(max_age)) end
     if old_len >= tonumber(max_len) then
       return redis.error_reply('DEADLETTERSFULL the consumer has ' .. old_len ..
-        ' dead letters; replay and delete them, or raise DeadLetters:MaxLen')
+        ' dead letters; replay and delete them, or raise dead_letters_max_len')
     end
   end
   local id = redis.call('XADD', key, 'MAXLEN', '~', max_len, '*', '!', field_count,

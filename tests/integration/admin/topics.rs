@@ -222,7 +222,7 @@ fn create_applies_settings_and_keeps_existing_topic() {
     assert_eq!(keys(&server), before, "the topic is unchanged");
     let d = admin.describe("made-apart").unwrap().unwrap();
     assert_eq!((d.partitions.len(), d.co_located), (5, false));
-    let wrong = TopicSettings::default().trim(Trim::None);
+    let wrong = TopicSettings::default().trim(Trim::None).max_len(5);
     let e = admin.create("made-wrong", wrong).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
     let e = admin.create("{x}", spread).unwrap_err();

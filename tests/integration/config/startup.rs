@@ -361,7 +361,7 @@ fn password_is_never_logged_or_displayed() {
         assert_eq!(lane_count(&streams, "secret").unwrap(), 2);
         assert!(!format!("{streams:?} {:?}", streams.settings()).contains(secret));
     }
-    let lines = logged(&["INFO streamlane", "ConnectionString", socket]);
+    let lines = logged(&["INFO streamlane", "url=", socket]);
     assert_eq!(
         lines.len(),
         2,

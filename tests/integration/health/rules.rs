@@ -121,7 +121,7 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     gate.wait_for(0);
     publish(&streams, "wedged", 1..4);
     let h = poller.wait_for(Rule::Lagging);
-    assert!(h.description.contains("degraded_lag is 1500"), "{h}");
+    assert!(h.description.contains("degraded_lag is 1500ms"), "{h}");
     let h = poller.wait_for(Rule::BehindTail);
     assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
     for part in ["behind the tail", "unhealthy_behind of 3", "wedged[0]/c"] {

@@ -583,7 +583,7 @@ fn blocked_lane_resumes_when_payload_is_restored() {
 #[test]
 fn expired_payload_counts_as_missing() {
     let server = server();
-    let topic = claim_check_settings().claim_check_ttl(Duration::from_millis(50));
+    let topic = claim_check_settings().claim_check_ttl(SECOND);
     let streams = open_with_topic(&server.url(), "expires", topic);
     streams
         .publisher("expires")

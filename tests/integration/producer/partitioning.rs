@@ -50,7 +50,7 @@ fn mismatched_partitioner_is_rejected() {
         ] {
             let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
             let text = e.to_string();
-            for named in [topic, configured, recorded, "Partitioner"] {
+            for named in [topic, configured, recorded, "partitioner setting"] {
                 assert!(text.contains(named), "{named} in {text}");
             }
         }

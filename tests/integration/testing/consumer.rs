@@ -61,7 +61,7 @@ fn halted_delivery_resumes_with_the_next_call() {
 fn settings_apply_and_delays_are_recorded() {
     let entry = ConsumerSettings::new("t").delivery(Delivery::LeasedQueue);
     let settings = Settings::default().with_consumer(entry.retries(3).retry_jitter(0));
-    assert!(settings.summary().contains("on_error=Retry"));
+    assert!(settings.summary().contains("on_error=retry"));
     let mut consumer = TestConsumer::with_settings(&settings, "t", |c| c.handler(obey)).unwrap();
     for report in consumer.deliver_all(&messages(&["fail", "block"])) {
         assert_eq!(report.retry_delays[..3], [1, 2, 4].map(Duration::from_secs));

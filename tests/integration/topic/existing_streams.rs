@@ -253,7 +253,7 @@ fn invalid_layouts_are_refused_with_the_fix() {
         ("new", mapped(&[]), "without stream_keys"),
         ("new", mapped(&["a"]).partitions(2), "with stream_keys"),
         ("new", mapped(&["a"]).max_len(5), "topics alter"),
-        ("new", raw(&["a"]), "set type_field"),
+        ("new", raw(&["a"]), "has no type_field"),
     ] {
         let settings = Settings::default().url(server.url());
         let streams = Streams::open(settings.with_topic(name, topic));

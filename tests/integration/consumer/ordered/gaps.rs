@@ -627,7 +627,7 @@ fn missing_position_hash_at_start_logs_error() {
         "ERROR",
         "re:p:{pos-gone}:c",
         "event=position_lost",
-        "Beginning",
+        "start_from=beginning",
     ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert_eq!(recorder.gaps.len(), 0);

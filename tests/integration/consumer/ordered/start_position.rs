@@ -146,7 +146,7 @@ fn start_from_is_deferred_while_other_instances_run() {
     let line = logged(&[
         "WARN",
         "event=start_from_ignored key=re:o:{shared}:c",
-        "start_from Beginning is not applied",
+        "start_from beginning is not applied",
         &other[2..],
     ]);
     assert_eq!(line.len(), 1);
