@@ -697,6 +697,8 @@ fn group_messages(fixture: &Fixture) -> Vec<AllocCount> {
 fn sync_positions(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("sync").commit(Commit::Batch);
+        // The first poll for resets allocates, so it must be part of the warm-up.
+        let builder = builder.commit_interval(FLUSH_INTERVAL);
         reading_messages(builder, pacer)
     })
 }
