@@ -3,11 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use super::{
-    context::AdminContext,
+    context::{AdminContext, ScanResult},
     paging::{INITIAL_COUNT, fields_size, next_count},
 };
 use crate::{
@@ -32,6 +33,8 @@ use crate::{
     },
 };
 
+/// How long the result of a keyspace scan is reused, where it is.
+pub(super) const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
 /// Requests per round trip.
 const PIPELINE_SIZE: usize = 64;
 /// Requests per round trip if their replies include whole entries.
@@ -56,6 +59,15 @@ pub(super) struct StoredLayout {
 impl StoredLayout {
     pub(super) fn has_existing_streams(&self) -> bool {
         self.field_map.is_some()
+    }
+
+    /// Returns the hash tag of each delay queue. A spread topic has one per partition.
+    pub(super) fn delay_tags<'a>(&'a self, topic: &'a str) -> Vec<&'a str> {
+        if self.co_located || self.has_existing_streams() {
+            vec![topic]
+        } else {
+            self.streams.iter().map(String::as_str).collect()
+        }
     }
 }
 
@@ -387,8 +399,14 @@ impl<'a> TopicClient<'a> {
     /// Finds the consumers that have positions or leases with a throttled `SCAN`. `hint` is
     /// appended to the timeout error.
     pub(super) fn scan_consumers(&mut self, hint: &str) -> Result<BTreeSet<String>> {
-        let mut names = BTreeSet::new();
-        let mut scan = ConsumerScan::new(self.keys, Some(self.topic));
+        let mut found = self.scan(Some(self.topic), hint)?;
+        Ok(found.remove(self.topic).unwrap_or_default())
+    }
+
+    /// Finds the consumers of one topic, or of all topics on this server.
+    fn scan(&mut self, topic: Option<&str>, hint: &str) -> Result<ScanResult> {
+        let mut names = ScanResult::new();
+        let mut scan = ConsumerScan::new(self.keys, topic);
         while !scan.done {
             let (pause, deadline) = (clock::until(scan.next), self.deadline());
             if deadline.remaining() <= pause {
@@ -402,8 +420,9 @@ impl<'a> TopicClient<'a> {
             }
             Interrupt::default().pause(pause);
             let found = scan.step(self.connection, self.keys, deadline.remaining())?;
-            let own = found.into_iter().filter(|(topic, _)| topic == self.topic);
-            names.extend(own.map(|(_, consumer)| consumer));
+            for (topic, consumer) in found {
+                names.entry(topic).or_default().insert(consumer);
+            }
         }
         Ok(names)
     }
@@ -415,17 +434,38 @@ impl<'a> TopicClient<'a> {
         if context.require_complete_scan {
             return self.scan_consumers("");
         }
+        let Some(cache) = &context.cache else {
+            let mut found = self.scan_or_log(Some(topic))?;
+            return Ok(found.remove(topic).unwrap_or_default());
+        };
+        let server = self.connection.endpoint().to_owned();
+        let cached = cache.scans.lock().get(&server).cloned();
+        let found = if let Some((_, found)) = cached.filter(|(at, _)| at.elapsed() < MAX_SCAN_AGE) {
+            found
+        } else {
+            let found = Arc::new(self.scan_or_log(None)?);
+            cache
+                .scans
+                .lock()
+                .insert(server, (clock::now(), Arc::clone(&found)));
+            found
+        };
+        Ok(found.get(topic).cloned().unwrap_or_default())
+    }
+
+    fn scan_or_log(&mut self, only: Option<&str>) -> Result<ScanResult> {
+        let (context, topic) = (self.context, self.topic);
         // A timeout makes a connection unusable, so the scan has its own.
         let mut connection = context.connect(topic, self.deadline())?;
         let half = Deadline::after(self.timeout() / 2);
         let mut client = TopicClient::new(context, topic, &mut connection, half, false);
-        Ok(client.scan_consumers("").unwrap_or_else(|e| {
+        Ok(client.scan(only, "").unwrap_or_else(|e| {
             log::error!(
                 "RedisEvents consumers may be missing from the result: {e} \
                  (event=consumer_scan_failed topic={topic}); grant +scan, or query the consumer \
                  by name"
             );
-            BTreeSet::new()
+            ScanResult::new()
         }))
     }
 }

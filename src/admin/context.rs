@@ -1,14 +1,20 @@
 //! The state that all admin calls share, and the connections they open.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
 
 use crate::{
     commands,
     config::{AclRole, AclRules, Settings},
     error::Result,
-    metrics::{DeadLetterStats, TrimCounters},
-    net::{Connection, Target, follow_redirects},
-    runtime::Deadline,
+    metrics::{Backlog, DeadLetterStats, TrimCounters},
+    net::{Connection, Pool, Target, follow_redirects},
+    runtime::{Deadline, clock},
     wire::{Keys, slot_of},
 };
 
@@ -28,9 +34,23 @@ pub(super) struct AdminContext {
     pub(super) fetch_payloads: bool,
     /// Whether an incomplete scan for consumers is an error.
     pub(super) require_complete_scan: bool,
+    /// Set by `for_monitoring`.
+    pub(super) cache: Option<Arc<MonitoringCache>>,
     /// The callback set by `on_progress`.
     pub(super) on_progress: Option<Arc<ProgressCallback>>,
 }
+
+/// The connections and costly results that repeated calls share.
+pub(super) struct MonitoringCache {
+    pub(super) pool: Arc<Pool>,
+    /// By server: the time of the last scan, and the topics and consumers that it found.
+    pub(super) scans: Mutex<BTreeMap<String, (Instant, Arc<ScanResult>)>>,
+    /// By topic: when to measure the backlogs again, and their last measurement.
+    pub(super) backlogs: Mutex<BTreeMap<String, (Instant, Vec<Backlog>)>>,
+}
+
+/// The names of consumers by topic.
+pub(super) type ScanResult = BTreeMap<String, BTreeSet<String>>;
 
 type ProgressCallback = dyn Fn(u64) -> bool + Send + Sync;
 
@@ -73,8 +93,25 @@ impl AdminContext {
         self.connect_for_key(self.keys.topics().as_bytes(), deadline)
     }
 
-    pub(super) fn connect_to(&self, target: &Target, deadline: Deadline) -> Result<Connection> {
+    pub(super) fn connect_to(
+        &self,
+        target: &Arc<Target>,
+        deadline: Deadline,
+    ) -> Result<Connection> {
         let timeout = deadline.remaining().min(self.settings.connect_timeout);
-        target.connect(&self.client_name, None, timeout)
+        match &self.cache {
+            Some(cache) => cache
+                .pool
+                .connection(target, &Arc::default())
+                .take_or_connect(timeout),
+            None => target.connect(&self.client_name, None, timeout),
+        }
+    }
+
+    /// Keeps a connection for the next call, or closes it. No reply may be outstanding.
+    pub(super) fn release(&self, connection: Connection) {
+        if let Some(cache) = &self.cache {
+            cache.pool.put(connection, clock::coarse_ms());
+        }
     }
 }

@@ -24,6 +24,7 @@ mod members;
 mod operation;
 mod paging;
 pub mod reset;
+pub mod scheduled;
 mod session;
 pub mod topics;
 pub mod trim;
@@ -31,9 +32,11 @@ mod unprocessed;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use self::context::{AdminContext, DEFAULT_TIMEOUT};
+use parking_lot::Mutex;
+
+use self::context::{AdminContext, DEFAULT_TIMEOUT, MonitoringCache};
 pub use self::{paging::Page, session::Session};
-use crate::{context::Context, wire::client_name};
+use crate::{context::Context, net::Pool, wire::client_name};
 
 /// Inspects and manages topics and consumers, whether or not they are running.
 ///
@@ -67,6 +70,7 @@ impl Admin {
                 timeout: DEFAULT_TIMEOUT,
                 fetch_payloads: true,
                 require_complete_scan: false,
+                cache: None,
                 on_progress: None,
             }),
         }
@@ -81,10 +85,25 @@ impl Admin {
         self.with(|context| context.timeout = timeout)
     }
 
+    /// Returns an `Admin` for reading many topics repeatedly, as a dashboard does.
+    ///
+    /// It keeps its connections open. [`consumers`](Self::consumers) and [`backlogs`](Self::backlogs) share one keyspace
+    /// scan per server and minute, so a new `RedisEvents` consumer can be missing for that long. Measured backlogs are
+    /// reused for 20 times as long as the measurement took.
+    #[must_use]
+    pub fn for_monitoring(&self) -> Self {
+        let cache = MonitoringCache {
+            pool: Pool::new(&self.context.client_name),
+            scans: Mutex::default(),
+            backlogs: Mutex::default(),
+        };
+        self.with(|context| context.cache = Some(Arc::new(cache)))
+    }
+
     /// Returns an `Admin` that reports the progress of long operations and can cancel them.
     ///
     /// Applies to [`DeadLetters::replay_all`](dead_letters::DeadLetters::replay_all), [`DeadLetters::delete_all`](dead_letters::DeadLetters::delete_all), [`Reset::apply`](reset::Reset::apply),
-    /// [`TrimTopic::apply`](trim::TrimTopic::apply) and [`DeleteTopic::apply`](topics::DeleteTopic::apply). The callback receives the number of dead
+    /// [`TrimTopic::apply`](trim::TrimTopic::apply), the changes to a [`Schedule`](scheduled::Schedule) and [`DeleteTopic::apply`](topics::DeleteTopic::apply). The callback receives the number of dead
     /// letters, partitions, messages or keys processed so far, starting at 0. It runs between steps
     /// on the calling thread, so it should be fast. If it returns `false`, the operation stops and
     /// returns its partial result.

@@ -59,7 +59,7 @@ impl Operation {
         let result = context.connect(topic, deadline).and_then(|mut c| {
             let mut client =
                 TopicClient::new(context, topic, &mut c, deadline, self.per_round_trip);
-            f(&mut client)
+            f(&mut client).inspect(|_| context.release(c))
         });
         result.map_err(|e| e.with_operation(name))
     }

@@ -1,15 +1,12 @@
 //! Finds unprocessed messages, so that admin calls can report them and avoid discarding them.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Instant};
 
 use parking_lot::Mutex;
 
 use super::{
     Admin,
-    client::{StoredLayout, TopicClient},
+    client::{MAX_SCAN_AGE, StoredLayout, TopicClient},
     operation::Operation,
 };
 use crate::{
@@ -20,8 +17,6 @@ use crate::{
     runtime::clock,
     wire::StreamId,
 };
-
-const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
 
 /// The result of a recent keyspace scan, so that a series of replays does not repeat it.
 #[derive(Debug, Default)]
@@ -156,12 +151,8 @@ pub(super) fn first_due_ms(
 }
 
 fn delay_queues(client: &TopicClient<'_>, layout: &StoredLayout) -> Vec<String> {
-    let keys = client.keys;
-    if layout.co_located || layout.has_existing_streams() {
-        vec![keys.delays(client.topic)]
-    } else {
-        layout.streams.iter().map(|key| keys.delays(key)).collect()
-    }
+    let tags = layout.delay_tags(client.topic).into_iter();
+    tags.map(|tag| client.keys.delays(tag)).collect()
 }
 
 /// Describes a consumer's outstanding retries and, if requested, its unreplayed dead letters.

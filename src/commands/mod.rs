@@ -39,7 +39,10 @@ pub(crate) use self::{
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
     server::{client_list, config_get, discard, exec, info, multi, time, unwatch, watch},
-    sorted_set::{zadd, zcard, zrange_by_lex, zrange_with_scores, zrangebyscore, zrem, zscore},
+    sorted_set::{
+        zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrangebyscore,
+        zrem, zscore,
+    },
     stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
     stream_info::{StreamInfo, has_reached},
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},

@@ -21,9 +21,23 @@ pub(crate) fn zscore(key: impl AsRef<[u8]>, member: impl ToRedisArgs) -> Request
     request("ZSCORE", (key.as_ref(), member))
 }
 
+/// Lowers the score of a member. Does nothing if it is missing or has a lower score.
+pub(crate) fn zadd_lower(key: impl AsRef<[u8]>, score: u64, member: &str) -> Request<()> {
+    request("ZADD", (key.as_ref(), "XX", "LT", score, member))
+}
+
 /// Returns the members up to rank `last`; -1 selects all.
 pub(crate) fn zrange_with_scores(key: impl AsRef<[u8]>, last: i64) -> Request<Vec<(Vec<u8>, f64)>> {
-    request("ZRANGE", (key.as_ref(), 0, last, "WITHSCORES"))
+    zrange_by_rank(key, 0, last)
+}
+
+/// Returns the members and scores in an inclusive range. Negative ranks count from the end.
+pub(crate) fn zrange_by_rank(
+    key: impl AsRef<[u8]>,
+    first: i64,
+    last: i64,
+) -> Request<Vec<(Vec<u8>, f64)>> {
+    request("ZRANGE", (key.as_ref(), first, last, "WITHSCORES"))
 }
 
 pub(crate) fn zrange_by_lex(key: &str, after: Option<&str>, limit: usize) -> Request<Vec<Vec<u8>>> {

@@ -3,7 +3,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    drain::await_drained, lane::LaneId, lane::PAUSE, state::ConsumerState, supervisor::Supervisor,
+    drain::await_drained, lane::LOCAL_PAUSE, lane::LaneId, state::ConsumerState,
+    supervisor::Supervisor,
 };
 use crate::{
     assignment::Ownership,
@@ -133,7 +134,7 @@ impl Consumer {
         self.state().lanes.pause();
     }
 
-    /// Resumes all partitions.
+    /// Resumes all partitions, except those that an operator has [paused](crate::admin::Admin::pause).
     pub fn resume(&self) {
         self.state().lanes.resume();
     }
@@ -143,13 +144,13 @@ impl Consumer {
     /// In a `work_queue`, the partition's retries continue. Pass [`PartitionStatus::RETRIES`] to pause all retries.
     pub fn pause_partition(&self, partition: u32) -> bool {
         let lane = self.state().lanes.get(LaneId::from_number(partition));
-        lane.map(|l| l.spec.interrupt.set(PAUSE)).is_some()
+        lane.map(|l| l.spec.interrupt.set(LOCAL_PAUSE)).is_some()
     }
 
     /// Resumes one partition. Returns `false` if this instance has no lane for it.
     pub fn resume_partition(&self, partition: u32) -> bool {
         let lane = self.state().lanes.get(LaneId::from_number(partition));
-        lane.map(|l| l.spec.interrupt.clear(PAUSE)).is_some()
+        lane.map(|l| l.spec.interrupt.clear(LOCAL_PAUSE)).is_some()
     }
 
     /// Returns the number of handler calls currently running. `concurrency` or `max_in_flight` limits it.

@@ -13,13 +13,14 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::lane::{LOST, LaneId, LaneResources, LaneSpec, PAUSE};
+use super::lane::{LOCAL_PAUSE, LOST, LaneId, LaneResources, LaneSpec, STORED_PAUSE};
 use crate::{
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
     net::STOP,
     runtime::{clock, unwind},
+    topic::Pauses,
 };
 
 /// A handle to a running or exited lane thread.
@@ -47,6 +48,8 @@ struct LaneSetState {
     resources: Option<Arc<LaneResources>>,
     /// Whether the whole consumer is paused. New lanes inherit this.
     paused: bool,
+    /// The pauses that operators have stored. New lanes inherit these too.
+    stored_pauses: Pauses,
     lanes: BTreeMap<LaneId, Arc<LaneHandle>>,
     /// The counters of removed lanes.
     removed_totals: LaneTotals,
@@ -77,10 +80,11 @@ impl LaneTotals {
 }
 
 impl LaneSet {
-    pub(super) fn new(resources: LaneResources) -> Self {
+    pub(super) fn new(resources: LaneResources, stored_pauses: Pauses) -> Self {
         Self(Mutex::new(LaneSetState {
             resources: Some(Arc::new(resources)),
             paused: false,
+            stored_pauses,
             lanes: BTreeMap::new(),
             removed_totals: LaneTotals::default(),
         }))
@@ -118,8 +122,9 @@ impl LaneSet {
             exited: AtomicBool::new(false),
         });
         if state.paused {
-            lane.spec.interrupt.set(PAUSE);
+            lane.spec.interrupt.set(LOCAL_PAUSE);
         }
+        state.apply_stored_pauses(&lane.spec);
         if let Some(replaced) = state.lanes.insert(id, Arc::clone(&lane)) {
             state.removed_totals = state.removed_totals.add(&replaced.spec.stats);
         }
@@ -212,13 +217,24 @@ impl LaneSet {
     pub(super) fn pause(&self) {
         let mut state = self.0.lock();
         state.paused = true;
-        state.each(|spec| spec.interrupt.set(PAUSE));
+        state.each(|spec| spec.interrupt.set(LOCAL_PAUSE));
     }
 
     pub(super) fn resume(&self) {
         let mut state = self.0.lock();
         state.paused = false;
-        state.each(|spec| spec.interrupt.clear(PAUSE));
+        state.each(|spec| spec.interrupt.clear(LOCAL_PAUSE));
+    }
+
+    /// Returns `true` if the pauses have changed.
+    pub(super) fn set_stored_pauses(&self, pauses: Pauses) -> bool {
+        let mut state = self.0.lock();
+        let has_changed = state.stored_pauses != pauses;
+        if has_changed {
+            state.stored_pauses = pauses;
+            state.each(|spec| state.apply_stored_pauses(spec));
+        }
+        has_changed
     }
 
     pub(super) fn get(&self, id: LaneId) -> Option<Arc<LaneHandle>> {
@@ -251,6 +267,13 @@ impl LaneSetState {
         if self.has(lane) {
             self.lanes.remove(&lane.spec.id);
             self.removed_totals = self.removed_totals.add(&lane.spec.stats);
+        }
+    }
+
+    fn apply_stored_pauses(&self, spec: &LaneSpec) {
+        match self.stored_pauses.since(spec.id.partition()) {
+            Some(_) => spec.interrupt.set(STORED_PAUSE),
+            None => spec.interrupt.clear(STORED_PAUSE),
         }
     }
 

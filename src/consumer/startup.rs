@@ -22,8 +22,8 @@ use crate::{
     position::PositionTable,
     runtime::{Deadline, log},
     topic::{
-        ClientRole, Topic, TopicRef, count_streams, ensure_topic, inspect_topic, register_consumer,
-        warn_of_stream_with_topic_name,
+        ClientRole, Pauses, Topic, TopicRef, count_streams, ensure_topic, inspect_topic,
+        register_consumer, warn_of_stream_with_topic_name,
     },
     wire::LeaseHolder,
 };
@@ -105,7 +105,7 @@ fn join(
     };
     context.expire_dead_letters(&partitions, consumer, env.settings.dead_letters_max_age);
     let assignor = assignor(context, env, holder);
-    let (progress, count) = context.retry_until_ready(|| {
+    let (progress, count, pauses) = context.retry_until_ready(|| {
         let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
         let prepare = if env.is_live() {
             find_topic
@@ -115,7 +115,12 @@ fn join(
         let (recorded, streams) = prepare(env, c, &partitions)?;
         let progress = Progress::start(c, env, &assignor, &streams)?;
         partitions.update_and_notify(recorded);
-        Ok((progress, streams.len() as u32))
+        let pauses = if env.is_live() {
+            Pauses::default()
+        } else {
+            Pauses::read(&env.keys.pauses).run(c, env.timeout)?
+        };
+        Ok((progress, streams.len() as u32, pauses))
     })?;
     partitions.note_streams(count);
     let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
@@ -124,9 +129,10 @@ fn join(
         env: Arc::clone(env),
         partition_count: partitions,
         table: Arc::new(PositionTable::new(count)),
-        lanes: LaneSet::new(LaneResources::new(
-            context, env, handler, hooks, fence, shared,
-        )),
+        lanes: LaneSet::new(
+            LaneResources::new(context, env, handler, hooks, fence, shared),
+            pauses,
+        ),
         histories,
         progress,
         assignor,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    lane::{LaneId, PAUSE, ReadHistories},
+    lane::{LaneId, PAUSE, ReadHistories, STORED_PAUSE},
     lane_set::{LaneHandle, LaneSet},
     progress::Progress,
 };
@@ -56,20 +56,24 @@ impl ConsumerState {
     }
 
     pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
+        use LaneState::{Blocked, Paused, Running, Starting};
         let spec = &lane.spec;
         let (stats, epoch) = (&spec.stats, self.assignor.epoch());
         let failing_worker = stats.failing_worker();
         let reported = failing_worker.as_ref().unwrap_or(stats);
-        // A lane in a blocking read only sees the pause when the read returns.
-        let paused = spec.interrupt.bits() & PAUSE != 0 && reported.state() == LaneState::Running;
+        // A lane only sees a pause when its read or backoff ends.
+        let signals = spec.interrupt.bits();
+        let (state, reason) = match reported.state() {
+            Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => {
+                (Paused, "paused by an operator".into())
+            }
+            Running if signals & PAUSE != 0 => (Paused, String::new()),
+            state => (state, reported.reason()),
+        };
         let mut status = PartitionStatus {
             partition: spec.id.number(),
-            state: if paused {
-                LaneState::Paused
-            } else {
-                reported.state()
-            },
-            reason: reported.reason(),
+            state,
+            reason,
             in_state: Duration::from_millis(reported.in_state_ms()),
             stopped_by_conflict: stats.state() == LaneState::Stopped
                 && lane.yield_reason().is_some(),
@@ -78,13 +82,13 @@ impl ConsumerState {
             skipped: stats.get(LaneCounter::Skipped),
             dead_lettered: stats.get(LaneCounter::DeadLettered),
             dead_letters: lane.lag.dead_letters(),
-            dead_letters_full: reported.state() == LaneState::Blocked
-                && self.env.counters.are_dead_letters_full(),
+            dead_letters_full: state == Blocked && self.env.counters.are_dead_letters_full(),
             dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
             retried: stats.get(LaneCounter::Retried),
             late: stats.get(LaneCounter::LateAcks),
             pending: self.progress.group().and_then(|g| g.pending(spec.id)),
             failures: stats.get(LaneCounter::Failures),
+            last_error: stats.last_error(),
             filtered: stats.get(LaneCounter::Filtered),
             connects: stats.get(LaneCounter::Connects),
             gaps: stats.get(LaneCounter::Gaps),
@@ -122,6 +126,10 @@ impl ConsumerState {
 impl ConsumerStatus for ConsumerState {
     fn target(&self) -> &Arc<Target> {
         &self.env.target
+    }
+
+    fn env(&self) -> &Arc<ConsumerEnv> {
+        &self.env
     }
 
     fn is_started(&self) -> bool {

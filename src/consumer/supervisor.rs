@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::{
     group::{GroupContext, GroupReader, Reclaimer, WorkerPool, run_worker},
-    lane::{LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE},
+    lane::{LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE},
     lane_set::{ExitGuard, ExitSignal, LaneHandle, exit_signal},
     name_guard::NameGuard,
     ordered::{CommittedPosition, FLUSH, Flusher, PositionTracker, Positions},
@@ -34,6 +34,7 @@ use crate::{
     net::{Connection, Interrupt, PooledConnection, STOP},
     position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
+    topic::Pauses,
 };
 
 /// Signals the flusher or reclaimer that the lanes are shutting down.
@@ -308,6 +309,8 @@ impl Supervisor {
             LaneExit::Failed(e) => {
                 spec.stats
                     .set_state(LaneState::Stopped, &unwind::safe_to_string(&e));
+                // The process may exit before the next regular report.
+                resources.consumers.report_now();
                 match &resources.hooks.on_fail {
                     None => resources.consumers.fail(e),
                     // Several lanes can fail before they see the stop signal. Call the hook only
@@ -662,6 +665,16 @@ impl RunningConsumer for Supervisor {
     fn on_replays_found(&self) {
         if let Progress::Positions(positions) = &self.state.progress {
             positions.replays.raise();
+        }
+    }
+
+    fn set_stored_pauses(&self, pauses: Pauses) {
+        if self.state.lanes.set_stored_pauses(pauses) {
+            let paused = (self.state.lanes)
+                .partitions_where(|lane| lane.spec.interrupt.bits() & STORED_PAUSE != 0);
+            log::info!(
+                "an operator paused or resumed partitions (event=pauses_changed {self} paused={paused:?})"
+            );
         }
     }
 

@@ -10,12 +10,14 @@ use parking_lot::Mutex;
 
 use crate::{
     assignment::Ownership,
+    background::WAKE,
     consumer_env::ConsumerEnv,
     error::{Error, Result},
     health::{HealthContext, PartitionStatus, SampleTarget, ThreadStatus},
     metrics::ConsumerSnapshot,
-    net::{Connection, Target},
+    net::{Connection, Interrupt, Target},
     runtime::{clock, fork::Condvar, log},
+    topic::Pauses,
 };
 
 /// Controls the threads of a started consumer.
@@ -35,6 +37,8 @@ pub(crate) trait RunningConsumer: Send + Sync {
     fn replay_stream(&self) -> Option<&str>;
     /// Makes the lanes deliver the entries of that stream. Does not block.
     fn on_replays_found(&self);
+    /// Pauses and resumes lanes to match the pauses that operators have stored. Does not block.
+    fn set_stored_pauses(&self, pauses: Pauses);
     /// Signals all threads to stop. Does not block.
     fn signal_stop(&self);
     /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
@@ -46,6 +50,7 @@ pub(crate) trait RunningConsumer: Send + Sync {
 pub(crate) trait ConsumerStatus {
     /// Returns the server that stores the topic.
     fn target(&self) -> &Arc<Target>;
+    fn env(&self) -> &Arc<ConsumerEnv>;
     /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
     /// as started.
     fn is_started(&self) -> bool;
@@ -69,6 +74,8 @@ pub(crate) struct ConsumerSet {
     starts: Mutex<BTreeMap<String, Start>>,
     shutdown: Mutex<ShutdownState>,
     shutdown_changed: Condvar,
+    /// Wakes the service that reports the state of lanes.
+    reporter: Arc<Interrupt>,
 }
 
 enum Start {
@@ -83,8 +90,9 @@ struct ShutdownState {
 }
 
 impl ConsumerSet {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(reporter: &Arc<Interrupt>) -> Self {
         Self {
+            reporter: Arc::clone(reporter),
             consumers: Mutex::default(),
             starts: Mutex::default(),
             shutdown: Mutex::default(),
@@ -129,6 +137,11 @@ impl ConsumerSet {
             }
         }
         context
+    }
+
+    /// Requests that the state of all lanes is stored soon. Does not block.
+    pub(crate) fn report_now(&self) {
+        self.reporter.set(WAKE);
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<dyn RunningConsumer>> {

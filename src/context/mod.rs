@@ -3,6 +3,7 @@
 //! - `consumers`: the started consumers and the shutdown signal.
 //! - `isolation`: the lock that suspected poison messages take.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits.
+//! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: startup warnings about the server's configuration.
 
@@ -11,6 +12,7 @@ mod counters;
 mod durability_check;
 mod isolation;
 mod registrations;
+mod state_exchange;
 mod topic_watcher;
 
 use std::{
@@ -25,7 +27,7 @@ pub(crate) use self::{
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
     isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
 };
-use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
+use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher::TopicWatcher};
 use crate::{
     background::{ServiceHandle, TaskPool},
     commands,
@@ -106,7 +108,7 @@ impl Context {
         let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
         let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
         let trimmer_target = with_acl(AclRules::of(AclRole::Trimming));
-        let watcher = service("topics", &target);
+        let (watcher, sampler) = (service("topics", &target), service("sampler", &target));
         let registry_client = client_name(&["streams-topics", &pod]);
         let topics = ActiveTopics::new(&keys, &target, registry_client, watcher.interrupt());
         let context = Self {
@@ -119,13 +121,13 @@ impl Context {
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
             watcher: Arc::new(watcher),
             delays: Arc::new(service("delays", &delays_target)),
-            sampler: service("sampler", &target),
+            consumers: Arc::new(ConsumerSet::new(sampler.interrupt())),
+            sampler,
             trimmer: service("retention", &trimmer_target),
             keys,
             instance: InstanceId::of_process(name.as_deref()),
             pod,
             target,
-            consumers: Arc::new(ConsumerSet::new()),
             isolation: Arc::default(),
             trace: Tracing::default(),
             settings,
@@ -267,7 +269,10 @@ impl Context {
             let consumers = consumers.all();
             consumers.iter().flat_map(|c| c.status().sample()).collect()
         };
-        (self.sampler).start(|| Sampler::new(self.settings.sample_interval, targets));
+        (self.sampler).start(|| {
+            let sampler = Sampler::new(self.settings.sample_interval, targets);
+            StateExchange::new(&self.consumers, sampler)
+        });
     }
 
     /// Returns the server that stores `topic`.

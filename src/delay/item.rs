@@ -4,7 +4,10 @@
 //! (empty for no trimming), `~` or `=`, then alternating field names and values. The encoding
 //! matches `cmsgpack.pack`, so scripts can also create and modify items.
 
-use crate::config::Trim;
+use crate::{config::Trim, wire::decimal};
+
+/// A name and a value.
+type OwnedField = (Vec<u8>, Vec<u8>);
 
 /// Trimming applied to the target stream on append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,6 +45,34 @@ pub(crate) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
         }
     }
     out.extend_from_slice(bytes);
+}
+
+/// Returns the 0-based target and the fields of an item, or `None` if it is corrupt.
+pub(crate) fn parse(mut bytes: &[u8]) -> Option<(u32, Vec<OwnedField>)> {
+    let read_len = |bytes: &mut &[u8], size| {
+        let digits = bytes.split_off(..size)?;
+        Some(digits.iter().fold(0, |n, b| n << 8 | usize::from(*b)))
+    };
+    let count = match bytes.split_off_first()? {
+        head @ 0x90..=0x9f => usize::from(head & 0x0f),
+        0xdc => read_len(&mut bytes, 2)?,
+        0xdd => read_len(&mut bytes, 4)?,
+        _ => return None,
+    };
+    let mut read_string = || {
+        let len = match bytes.split_off_first()? {
+            head @ 0xa0..=0xbf => usize::from(head & 0x1f),
+            head @ 0xd9..=0xdb => read_len(&mut bytes, 1 << (head - 0xd9))?,
+            _ => return None,
+        };
+        bytes.split_off(..len).map(<[u8]>::to_vec)
+    };
+    let (target, _, _) = (read_string()?, read_string()?, read_string()?);
+    let target = u32::try_from(decimal::parse(&target)?)
+        .ok()?
+        .checked_sub(1)?;
+    let fields = (0..count.checked_sub(3)? / 2).map(|_| Some((read_string()?, read_string()?)));
+    Some((target, fields.collect::<Option<_>>()?))
 }
 
 fn write_array_header(out: &mut Vec<u8>, n: usize) {
@@ -109,6 +140,9 @@ mod tests {
         let largest = vec![(&b""[..], one); 33_000]; // requires a 32-bit array length
         for fields in [&few[..], &few[..6], &few[..7], &[], &many, &largest] {
             let bytes = item(3, Trim::Exact, fields);
+            let owned = fields.iter().map(|(n, v)| (n.to_vec(), v.to_vec()));
+            assert!(parse(&bytes) == Some((3, owned.collect())));
+            assert!(parse(&bytes[..bytes.len() - 1]).is_none());
             // Returns the length-prefixed strings, and whether repacking reproduces the item.
             let script = "local parts = cmsgpack.unpack(ARGV[1])
                 local out = {}

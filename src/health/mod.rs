@@ -9,11 +9,14 @@
 
 // Measuring: the `sampler` thread feeds each lane's `lag_tracker`, which uses `group_lag` for queues.
 // Evaluating: `rules` and `liveness` produce the types in `report`, and `http` serves them.
+// For operators: `lane_history` derives the `lane_report` that an instance stores in Redis.
 
 mod group_lag;
 #[cfg(feature = "http")]
 mod http;
 mod lag_tracker;
+mod lane_history;
+pub(crate) mod lane_report;
 mod liveness;
 mod report;
 mod rules;
@@ -26,6 +29,7 @@ pub(crate) use self::http::{HttpResponse, Routes};
 
 pub(crate) use self::{
     lag_tracker::LagTracker,
+    lane_history::LaneHistory,
     liveness::{ThreadStatus, liveness_failure},
     sampler::{SampleTarget, Sampler},
 };

@@ -90,6 +90,8 @@ rules! {
         Stopped: Degraded,
         /// A handler call has been running for longer than `degraded_stalled`.
         Stalled: Degraded,
+        /// An operator [paused](crate::admin::Admin::pause) a partition.
+        Paused: Degraded,
         /// A partition's estimated lag exceeds `degraded_lag`.
         Lagging: Degraded,
         /// A partition's backlog has reached 80% of `max_backlog` or `max_backlog_bytes`.

@@ -20,7 +20,7 @@ const EVENT_WINDOW: Duration = Duration::from_mins(10);
 type Applies = fn(&PartitionStatus) -> bool;
 
 /// The per-partition rules, in priority order.
-const PARTITION_RULES: [(Rule, Applies); 19] = [
+const PARTITION_RULES: [(Rule, Applies); 20] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
@@ -38,8 +38,9 @@ const PARTITION_RULES: [(Rule, Applies); 19] = [
     (Rule::Stopped, |p| {
         p.state == LaneState::Stopped && !stopped_too_long(p)
     }),
-    (Rule::Stalled, |p| {
-        exceeds(p.handler_elapsed, p.thresholds.degraded_stalled)
+    (Rule::Stalled, is_stalled),
+    (Rule::Paused, |p| {
+        p.state == LaneState::Paused && !p.reason.is_empty()
     }),
     (Rule::Lagging, |p| {
         let may_wait = is_reading(p) || p.state == LaneState::Paused;
@@ -73,6 +74,10 @@ const PARTITION_RULES: [(Rule, Applies); 19] = [
 /// Returns whether `time` exceeds `limit`. A zero limit is disabled.
 fn exceeds(time: Option<Duration>, limit: Duration) -> bool {
     !limit.is_zero() && time > Some(limit)
+}
+
+pub(super) fn is_stalled(p: &PartitionStatus) -> bool {
+    exceeds(p.handler_elapsed, p.thresholds.degraded_stalled)
 }
 
 fn is_reading(p: &PartitionStatus) -> bool {
@@ -299,6 +304,7 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             seconds(p.handler_elapsed.unwrap_or_default()),
             FormattedDuration(p.thresholds.degraded_stalled)
         ),
+        Rule::Paused => format!("{p} was {}", p.reason),
         Rule::Lagging => {
             let count = p.lag_entries.map_or_else(
                 || "an unknown number of messages".into(),

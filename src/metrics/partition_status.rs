@@ -31,8 +31,10 @@ pub struct PartitionStatus {
     pub epoch: Arc<str>,
     /// The state of the lane.
     pub state: LaneState,
-    /// The cause of the state. Empty while running, and after a requested pause or stop.
+    /// The cause of the state. Empty while running, and after the application paused or stopped the lane.
     pub reason: String,
+    /// The error of a recent failed handler call, or empty. It is updated at most ten times per second.
+    pub last_error: String,
     /// The time spent in the current state.
     pub in_state: Duration,
     /// Whether the lane was stopped by an ownership conflict rather than by the error policy.

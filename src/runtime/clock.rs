@@ -85,6 +85,19 @@ impl fmt::Display for IsoTimestamp {
     }
 }
 
+/// Displays a time for people, as in `2026-01-31T08:00:00.000Z`. The latest time is in the year 9999.
+pub(crate) struct DisplayTime(pub(crate) SystemTime);
+
+impl fmt::Display for DisplayTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{:.3}",
+            Timestamp::try_from(self.0).unwrap_or(Timestamp::MAX)
+        )
+    }
+}
+
 /// Parses a timestamp with a UTC offset, such as `2026-01-31T08:00:00Z`.
 pub(crate) fn parse_timestamp(text: &str) -> Result<SystemTime, String> {
     text.parse::<Timestamp>()

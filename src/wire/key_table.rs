@@ -89,6 +89,11 @@ key_table! {
     Expiries: "e:{T}:C", "zset", Persistent, Consumer,
         "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
          Valkey before 9). Written with the leases.";
+    States: "st:{T}:C", "hash", Persistent, Consumer,
+        "The state, last error and counts of each instance's lanes. Written by the instance \
+         when they change, and every 5 s.";
+    Pauses: "pa:{T}:C", "hash", Persistent, Consumer,
+        "The partitions that an operator has paused, or `all`. Written by `Admin::pause`.";
     Retries: "rt:{T}:C", "stream", Persistent, Consumer,
         "Replayed messages, and a queue's due retries. Written by its instances and by \
          `DeadLetters::replay`.";
@@ -315,6 +320,8 @@ mod tests {
             ),
             (keys.ownership("a:b", "c"), KeyKind::Leases, "c", None),
             (keys.expiries("a:b", "c"), KeyKind::Expiries, "c", None),
+            (keys.states("a:b", "c"), KeyKind::States, "c", None),
+            (keys.pauses("a:b", "c"), KeyKind::Pauses, "c", None),
             (keys.retries("a:b", "c"), KeyKind::Retries, "c", None),
             (keys.retry_queue("a:b", "c"), KeyKind::RetryQueue, "c", None),
             (keys.retry_items("a:b", "c"), KeyKind::RetryItems, "c", None),

@@ -37,6 +37,8 @@ pub(crate) struct ConsumerKeys {
     pub(crate) retries: String,
     pub(crate) retry_queue: String,
     pub(crate) retry_items: String,
+    pub(crate) states: String,
+    pub(crate) pauses: String,
 }
 
 impl Keys {
@@ -109,7 +111,19 @@ impl Keys {
             retries: self.retries(topic, consumer),
             retry_queue: self.retry_queue(topic, consumer),
             retry_items: self.retry_items(topic, consumer),
+            states: self.states(topic, consumer),
+            pauses: self.pauses(topic, consumer),
         }
+    }
+
+    /// The hash in which each instance of a consumer reports the state of its lanes.
+    pub(crate) fn states(&self, topic: &str, consumer: &str) -> String {
+        format!("{}st:{{{topic}}}:{consumer}", self.prefix)
+    }
+
+    /// The hash of a consumer's stored pauses.
+    pub(crate) fn pauses(&self, topic: &str, consumer: &str) -> String {
+        format!("{}pa:{{{topic}}}:{consumer}", self.prefix)
     }
 
     /// The hash of a consumer's positions and reset markers.

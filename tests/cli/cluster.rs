@@ -60,7 +60,12 @@ fn commands_are_routed_to_each_topics_node() {
         consumer.start().unwrap().drain(TIMEOUT).unwrap();
     }
     drop(streams);
-    assert_eq!(run(&cluster, "topics list").stdout(0), "orders\npayments\n");
+    let listed = || -> Vec<_> {
+        let topics = run(&cluster, "topics list --json").objects(0);
+        topics.iter().map(|t| t["topic"].clone()).collect()
+    };
+    assert_eq!(listed(), ["orders", "payments"]);
+    assert_eq!(run(&cluster, "status --json").objects(1).len(), 4);
     for topic in TOPICS {
         let key = format!("{{{topic}}}");
         assert_eq!(entries(&key), 3);
@@ -76,9 +81,14 @@ fn commands_are_routed_to_each_topics_node() {
         for (line, status, expected) in [
             (format!("topics describe {topic}"), 0, "3 entries"),
             (format!("status {topic} billing"), 1, "unassigned"),
-            (format!("ownership {topic} billing"), 1, "unassigned"),
+            (format!("pause {topic} billing"), 0, "paused"),
+            (format!("delayed list {topic}"), 0, "due"),
             (format!("consumers list {topic}"), 0, "billing"),
-            (format!("entry {topic} {partition} {id}"), 0, "bad"),
+            (
+                format!("tail {topic} --partition {partition} --id {id}"),
+                0,
+                "bad",
+            ),
             (
                 format!("dead-letters show {topic} billing {letter}"),
                 0,
@@ -89,11 +99,7 @@ fn commands_are_routed_to_each_topics_node() {
                 0,
                 "",
             ),
-            (
-                format!("reset {topic} billing --to start --apply --yes"),
-                0,
-                "",
-            ),
+            (format!("reset {topic} billing --to start --yes"), 0, ""),
             (format!("consumers delete {topic} billing --yes"), 0, ""),
             (format!("trim {topic} --max-len 1 --yes --force"), 0, ""),
         ] {
@@ -112,7 +118,7 @@ fn commands_are_routed_to_each_topics_node() {
     assert_eq!(nodes.count(), 3);
     run(&cluster, "bench --messages 1000").stdout(0);
     run(&cluster, "topics delete orders --yes --force").stdout(0);
-    assert_eq!(run(&cluster, "topics list").stdout(0), "payments\n");
+    assert_eq!(listed(), ["payments"]);
     assert_eq!(entries("{orders}"), 0);
     for node in cluster.nodes() {
         let keys = node.command(&["KEYS", "*orders*"]).unwrap();

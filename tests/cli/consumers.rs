@@ -1,4 +1,4 @@
-//! `streamlane ownership` and `streamlane reset`.
+//! Owners in `streamlane status`, and `streamlane reset`.
 
 use std::time::Duration;
 
@@ -29,17 +29,11 @@ fn consume(streams: &Streams, topic: &str, name: &str, n: u64) -> Consumer {
 }
 
 #[test]
-fn ownership_matches_stored_leases() {
+fn status_shows_stored_leases() {
     let server = server();
     let streams = seed_topic(&server, "owned", 3, 10);
     let consumer = consume(&streams, "owned", "billing", 10);
-    let output = run(&server, &["ownership", "owned", "billing", "--json"]).object(0);
-    assert_eq!(
-        (&output["topic"], &output["fully_assigned"]),
-        (&"owned".into(), &true.into()),
-        "{output}"
-    );
-    let partitions = output["partitions"].as_array().unwrap();
+    let partitions = run(&server, &["status", "owned", "billing", "--json"]).objects(0);
     assert_eq!(partitions.len(), 3);
     for (n, p) in partitions.iter().enumerate() {
         assert_eq!(p["partition"], n);
@@ -49,36 +43,37 @@ fn ownership_matches_stored_leases() {
             p["owner"]["pod"].as_str().unwrap(),
             p["owner"]["epoch"].as_str().unwrap(),
         );
-        assert_eq!(lease, format!("{instance}|{pod}#{epoch}"), "{output}");
+        assert_eq!(lease, format!("{instance}|{pod}#{epoch}"), "{p}");
     }
-    assert_eq!(output["members"].as_array().unwrap().len(), 1);
-    let text = run(&server, &["ownership", "owned", "billing"]).stdout(0);
-    let lines: Vec<_> = text.lines().collect();
-    assert!(lines[0].starts_with("partition  owner"), "{text}");
-    assert!(lines.len() == 5 && text.contains("1 member(s): "), "{text}");
+    assert_eq!(
+        partitions[0]["members"],
+        serde_json::json!([partitions[0]["owner"]])
+    );
+    let text = run(&server, &["status", "owned", "billing"]).stdout(0);
+    assert!(
+        text.contains("1 member(s)") && text.contains("\nmembers: "),
+        "{text}"
+    );
 
     // An unassigned partition gives exit status 1, as does having no instances.
     // The consumer restores deleted leases, so use a copy that has no running instance.
     query(&server, "COPY re:o:{owned}:billing re:o:{owned}:copy");
     query(&server, "COPY re:e:{owned}:billing re:e:{owned}:copy");
-    run(&server, &["ownership", "owned", "copy"]).stdout(0);
+    run(&server, &["status", "owned", "copy"]).stdout(0);
     query(&server, "HDEL re:o:{owned}:copy 1");
-    let output = run(&server, &["ownership", "owned", "copy", "--json"]).object(1);
-    assert_eq!(
-        (&output["fully_assigned"], &output["partitions"][1]["owner"]),
-        (&false.into(), &().into())
-    );
+    let lines = run(&server, &["status", "owned", "copy", "--json"]).objects(1);
+    assert!(lines[1]["state"] == "unassigned" && lines[1]["owner"].is_null());
     drop(consumer);
-    let text = run(&server, &["ownership", "owned", "billing"]).stdout(1);
+    let text = run(&server, &["status", "owned", "billing"]).stdout(1);
     assert!(
         text.contains("unassigned") && text.contains("0 member(s)"),
         "{text}"
     );
-    run(&server, &["ownership", "nowhere", "billing"]).stderr(1);
+    run(&server, &["status", "nowhere", "billing"]).stderr(1);
 }
 
 #[test]
-fn ownership_succeeds_for_work_queue_without_owners() {
+fn status_succeeds_for_work_queue_without_owners() {
     let server = server();
     let streams = seed_topic(&server, "work", 2, 0);
     let consumer = streams
@@ -86,7 +81,9 @@ fn ownership_succeeds_for_work_queue_without_owners() {
         .name("sender")
         .delivery(Delivery::WorkQueue);
     let consumer = consumer.messages(|_| noop).start().unwrap();
-    let output = run(&server, &["ownership", "work", "sender", "--json"]).object(0);
+    let output = run(&server, &["status", "work", "sender", "--json"])
+        .objects(0)
+        .remove(0);
     assert_eq!(output["members"].as_array().unwrap().len(), 1, "{output}");
     drop(consumer);
 }
@@ -99,7 +96,7 @@ fn positions(server: &streamlane::testing::PrivateServer, topic: &str) -> Vec<St
 }
 
 #[test]
-fn reset_requires_apply_and_confirmation() {
+fn reset_has_a_dry_run_and_requires_confirmation() {
     let server = server();
     let streams = seed_topic(&server, "moved", 2, 40);
     drop(consume(&streams, "moved", "billing", 40));
@@ -111,11 +108,11 @@ fn reset_requires_apply_and_confirmation() {
     );
 
     let args = ["reset", "moved", "billing", "--to", "start"];
-    let preview = run(&server, &args).stdout(0);
-    for words in ["reset moved / billing", "p0", "p1", "rewind", "--apply"] {
+    let preview = run(&server, &[&args[..], &["--dry-run"]].concat()).stdout(0);
+    for words in ["reset moved / billing", "p0", "p1", "rewind", "Dry run"] {
         assert!(preview.contains(words), "{words}: {preview}");
     }
-    let lines = run(&server, &[&args[..], &["--json"]].concat()).objects(0);
+    let lines = run(&server, &[&args[..], &["--dry-run", "--json"]].concat()).objects(0);
     for (p, line) in lines.iter().enumerate() {
         assert_eq!(line["partition"], p);
         assert_eq!(line["entries"], ends[p].len(), "{line}");
@@ -138,7 +135,7 @@ fn reset_requires_apply_and_confirmation() {
         );
     }
     // Stdin is not a terminal, so confirmation requires --yes.
-    let refused = run(&server, &[&args[..], &["--apply"]].concat());
+    let refused = run(&server, &args);
     assert_eq!(refused.status, 3, "{refused:?}");
     assert!(
         refused.err.contains("40 entries will be reprocessed"),
@@ -147,7 +144,7 @@ fn reset_requires_apply_and_confirmation() {
     assert!(refused.err.contains("--yes"), "{refused:?}");
     assert_eq!(positions(&server, "moved"), before);
 
-    let text = run(&server, &[&args[..], &["--apply", "--yes"]].concat()).stdout(0);
+    let text = run(&server, &[&args[..], &["--yes"]].concat()).stdout(0);
     assert!(text.contains("partition 1 resumes after 0-0"), "{text}");
     assert_eq!(positions(&server, "moved"), ["0-0", "0-0"]);
     assert_eq!(number(&server, "HEXISTS re:p:{moved}:billing __reset:0"), 1);
@@ -163,7 +160,6 @@ fn reset_requires_apply_and_confirmation() {
             target,
             "--partition",
             "1",
-            "--apply",
             "--force",
             "--yes",
             "--json",
@@ -185,9 +181,7 @@ fn reset_of_running_consumer_requires_force() {
     let server = server();
     let streams = seed_topic(&server, "live", 2, 10);
     let consumer = consume(&streams, "live", "billing", 10);
-    let args = [
-        "reset", "live", "billing", "--to", "start", "--apply", "--yes",
-    ];
+    let args = ["reset", "live", "billing", "--to", "start", "--yes"];
     let refused = run(&server, &args);
     assert!(
         refused.status == 2 && refused.err.contains("--force"),
@@ -223,7 +217,7 @@ fn reset_with_pending_messages_requires_pending_flag() {
         "XREADGROUP GROUP sender other COUNT 2 STREAMS re:s:{hands}:0 >",
     );
     let args = [
-        "reset", "hands", "sender", "--to", "end", "--apply", "--yes", "--force",
+        "reset", "hands", "sender", "--to", "end", "--yes", "--force",
     ];
     let refused = run(&server, &args);
     assert!(

@@ -49,6 +49,15 @@ fn list_count_and_show_match_stored_dead_letters() {
             (&0.into(), &().into())
         );
     }
+    for (filter, value, count) in [
+        ("--key", "k1", 2),
+        ("--key", "k", 0),
+        ("--error", "such", 12),
+        ("--error", "other", 0),
+    ] {
+        let found = dead_letters(&server, "list", &["--json", filter, value]).objects(0);
+        assert_eq!(found.len(), count, "{filter} {value}");
+    }
     let table = dead_letters(&server, "list", &["--limit", "5"]).stdout(0);
     assert_eq!(table.lines().count(), 7, "{table}");
     assert!(

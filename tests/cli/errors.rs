@@ -1,10 +1,16 @@
 //! Error messages and exit statuses.
 
-use std::process::Stdio;
+use std::{
+    process::Stdio,
+    time::{Duration, Instant},
+};
 
 use streamlane::testing::PrivateServer;
 
-use crate::support::*;
+use crate::{
+    harness::{Stub, StubResponse},
+    support::*,
+};
 
 /// One invocation of each command that connects to a server.
 const SERVER_COMMANDS: &[&[&str]] = &[
@@ -16,16 +22,20 @@ const SERVER_COMMANDS: &[&[&str]] = &[
     &["topics", "list"],
     &["topics", "describe", "t"],
     &["topics", "create", "t"],
-    &["topics", "grow", "t", "3"],
+    &["topics", "grow", "t", "3", "--yes"],
     &["topics", "delete", "t", "--yes"],
     &["topics", "adopt"],
     &["trim", "t", "--max-len", "1", "--yes"],
     &["tail", "t"],
-    &["entry", "t", "0", "1-0"],
+    &["tail", "t", "--partition", "0", "--id", "1-0"],
     &["pending", "t", "c"],
+    &["pause", "t", "c"],
+    &["resume", "t", "c"],
+    &["delayed", "list", "t"],
+    &["retries", "run", "t", "c", "--all", "--yes"],
+    &["status"],
     &["consumers", "list", "t"],
     &["consumers", "delete", "t", "c", "--yes"],
-    &["ownership", "t", "c"],
     &["reset", "t", "c", "--to", "end"],
     &["dead-letters", "list", "t", "c"],
     &["dead-letters", "show", "t", "c", "1-0"],
@@ -56,6 +66,38 @@ fn unreachable_server_exits_2_with_its_address() {
     }
 }
 
+/// The server completes the handshake, and then answers no command that reads or writes a key.
+#[test]
+fn every_command_obeys_the_timeout() {
+    let stub = Stub::start(|args, _| match &*args[0] {
+        b"HELLO" | b"CLIENT" | b"INFO" | b"ROLE" | b"COMMAND" | b"PING" => StubResponse::Default,
+        _ => StubResponse::Nothing,
+    })
+    .unwrap();
+    let started = Instant::now();
+    let children = SERVER_COMMANDS.iter().map(|args| {
+        let mut command = program(args);
+        command.args(["--url", &stub.url(), "--timeout", "300ms"]);
+        (
+            args,
+            command
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        )
+    });
+    for (args, child) in children.collect::<Vec<_>>() {
+        let output = CliOutput::of(&child.wait_with_output().unwrap());
+        assert!(
+            output.status == 2 && output.err.contains(" within "),
+            "{args:?}: {output:?}"
+        );
+        // The default timeout is 30 s.
+        assert!(started.elapsed() < Duration::from_secs(20), "{args:?}");
+    }
+}
+
 #[test]
 fn missing_topic_exits_1_with_its_name() {
     let server = server();
@@ -67,11 +109,13 @@ fn missing_topic_exits_1_with_its_name() {
         "topics delete nowhere --yes",
         "trim nowhere --max-len 1 --yes",
         "tail nowhere",
-        "entry nowhere 0 1-0",
+        "tail nowhere --partition 0 --id 1-0",
         "pending nowhere c",
+        "pause nowhere c",
+        "delayed list nowhere",
+        "retries list nowhere c",
         "consumers list nowhere",
         "consumers delete nowhere c --yes",
-        "ownership nowhere c",
         "reset nowhere c --to end",
         "dead-letters list nowhere c",
         "publish nowhere --type T x",
@@ -83,7 +127,7 @@ fn missing_topic_exits_1_with_its_name() {
     }
     topic(&server, "here", 2);
     for args in [
-        "entry here 2 1-0",
+        "tail here --partition 2 --id 1-0",
         "trim here --partition 2 --max-len 1 --yes",
         "reset here c --partition 2 --to end",
     ] {
@@ -113,7 +157,7 @@ fn wrong_password_exits_2_and_is_not_printed() {
         }
     }
     // URL parse errors must not reveal the password either.
-    let out = program(&["ownership", "t", "c", "--url", "nonsense://:hush-hush@h"])
+    let out = program(&["status", "t", "c", "--url", "nonsense://:hush-hush@h"])
         .output()
         .unwrap();
     let error = CliOutput::of(&out).err;
@@ -136,24 +180,25 @@ fn missing_server_option_exits_64_with_a_hint() {
 fn server_and_prefix_are_read_from_environment_or_file() {
     let server = server();
     drop(seed_topic(&server, "places", 2, 1));
-    let ownership = |extra: &[&str], env: &[(&str, &str)]| {
-        let mut command = program(&["ownership", "places", "c", "--json"]);
+    let partitions = |extra: &[&str], env: &[(&str, &str)]| {
+        let mut command = program(&["status", "places", "c", "--json"]);
         command.args(extra).envs(env.iter().copied());
-        let map = CliOutput::of(&command.output().unwrap()).object(1);
-        map["partitions"].as_array().unwrap().len()
+        let output = CliOutput::of(&command.output().unwrap());
+        assert_eq!(output.status, 1, "{output:?}");
+        output.out.lines().count()
     };
     let url = server.url();
     let nowhere = "unix:///nowhere";
     assert_eq!(
-        ownership(&[], &[("STREAMLANE_URL", ""), ("REDIS_URL", &url)]),
+        partitions(&[], &[("STREAMLANE_URL", ""), ("REDIS_URL", &url)]),
         2
     );
     assert_eq!(
-        ownership(&[], &[("STREAMLANE_URL", &url), ("REDIS_URL", nowhere)]),
+        partitions(&[], &[("STREAMLANE_URL", &url), ("REDIS_URL", nowhere)]),
         2
     );
     assert_eq!(
-        ownership(&["--url", &url], &[("STREAMLANE_URL", nowhere)]),
+        partitions(&["--url", &url], &[("STREAMLANE_URL", nowhere)]),
         2
     );
     let file = server.dir().join("settings.toml");
@@ -162,22 +207,22 @@ fn server_and_prefix_are_read_from_environment_or_file() {
     let file = file.to_str().unwrap();
     // The topic does not exist under the file's prefix.
     assert_eq!(
-        ownership(&["--settings", file], &[("REDIS_URL", nowhere)]),
+        partitions(&["--settings", file], &[("REDIS_URL", nowhere)]),
         0
     );
     assert_eq!(
-        ownership(&["--settings", file, "--key-prefix", "re:"], &[]),
+        partitions(&["--settings", file, "--key-prefix", "re:"], &[]),
         2
     );
     std::fs::write(file, format!("url = '{nowhere}'")).unwrap();
     assert_eq!(
-        ownership(&["--settings", file], &[("STREAMLANE_URL", &url)]),
+        partitions(&["--settings", file], &[("STREAMLANE_URL", &url)]),
         2
     );
 
     let error = run(
         &server,
-        &["ownership", "t", "c", "--settings", "/nowhere.toml"],
+        &["status", "t", "c", "--settings", "/nowhere.toml"],
     )
     .stderr(64);
     assert!(error.contains("/nowhere.toml"), "{error}");
@@ -186,7 +231,7 @@ fn server_and_prefix_are_read_from_environment_or_file() {
         ("\npassword = 'hush", "invalid TOML in line 2"),
     ] {
         std::fs::write(file, text).unwrap();
-        let error = run(&server, &["ownership", "t", "c", "--settings", file]).stderr(64);
+        let error = run(&server, &["status", "t", "c", "--settings", file]).stderr(64);
         assert!(
             error.contains(expected) && !error.contains("hush"),
             "{error}"
@@ -218,7 +263,7 @@ fn invalid_arguments_exit_64() {
         ],
         &["dead-letters", "delete", "t", "c", "1-0", "--type", "T"],
         &["dead-letters", "list", "t", "c", "--reason", "bad-luck"],
-        &["ownership", "t", "c", "--timeout", "5"],
+        &["status", "t", "c", "--timeout", "5"],
     ] {
         assert_eq!(run(&server, args).status, 64, "{args:?}");
     }

@@ -178,3 +178,76 @@ fn publish_reports_the_id_if_no_replica_confirms() {
     let expected = format!("stored as {} on the primary", ids(&server, STREAM)[0]);
     assert!(error.contains(&expected), "{error}");
 }
+
+#[test]
+fn publish_reads_what_tail_writes() {
+    let server = server();
+    let publisher = seed_topic(&server, "a", 1, 0).publisher("a").unwrap();
+    let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let full = streamlane::Record::new("T", "{\"text\":\"two\\nlines\"}\n")
+        .key("k")
+        .correlation_id("c");
+    let binary = streamlane::Record::new("U", b"\xff\0")
+        .key(b"\xfe")
+        .header("h", b"\xfd");
+    for record in [
+        full.traceparent(trace).header("h", "1").header("h", "2"),
+        binary,
+        streamlane::Record::new("V", ""),
+    ] {
+        publisher.send(&record).unwrap();
+    }
+    topic(&server, "b", 1);
+    let lines = run(&server, &["tail", "a", "--from", "start", "--json"]).stdout(0);
+    let publish =
+        |input: &str| run_with(&server, &["publish", "b", "--from-json"], input.as_bytes());
+    publish(&lines).stdout(0);
+    for (line, error) in [
+        ("text", "line 1 is not JSON"),
+        (
+            r#"{"type":"T","body":null,"payload":"missing"}"#,
+            "has no \"body\"",
+        ),
+        (r#"{"type":"T","body":{"id":1}}"#, "has an invalid \"body\""),
+    ] {
+        assert!(publish(line).stderr(64).contains(error), "{line}");
+    }
+    let [original, copy] = ["a", "b"].map(|topic| {
+        let entries = query(&server, &format!("XRANGE re:s:{{{topic}}}:0 - +"));
+        Vec::from_iter(entries.items().iter().map(|entry| entry.items()[1].clone()))
+    });
+    assert_eq!((original.len(), &original), (3, &copy));
+}
+
+#[test]
+fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
+    let server = server();
+    run(
+        &server,
+        &[
+            "topics",
+            "create",
+            "t",
+            "--partitions",
+            "1",
+            "--max-backlog",
+            "5",
+        ],
+    )
+    .stdout(0);
+    let output = run_with(
+        &server,
+        &["publish", "t", "--type", "T", "--lines"],
+        "x\n".repeat(600).as_bytes(),
+    );
+    let stored = ids(&server, "re:s:{t}:0");
+    assert_eq!(
+        (output.status, output.out.lines().collect::<Vec<_>>()),
+        (2, stored.iter().map(|id| &**id).collect())
+    );
+    let missing = format!("not published: lines {}-", stored.len() + 1);
+    assert!(
+        output.err.contains(&missing) && !output.err.contains("possibly"),
+        "{output:?}"
+    );
+}

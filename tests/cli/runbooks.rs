@@ -5,13 +5,16 @@ use std::{process::Command, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Streams,
-    config::OnError,
+    admin::consumers::ConsumerProgress,
+    config::{Delivery, OnError},
+    health::Rule,
     testing::{PrivateServer, Reply, eventually},
 };
 
 use crate::{harness::PrivateCluster, support::*};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+const HOUR: Duration = Duration::from_hours(1);
 const OPERATIONS: &str = include_str!("../../src/docs/operations.md");
 const VARIABLE: &str = "STREAMLANE_URL";
 const URL: &str = "redis://127.0.0.1:6379";
@@ -22,9 +25,11 @@ type Scenario = fn(&mut Runbook);
 const SCENARIOS: &[(&str, Scenario)] = &[
     ("Replay from a date", replay),
     ("Find a partition's owner", owners),
+    ("Pause a consumer", pause),
     ("Unblock a partition", stuck),
     ("Free memory", full),
     ("Replay dead letters", dead_letters),
+    ("Move a topic to another server", move_topic),
     ("Migrate to a cluster", cluster),
 ];
 
@@ -52,7 +57,7 @@ impl Runbook {
             line = line.replace(name, replacement);
         }
         assert!(
-            !line.contains(['"', '\'', '$', '#', '|', '\\']),
+            line.starts_with("redis-cli ") || !line.contains(['"', '\'', '$', '#', '|', '\\']),
             "shell syntax is not supported: {line}"
         );
         let words: Vec<_> = line.split_whitespace().collect();
@@ -62,8 +67,8 @@ impl Runbook {
                 "streamlane" => program(&args),
                 other => {
                     assert_eq!(other, "redis-cli", "{line}");
-                    let mut command = Command::new(other);
-                    command.args(&args);
+                    let mut command = Command::new("sh");
+                    command.args(["-c", &line]);
                     command
                 }
             };
@@ -236,7 +241,7 @@ fn replay(runbook: &mut Runbook) {
 
     let shown = runbook.run_unconfirmed(&server, 0, 0);
     assert!(
-        shown.contains("rewind") && shown.contains("--apply"),
+        shown.contains("rewind") && shown.contains("Dry run"),
         "{shown}"
     );
     assert_eq!(positions(), ends);
@@ -266,11 +271,11 @@ fn owners(runbook: &mut Runbook) {
             &format!("HGET re:o:{{orders}}:billing {partition}"),
         );
         let lease = lease.text();
-        let line = text.lines().nth(1 + partition).unwrap();
+        let line = text.lines().nth(2 + partition).unwrap();
         let (instance, pod) = lease.split_once('|').unwrap();
         let pod = pod.split('#').next().unwrap();
         assert!(
-            line.contains(instance) && line.contains(pod),
+            line.contains(&instance[..8]) && line.contains(pod),
             "{lease}: {line}"
         );
     }
@@ -285,6 +290,97 @@ fn owners(runbook: &mut Runbook) {
             .run_unconfirmed(&server, 0, 1)
             .contains("unassigned")
     );
+}
+
+fn pause(runbook: &mut Runbook) {
+    let (server, streams) = orders(1);
+    let (_consumer, handled) = consume(&streams, "billing");
+    runbook.run_unconfirmed(&server, 0, 0);
+    let resume = format!("$ {}", runbook.lines[2].0);
+    let is_paused = |text: String| text.contains("0  paused") && text.contains(&resume);
+    assert!(eventually(TIMEOUT, || is_paused(
+        runbook.run_unconfirmed(&server, 1, 0)
+    )));
+    let id = add(&server, 0, "*", "x");
+    let health = streams.health();
+    assert!(
+        health.rule == Rule::Paused && health.is_ready() && health.is_live(),
+        "{health}"
+    );
+    run(
+        &server,
+        &["resume", "orders", "billing", "--partition", "0"],
+    )
+    .stderr(2);
+    assert!(handled.lock().is_empty());
+    runbook.run_unconfirmed(&server, 2, 0);
+    wait_for(&handled, &[&id]);
+}
+
+fn move_topic(runbook: &mut Runbook) {
+    let [old, new] = [(); 2].map(|()| PrivateServer::builder().tcp().start().unwrap());
+    let streams = seed_topic(&old, "orders", 2, 0);
+    drop(seed_topic(&old, "orders2", 1, 1));
+    for (n, body) in [(1, "x"), (2, "poison"), (3, "retry")] {
+        add(&old, n % 2, &format!("172600000000{n}-0"), body);
+    }
+    let (billing, handled) = consume(&streams, "billing");
+    wait_for(
+        &handled,
+        &["1726000000001-0", "1726000000002-0", "1726000000003-0"],
+    );
+    let queue = streams
+        .consumer("orders")
+        .name("mail it")
+        .delivery(Delivery::WorkQueue);
+    let queue = queue
+        .on_error(OnError::Retry)
+        .retry_backoff(HOUR)
+        .retry_backoff_max(HOUR);
+    let queue = queue.handler(|m: &Message<'_>| match m.body() {
+        b"poison" => Err("no such account").or_dead_letter(),
+        b"retry" => Err("not yet".into()),
+        _ => Ok(()),
+    });
+    let queue = queue.start().unwrap();
+    let progress = |streams: &Streams| streams.admin().progress("orders", "mail it").unwrap();
+    let has_failed = |p: ConsumerProgress| (p.retries, p.dead_letters, p.pending()) == (1, 1, 0);
+    assert!(eventually(TIMEOUT, || has_failed(progress(&streams))));
+    drop((billing, queue, streams));
+    run(
+        &old,
+        &["publish", "orders", "--type", "T", "--delay", "1h", "later"],
+    )
+    .stdout(0);
+    let unread = add(&old, 1, "1726000000004-0", "x");
+
+    runbook.names = vec![
+        ("-p 6379", format!("-p {}", old.port())),
+        ("10.0.0.9:6379", format!("127.0.0.1:{}", new.port())),
+        ("10.0.0.9 6379", format!("127.0.0.1 {}", new.port())),
+    ];
+    assert!(runbook.run_unconfirmed(&old, 0, 1).contains("0 member(s)"));
+    assert_eq!(runbook.run_unconfirmed(&old, 1, 0), "OK\n");
+    assert_eq!(runbook.run_unconfirmed(&old, 2, 0), "orders\n");
+    assert!(
+        runbook
+            .run_unconfirmed(&old, 3, 1)
+            .contains("1726000000003-0")
+    );
+    runbook.run_confirmed(&old, 4);
+    assert_eq!(
+        run(&old, &["topics", "list", "--json"]).object(0)["topic"],
+        "orders2"
+    );
+
+    let streams = Streams::connect(new.url()).unwrap();
+    assert!(has_failed(progress(&streams)));
+    assert_eq!(
+        run(&new, &["delayed", "list", "orders", "--json"]).object(0)["message"]["body"],
+        "later"
+    );
+    let (_billing, handled) = consume(&streams, "billing");
+    wait_for(&handled, &[&unread]);
 }
 
 fn stuck(runbook: &mut Runbook) {
@@ -305,19 +401,20 @@ fn stuck(runbook: &mut Runbook) {
         consumer.partitions()
     );
 
-    let status = runbook.run_unconfirmed(&server, 0, 0);
-    let line = status.lines().nth(4).unwrap();
-    let words: Vec<_> = line.split_whitespace().collect();
-    assert_eq!(words[..3], ["3", "behind", "3"], "{status}");
-    assert!(words.contains(&"1726000000000-0"), "{status}");
-    let tail = runbook.run_unconfirmed(&server, 1, 0);
+    let (skip, _) = runbook.lines[2].clone();
+    assert!(eventually(TIMEOUT, || runbook
+        .run(&server, 0)
+        .0
+        .out
+        .contains(&skip)));
+    let status = runbook.run_unconfirmed(&server, 0, 1);
     assert!(
-        tail.contains("1726000000005-0") && !tail.contains("1726000000006-0"),
-        "{tail}"
+        status.contains("message 1726000000005-0: no such customer"),
+        "{status}"
     );
-    assert!(runbook.run_unconfirmed(&server, 2, 0).contains("bad"));
+    assert!(runbook.run_unconfirmed(&server, 1, 0).contains("bad"));
 
-    runbook.run_confirmed(&server, 3);
+    runbook.run_confirmed(&server, 2);
     let past = ["1726000000000-0", "1726000000006-0", "1726000000007-0"];
     wait_for(&handled, &past);
     let stored = || position(&server, "billing", 3) == past[2];
@@ -360,7 +457,7 @@ fn full(runbook: &mut Runbook) {
 
     let doctor = runbook.run_unconfirmed(&server, 0, 1);
     assert!(doctor.contains("error   memory"), "{doctor}");
-    assert_eq!(runbook.run_unconfirmed(&server, 1, 0), "orders\n");
+    assert!(runbook.run_unconfirmed(&server, 1, 0).contains(" MiB"));
     assert!(
         runbook
             .run_unconfirmed(&server, 2, 0)

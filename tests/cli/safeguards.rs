@@ -69,14 +69,16 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
     drop(seed_topic(&server, "t", 1, 3));
     for line in [
         "reset t typo --to start",
-        "reset t typo --to start --apply -y",
-        "reset t typo --to start --apply -y --force",
-        "reset typo c --to start --apply -y --create",
+        "reset t typo --to start -y",
+        "reset t typo --to start -y --force",
+        "reset typo c --to start -y --create",
         "topics alter typo --max-len 5 -y",
         "consumers delete t typo -y",
         "status t typo",
-        "ownership t typo",
         "pending t typo",
+        "pause t typo",
+        "resume t typo",
+        "retries list t typo",
         "dead-letters list t typo --count",
         "dead-letters replay t typo --all --to everyone -y",
         "dead-letters delete t typo --all -y",
@@ -84,7 +86,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
     ] {
         refused(&server, line, 1);
     }
-    cli(&server, "reset t new --to end --apply -y --create").stdout(0);
+    cli(&server, "reset t new --to end -y --create").stdout(0);
     assert_eq!(
         cli(&server, "consumers list t --json").object(0)["registered"],
         true
@@ -92,7 +94,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
 
     // A group of another implementation is moved as a group.
     query(&server, "XGROUP CREATE re:s:{t}:0 foreign $");
-    cli(&server, "reset t foreign --to start --apply -y").stdout(0);
+    cli(&server, "reset t foreign --to start -y").stdout(0);
     assert_eq!(number(&server, "EXISTS re:p:{t}:foreign"), 0);
     assert_eq!(
         query(&server, "XREADGROUP GROUP foreign m STREAMS re:s:{t}:0 >")
@@ -116,13 +118,10 @@ fn discarding_unprocessed_messages_needs_force() {
     const DUE_RETRY: &str = "XADD re:rt:{t}:c * b x";
     let server = server();
     for (setup, line) in [
-        (&[BEHIND][..], "reset t c --to end --apply"),
-        (&[BEHIND], "reset t c --to 2-0 --apply --create"),
-        (&[GROUP], "reset t c --to end --apply"),
-        (
-            &[GROUP, PENDING],
-            "reset t c --to end --pending drop --apply",
-        ),
+        (&[BEHIND][..], "reset t c --to end"),
+        (&[BEHIND], "reset t c --to 2-0 --create"),
+        (&[GROUP], "reset t c --to end"),
+        (&[GROUP, PENDING], "reset t c --to end --pending drop"),
         (&[GROUP, PENDING], "consumers delete t c"),
         (&[DONE, RETRY], "consumers delete t c"),
         (&[DONE, DUE_RETRY], "consumers delete t c"),
@@ -132,7 +131,7 @@ fn discarding_unprocessed_messages_needs_force() {
         (&[], "topics alter t --retention 1h"),
         (&[], "trim t --max-len 1"),
         (&[], "trim t --older-than 1h"),
-        (&[AHEAD], "reset t c --to end --apply"),
+        (&[AHEAD], "reset t c --to end"),
         (&[AHEAD], "topics alter t --max-len 1"),
         (&[AHEAD], "topics delete t"),
         (&[DONE, GROW, ADDED, OTHER_DONE], "topics delete t"),
@@ -141,6 +140,8 @@ fn discarding_unprocessed_messages_needs_force() {
         (&[GROUP, PENDING], "topics delete t"),
         (&[DONE, RETRY], "topics delete t"),
         (&[DONE, "ZADD re:dl:{t} 1 item"], "topics delete t"),
+        (&["ZADD re:dl:{t} 1 item"], "delayed cancel t item"),
+        (&[DONE, RETRY], "retries cancel t c --all"),
     ] {
         query(&server, "FLUSHDB");
         topic(&server, "t", 1);
@@ -153,6 +154,38 @@ fn discarding_unprocessed_messages_needs_force() {
         let output = refused(&server, &format!("{line} -y"), 2);
         assert!(output.err.contains("--force"), "{line}: {output:?}");
         cli(&server, &format!("{line} -y --force")).stdout(0);
+    }
+}
+
+#[test]
+fn every_change_has_a_dry_run_and_needs_confirmation() {
+    let server = with_dead_letters(2);
+    query(&server, "ZADD re:dl:{lost} 9999999999999 item");
+    for line in [
+        "topics alter lost --max-len 1 --force",
+        "topics grow lost 2",
+        "topics delete lost --force",
+        "consumers delete lost billing --force",
+        "reset lost billing --to start --force",
+        "trim lost --max-len 1 --force",
+        "dead-letters replay lost billing --all",
+        "dead-letters delete lost billing --all --force",
+        "delayed run lost --all",
+        "delayed cancel lost --all --force",
+        "retries run lost billing --all",
+        "retries cancel lost billing --all --force",
+    ] {
+        assert!(refused(&server, line, 3).err.contains("--yes"), "{line}");
+        let dry_run = format!("{} --dry-run --yes", line.trim_end_matches(" --force"));
+        assert!(
+            refused(&server, &dry_run, 0).out.contains("Dry run"),
+            "{line}"
+        );
+        assert_eq!(
+            refused(&server, &format!("{dry_run} --json"), 0).object(0)["applied"],
+            false,
+            "{line}"
+        );
     }
 }
 
@@ -228,7 +261,10 @@ fn reset_uses_the_stored_layout_of_a_configured_topic() {
     .stdout(0);
     query(&server, "XADD re:s:t:0 5-0 b x t T");
     query(&server, "HSET re:p:{t}:c 0 1-0");
-    let mut reset = program_for(&server, &["reset", "t", "c", "--to", "end", "--json"]);
+    let mut reset = program_for(
+        &server,
+        &["reset", "t", "c", "--to", "end", "--dry-run", "--json"],
+    );
     let expected = CliOutput::of(&reset.output().unwrap());
     let file = server.dir().join("settings.toml");
     std::fs::write(&file, "topics.t.max_len = 10000").unwrap();

@@ -72,8 +72,9 @@ fn status_matches_stored_positions() {
             .send(&Record::new("T", "x").partition(1).key(format!("{n}")))
             .unwrap();
     }
+    assert!(eventually(TIMEOUT, || states(&status(&server, "far", 0))
+        == ["paused"; 2]));
     let lines = status(&server, "far", 0);
-    assert_eq!(states(&lines), ["caught up", "behind"]);
     assert_eq!(lines[1]["lag"], 7);
     let all = ids(&server, "re:s:{far}:1");
     assert_eq!(lines[1]["oldest"], *all[all.len() - 7]);
@@ -89,7 +90,7 @@ fn status_matches_stored_positions() {
     let lines = status(&server, "far", 1);
     assert!(states(&lines).contains(&"unassigned"), "{lines:?}");
     assert!(lines.iter().all(|l| l["owner"].is_null()));
-    run(&server, &["status", "nowhere", "billing"]).stdout(1);
+    run(&server, &["status", "nowhere", "billing"]).stderr(1);
 }
 
 #[test]
@@ -137,14 +138,10 @@ fn status_matches_consumer_group_state() {
     let consumer = consumer.messages(move |_| blocked).start().unwrap();
     let pending =
         |p: u32| query(&server, &format!("XPENDING re:s:{{work}}:{p} billing")).items()[0].int();
-    let settled = || {
-        pending(0) == Some(0)
-            && pending(1) > Some(0)
-            && states(&status(&server, "work", 0))[0] == "caught up"
-    };
-    assert!(eventually(TIMEOUT, settled));
-    let lines = status(&server, "work", 0);
-    assert_eq!(states(&lines), ["caught up", "behind"]);
+    let is_blocked = || run(&server, &["status", "work", "billing"]).status == 1;
+    assert!(eventually(TIMEOUT, || is_blocked() && pending(0) == Some(0)));
+    let lines = status(&server, "work", 1);
+    assert_eq!(states(&lines), ["caught up", "blocked"]);
     assert_eq!(lines[1]["pending"].as_i64(), pending(1));
     let first = query(&server, "XPENDING re:s:{work}:1 billing - + 1");
     assert_eq!(lines[1]["oldest"], *first.items()[0].items()[0].text());
@@ -156,7 +153,7 @@ fn status_matches_consumer_group_state() {
         .collect();
     let delivered = group.iter().position(|f| f == "last-delivered-id").unwrap() + 1;
     assert_eq!(lines[1]["position"], *group[delivered]);
-    let text = run(&server, &["status", "work", "billing"]).stdout(0);
+    let text = run(&server, &["status", "work", "billing"]).stdout(1);
     assert!(
         text.contains("retries 0") && text.contains("1 member(s)"),
         "{text}"
@@ -192,6 +189,60 @@ fn watch_without_terminal_prints_plain_samples() {
         lines[0]["at"].as_str() < lines[8]["at"].as_str(),
         "{lines:?}"
     );
+}
+
+#[test]
+fn watch_without_arguments_shows_all_consumers_with_rates() {
+    let server = server();
+    let start = |topic| {
+        let slow = |_: &Message<'_>| {
+            std::thread::sleep(Duration::from_millis(20));
+            Ok(())
+        };
+        let streams = fill_topic(&server, topic, 2000);
+        let builder = streams.consumer(topic).name("c");
+        builder
+            .commit_interval(Duration::from_millis(50))
+            .handler(slow)
+            .start()
+            .unwrap()
+    };
+    let _consumers = ["a", "b"].map(start);
+    let text = run(&server, &["watch", "--every", "400ms", "--times", "3"]).stdout(0);
+    let last: Vec<_> = text.rsplit("\n\n").next().unwrap().lines().collect();
+    assert!(last[0].ends_with("in/s  out/s  catch up"), "{text}");
+    for (line, topic) in last[1..3].iter().zip(["a ", "b "]) {
+        assert!(
+            line.starts_with(topic) && line.ends_with(" s") && !line.contains('?'),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn unreadable_topic_or_consumer_does_not_hide_the_others() {
+    let server = server();
+    for topic in ["a", "b"] {
+        drop(seed_topic(&server, topic, 1, 1));
+    }
+    query(&server, "SET re:s:{a}:0 text");
+    query(&server, "HSET re:c:{b} broken positions intact positions");
+    query(&server, "SET re:p:{b}:broken text");
+    for (line, shown, failed) in [
+        ("status", "b / intact", "error: a: "),
+        ("status b", "b / intact", "error: b / broken: "),
+        ("watch --times 1", "intact", "error: a: "),
+        ("topics list", "\nb ", "error: a: "),
+        ("topics describe b", "intact", "error: broken: "),
+        ("consumers list b", "intact", "error: broken: "),
+    ] {
+        let output = run(&server, &line.split(' ').collect::<Vec<_>>());
+        assert!(
+            output.status == 2 && output.out.contains(shown),
+            "{line}: {output:?}"
+        );
+        assert!((output.out + &output.err).contains(failed), "{line}");
+    }
 }
 
 /// Without the hint, a misspelled name would look like a stopped consumer.
@@ -234,8 +285,6 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
         &format!("HSET re:o:{{t}}:billing 0 {id}|pod#00000001"),
     );
     assert_eq!(states(&status(&server, "t", 1)), ["unassigned"]);
-    let ownership = run(&server, &["ownership", "t", "billing", "--json"]);
-    assert_eq!(ownership.object(1)["fully_assigned"], false);
 }
 
 #[test]
@@ -291,10 +340,11 @@ fn status_endpoint_and_cli_agree() {
             .all(|key| cli.get(key).unwrap() == http.get(key).unwrap())
     };
     assert!(eventually(TIMEOUT, agree), "{}", get());
-    let cli = run(&server, &["ownership", "t", "billing", "--json"]).object(0);
-    for key in ["partitions", "members"] {
-        assert_eq!(cli[key], get()["ownership"][0][key]);
-    }
+    let (cli, http) = (&status(&server, "t", 0)[0], &get()["ownership"][0]);
+    assert_eq!(
+        (&cli["owner"], &cli["members"]),
+        (&http["partitions"][0]["owner"], &http["members"])
+    );
 }
 
 #[test]

@@ -129,7 +129,7 @@ fn tail_follow_prints_new_messages() {
         );
     }
     // New partitions are followed too.
-    run(&server, &["topics", "grow", "grow", "3"]).stdout(0);
+    run(&server, &["topics", "grow", "grow", "3", "--yes"]).stdout(0);
     let id = query(&server, "XADD re:s:{grow}:2 * b new t T").text();
     let line = next();
     assert_eq!(
@@ -149,11 +149,19 @@ fn an_entry_is_shown_with_all_its_fields() {
         "XADD re:s:{single}:0 7-1 b hello t Note k key x9 extra",
     )
     .text();
-    let text = run(&server, &["entry", "single", "0", &id]).stdout(0);
+    let text = run(
+        &server,
+        &["tail", "single", "--partition", "0", "--id", &id],
+    )
+    .stdout(0);
     for words in ["entry 7-1  partition 0", "Note", "hello", "5 bytes"] {
         assert!(text.contains(words), "{words}: {text}");
     }
-    let object = run(&server, &["entry", "single", "0", &id, "--json"]).object(0);
+    let object = run(
+        &server,
+        &["tail", "single", "--partition", "0", "--id", &id, "--json"],
+    )
+    .object(0);
     assert_eq!(
         (&object["body"], &object["type"], &object["key"]),
         (&"hello".into(), &"Note".into(), &"key".into())
@@ -181,15 +189,38 @@ fn an_entry_is_shown_with_all_its_fields() {
             b"\x1b[2J",
         ])
         .unwrap();
-    let object = run(&server, &["entry", "single", "0", "8-1", "--json"]).object(0);
+    let object = run(
+        &server,
+        &[
+            "tail",
+            "single",
+            "--partition",
+            "0",
+            "--id",
+            "8-1",
+            "--json",
+        ],
+    )
+    .object(0);
     assert_eq!(
         (&object["body_hex"], &object["type"]),
         (&"ff00".into(), &"\x1b[2J".into())
     );
     let text = run(&server, &["tail", "single", "--from", "start"]).stdout(0);
     assert!(!text.contains('\x1b'), "{text:?}");
-    run(&server, &["entry", "single", "0", "9-9"]).stderr(1);
-    assert_eq!(run(&server, &["entry", "single", "5", "9-9"]).status, 1);
+    run(
+        &server,
+        &["tail", "single", "--partition", "0", "--id", "9-9"],
+    )
+    .stderr(1);
+    assert_eq!(
+        run(
+            &server,
+            &["tail", "single", "--partition", "5", "--id", "9-9"]
+        )
+        .status,
+        1
+    );
 }
 
 #[test]
@@ -234,8 +265,20 @@ fn external_payloads_are_shown_or_reported_missing() {
     let line = raw.err.lines().find(|l| l.contains(&ids[3].to_string()));
     assert!(line.unwrap().contains("missing"), "{}", raw.err);
 
-    // `entry` fetches payloads of any size.
-    let one = |n: usize, flag| run(&server, &["entry", "apart", "0", &ids[n].to_string(), flag]);
+    let one = |n: usize, flag| {
+        run(
+            &server,
+            &[
+                "tail",
+                "apart",
+                "--partition",
+                "0",
+                "--id",
+                &ids[n].to_string(),
+                flag,
+            ],
+        )
+    };
     assert_eq!(one(2, "--raw").stdout(0), body(2, 2_000_000));
     assert_eq!(one(2, "--json").object(0)["body"], body(2, 2_000_000));
     assert!(

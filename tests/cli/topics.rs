@@ -17,7 +17,7 @@ fn noop(_: &Message<'_>) -> HandlerResult {
 fn topics_can_be_created_listed_described_grown_and_deleted() {
     let server = server();
     let topics = |args: &[&str]| run(&server, &[&["topics"], args].concat());
-    assert_eq!(topics(&["list"]).stdout(0), "");
+    assert_eq!(topics(&["list", "--json"]).stdout(0), "");
     let created = topics(&[
         "create",
         "orders",
@@ -33,7 +33,7 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     topics(&["create", "orders", "--partitions", "9"]).stdout(1);
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 3);
     topics(&["create", "another"]).stdout(0);
-    assert_eq!(topics(&["list"]).stdout(0), "another\norders\n");
+    assert!(topics(&["list"]).stdout(0).contains("\nanother  "));
     assert_eq!(topics(&["list", "--json"]).objects(0)[1]["topic"], "orders");
 
     for n in 0..20 {
@@ -71,14 +71,19 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     );
     topics(&["describe", "nowhere"]).stderr(1);
 
-    let grown = topics(&["grow", "orders", "5", "--json"]).object(0);
+    let listed = &topics(&["list", "--json"]).objects(0)[1];
+    assert!(
+        listed["partitions"] == 3 && listed["entries"] == 20 && listed["memory"].as_u64() > Some(0),
+        "{listed}"
+    );
+    let grown = topics(&["grow", "orders", "5", "--yes", "--json"]).object(0);
     assert_eq!(
         (&grown["before"], &grown["partitions"]),
         (&3.into(), &5.into())
     );
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 5);
     assert!(
-        topics(&["grow", "orders", "2"])
+        topics(&["grow", "orders", "2", "--yes"])
             .stderr(2)
             .contains("cannot shrink")
     );
@@ -93,15 +98,18 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     let deleted = topics(&["delete", "orders", "--yes", "--json", "--force"]).object(0);
     assert_eq!(deleted["keys"], before - number(&server, "DBSIZE"));
     assert_eq!(query(&server, "KEYS *orders*").items().len(), 0);
-    assert_eq!(topics(&["list"]).stdout(0), "another\n");
+    assert_eq!(topics(&["list", "--json"]).object(0)["topic"], "another");
     topics(&["delete", "orders", "--yes"]).stderr(1);
 
     // An unregistered topic is listed only after `adopt`.
     topic(&server, "foreign", 1);
     query(&server, "XADD re:s:{foreign}:0 * b x t T k k");
-    assert_eq!(topics(&["list"]).stdout(0), "another\n");
+    assert_eq!(topics(&["list", "--json"]).object(0)["topic"], "another");
     assert_eq!(topics(&["adopt"]).stdout(0), "foreign\n");
-    assert_eq!(topics(&["list"]).stdout(0), "another\nforeign\n");
+    assert_eq!(
+        topics(&["list", "--json"]).objects(0)[1]["topic"],
+        "foreign"
+    );
 }
 
 #[test]
@@ -149,9 +157,7 @@ fn trim_keeps_unread_messages() {
     drop(consumer);
     run(
         &server,
-        &[
-            "reset", "long", "billing", "--to", "start", "--apply", "--yes",
-        ],
+        &["reset", "long", "billing", "--to", "start", "--yes"],
     )
     .stdout(0);
     let lines = run(&server, &[&args[..], &["--yes", "--json"]].concat()).objects(0);
@@ -168,7 +174,7 @@ fn trim_keeps_unread_messages() {
     run(
         &server,
         &[
-            "reset", "long", "billing", "--to", "end", "--apply", "--yes", "--force",
+            "reset", "long", "billing", "--to", "end", "--yes", "--force",
         ],
     )
     .stdout(0);
@@ -331,14 +337,14 @@ fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
         let out = run(&server, &[command, &["shared"]].concat()).stdout(0);
         assert!(out.contains("dotnet"), "{command:?}: {out}");
     }
-    let grown = run(&server, &["topics", "grow", "shared", "2"]);
+    let grown = run(&server, &["topics", "grow", "shared", "2", "--yes"]);
     let warning = "event=grow_with_foreign_members topic=shared members=dotnet/pod";
     assert!(
         grown.status == 0 && grown.err.contains(warning),
         "{grown:?}"
     );
     query(&server, "DEL re:o:{shared}:dotnet");
-    run(&server, &["topics", "grow", "shared", "3"]).stdout(0);
+    run(&server, &["topics", "grow", "shared", "3", "--yes"]).stdout(0);
 }
 
 #[test]
@@ -369,7 +375,7 @@ fn errors_name_flags_instead_of_library_options() {
             "topics alter t --clamp-release-threshold 2",
             "--clamp-release-threshold",
         ),
-        ("reset t typo --to start --apply -y", "--create"),
+        ("reset t typo --to start -y", "--create"),
     ] {
         let error = run(&server, &command.split(' ').collect::<Vec<_>>()).err;
         assert!(error.contains(flag) && !error.contains("::"), "{error}");
@@ -388,7 +394,7 @@ fn full_backlog_is_reported_and_can_be_raised() {
     assert!(
         cli("status t")
             .stdout(0)
-            .contains("warning: the backlog of t[0] is 80% full")
+            .contains("warning: t[0]: almost full: the backlog is 80% full")
     );
     publish().stdout(0);
     assert!(publish().stderr(2).contains("--when-full drop_oldest"));

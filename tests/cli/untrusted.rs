@@ -40,11 +40,10 @@ fn stored_names_and_fields_cannot_control_the_terminal() {
         "consumers delete lost billing",
         "consumers delete lost queue --yes",
         "status lost billing",
-        "ownership lost billing",
         "pending lost queue",
         "reset lost billing --to end",
         "trim lost --max-len 1",
-        "entry lost 0 9999999999999-0",
+        "tail lost --partition 0 --id 9999999999999-0",
         "tail lost -n 1",
         "publish lost --type T --key k body",
     ] {
@@ -59,8 +58,12 @@ fn stored_names_and_fields_cannot_control_the_terminal() {
         }
         assert!(shows_data, "{command}");
     }
-    let listed = run(&server, &["topics", "list", "--json"]).objects(0);
-    assert_eq!(listed[0]["topic"], HOSTILE);
+    // The invalid name does not hide the other topic.
+    let listed = run(&server, &["topics", "list", "--json"]);
+    assert!(
+        listed.status == 2 && listed.out.contains("lost"),
+        "{listed:?}"
+    );
 }
 
 #[test]

@@ -176,6 +176,17 @@ pub(crate) fn seed_topic(
     streams
 }
 
+/// Creates a topic with one partition, and adds messages in one round trip.
+pub(crate) fn fill_topic(server: &PrivateServer, topic: &str, messages: u32) -> Streams {
+    let streams = seed_topic(server, topic, 1, 0);
+    let settings = streams.settings().topic(topic);
+    streams.admin().create(topic, settings).unwrap();
+    let fill = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
+    let (key, count) = (format!("re:s:{{{topic}}}:0"), messages.to_string());
+    server.command(&["EVAL", fill, "1", &key, &count]).unwrap();
+    streams
+}
+
 /// Sends `SIGINT`.
 pub(crate) fn interrupt(child: &Child) {
     kill_process(Pid::from_child(child), Signal::INT).unwrap();

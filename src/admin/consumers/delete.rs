@@ -217,6 +217,8 @@ impl DeleteConsumer {
             keys.positions_meta(topic, name),
             keys.ownership(topic, name),
             keys.expiries(topic, name),
+            keys.states(topic, name),
+            keys.pauses(topic, name),
             keys.retries(topic, name),
             keys.retry_queue(topic, name),
             keys.retry_items(topic, name),

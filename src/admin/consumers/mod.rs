@@ -1,16 +1,17 @@
-//! Lists and deletes the consumers of a topic, and reports their progress.
+//! Lists, pauses and deletes the consumers of a topic, and reports their progress.
 //!
-//! Start with [`Admin::consumers`], [`Admin::progress`] or [`Admin::delete_consumer`].
+//! Start with [`Admin::consumers`], [`Admin::progress`], [`Admin::pause`] or [`Admin::delete_consumer`].
 
 mod delete;
 mod ownership;
+mod pause;
 mod progress;
 
 use std::collections::BTreeSet;
 
 pub use self::{
     delete::{DeleteConsumer, DeleteConsumerReport},
-    progress::{ConsumerKind, ConsumerProgress, PartitionProgress, ProgressState},
+    progress::{ConsumerKind, ConsumerProgress, PartitionProgress},
 };
 use super::{
     Admin,
@@ -18,6 +19,7 @@ use super::{
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
+pub use crate::health::lane_report::{LaneReport, ProgressState};
 use crate::{commands, error::Result};
 
 impl Admin {

@@ -1,6 +1,9 @@
 //! Computes a consumer's progress from the leases, positions, groups and streams in Redis.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    cmp::Reverse,
+    time::{Duration, SystemTime},
+};
 
 use crate::{
     admin::{
@@ -14,12 +17,16 @@ use crate::{
     assignment::Member,
     commands::{self, StreamInfo},
     error::Result,
+    health::{
+        PartitionStatus,
+        lane_report::{LaneReport, MAX_REPORT_AGE, ProgressState, parse_report},
+    },
     runtime::{
         Deadline,
         clock::{self, parse_timestamp},
     },
-    topic::CommitMode,
-    wire::StreamId,
+    topic::{CommitMode, Pauses},
+    wire::{LeaseHolder, StreamId},
 };
 
 /// Limits for counting lag: entries per partition, and total time.
@@ -27,6 +34,8 @@ const COUNT_LIMIT: u64 = 10_000;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than another process needs to take over from a crashed scheduler.
 const MIN_OVERDUE: Duration = Duration::from_secs(10);
+/// A busy handler is slow if it needs this long for the unprocessed messages.
+const MIN_SLOW_SECONDS: f64 = 5.0;
 
 /// How a consumer stores its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -61,6 +70,11 @@ pub struct ConsumerProgress {
     pub partitions: Vec<PartitionProgress>,
     /// The live instances.
     pub members: Vec<Member>,
+    /// The instances that have stopped reporting their state, with the time of their last report. An instance
+    /// without a heartbeat is listed only while the consumer has no live instance.
+    pub silent: Vec<(Member, SystemTime)>,
+    /// The reports of a queue's retry lanes. See [`PartitionProgress::lanes`].
+    pub retry_lanes: Vec<LaneReport>,
     /// The number of messages awaiting retry, whether scheduled or due. Consumer groups only.
     pub retries: u64,
     /// How many of the [`retries`](Self::retries) are not yet due.
@@ -124,6 +138,8 @@ impl Default for ConsumerProgress {
             at: SystemTime::UNIX_EPOCH,
             partitions: Vec::new(),
             members: Vec::new(),
+            silent: Vec::new(),
+            retry_lanes: Vec::new(),
             retries: 0,
             scheduled_retries: 0,
             dead_letters: 0,
@@ -160,39 +176,15 @@ pub struct PartitionProgress {
     /// The oldest unprocessed entry; its [timestamp](StreamId::checked_timestamp) gives its age. `None` if
     /// the consumer is caught up, no progress is stored, or Redis rejects the query.
     pub oldest: Option<StreamId>,
-    /// The overall state of the partition.
+    /// The most severe state that the stored progress and the lanes show.
     pub state: ProgressState,
-}
-
-/// The state of a consumer in one partition.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
-#[non_exhaustive]
-pub enum ProgressState {
-    /// The stream was never created or was deleted.
-    #[default]
-    NoStream,
-    /// The position is beyond the stream's last generated ID, so it refers to a different stream.
-    Ahead,
-    /// Unread entries were trimmed or deleted.
-    Gap,
-    /// No position is stored: the consumer has not committed yet or does not persist progress.
-    NoPosition,
-    /// No instance owns the partition, or the consumer group has no live members.
-    Unassigned,
-    /// The partition has unread or unacknowledged entries.
-    Behind,
-    /// The partition is fully read, but the consumer has [retries](ConsumerProgress::retries) waiting. Retries are
-    /// counted per consumer, so they may come from another partition.
-    Retrying,
-    /// All entries are processed.
-    CaughtUp,
-}
-
-impl ProgressState {
-    /// Returns `true` if the state needs an operator's attention.
-    pub fn needs_attention(self) -> bool {
-        matches!(self, Self::Ahead | Self::Gap | Self::Unassigned)
-    }
+    /// The reports of the partition's lanes, most severe first. A work queue has a lane in each instance.
+    ///
+    /// Instances report a change within about a second. Lanes that work normally and have had no failures or losses
+    /// are omitted, as are those of other libraries.
+    pub lanes: Vec<LaneReport>,
+    /// When an operator [paused](Admin::pause) the partition or its consumer.
+    pub paused: Option<SystemTime>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -204,7 +196,7 @@ struct AssignmentFacts {
 }
 
 impl Admin {
-    /// Returns the position, lag and owner of each partition of a consumer.
+    /// Returns the state, position, lag and owner of each partition of a consumer.
     ///
     /// Reads from Redis, so the consumer need not be running. Blocks for a few round trips, at most
     /// 30 s.
@@ -280,7 +272,9 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         partitions.push(progress);
     }
     find_oldest(client, consumer, &mut partitions, &streams)?;
-    Ok(ConsumerProgress {
+    let mut progress = ConsumerProgress {
+        silent: Vec::new(),
+        retry_lanes: Vec::new(),
         topic: topic.into(),
         consumer: consumer.into(),
         kind,
@@ -295,7 +289,9 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         overdue: first_due
             .map(|due| Duration::from_millis(now.saturating_sub(due)))
             .filter(|late| *late >= MIN_OVERDUE),
-    })
+    };
+    add_reports(client, &mut progress)?;
+    Ok(progress)
 }
 
 /// Returns the time of a consumer's last position commit or group read.
@@ -320,6 +316,70 @@ fn last_seen(
     let parse = |text: &[u8]| parse_timestamp(str::from_utf8(text).ok()?).ok();
     let updated = client.position_metadata(name, 0..streams.len() as u32, "updatedUtc", parse)?;
     Ok(updated.into_iter().flatten().max())
+}
+
+/// Adds the pauses and the reports of the instances, and updates the state of each partition.
+fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) -> Result<()> {
+    let (keys, topic, consumer) = (client.keys, client.topic, &progress.consumer);
+    let (reports, pauses): (Vec<(Vec<u8>, Vec<u8>)>, _) = client.pipeline((
+        commands::hgetall(keys.states(topic, consumer)),
+        Pauses::read(&keys.pauses(topic, consumer)),
+    ))?;
+    for (holder, report) in reports {
+        let member = Member::from(&LeaseHolder::read(&holder));
+        let is_live = progress.members.contains(&member);
+        let report = parse_report(&member, &report);
+        let Some((at, lanes)) = report.filter(|_| is_live || progress.members.is_empty()) else {
+            continue;
+        };
+        let is_stale = !is_live
+            || progress
+                .at
+                .duration_since(at)
+                .is_ok_and(|age| age > MAX_REPORT_AGE);
+        for (partition, lane) in lanes {
+            let lane = LaneReport { is_stale, ..lane };
+            match progress.partitions.get_mut(partition as usize) {
+                Some(p) if p.owner.as_ref().is_none_or(|owner| *owner == member) => {
+                    p.lanes.push(lane)
+                }
+                None if partition == PartitionStatus::RETRIES => progress.retry_lanes.push(lane),
+                _ => {}
+            }
+        }
+        progress.silent.extend(is_stale.then_some((member, at)));
+    }
+    progress.silent.sort_by_key(|(_, at)| Reverse(*at));
+    let is_silent = |member: &Member| progress.silent.iter().any(|(silent, _)| silent == member);
+    let are_all_silent = progress.members.iter().all(is_silent);
+    rank_lanes(
+        &mut progress.retry_lanes,
+        progress.retries - progress.scheduled_retries,
+    );
+    for p in &mut progress.partitions {
+        p.paused = pauses.since(Some(p.partition));
+        let unread = p.lag.or(p.lag_above).unwrap_or(p.length);
+        rank_lanes(&mut p.lanes, unread.saturating_add(p.pending.unwrap_or(0)));
+        let lane = p.lanes.first().filter(|lane| !lane.is_stale);
+        let mut reported = lane.and_then(|lane| lane.state);
+        if !progress.members.is_empty() && p.owner.as_ref().map_or(are_all_silent, is_silent) {
+            reported = Some(ProgressState::Stale);
+        }
+        p.state = p.state.min(reported.unwrap_or(p.state));
+    }
+    Ok(())
+}
+
+/// Sorts the reports of one stream by severity. Busy handlers count as slow only if `unprocessed` takes them long.
+fn rank_lanes(lanes: &mut [LaneReport], unprocessed: u64) {
+    let times = lanes.iter().filter_map(|lane| lane.time_per_message);
+    let per_second: f64 = times.map(|time| time.as_secs_f64().recip()).sum();
+    let unprocessed = f64::from(u32::try_from(unprocessed).unwrap_or(u32::MAX));
+    if unprocessed < per_second * MIN_SLOW_SECONDS {
+        let busy = lanes.iter_mut().filter(|l| l.time_per_message.is_some());
+        busy.for_each(|lane| lane.state = None);
+    }
+    lanes.sort_by_key(|lane| (lane.is_stale, lane.state.is_none(), lane.state));
 }
 
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
@@ -370,6 +430,8 @@ fn progress_of(
         lag_above: None,
         pending: stored.pending,
         oldest: None,
+        lanes: Vec::new(),
+        paused: None,
         state: state_of(stored, stream, assignment),
     }
 }
@@ -550,13 +612,15 @@ mod tests {
     }
 
     #[test]
-    fn ahead_gap_and_unassigned_need_attention() {
+    fn only_stuck_partitions_and_losses_need_attention() {
         use ProgressState::*;
-        let wrong = [Ahead, Gap, Unassigned];
-        for state in [
-            NoStream, Ahead, Gap, NoPosition, Unassigned, Behind, CaughtUp,
-        ] {
-            assert_eq!(state.needs_attention(), wrong.contains(&state), "{state:?}");
-        }
+        let stuck = [
+            Ahead, Gap, Unassigned, Stale, Stopped, Unreadable, Blocked, Stalled,
+        ];
+        assert!(stuck.into_iter().all(ProgressState::needs_attention));
+        let others = [
+            Paused, Failing, Slow, NoStream, NoPosition, Behind, Retrying, CaughtUp,
+        ];
+        assert!(!others.into_iter().any(ProgressState::needs_attention));
     }
 }

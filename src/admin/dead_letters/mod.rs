@@ -26,7 +26,7 @@ use crate::{
     net::Interrupt,
     runtime::{
         Escaped,
-        clock::{self, IsoTimestamp},
+        clock::{self, DisplayTime},
     },
     topic::read_existing,
     wire::{ExistingStreams, FieldMap, ParsedDeadLetter, StreamId},
@@ -93,6 +93,8 @@ pub struct DeadLetters {
 #[derive(Clone, PartialEq, Default, Debug)]
 struct DeadLetterFilter {
     message_type: Option<Vec<u8>>,
+    key: Option<Vec<u8>>,
+    error: Option<String>,
     reason: Option<DeadLetterReason>,
     partition: Option<u32>,
     since: Option<SystemTime>,
@@ -111,6 +113,8 @@ impl DeadLetterFilter {
     fn matches(&self, letter: &DeadLetter) -> bool {
         let of_type = self.message_type.as_deref();
         of_type.is_none_or(|t| letter.message_type() == Some(t))
+            && (self.key.as_deref()).is_none_or(|key| letter.key().unwrap_or_default() == key)
+            && (self.error.as_deref()).is_none_or(|text| letter.error.contains(text))
             && self.reason.is_none_or(|r| letter.reason == Some(r))
             && self.partition.is_none_or(|p| letter.partition == p)
             && !(self.unreplayed && letter.replayed.is_some())
@@ -235,7 +239,7 @@ impl fmt::Display for DeadLetter {
             self.last_id,
             self.message_type().unwrap_or(b"(none)").escape_ascii(),
             self.deliveries,
-            IsoTimestamp(self.last_failure),
+            DisplayTime(self.last_failure),
             Escaped(&self.error),
         )?;
         match &self.replayed {
@@ -282,6 +286,18 @@ impl DeadLetters {
     /// Filters by message type.
     pub fn message_type(mut self, message_type: impl Into<Vec<u8>>) -> Self {
         self.filter.message_type = Some(message_type.into());
+        self
+    }
+
+    /// Filters by message key.
+    pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
+        self.filter.key = Some(key.into());
+        self
+    }
+
+    /// Selects dead letters whose [error](DeadLetter::error) contains this text. The comparison is case-sensitive.
+    pub fn error_contains(mut self, text: impl Into<String>) -> Self {
+        self.filter.error = Some(text.into());
         self
     }
 

@@ -10,11 +10,9 @@ mod tail;
 
 use std::cmp::Reverse;
 
+use self::payloads::page_len;
 pub use self::{payload_fetch::PayloadState, stored::StoredEntry, tail::Tail};
-use self::{
-    payloads::{fetch_page, page_len},
-    stored::parse_entry,
-};
+pub(super) use self::{payloads::fetch_page, stored::parse_entry};
 use super::{
     Admin, Page,
     client::{StoredLayout, TopicClient},

@@ -26,7 +26,7 @@ pub(super) fn page_len(entries: &[StoredEntry], with_payloads: bool) -> usize {
 
 /// Fetches the payloads of the leading entries that fit in a page, and returns the number of those
 /// entries.
-pub(super) fn fetch_page(
+pub(in crate::admin) fn fetch_page(
     c: &mut Connection,
     entries: &mut [StoredEntry],
     timeout: Duration,

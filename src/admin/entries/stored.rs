@@ -10,15 +10,16 @@ use crate::{
     commands::StreamEntry,
     error::{Error, ErrorKind, Result},
     message::{Scratch, Text},
-    runtime::{Escaped, clock::IsoTimestamp},
+    runtime::{Escaped, clock::DisplayTime},
     wire::{
         DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
         StreamId, hash_tag,
     },
 };
 
-/// The number of body bytes that `Display` prints.
+/// How much of a binary or text value `Display` prints.
 const PREVIEW_BYTES: usize = 48;
+const PREVIEW_CHARS: usize = 4096;
 
 /// A stored stream entry, with the accessors of a [`Message`](crate::Message). Displays as a multi-line summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,7 +33,7 @@ pub struct StoredEntry {
     field_map: Option<FieldMap>,
 }
 
-pub(super) fn parse_entry(
+pub(in crate::admin) fn parse_entry(
     keys: &Keys,
     PartitionStream {
         topic,
@@ -183,12 +184,12 @@ impl StoredEntry {
 
     fn write_fields(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.fields.iter().try_for_each(|(name, value)| {
-            write!(f, "\n{:<9} {}", escape_control(name), HexPreview(value))
+            write!(f, "\n{:<9} {}", escape_control(name), Preview(value))
         })
     }
 
     /// Returns the size of the fields and the fetched payload in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(in crate::admin) fn size(&self) -> usize {
         let payload = self.payload.as_ref().and_then(PayloadFetch::body);
         fields_size(&self.fields) + payload.map_or(0, <[u8]>::len)
     }
@@ -217,7 +218,7 @@ impl fmt::Display for StoredEntry {
         let (id, partition) = (self.id, self.partition);
         write!(f, "entry {id}  partition {partition}")?;
         if let Some(time) = id.checked_timestamp() {
-            write!(f, "  {}", IsoTimestamp(time))?;
+            write!(f, "  {}", DisplayTime(time))?;
         }
         if self.is_from_existing_stream() {
             return self.write_fields(f);
@@ -246,7 +247,7 @@ impl fmt::Display for StoredEntry {
         match (self.payload(), self.available_body()) {
             (Some(payload), None) => write!(f, "\n{:<9} {payload}", "body")?,
             (_, body) => {
-                let body = HexPreview(body.unwrap_or(message.body));
+                let body = Preview(body.unwrap_or(message.body));
                 write!(f, "\n{:<9} {body}", "body")?;
             }
         }
@@ -264,10 +265,10 @@ fn escape_control(bytes: &[u8]) -> String {
     Escaped(String::from_utf8_lossy(bytes)).to_string()
 }
 
-/// Displays the length of a byte string, and its prefix as hex and ASCII.
-struct HexPreview<'a>(&'a [u8]);
+/// Displays the length of a byte string, and its prefix as text, or else as hex and ASCII.
+struct Preview<'a>(&'a [u8]);
 
-impl fmt::Display for HexPreview<'_> {
+impl fmt::Display for Preview<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = &self.0[..self.0.len().min(PREVIEW_BYTES)];
         let more = if self.0.len() > PREVIEW_BYTES {
@@ -278,6 +279,12 @@ impl fmt::Display for HexPreview<'_> {
         write!(f, "{} bytes", self.0.len())?;
         if shown.is_empty() {
             return Ok(());
+        }
+        let is_text = |text: &&str| !text.contains(|c: char| c.is_control() && !c.is_whitespace());
+        if let Some(text) = str::from_utf8(self.0).ok().filter(is_text) {
+            let shown: String = text.chars().take(PREVIEW_CHARS).collect();
+            let more = if shown.len() < text.len() { "…" } else { "" };
+            return write!(f, "\n{:<9} {}{more}", "", Escaped(shown));
         }
         write!(f, "\n{:<9} {}", "", hex::encode(shown))?;
         write!(f, "{more}\n{:<9} ", "")?;
@@ -320,7 +327,7 @@ mod tests {
         ]);
         assert_eq!(
             full.to_string(),
-            "entry 1700000000000-7  partition 3  2023-11-14T22:13:20.0000000+00:00\n\
+            "entry 1700000000000-7  partition 3  2023-11-14T22:13:20.000Z\n\
              type      OrderPlaced\n\
              key       a\\nb\n\
              corr      c-1\n\
@@ -335,13 +342,13 @@ mod tests {
             plain.ends_with("\ntype      T\nkey       \nbody      0 bytes"),
             "{plain}"
         );
-        let long = entry(&[("b", &[b'x'; 49]), ("t", b"T")]).to_string();
-        let x = "x".repeat(48);
+        let long = entry(&[("b", &[0xff; 49]), ("t", b"T")]).to_string();
+        let x = ".".repeat(48);
         assert!(
             long.contains("49 bytes") && long.ends_with(&format!("{x}…")),
             "{long}"
         );
-        let exact = entry(&[("b", &[b'x'; 48]), ("t", b"T")]).to_string();
+        let exact = entry(&[("b", &[0xff; 48]), ("t", b"T")]).to_string();
         assert!(exact.ends_with(&x), "{exact}");
         let external = b"0123456789abcdef0123456789abcdef 65537";
         let external = entry(&[("b", b""), ("t", b"T"), ("x", external)]);

@@ -3,7 +3,7 @@
 use std::{cmp::Ordering, fmt};
 
 use super::ResetTo;
-use crate::{runtime::Escaped, runtime::clock::IsoTimestamp, wire::StreamId};
+use crate::{runtime::Escaped, runtime::clock::DisplayTime, wire::StreamId};
 
 /// The expected effect of a [`Reset`](crate::admin::reset::Reset). Displays as one line per partition.
 #[derive(Clone, PartialEq, Debug)]
@@ -81,7 +81,7 @@ impl fmt::Display for ResetPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "reset {} / {}", self.topic, self.consumer)?;
         if let ResetTo::Date(time) = self.to {
-            write!(f, "  from {}", IsoTimestamp(time))?;
+            write!(f, "  from {}", DisplayTime(time))?;
         }
         for p in &self.partitions {
             write!(f, "\n{p}")?;
@@ -182,7 +182,7 @@ mod tests {
         };
         assert_eq!(
             preview.to_string(),
-            "reset orders / billing  from 2026-01-31T08:00:00.0000000+00:00\n\
+            "reset orders / billing  from 2026-01-31T08:00:00.000Z\n\
              \x20 p0  current 90-0 -> 30-0  rewind ≥250000 of 400000  oldest 40-0  (target precedes \
              the oldest entry; earlier entries were trimmed)\n\
              \x20 p1  current (none, assuming 0-0) -> 30-0  skip 2 of 400000  oldest 40-0\n\

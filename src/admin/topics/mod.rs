@@ -24,7 +24,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::Backlog,
     net::Connection,
-    runtime::log,
+    runtime::{clock, log},
     topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic},
     wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
 };
@@ -146,7 +146,12 @@ impl Admin {
     ///
     /// Fails if the topic name is invalid, or if Redis is unreachable, returns an error or times out.
     pub fn backlogs(&self, topic: impl AsRef<str>) -> Result<Vec<Backlog>> {
-        Operation::new(self, topic.as_ref()).run("measure the backlog", |client| {
+        let (topic, cache) = (topic.as_ref(), self.context.cache.as_ref());
+        let cached = cache.and_then(|cache| cache.backlogs.lock().get(topic).cloned());
+        if let Some((_, backlogs)) = cached.filter(|(until, _)| clock::now() < *until) {
+            return Ok(backlogs);
+        }
+        Operation::new(self, topic).run("measure the backlog", |client| {
             let limits = client.retention()?.limits();
             if !limits.rejects() {
                 return Ok(Vec::new());
@@ -156,7 +161,16 @@ impl Admin {
                 let readers = client.readers(partition, stream, &scanned)?;
                 client.backlog(partition, stream, &readers, &limits)
             };
-            (0..).zip(&streams).map(measure).collect()
+            let since = clock::now();
+            let backlogs: Vec<_> = (0..).zip(&streams).map(measure).collect::<Result<_>>()?;
+            if let Some(cache) = cache {
+                let until = clock::after(since.elapsed() * 20);
+                cache
+                    .backlogs
+                    .lock()
+                    .insert(topic.into(), (until, backlogs.clone()));
+            }
+            Ok(backlogs)
         })
     }
 

@@ -19,6 +19,8 @@ pub(crate) enum Exit {
     Success = 0,
     /// A check failed or an item was not found. The details were already printed.
     CheckFailed = 1,
+    /// Some items could not be read. The errors and the other items were already printed.
+    Incomplete = 2,
     /// Cancelled by Ctrl-C. The partial results were already printed.
     Interrupted = 130,
 }

@@ -1,7 +1,7 @@
 //! The `streamlane` command-line tool.
 //!
 //! `commands` has one module per subcommand. They share the options in `args`, the formatting in
-//! `output` and the exit statuses in `exit`.
+//! `output` and the exit statuses in `exit`. `overview` gathers the state of all consumers.
 #![allow(
     clippy::doc_markdown,
     reason = "doc comments are rendered as terminal help"
@@ -12,6 +12,7 @@ mod clock;
 mod commands;
 mod exit;
 mod output;
+mod overview;
 mod topic_keys;
 
 use std::process::ExitCode;

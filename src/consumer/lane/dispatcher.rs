@@ -524,6 +524,7 @@ impl Dispatcher {
             out_of_order: control.env().is_work_queue(),
         });
         tracker.on_failure(failed.1, &failure, next);
+        stats.record_error(|| unwind::safe_to_string(&failure));
         count_failure(control, next.error_action(), &failure);
         stats.set_failed_calls(calls);
         stats.add(LaneCounter::Skipped, (finished - done) as u64);

@@ -59,7 +59,7 @@ pub(crate) use self::{
     reader::{Fetched, LaneEvent, Reader},
     resources::{Hooks, LaneResources},
     run_loop::Lane,
-    signals::{INTERRUPTS, LOST, PAUSE, RESET},
+    signals::{INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE},
     spec::{LaneId, LaneSpec},
     tracker::{CallPlan, Tracker, poll_signals, retry},
 };

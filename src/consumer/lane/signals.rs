@@ -2,8 +2,14 @@
 
 use crate::net::STOP;
 
-/// Set while the lane is paused.
-pub(crate) const PAUSE: u32 = 1 << 1;
+/// Set while the application has paused the lane.
+pub(crate) const LOCAL_PAUSE: u32 = 1 << 1;
+
+/// Set while an operator has paused the lane.
+pub(crate) const STORED_PAUSE: u32 = 1 << 2;
+
+/// The signals that pause a lane.
+pub(crate) const PAUSE: u32 = LOCAL_PAUSE | STORED_PAUSE;
 
 /// Set while a reset or a change of history is pending for the lane.
 pub(crate) const RESET: u32 = 1 << 3;

@@ -121,6 +121,12 @@ fn priority_cases() -> Vec<Row> {
             Rule::Stalled,
         ),
         (
+            vec![with(Paused, |p| p.reason = "paused by an operator".into())],
+            one(),
+            Degraded,
+            Rule::Paused,
+        ),
+        (
             vec![idle_partition(0, 60_001), p(Running, 1)],
             one(),
             Healthy,

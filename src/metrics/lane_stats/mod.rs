@@ -50,7 +50,7 @@ pub enum LaneState {
     Ahead,
     /// The partition's lease may have expired. The lane waits until it is reacquired.
     LeaseExpired,
-    /// The lane was paused with [`pause`](crate::Consumer::pause).
+    /// The lane was paused by [`Consumer::pause`](crate::Consumer::pause) or [`Admin::pause`](crate::admin::Admin::pause).
     Paused,
     /// The lane has exited.
     Stopped,
@@ -156,6 +156,8 @@ pub(crate) struct LaneStats {
     since_ms: AtomicU64,
     /// Why the lane is blocked, unable to read or stopped.
     reason: Mutex<String>,
+    /// The time on the coarse clock and the text of a recent handler error.
+    last_error: Mutex<(u64, String)>,
     counters: [AtomicU64; LaneCounter::COUNT],
     /// Set from the first connection attempt until an attempt succeeds.
     is_connecting: AtomicBool,
@@ -380,6 +382,24 @@ impl LaneStats {
             0 => None,
             at => Some(clock::coarse_ms().saturating_sub(at)),
         }
+    }
+
+    /// Records a handler error. Calls `describe` at most every 100 ms, because every message may fail.
+    #[cold]
+    pub(crate) fn record_error(&self, describe: impl FnOnce() -> String) {
+        let now_ms = clock::coarse_ms();
+        let last_ms = self.last_error.lock().0;
+        if last_ms == 0 || now_ms >= last_ms + 100 {
+            // `describe` runs user code, so the lock is not held.
+            let text = Escaped(describe()).to_string();
+            *self.last_error.lock() = (now_ms.max(1), text);
+        }
+    }
+
+    /// Returns the latest handler error of the lane or its workers.
+    pub(crate) fn last_error(&self) -> String {
+        let latest = |latest: (u64, String), s: &Self| latest.max(s.last_error.lock().clone());
+        self.fold(<_>::default(), latest).1
     }
 
     pub(crate) fn reason(&self) -> String {

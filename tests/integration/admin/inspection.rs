@@ -124,7 +124,7 @@ fn entry_lookup_and_recent_entries_across_partitions() {
         "key       k-1",
         "headers   1  source=web",
         "body      2 bytes",
-        "          7b7d",
+        "          {}",
     ] {
         assert!(lines.lines().any(|l| l == line), "{line} in\n{lines}");
     }

@@ -105,7 +105,7 @@ fn reset_to_date_previews_and_replays_entries() {
     assert_eq!(preview.total_to_skip(), 0);
     let text = preview.to_string();
     assert!(
-        text.starts_with("reset dated / c  from 2023-11-14T22:43:20.0000000+00:00\n"),
+        text.starts_with("reset dated / c  from 2023-11-14T22:43:20.000Z\n"),
         "{text}"
     );
     assert_eq!(

@@ -274,6 +274,44 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
     assert!(case.calls.all().iter().all(|call| call.attempt == 1));
 }
 
+pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
+    use admin::consumers::ProgressState::Paused;
+    let case = Case::new(mode, 2);
+    let (admin, topic) = (case.streams.admin(), &case.topic);
+    let are_paused = || {
+        admin
+            .progress(topic, "c")
+            .unwrap()
+            .partitions
+            .iter()
+            .map(|p| p.state == Paused)
+            .collect::<Vec<_>>()
+    };
+    let first = case.start(|b| b);
+    admin.pause(topic, "c", Some(1)).unwrap();
+    wait_until("the instance to report the pause", || {
+        are_paused() == [false, true]
+    });
+    admin.pause(topic, "c", None).unwrap();
+    first.stop();
+    case.publish(0, &["a"]);
+    case.publish(1, &["b"]);
+    let second = case.start(|b| b);
+    second.with(Consumer::resume); // Does not end an operator's pause.
+    wait_until("the next instance to report the pause", || {
+        are_paused() == [true; 2]
+    });
+    let health = second.streams.health();
+    assert!(
+        health.rule == Rule::Paused && health.is_ready() && health.is_live(),
+        "{health}"
+    );
+    assert_eq!(case.calls.len(), 0);
+    admin.resume(topic, "c", None).unwrap();
+    second.finish();
+    assert_eq!(bodies(&case.calls.all()), ["a", "b"]);
+}
+
 pub fn drain_processes_the_backlog_and_its_retries(mode: Mode) {
     let case = Case::new(mode, 2);
     let policy = retrying_policies(mode).last().unwrap();

@@ -116,6 +116,7 @@ promises! {
     lifecycle::paused_consumer_starts_no_calls_and_stays_healthy except NEEDS_SERVER;
     lifecycle::pause_during_a_backlog_repeats_and_loses_nothing except NEEDS_SERVER;
     lifecycle::paused_partition_does_not_hold_up_others except NEEDS_SERVER, RETRIES_PAUSE_TOGETHER;
+    lifecycle::stored_pause_survives_a_restart_and_is_reported except NEEDS_SERVER;
     lifecycle::drain_processes_the_backlog_and_its_retries except NEEDS_SERVER, POLLED_DRAIN;
     lifecycle::drain_times_out_while_a_message_is_unprocessed except NEEDS_SERVER;
     lifecycle::rebalance_hooks_surround_the_calls_of_each_owner except NEEDS_SERVER, NO_OWNERS;

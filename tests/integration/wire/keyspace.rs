@@ -226,6 +226,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .create()
         .apply()
         .unwrap();
+    streams.admin().pause("used", "stopped", None).unwrap();
     wait_until("the background trimmer to take its lease", || {
         has_scanned("tr:{T}")
     });

@@ -66,6 +66,14 @@ pub(crate) struct GlobalArgs {
     pub(crate) verbose: bool,
 }
 
+// The option of every command that asks for confirmation.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConfirmArgs {
+    /// Show the effect without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
 /// Applies command-line options to a builder.
 pub(crate) trait BuilderExt: Sized {
     /// Calls `set` if the option was given.

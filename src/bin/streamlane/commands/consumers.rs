@@ -6,8 +6,9 @@ use streamlane::admin::{
     consumers::{ConsumerKind, ConsumerProgress, DeleteConsumer, DeleteConsumerReport},
 };
 
+use super::read_each;
 use crate::{
-    args::{BuilderExt, GlobalArgs},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -61,7 +62,7 @@ pub(crate) struct List {
 /// Exits with status 1 if the consumer has no stored state.
 ///
 /// JSON output: one object with "keys", "groups" (partition numbers), "pending",
-/// "scheduled_retries", "dead_letters".
+/// "scheduled_retries", "dead_letters", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Delete {
@@ -75,6 +76,8 @@ pub(crate) struct Delete {
     /// Proceed even if it is running, or if pending messages, retries or unreplayed dead letters are discarded
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 impl Consumers {
@@ -96,8 +99,7 @@ impl List {
         } else {
             admin.consumers(&self.topic)?
         };
-        let found = names.iter().map(|name| admin.progress(&self.topic, name));
-        let found = found.collect::<streamlane::Result<Vec<_>>>()?;
+        let (found, exit) = read_each(&names, |name| admin.progress(&self.topic, name));
         for c in &found {
             out.object(&to_json(c))?;
         }
@@ -114,7 +116,7 @@ impl List {
             .right("dead letters", |c| with_commas(c.dead_letters))
             .left("last seen", |c| c.last_seen.map_or("?".into(), format_time));
         out.lines(table)?;
-        Ok(Exit::Success)
+        Ok(exit)
     }
 }
 
@@ -156,27 +158,32 @@ impl Delete {
             return Ok(Exit::CheckFailed);
         }
         out.lines(&preview)?;
-        if !self.force && !preview.alive.is_empty() {
+        let is_checked = !self.force && !self.confirm.dry_run;
+        if is_checked && !preview.alive.is_empty() {
             return Err(CliError::failed(format!(
                 "consumer {consumer} is running; stop it first, or pass --force"
             )));
         }
-        if !self.force && !preview.unprocessed.is_empty() {
+        if is_checked && !preview.unprocessed.is_empty() {
             return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
         let action = format!("This permanently deletes consumer {consumer} of topic {topic}.");
-        out.confirm(global.yes, &action)?;
-        out.show(&report_json(&delete.apply()?), "deleted")?;
+        if out.confirm(global, &self.confirm, &action)? {
+            out.show(&report_json(&delete.apply()?, true), "deleted")?;
+        } else {
+            out.object(&report_json(&preview, false))?;
+        }
         Ok(Exit::Success)
     }
 }
 
-fn report_json(report: &DeleteConsumerReport) -> serde_json::Value {
+fn report_json(report: &DeleteConsumerReport, applied: bool) -> serde_json::Value {
     json!({
         "keys": report.keys,
         "groups": report.groups,
         "pending": report.pending,
         "scheduled_retries": report.scheduled_retries,
         "dead_letters": report.dead_letters,
+        "applied": applied,
     })
 }

@@ -11,7 +11,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, time::parse_time},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs, time::parse_time},
     exit::{CliError, Exit, Result},
     output::{
         Output, entry,
@@ -68,6 +68,14 @@ struct FilterArgs {
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
 
+    /// Filter by message key
+    #[arg(long)]
+    key: Option<String>,
+
+    /// Filter by text that the error contains
+    #[arg(long, value_name = "TEXT")]
+    error: Option<String>,
+
     /// Filter by failure reason
     #[arg(long, value_name = "REASON", value_parser = parse_reason)]
     reason: Option<DeadLetterReason>,
@@ -93,6 +101,8 @@ impl FilterArgs {
     fn apply(&self, query: DeadLetterQuery) -> DeadLetterQuery {
         query
             .option(self.message_type.as_deref(), DeadLetterQuery::message_type)
+            .option(self.key.as_deref(), DeadLetterQuery::key)
+            .option(self.error.as_deref(), DeadLetterQuery::error_contains)
             .option(self.reason, DeadLetterQuery::reason)
             .option(self.partition, DeadLetterQuery::partition)
             .option(self.since, DeadLetterQuery::since)
@@ -118,9 +128,26 @@ struct Selection {
     all: bool,
     #[command(flatten)]
     filter: FilterArgs,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 impl Selection {
+    /// Returns `false` for a dry run, after printing the number of selected dead letters.
+    fn confirm(
+        &self,
+        global: &GlobalArgs,
+        out: &mut Output,
+        count: u64,
+        action: &str,
+    ) -> Result<bool> {
+        let is_confirmed = out.confirm(global, &self.confirm, action)?;
+        if !is_confirmed {
+            out.object(&serde_json::json!({ "count": count, "applied": false }))?;
+        }
+        Ok(is_confirmed)
+    }
+
     /// Returns the filtered query and the number of selected dead letters.
     fn resolve(&self, admin: &Admin) -> Result<(DeadLetterQuery, u64)> {
         if !self.all && self.filter != FilterArgs::default() {
@@ -188,11 +215,12 @@ pub(crate) struct Show {
 /// `--to everyone` publishes it to the topic, so consumers that have already
 /// processed it receive it too. Each dead letter is replayed at most once.
 ///
-/// `--to everyone` fails once a consumer's backlog reaches half of max_len. Repeat
-/// the command after the consumer has caught up.
+/// `--to everyone` fails if the partition's backlog is full or, in a topic that
+/// drops its oldest messages, once it reaches half of the length limit. Repeat the
+/// command after the consumers have caught up.
 ///
 /// JSON output: one object with "replayed", "already_replayed", "malformed",
-/// "payload_missing", "not_found".
+/// "payload_missing", "not_found", "applied". A dry run has "count" and "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct ReplayArgs {
@@ -224,7 +252,8 @@ enum Recipient {
 ///
 ///   streamlane dead-letters delete orders billing --all --until 30d --force
 ///
-/// JSON output: one object with "deleted".
+/// JSON output: one object with "deleted", "applied". A dry run has "count" and
+/// "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Delete {
@@ -320,7 +349,9 @@ impl ReplayArgs {
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
-        out.confirm(global.yes, &action)?;
+        if !self.selection.confirm(global, out, n, &action)? {
+            return Ok(Exit::Success);
+        }
         let done = job.run("replaying", (n, "dead letters"), || {
             if self.selection.all {
                 query.replay_all(self.rate)
@@ -341,6 +372,7 @@ impl ReplayArgs {
             "malformed": done.malformed,
             "payload_missing": done.payload_missing,
             "not_found": not_found,
+            "applied": true,
         });
         out.show(&object, text)?;
         let succeeded = done.malformed + done.payload_missing + not_found == 0;
@@ -352,19 +384,21 @@ impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
         let (query, n) = self.selection.resolve(&job.attach(admin))?;
-        if !self.force {
+        if !self.force && !self.selection.confirm.dry_run {
             self.refuse_unreplayed(&query)?;
         }
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}.");
-        out.confirm(global.yes, &action)?;
+        if !self.selection.confirm(global, out, n, &action)? {
+            return Ok(Exit::Success);
+        }
         let deleted = if self.selection.all {
             job.run("deleting", (n, "dead letters"), || query.delete_all())?
         } else {
             self.delete_each(&query)?
         };
-        out.object(&serde_json::json!({ "deleted": deleted }))?;
+        out.object(&serde_json::json!({ "deleted": deleted, "applied": true }))?;
         out.line(format_args!("deleted {deleted}"))?;
         Ok(job.exit_status(Exit::success_if(self.selection.all || deleted == n)))
     }

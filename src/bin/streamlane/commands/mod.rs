@@ -6,11 +6,11 @@ mod consumers;
 mod dead_letters;
 mod demo;
 mod doctor;
-mod entry;
-mod ownership;
+mod pause;
 mod pending;
 mod publish;
 mod reset;
+mod scheduled;
 mod status;
 mod tail;
 mod topics;
@@ -21,8 +21,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::{
     args::GlobalArgs,
-    exit::{EXIT_STATUS, Result},
-    output::Output,
+    exit::{EXIT_STATUS, Exit, Result},
+    output::{Output, stderr::print_err},
 };
 
 /// Inspect and manage streamlane topics and consumers
@@ -30,7 +30,7 @@ use crate::{
 /// Run `streamlane demo` to try the library; it needs only redis-server on the
 /// PATH. Other commands connect to an existing server:
 ///
-///   streamlane --url redis://localhost:6379 ownership orders billing
+///   streamlane --url redis://localhost:6379 status
 ///
 /// Run `streamlane help COMMAND` for details and examples.
 #[derive(Debug, Parser)]
@@ -53,14 +53,18 @@ enum Command {
     Topics(topics::Topics),
     Publish(publish::Publish),
     Tail(tail::Tail),
-    Entry(entry::Entry),
     #[command(subcommand)]
     Consumers(consumers::Consumers),
-    Ownership(ownership::Ownership),
+    Pause(pause::Pause),
+    Resume(pause::Resume),
     Reset(reset::Reset),
     Pending(pending::Pending),
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLetters),
+    #[command(subcommand)]
+    Delayed(scheduled::Delayed),
+    #[command(subcommand)]
+    Retries(scheduled::Retries),
     Trim(trim::Trim),
     Bench(bench::Bench),
     Completions(completions::Completions),
@@ -81,12 +85,14 @@ impl Cli {
             Command::Watch(watch) => watch.run(global, out),
             Command::Topics(topics) => topics.run(global, out),
             Command::Tail(tail) => tail.run(global, out),
-            Command::Entry(entry) => entry.run(global, out),
             Command::Pending(pending) => pending.run(global, out),
             Command::Trim(trim) => trim.run(global, out),
             Command::Consumers(consumers) => consumers.run(global, out),
             Command::Publish(publish) => publish.run(global, out),
-            Command::Ownership(ownership) => ownership.run(global, out),
+            Command::Pause(pause) => pause.run(global, out),
+            Command::Resume(resume) => resume.run(global, out),
+            Command::Delayed(delayed) => delayed.run(global, out),
+            Command::Retries(retries) => retries.run(global, out),
             Command::Reset(reset) => reset.run(global, out),
             Command::DeadLetters(letters) => letters.run(global, out),
             Command::Completions(completions) => completions.run(Self::command(), out),
@@ -94,4 +100,19 @@ impl Cli {
         out.flush()?;
         Ok(exit)
     }
+}
+
+/// Reads each named item. Prints the errors, so that an unreadable item does not hide the others.
+fn read_each<T>(names: &[String], read: impl Fn(&str) -> streamlane::Result<T>) -> (Vec<T>, Exit) {
+    let (mut found, mut exit) = (Vec::new(), Exit::Success);
+    for name in names {
+        match read(name) {
+            Ok(item) => found.push(item),
+            Err(e) => {
+                print_err(format_args!("error: {name}: {e}"));
+                exit = Exit::Incomplete;
+            }
+        }
+    }
+    (found, exit)
 }

@@ -6,13 +6,13 @@ use std::{
 };
 
 use serde_json::json;
-use streamlane::{Publisher, Record, Streams, producer::DeliveryTime};
+use streamlane::{Outcome, Publisher, Record, Streams, producer::DeliveryTime};
 
 use crate::{
     args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{
-        Output,
+        Output, entry,
         format::{escape, format_time, truncate},
         progress,
     },
@@ -32,6 +32,7 @@ const BATCH_LINES: usize = 512;
 ///   streamlane publish orders --type OrderPlaced < order.json
 ///   streamlane publish ticks --type Tick --keyed < ticks.tsv
 ///   streamlane publish orders --type Reminder --delay 10m '{"id":1}'
+///   streamlane tail a --from start --json | streamlane publish b --from-json
 ///
 /// JSON output: one line per message with "id", or with "delayed" and "due" if
 /// --delay is set.
@@ -47,8 +48,12 @@ pub(crate) struct Publish {
     body: Option<String>,
 
     /// Message type
-    #[arg(long = "type", value_name = "TYPE")]
-    message_type: String,
+    #[arg(
+        long = "type",
+        value_name = "TYPE",
+        required_unless_present = "from_json"
+    )]
+    message_type: Option<String>,
 
     /// Message key; messages with the same key are handled in order
     #[arg(long)]
@@ -74,6 +79,10 @@ pub(crate) struct Publish {
     #[arg(long, conflicts_with_all = ["lines", "key"])]
     keyed: bool,
 
+    /// Read one message per line, as `tail --json` prints them; they get new IDs and are routed by key
+    #[arg(long, conflicts_with_all = ["body", "message_type", "key", "headers", "correlation_id", "lines", "keyed", "delay"])]
+    from_json: bool,
+
     /// Delay delivery by this duration, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["lines", "keyed"])]
     delay: Option<Duration>,
@@ -94,7 +103,7 @@ pub(crate) struct Publish {
 impl Publish {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let publisher = self.publisher(global)?;
-        if self.lines || self.keyed {
+        if self.lines || self.keyed || self.from_json {
             self.publish_lines(&publisher, out)?;
         } else {
             self.publish_one(&publisher, out)?;
@@ -144,7 +153,7 @@ impl Publish {
     }
 
     fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
-        let mut message = Record::new(&*self.message_type, body)
+        let mut message = Record::new(self.message_type.as_deref().unwrap_or_default(), body)
             .flag(!key.is_empty(), |m| m.key(key))
             .option(self.correlation_id.as_ref(), Record::correlation_id)
             .option(self.partition, Record::partition);
@@ -155,49 +164,77 @@ impl Publish {
     }
 
     fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
-        let (published, mut line) = (progress::counter("published"), 0);
-        let mut input = io::stdin().lock();
-
+        let (published, mut input) = (progress::counter("published"), io::stdin().lock());
         loop {
-            let lines = read_lines(&mut input)?;
+            let (lines, done) = (read_lines(&mut input)?, published.position());
             if lines.is_empty() {
                 return Ok(());
             }
-            let messages = (line + 1..)
-                .zip(&lines)
-                .map(|(n, text)| self.parse_line(n, text));
-            let messages = messages.collect::<Result<Vec<_>>>()?;
-            for result in publisher.send_batch(&messages) {
-                line += 1;
-                let id = result
-                    .map_err(|e| {
-                        CliError::failed(format!(
-                            "line {line}: {e}; {} earlier lines were published, and lines up \
-                             to {} may also have been published",
-                            published.position(),
-                            line + lines.len() as u64 - 1,
-                        ))
-                    })?
-                    .id;
-                published.inc(1);
-                out.show(&json!({ "id": id.to_string() }), id)?;
+            let parse = |(n, text): (u64, _)| {
+                self.parse_line(text).map_err(|reason| {
+                    CliError::usage(format!(
+                        "line {n} {reason}; only the first {done} lines were published"
+                    ))
+                })
+            };
+            let messages = (done + 1..).zip(lines.iter().map(Vec::as_slice)).map(parse);
+            let mut failed = Vec::new();
+            for (n, result) in
+                (done + 1..).zip(publisher.send_batch(&messages.collect::<Result<Vec<_>>>()?))
+            {
+                match result {
+                    Ok(ack) => out.show(&json!({ "id": ack.id.to_string() }), ack.id)?,
+                    Err(e) => failed.push((n, e)),
+                }
+            }
+            published.inc(lines.len() as u64);
+            if !failed.is_empty() {
+                return Err(describe_failures(&failed, published.position()));
             }
         }
     }
 
-    fn parse_line<'a>(&'a self, n: u64, line: &'a [u8]) -> Result<Record<'a>> {
+    /// The error completes the sentence "line N".
+    fn parse_line<'a>(&'a self, line: &'a [u8]) -> std::result::Result<Record<'a>, String> {
+        if self.from_json {
+            return Ok(entry::from_json(line)?.option(self.partition, Record::partition));
+        }
         if !self.keyed {
             let key = self.key.as_deref().unwrap_or_default();
             return Ok(self.message(line, key.as_bytes()));
         }
         let Some(tab) = line.iter().position(|b| *b == b'\t') else {
-            let text = truncate(&escape(line), 40);
-            return Err(CliError::usage(format!(
-                "line {n} has no tab after its key: {text}"
-            )));
+            return Err(format!(
+                "has no tab after its key: {}",
+                truncate(&escape(line), 40)
+            ));
         };
         Ok(self.message(&line[tab + 1..], &line[..tab]))
     }
+}
+
+/// Lists exactly which of the first `sent` lines failed. `failed` is not empty.
+fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError {
+    let mut text = format!("line {}: {}", failed[0].0, escape(failed[0].1.to_string()));
+    for (is_unknown, outcome) in [(false, "not published"), (true, "possibly published")] {
+        let matching = failed
+            .iter()
+            .filter(|(_, e)| (e.outcome() != Outcome::NotApplied) == is_unknown);
+        let lines: Vec<_> = matching.map(|(n, _)| *n).collect();
+        let ranges = lines.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        });
+        if !lines.is_empty() {
+            text += &format!(
+                "\n{outcome}: lines {}",
+                ranges.collect::<Vec<_>>().join(", ")
+            );
+        }
+    }
+    CliError::failed(format!(
+        "{text}\nthe other lines up to {sent} were published, and later lines were not"
+    ))
 }
 
 /// Reads the next batch of lines without their line endings. Empty at end of input.

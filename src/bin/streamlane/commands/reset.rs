@@ -12,7 +12,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, time::parse_position},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs, time::parse_position},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -24,12 +24,12 @@ use crate::{
 
 /// Reset the positions of a consumer
 ///
-/// Shows a preview unless --apply is passed. The target is `start`, `end`, an ID
-/// to resume after, an RFC 3339 timestamp, or an age:
+/// Shows a preview and prompts for confirmation. The target is `start`, `end`, an
+/// ID to resume after, an RFC 3339 timestamp, or an age:
 ///
-///   streamlane reset orders billing --to 2h
-///   streamlane reset orders billing --to 2026-01-31T08:00:00Z --apply
-///   streamlane reset orders billing --to end --partition 3 --apply --force
+///   streamlane reset orders billing --to 2h --dry-run
+///   streamlane reset orders billing --to 2026-01-31T08:00:00Z
+///   streamlane reset orders billing --to end --partition 3 --force
 ///
 /// Resetting a running consumer or skipping messages requires --force. A
 /// consumer group with unacknowledged messages requires --pending.
@@ -53,9 +53,8 @@ pub(crate) struct Reset {
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Apply the reset instead of previewing it
-    #[arg(long)]
-    apply: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 
     /// Create the consumer if it does not exist, as an ordered consumer
     #[arg(long)]
@@ -118,7 +117,7 @@ impl Reset {
         let preview = progress::with_spinner("counting", || reset.preview())?;
         out.lines(&preview)?;
         let mut moved = Vec::new();
-        if self.apply {
+        if !self.confirm.dry_run {
             self.require_no_owners(&preview)?;
             if !self.force && !self.create && preview.total_to_skip() > 0 {
                 return Err(CliError::needs_force(format_args!(
@@ -126,15 +125,13 @@ impl Reset {
                     preview.total_to_skip()
                 )));
             }
-            let action = prompt(&preview);
-            out.confirm(global.yes, &action)?;
+        }
+        if out.confirm(global, &self.confirm, &prompt(&preview))? {
             let all = preview.partitions.len() as u64;
             moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
             for (partition, target) in &moved {
                 out.line(format_args!("partition {partition} resumes after {target}"))?;
             }
-        } else {
-            out.line("Preview only; pass --apply to reset")?;
         }
         for p in &preview.partitions {
             let applied = moved.iter().any(|(partition, _)| *partition == p.partition);

@@ -1,56 +1,67 @@
-//! `streamlane status`: shows consumer progress.
-
-use std::time::{Duration, SystemTime};
+//! `streamlane status`: prints problems, and the state of each partition.
 
 use serde_json::{Value, json};
 use streamlane::admin::consumers::{
-    ConsumerKind, ConsumerProgress, PartitionProgress, ProgressState,
+    ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ProgressState,
 };
 
-use super::topics;
 use crate::{
     args::GlobalArgs,
-    exit::{CliError, Exit, Result},
+    exit::{CliError, Result},
     output::{
         Output,
-        format::{format_count, format_duration, format_id, format_time, with_commas},
+        format::{format_duration, format_id, format_time, with_commas},
         json,
         stderr::print_err,
         table::Table,
     },
+    overview::{Overview, Problem, Severity, TopicStatus, lag, last_error, oldest_age, total_lag},
 };
 
-/// Show the state, lag and owner of each partition of a consumer
+/// Show problems, and the state, lag and owner of each partition
 ///
 ///   streamlane status
 ///   streamlane status orders
 ///   streamlane status orders billing
 ///
-/// Reads from Redis, so the consumer need not be running. States:
+/// Problems come first, each with its cause and a command that fixes it or shows
+/// more. Reads from Redis, so the consumer need not be running. States:
 ///
-///   no stream   the partition's stream does not exist
 ///   ahead       the position is beyond the end of the stream
 ///   gap         unread entries were trimmed
 ///   unassigned  no instance is reading the partition
-///   new         no position is stored yet
+///   stale       the owner has a lease, but has not reported for 15 s
+///   stopped     the error policy or the handler stopped the partition
+///   unreadable  the owner cannot read from Redis
+///   blocked     the owner keeps retrying one message
+///   stalled     a handler call has exceeded its time limit
+///
+///   paused      an operator or the application paused it
+///   failing     most recent handler calls failed
+///   slow        the handler is always busy, and is at least 5 s behind
+///   no stream   the partition's stream does not exist
 ///   behind      some entries are unprocessed
 ///   retrying    all entries are read, but retries are waiting
+///   new         no position is stored yet
 ///   caught up   all entries are processed
 ///
-/// `oldest age` is the age of the oldest unprocessed entry. If it keeps growing,
-/// check the consumer's log and its /status endpoint.
+/// `oldest age` is the age of the oldest unprocessed entry, and `backlog` is the
+/// used share of the topic's limit. `skipped`, `dead` (dead-lettered) and `lost`
+/// count from when the partition was assigned to its owner.
 ///
-/// Exits with status 1 if the topic does not exist, any state is `ahead`, `gap`
-/// or `unassigned`, a backlog is full, or a delayed message is overdue by 10 s.
-/// Warns of a backlog from 80% of its limit. Delayed messages
-/// need a running streamlane publisher or consumer of the topic.
+/// Exits with status 1 for a state of the first group, a full backlog, a delayed
+/// message that is overdue by 10 s, or an unknown topic. Exits with status 2 if a
+/// topic or consumer could not be read, after showing the others.
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
-/// "state", "lag" (entries, or null if unknown), "lag_above" (a lower bound if
-/// counting stopped early), "pending" (groups only), "oldest" (the oldest
-/// unprocessed ID), "oldest_age_ms", "position", "tail", "length", "owner" (as
-/// for `ownership`), "at" (server time). "retries" and "dead_letters" apply to
-/// the whole consumer, and "overdue_ms" (or null) to the whole topic.
+/// "state", "since", "reason", "last_error", "last_error_at", "stale", "paused",
+/// "skipped", "dead_lettered", "lost", "lag" (entries, or null if unknown),
+/// "lag_above" (a lower bound if counting stopped early), "pending" (groups
+/// only), "oldest" (the oldest unprocessed ID), "oldest_age_ms",
+/// "backlog_percent", "position", "tail", "length", "owner" (null, or "instance",
+/// "pod" and "epoch"), "at" (server time), "problems" (each with "severity",
+/// "kind", "cause" and "command"). "members", "retries" and "dead_letters" apply
+/// to the whole consumer, and "overdue_ms" (or null) to the whole topic.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
@@ -60,12 +71,137 @@ pub(crate) struct Status {
     consumer: Option<String>,
 }
 
-fn to_json(progress: &ConsumerProgress, p: &PartitionProgress) -> Value {
+impl Status {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        let admin = global.admin()?.for_monitoring();
+        let overview = Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref())?;
+        show(out, &overview)?;
+        Ok(overview.exit_status())
+    }
+}
+
+/// Prints the problems and a table per consumer, or one JSON object per partition.
+pub(super) fn show(out: &mut Output, overview: &Overview) -> Result<()> {
+    if overview.topics.is_empty() {
+        out.line("no registered topics; run `streamlane topics adopt` to find topics created by other clients")?;
+    }
+    for problem in &overview.problems {
+        out.line(headline(problem))?;
+        out.line(format_args!("  $ {}", problem.command))?;
+        // These may belong to no line of the JSON output.
+        if out.is_json()
+            && (problem.is_failed_query()
+                || overview
+                    .topics
+                    .iter()
+                    .any(|t| t.name == problem.topic && t.consumers.is_empty()))
+        {
+            print_err(format_args!("{}", headline(problem)));
+        }
+    }
+    let mut is_first = overview.problems.is_empty();
+    for topic in overview.topics.iter().filter(|t| t.description.is_some()) {
+        if topic.consumers.is_empty() {
+            out.line(format_args!("{}: no consumers", topic.name))?;
+        }
+        for progress in &topic.consumers {
+            if !std::mem::take(&mut is_first) {
+                out.line("")?;
+            }
+            for p in &progress.partitions {
+                out.object(&to_json(&overview.problems, topic, progress, p))?;
+            }
+            show_consumer(out, topic, progress)?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn headline(problem: &Problem) -> String {
+    let (severity, subject) = (severity_name(problem.severity), problem.subject());
+    format!("{severity}: {subject}: {}: {}", problem.kind, problem.cause)
+}
+
+fn severity_name(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Error => "error",
+        Severity::Warning => "warning",
+    }
+}
+
+fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgress) -> Result<()> {
+    out.line(format_args!("{} / {}", topic.name, progress.consumer))?;
+    let counted = |of| move |p| Some(count(p, of)).filter(|n| *n > 0).map(with_commas);
+    let table = Table::new(&progress.partitions)
+        .right("partition", |p| p.partition)
+        .left("state", |p| p.state.as_str())
+        .right("lag", lag)
+        .optional("pending", |p| p.pending.map(with_commas))
+        .optional("oldest age", |p| {
+            oldest_age(p, progress.at).map(format_duration)
+        })
+        .optional("backlog", |p| {
+            backlog_percent(topic, p).map(|n| format!("{n}%"))
+        })
+        .optional("skipped", counted(|lane| lane.skipped))
+        .optional("dead", counted(|lane| lane.dead_lettered))
+        .optional("lost", counted(|lane| lane.lost))
+        .left("position", |p| format_id(p.position))
+        .left("owner", owner);
+    out.lines(table)?;
+    if is_unknown_consumer(progress) {
+        return out.line(CliError::no_consumer(&progress.topic, &progress.consumer));
+    }
+    out.line(summary(progress))?;
+    if !progress.members.is_empty() {
+        let names: Vec<_> = progress.members.iter().map(ToString::to_string).collect();
+        out.line(format_args!("members: {}", names.join(", ")))?;
+    }
+    let lanes = progress.partitions.iter().flat_map(|p| &p.lanes);
+    match last_error(lanes.chain(&progress.retry_lanes)) {
+        Some((at, error)) => out.line(format_args!("last error, at {}: {error}", format_time(*at))),
+        None => Ok(()),
+    }
+}
+
+fn to_json(
+    problems: &[Problem],
+    topic: &TopicStatus,
+    progress: &ConsumerProgress,
+    p: &PartitionProgress,
+) -> Value {
+    let problems = problems.iter().filter(|problem| {
+        problem.topic == topic.name
+            && problem
+                .consumer
+                .as_ref()
+                .is_none_or(|name| *name == progress.consumer)
+            && (problem.partitions.is_empty() || problem.partitions.contains(&p.partition))
+    });
+    let problems = problems.map(|problem| {
+        json!({
+            "severity": severity_name(problem.severity),
+            "kind": problem.kind,
+            "cause": problem.cause,
+            "command": problem.command,
+        })
+    });
+    let lane = p.lanes.first().filter(|lane| lane.state.is_some());
+    let error = last_error(&p.lanes);
     json!({
         "topic": progress.topic,
         "consumer": progress.consumer,
         "partition": p.partition,
-        "state": state_name(p.state),
+        "state": p.state.as_str(),
+        "since": lane.map(|lane| format_time(lane.since)),
+        "reason": lane.map(|lane| &lane.reason),
+        "last_error": error.map(|(_, error)| error),
+        "last_error_at": error.map(|(at, _)| format_time(*at)),
+        "stale": p.state == ProgressState::Stale || p.lanes.first().is_some_and(|lane| lane.is_stale),
+        "paused": p.paused.map(format_time),
+        "skipped": count(p, |lane| lane.skipped),
+        "dead_lettered": count(p, |lane| lane.dead_lettered),
+        "lost": count(p, |lane| lane.lost),
         "lag": p.lag,
         "lag_above": p.lag_above,
         "pending": p.pending,
@@ -74,89 +210,23 @@ fn to_json(progress: &ConsumerProgress, p: &PartitionProgress) -> Value {
         "overdue_ms": progress.overdue.map(json::millis),
         "oldest": json::id(p.oldest),
         "oldest_age_ms": oldest_age(p, progress.at).map(json::millis),
+        "backlog_percent": backlog_percent(topic, p),
         "position": json::id(p.position),
         "tail": json::id(p.tail),
         "length": p.length,
         "owner": p.owner.as_ref().map(json::member),
+        "members": progress.members.iter().map(json::member).collect::<Value>(),
+        "problems": problems.collect::<Value>(),
         "at": format_time(progress.at),
     })
 }
 
-impl Status {
-    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let admin = global.admin()?;
-        let mut healthy = true;
-        let topics = match &self.topic {
-            Some(topic) => vec![topic.clone()],
-            None => topics::list_names(&admin)?,
-        };
-        if topics.is_empty() {
-            out.line(
-                "no registered topics; run `streamlane topics adopt` to find topics created \
-                 by other clients",
-            )?;
-        }
-        for topic in topics {
-            let consumers = match &self.consumer {
-                Some(consumer) => vec![consumer.clone()],
-                None => admin.consumers(&topic)?,
-            };
-            if consumers.is_empty() {
-                out.line(format_args!("{topic}: no consumers"))?;
-            }
-            for backlog in admin.backlogs(&topic)?.iter().filter(|b| b.is_high()) {
-                if out.is_json() {
-                    print_err(format_args!("warning: {backlog}"));
-                }
-                out.line(format_args!("warning: {backlog}"))?;
-                healthy &= !backlog.is_full();
-            }
-            for consumer in consumers {
-                let progress = admin.progress(&topic, &consumer)?;
-                if self.consumer.is_none() {
-                    out.line(format_args!("{topic} / {consumer}"))?;
-                }
-                show(out, &progress)?;
-                healthy &= is_healthy(&progress);
-            }
-        }
-        Ok(Exit::success_if(healthy))
-    }
+fn count(p: &PartitionProgress, of: fn(&LaneReport) -> u64) -> u64 {
+    p.lanes.iter().map(of).fold(0, u64::saturating_add)
 }
 
-pub(super) fn is_healthy(progress: &ConsumerProgress) -> bool {
-    !progress.partitions.is_empty()
-        && progress.overdue.is_none()
-        && !progress
-            .partitions
-            .iter()
-            .any(|p| p.state.needs_attention())
-}
-
-/// Prints a table with a summary line, or one JSON object per partition.
-pub(super) fn show(out: &mut Output, progress: &ConsumerProgress) -> Result<()> {
-    for p in &progress.partitions {
-        out.object(&to_json(progress, p))?;
-    }
-    if progress.partitions.is_empty() {
-        return out.line(format_args!("topic {:?} does not exist", progress.topic));
-    }
-    let age = |p| oldest_age(p, progress.at).map_or(String::new(), format_duration);
-    let table = Table::new(&progress.partitions)
-        .right("partition", |p| p.partition)
-        .left("state", |p| state_name(p.state))
-        .right("lag", lag)
-        .right("pending", |p| p.pending.map_or(String::new(), with_commas))
-        .right("oldest age", age)
-        .left("position", |p| format_id(p.position))
-        .left("tail", |p| format_id(p.tail))
-        .right("length", |p| with_commas(p.length))
-        .left("owner", owner);
-    out.lines(table)?;
-    if is_unknown_consumer(progress) {
-        return out.line(CliError::no_consumer(&progress.topic, &progress.consumer));
-    }
-    out.line(summary(progress))
+fn backlog_percent(topic: &TopicStatus, p: &PartitionProgress) -> Option<u64> {
+    Some(topic.backlogs.get(p.partition as usize)?.percent)
 }
 
 /// Returns `true` if the consumer has no stored state, which suggests a misspelled name.
@@ -166,33 +236,12 @@ fn is_unknown_consumer(progress: &ConsumerProgress) -> bool {
     other_state == 0 && progress.partitions.iter().all(is_blank)
 }
 
-pub(super) fn state_name(state: ProgressState) -> &'static str {
-    match state {
-        ProgressState::NoStream => "no stream",
-        ProgressState::Ahead => "ahead",
-        ProgressState::Gap => "gap",
-        ProgressState::NoPosition => "new",
-        ProgressState::Unassigned => "unassigned",
-        ProgressState::Behind => "behind",
-        ProgressState::Retrying => "retrying",
-        ProgressState::CaughtUp => "caught up",
-        _ => "?",
-    }
-}
-
 /// Formats the totals of all partitions.
 pub(super) fn summary(progress: &ConsumerProgress) -> String {
-    let known = progress
-        .partitions
-        .iter()
-        .filter_map(|p| p.lag.or(p.lag_above));
-    let known: u64 = known.sum();
-    let unknown = progress.partitions.iter().any(|p| p.lag.is_none());
-    let least = if unknown { "at least " } else { "" };
     let mut text = format!(
-        "{} member(s), lag {least}{}, dead letters {}",
+        "{} member(s), lag {}, dead letters {}",
         progress.members.len(),
-        with_commas(known),
+        total_lag(progress),
         with_commas(progress.dead_letters)
     );
     if progress.kind == ConsumerKind::Group {
@@ -203,34 +252,11 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
         );
         text += &more;
     }
-    if let Some(overdue) = progress.overdue {
-        text += ", delayed messages overdue by ";
-        text += &format_duration(overdue);
-    }
     text
 }
 
 pub(super) fn owner(p: &PartitionProgress) -> String {
     p.owner.as_ref().map_or(String::new(), ToString::to_string)
-}
-
-/// Formats the lag as an exact value, a lower bound or `?`.
-pub(super) fn lag(p: &PartitionProgress) -> String {
-    match (p.lag, p.lag_above) {
-        (None, Some(n)) => format!(">{}", with_commas(n)),
-        (lag, _) => format_count(lag),
-    }
-}
-
-fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Duration> {
-    match (p.oldest, p.state) {
-        (Some(id), _) => Some(
-            now.duration_since(id.checked_timestamp()?)
-                .unwrap_or_default(),
-        ),
-        (None, ProgressState::CaughtUp) => Some(Duration::ZERO),
-        (None, _) => None,
-    }
 }
 
 #[cfg(test)]
@@ -246,7 +272,7 @@ mod tests {
             (None, None, "?"),
         ] {
             let mut p = PartitionProgress::default();
-            (p.lag, p.lag_above) = (known, above);
+            (p.lag, p.lag_above, p.tail) = (known, above, Some(streamlane::StreamId::MAX));
             assert_eq!(lag(&p), text);
             progress.partitions.push(p);
         }

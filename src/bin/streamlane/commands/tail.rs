@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
+    StreamId,
     admin::{
         Admin,
         entries::{StoredEntry, Tail as TailReader},
@@ -29,6 +30,7 @@ const MAX_RECENT: usize = 1000;
 ///   streamlane tail orders --follow --type OrderPlaced
 ///   streamlane tail orders --from 2h --key customer-7 --json
 ///   streamlane tail orders --from start --raw > bodies
+///   streamlane tail orders --partition 3 --id 1726000000000-0
 ///
 /// Prints the newest messages by default. With --from, it reads from that
 /// position to the current end, or indefinitely with --follow. It does not affect
@@ -37,8 +39,15 @@ const MAX_RECENT: usize = 1000;
 ///
 /// External payloads are fetched. Expired payloads are shown as missing.
 ///
-/// JSON output: one line per message, as for `entry`. Only entries of existing
-/// streams have "fields".
+/// --id shows one message in detail, and exits with status 1 if it or its payload
+/// is missing.
+///
+/// JSON output: one line per message with "topic", "partition", "id", "at",
+/// "type", "key", "correlation_id", "traceparent", "headers" (objects with "name"
+/// and "value"), "body", "external", "payload" (fetched or missing for an external
+/// payload, otherwise null). With --id, and for existing streams, "fields" has all
+/// raw fields in the same form as headers. Values that are not UTF-8 are
+/// hex-encoded, as in "body_hex". `publish --from-json` reads this format.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Tail {
@@ -61,6 +70,10 @@ pub(crate) struct Tail {
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
+    /// Show only the message with this ID
+    #[arg(long, requires = "partition", conflicts_with_all = ["follow", "from", "lines", "key", "message_type", "headers"])]
+    id: Option<StreamId>,
+
     /// Filter by message key
     #[arg(long)]
     key: Option<String>,
@@ -73,7 +86,7 @@ pub(crate) struct Tail {
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
 
-    /// Print only the raw bodies, each followed by a newline
+    /// Print only the raw bodies, each followed by a newline unless --id is set
     #[arg(long, conflicts_with = "json")]
     raw: bool,
 }
@@ -81,6 +94,9 @@ pub(crate) struct Tail {
 impl Tail {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.without_payloads();
+        if let Some((partition, id)) = self.partition.zip(self.id) {
+            return self.show_one(&admin, partition, id, out);
+        }
         if self.follow {
             out.disable_buffering();
         }
@@ -112,6 +128,26 @@ impl Tail {
             self.show(&admin, entries, &mut left, out)?;
         }
         Ok(Exit::Success)
+    }
+
+    fn show_one(&self, admin: &Admin, partition: u32, id: StreamId, out: &mut Output) -> Result {
+        let Some(entry) = admin.entry(&self.topic, partition, id)? else {
+            let message = format!(
+                "entry not found (topic={} partition={partition} id={id})",
+                self.topic
+            );
+            return Err(CliError::NotFound(message));
+        };
+        if self.raw {
+            out.raw(entry::raw_body(&entry))?;
+        } else {
+            let mut object = entry::to_json(&entry);
+            object["fields"] = entry.fields().map(|(n, v)| entry::pair(n, v)).collect();
+            out.show(&object, &entry)?;
+        }
+        Ok(Exit::success_if(
+            entry.has_body() || entry.payload().is_none(),
+        ))
     }
 
     /// Runs `call`. With `--follow`, retries transient errors indefinitely.

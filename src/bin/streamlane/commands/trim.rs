@@ -6,7 +6,7 @@ use serde_json::json;
 use streamlane::admin::trim::{PartitionTrim, TrimTo, TrimTopic};
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, time::parse_duration},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -26,7 +26,7 @@ use crate::{
 ///
 /// JSON output: one line per partition with "partition", "length" (before
 /// trimming), "trimmed", "exact", "committed" (the slowest consumer's position),
-/// "held_by".
+/// "held_by", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Trim {
@@ -53,6 +53,9 @@ pub(crate) struct Trim {
     /// Also delete unread messages
     #[arg(long)]
     force: bool,
+
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 impl Trim {
@@ -72,7 +75,7 @@ impl Trim {
             out.line(p)?;
         }
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
-        if !self.force && preview.iter().any(is_untracked) {
+        if !self.force && !self.confirm.dry_run && preview.iter().any(is_untracked) {
             return Err(CliError::needs_force(
                 "messages for which no consumer stores progress",
             ));
@@ -93,18 +96,22 @@ impl Trim {
             with_commas(total),
             self.topic
         );
-        out.confirm(global.yes, &action)?;
-        let done = job.run("deleting", (total, "messages"), || trim.apply())?;
-        for p in &done {
-            out.object(&to_json(p))?;
+        if !out.confirm(global, &self.confirm, &action)? {
+            preview
+                .iter()
+                .try_for_each(|p| out.object(&to_json(p, false)))?;
+            return Ok(Exit::Success);
         }
+        let done = job.run("deleting", (total, "messages"), || trim.apply())?;
+        done.iter()
+            .try_for_each(|p| out.object(&to_json(p, true)))?;
         let total = done.iter().map(|p| p.trimmed).sum();
         out.line(format_args!("{} messages were deleted", with_commas(total)))?;
         Ok(job.exit_status(Exit::Success))
     }
 }
 
-fn to_json(p: &PartitionTrim) -> serde_json::Value {
+fn to_json(p: &PartitionTrim, applied: bool) -> serde_json::Value {
     json!({
         "partition": p.partition,
         "length": p.length,
@@ -112,5 +119,6 @@ fn to_json(p: &PartitionTrim) -> serde_json::Value {
         "exact": p.exact,
         "committed": json::id(p.committed),
         "held_by": p.held_by,
+        "applied": applied,
     })
 }

@@ -1,11 +1,13 @@
-//! Formats stream entries as text and JSON.
+//! Formats stream entries as text and JSON, and parses that JSON.
 
 use serde_json::{Value, json};
 use streamlane::{
+    Record,
     admin::entries::{PayloadState, StoredEntry},
     message::Text,
 };
 
+use crate::args::BuilderExt;
 use crate::output::{
     format::{escape, format_time},
     json,
@@ -59,6 +61,21 @@ pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     object
 }
 
+/// Parses a line in the format of [`to_json`]. The error completes the sentence "line N".
+pub(crate) fn from_json(line: &[u8]) -> Result<Record<'static>, String> {
+    let object: Value = serde_json::from_slice(line).map_err(|e| format!("is not JSON: {e}"))?;
+    let get = |name| json::get(&object, name);
+    let require = |object, name| json::get(object, name)?.ok_or_else(|| format!("has no {name:?}"));
+    let mut record = Record::new(require(&object, "type")?, require(&object, "body")?)
+        .option(get("key")?, Record::key)
+        .option(get("correlation_id")?, Record::correlation_id)
+        .option(get("traceparent")?, Record::traceparent);
+    for header in object["headers"].as_array().into_iter().flatten() {
+        record = record.header(require(header, "name")?, require(header, "value")?);
+    }
+    Ok(record)
+}
+
 fn non_empty(text: Text<'_>) -> Option<&[u8]> {
     (!text.is_empty()).then(|| text.as_bytes())
 }
@@ -77,17 +94,7 @@ pub(crate) fn pair(name: &[u8], value: &[u8]) -> Value {
 /// Formats an entry as one line of text.
 pub(crate) fn line(entry: &StoredEntry) -> String {
     let text = |text| non_empty(text).map_or("-".into(), escape);
-    let body = match (entry.has_body().then(|| entry.body()), entry.payload()) {
-        (Some(body), _) => escape(body),
-        (None, Some(payload)) => format!("({payload})"),
-        (None, None) if entry.is_from_existing_stream() => {
-            let fields = entry
-                .fields()
-                .map(|(n, v)| format!("{}={}", escape(n), escape(v)));
-            fields.collect::<Vec<_>>().join(" ")
-        }
-        (None, None) => "(none)".into(),
-    };
+    let body = body_text(entry);
     format!(
         "{} p{} {} {} {} {body}",
         entry
@@ -99,4 +106,19 @@ pub(crate) fn line(entry: &StoredEntry) -> String {
         text(entry.message_type()),
         text(entry.key()),
     )
+}
+
+/// Returns the escaped body, or describes why there is none.
+pub(crate) fn body_text(entry: &StoredEntry) -> String {
+    match (entry.has_body().then(|| entry.body()), entry.payload()) {
+        (Some(body), _) => escape(body),
+        (None, Some(payload)) => format!("({payload})"),
+        (None, None) if entry.is_from_existing_stream() => {
+            let fields = entry
+                .fields()
+                .map(|(n, v)| format!("{}={}", escape(n), escape(v)));
+            fields.collect::<Vec<_>>().join(" ")
+        }
+        (None, None) => "(none)".into(),
+    }
 }

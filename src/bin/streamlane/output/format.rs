@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use indicatif::HumanCount;
+use indicatif::{HumanBytes, HumanCount};
 use jiff::Timestamp;
 use streamlane::{__private::Escaped, StreamId};
 
@@ -14,6 +14,11 @@ pub(crate) fn with_commas(n: u64) -> String {
 /// Formats a number that may be unknown.
 pub(crate) fn format_count(n: Option<u64>) -> String {
     n.map_or("?".into(), with_commas)
+}
+
+/// Formats a size that may be unknown, as in `1.50 MiB`.
+pub(crate) fn format_bytes(n: Option<u64>) -> String {
+    n.map_or("?".into(), |n| HumanBytes(n).to_string())
 }
 
 pub(crate) fn format_id(id: Option<StreamId>) -> String {
@@ -30,6 +35,7 @@ pub(crate) fn format_time(time: SystemTime) -> String {
 pub(crate) fn format_duration(d: Duration) -> String {
     let s = d.as_secs();
     match s {
+        0 if (1..1000).contains(&d.as_micros()) => format!("{} µs", d.as_micros()),
         0 => format!("{} ms", d.as_millis()),
         1..60 => format!("{}.{} s", s, d.subsec_millis() / 100),
         60..3600 => format!("{} m {:02} s", s / 60, s % 60),

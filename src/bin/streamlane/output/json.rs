@@ -26,6 +26,19 @@ pub(crate) fn insert(object: &mut Value, name: &str, bytes: Option<&[u8]>) {
     }
 }
 
+/// Returns the bytes that [`insert`] has stored under `name`.
+pub(crate) fn get(object: &Value, name: &str) -> Result<Option<Vec<u8>>, String> {
+    let invalid = || format!("has an invalid {name:?}");
+    match (&object[name], &object[format!("{name}_hex")]) {
+        (Value::Null, Value::Null) => Ok(None),
+        (Value::String(text), Value::Null) => Ok(Some(text.clone().into_bytes())),
+        (Value::Null, Value::String(digits)) => {
+            hex::decode(digits).map(Some).map_err(|_| invalid())
+        }
+        _ => Err(invalid()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

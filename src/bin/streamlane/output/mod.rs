@@ -20,7 +20,10 @@ use std::{
 use serde::Serialize;
 use streamlane::__private::{Escaped, escape_json};
 
-use crate::exit::Result;
+use crate::{
+    args::{ConfirmArgs, GlobalArgs},
+    exit::Result,
+};
 
 /// Buffered stdout in text or JSON mode.
 pub(crate) struct Output {
@@ -79,10 +82,20 @@ impl Output {
         self.lines(text)
     }
 
-    /// Flushes the preview, then prompts for confirmation of `action` unless `yes` is set.
-    pub(crate) fn confirm(&mut self, yes: bool, action: &str) -> Result<()> {
+    /// Flushes the preview, then prompts for confirmation of `action` unless `--yes` is set. For a dry run, prints
+    /// `action` instead and returns `false`.
+    pub(crate) fn confirm(
+        &mut self,
+        global: &GlobalArgs,
+        args: &ConfirmArgs,
+        action: &str,
+    ) -> Result<bool> {
+        if args.dry_run {
+            self.line(format_args!("{action} Dry run: nothing was changed."))?;
+            return Ok(false);
+        }
         self.flush()?;
-        confirm::require(yes, action)
+        confirm::require(global.yes, action).map(|()| true)
     }
 
     pub(crate) fn raw(&mut self, bytes: &[u8]) -> Result<()> {

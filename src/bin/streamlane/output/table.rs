@@ -29,6 +29,14 @@ impl<'a, T> Table<'a, T> {
         self.column(name, CellAlignment::Right, |item| cell(item).to_string())
     }
 
+    /// Adds a right-aligned column, unless it has no values.
+    pub(crate) fn optional(self, name: &str, cell: impl Fn(&'a T) -> Option<String>) -> Self {
+        if self.items.iter().all(|item| cell(item).is_none()) {
+            return self;
+        }
+        self.right(name, |item| cell(item).unwrap_or_default())
+    }
+
     fn column(mut self, name: &str, align: CellAlignment, cell: impl Fn(&'a T) -> String) -> Self {
         let cells = std::iter::once(name.to_owned()).chain(self.items.iter().map(cell));
         for (row, text) in self.rows.iter_mut().zip(cells) {

@@ -16,11 +16,11 @@ use self::{
     probe::ServerFacts,
     scope::DoctorScope,
 };
-use super::topics;
 use crate::{
     args::GlobalArgs,
     exit::{Exit, Result},
     output::{Output, progress},
+    overview::topic_names,
 };
 
 /// Check the server's configuration and suggest fixes
@@ -59,11 +59,11 @@ struct NodeFinding<'a> {
 impl Doctor {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let streams = global.open()?;
-        let admin = streams.admin();
+        let admin = streams.admin().timeout(global.timeout);
         let mut topics = self.topics.clone();
         if topics.is_empty() {
             // If listing is denied, the ACL check reports the missing permissions.
-            topics = topics::list_names(&admin).unwrap_or_default();
+            topics = topic_names(&admin).unwrap_or_default();
         }
         let mut scope = DoctorScope {
             prefix: &streams.settings().key_prefix,

@@ -12,7 +12,7 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, GlobalArgs, parse_size, time::parse_duration},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs, parse_size, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::{Output, format::with_commas, progress},
 };
@@ -51,9 +51,8 @@ pub(crate) struct Alter {
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
     #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
     clamp_release_threshold: Option<f64>,
-    /// Only show the preview
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     /// Allow deleting messages that a consumer has not processed
     #[arg(long)]
     force: bool,
@@ -100,21 +99,23 @@ impl Alter {
             || self.backlog.max_backlog_bytes.is_some()
             || self.retention.is_some()
             || self.clamp_release_threshold.is_some();
-        let applied = has_changes && !self.dry_run;
+        if has_changes && preview.unprocessed > 0 && !self.force && !self.confirm.dry_run {
+            return Err(CliError::needs_force(format_args!(
+                "{} unprocessed messages",
+                preview.unprocessed
+            )));
+        }
+        let action = format!(
+            "This changes the retention of topic {} and deletes {} messages.",
+            self.topic,
+            with_commas(preview.deleted)
+        );
+        let applied = has_changes && out.confirm(global, &self.confirm, &action)?;
         if applied {
-            if preview.unprocessed > 0 && !self.force {
-                return Err(CliError::needs_force(format_args!(
-                    "{} unprocessed messages",
-                    preview.unprocessed
-                )));
-            }
-            let action = format!(
-                "This changes the retention of topic {} and deletes {} messages.",
-                self.topic,
-                with_commas(preview.deleted)
-            );
-            out.confirm(global.yes, &action)?;
             progress::with_spinner("trimming", || alter.apply())?;
+            out.line("altered")?;
+        } else if !has_changes {
+            out.line("nothing was changed")?;
         }
         out.object(&json!({
             "topic": self.topic,
@@ -125,11 +126,6 @@ impl Alter {
             "exact": preview.exact,
             "applied": applied,
         }))?;
-        out.line(if applied {
-            "altered"
-        } else {
-            "nothing was changed"
-        })?;
         Ok(Exit::Success)
     }
 

@@ -13,19 +13,19 @@ use streamlane::{
 };
 
 use self::alter::{Alter, BacklogArgs};
+use super::read_each;
 use crate::{
-    args::{BuilderExt, GlobalArgs},
+    args::{BuilderExt, ConfirmArgs, GlobalArgs},
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{escape, format_count, format_id, format_time, with_commas},
+        format::{escape, format_bytes, format_count, format_id, format_time, with_commas},
         json,
         progress::{self, Job},
         table::Table,
     },
+    overview::topic_names,
 };
-
-const PAGE_LEN: usize = 1000;
 
 /// List, describe, create, alter, grow and delete topics
 ///
@@ -47,13 +47,14 @@ pub(crate) enum Topics {
     Adopt(Adopt),
 }
 
-/// List topics by name
+/// List topics with their sizes
 ///
 ///   streamlane topics list
 ///
 /// Lists the topics that streamlane has used or adopted.
 ///
-/// JSON output: one line per topic with "topic".
+/// JSON output: one line per topic with "topic", "partitions", "entries",
+/// "memory" (estimated bytes, or null), "delayed".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct List {}
@@ -123,9 +124,9 @@ pub(crate) struct Create {
 ///   streamlane topics grow orders 16
 ///
 /// Keys that move to another partition lose their ordering across the change. The
-/// partition count cannot be reduced.
+/// partition count cannot be reduced, so the command prompts for confirmation.
 ///
-/// JSON output: one object with "topic", "before", "partitions".
+/// JSON output: one object with "topic", "before", "partitions", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Grow {
@@ -134,6 +135,8 @@ pub(crate) struct Grow {
     /// New total number of partitions
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: u32,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// Delete a topic and its consumer state
@@ -144,7 +147,8 @@ pub(crate) struct Grow {
 /// and prompts for confirmation.
 ///
 /// JSON output: one object with "topic", "partitions", "entries", "pending",
-/// "keys", and the lists "deleted" and "kept" (objects with "kind" and "keys").
+/// "keys", "applied", and the lists "deleted" and "kept" (objects with "kind" and
+/// "keys").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Delete {
@@ -156,6 +160,8 @@ pub(crate) struct Delete {
     /// Delete it even if it is in use or has unprocessed messages
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// Scan the keyspace for unregistered topics and register them
@@ -173,11 +179,11 @@ impl Topics {
     pub(crate) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?;
         match self {
-            Self::List(_) => print_names(&list_names(&admin)?, out),
+            Self::List(_) => list(&admin, out),
             Self::Describe(describe) => describe.run(&admin, out),
             Self::Create(create) => create.run(&admin, out),
             Self::Alter(alter) => alter.run(&admin, global, out),
-            Self::Grow(grow) => grow.run(&admin, out),
+            Self::Grow(grow) => grow.run(&admin, global, out),
             Self::Delete(delete) => delete.run(&admin, global, out),
             Self::Adopt(_) => {
                 let found = progress::with_spinner("scanning keys", || admin.adopt());
@@ -187,17 +193,22 @@ impl Topics {
     }
 }
 
-/// Returns the names of all registered topics.
-pub(crate) fn list_names(admin: &Admin) -> Result<Vec<String>> {
-    let (mut topics, mut after) = (Vec::new(), None);
-    loop {
-        let page = admin.topics(after.as_deref(), PAGE_LEN)?;
-        topics.extend(page.items);
-        after = page.next;
-        if after.is_none() {
-            return Ok(topics);
-        }
+fn list(admin: &Admin, out: &mut Output) -> Result {
+    let admin = admin.for_monitoring();
+    let (found, exit) = read_each(&topic_names(&admin)?, |name| admin.describe(name));
+    let found: Vec<_> = found.into_iter().flatten().collect();
+    for t in &found {
+        let partitions = t.partitions.len();
+        out.object(&json!({ "topic": t.topic, "partitions": partitions, "entries": t.entries(), "memory": t.memory(), "delayed": t.delayed }))?;
     }
+    let table = Table::new(&found)
+        .left("topic", |t| &t.topic)
+        .right("partitions", |t| t.partitions.len())
+        .right("entries", |t| with_commas(t.entries()))
+        .right("memory", |t| format_bytes(t.memory()))
+        .right("delayed", |t| with_commas(t.delayed));
+    out.lines(table)?;
+    Ok(exit)
 }
 
 fn print_names(topics: &[String], out: &mut Output) -> Result {
@@ -212,11 +223,10 @@ impl Describe {
         let topic = admin.describe(&self.topic)?;
         let topic = topic.ok_or_else(|| CliError::no_topic(&self.topic))?;
         let names = admin.consumers(&self.topic)?;
-        let consumers = names.iter().map(|name| admin.progress(&self.topic, name));
-        let consumers = consumers.collect::<streamlane::Result<Vec<_>>>()?;
+        let (consumers, exit) = read_each(&names, |name| admin.progress(&self.topic, name));
         out.object(&to_json(&topic, &consumers))?;
         print_description(&topic, &consumers, out)?;
-        Ok(Exit::Success)
+        Ok(exit)
     }
 }
 
@@ -252,11 +262,24 @@ impl Create {
 }
 
 impl Grow {
-    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
-        let before = admin.grow(&self.topic, self.partitions)?;
-        let now = self.partitions;
-        out.object(&json!({ "topic": self.topic, "before": before, "partitions": now }))?;
-        out.line(format_args!("partitions: {before} -> {now}"))?;
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        let (topic, now) = (&self.topic, self.partitions);
+        let found = admin.describe(topic)?;
+        let before = found
+            .ok_or_else(|| CliError::no_topic(topic))?
+            .partitions
+            .len();
+        let action =
+            format!("This permanently changes topic {topic} from {before} to {now} partitions.");
+        // `grow` explains why it cannot reduce the count.
+        let applied = before > now as usize || out.confirm(global, &self.confirm, &action)?;
+        if applied {
+            admin.grow(topic, now)?;
+            out.line(format_args!("partitions: {before} -> {now}"))?;
+        }
+        out.object(
+            &json!({ "topic": topic, "before": before, "partitions": now, "applied": applied }),
+        )?;
         Ok(Exit::Success)
     }
 }
@@ -273,13 +296,14 @@ impl Delete {
             return Err(CliError::no_topic(&self.topic));
         }
         out.lines(&preview)?;
-        if !self.force && !preview.alive.is_empty() {
+        let is_checked = !self.force && !self.confirm.dry_run;
+        if is_checked && !preview.alive.is_empty() {
             return Err(CliError::failed(format!(
                 "topic {} is in use; stop its consumers, or pass --force",
                 self.topic
             )));
         }
-        if !self.force && !preview.unprocessed.is_empty() {
+        if is_checked && !preview.unprocessed.is_empty() {
             return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
         let action = format!(
@@ -287,8 +311,11 @@ impl Delete {
             self.topic,
             with_commas(preview.entries)
         );
-        out.confirm(global.yes, &action)?;
-        let keys = job.run("deleting", (preview.keys(), "keys"), || delete.apply())?;
+        let (applied, mut keys) = (out.confirm(global, &self.confirm, &action)?, preview.keys());
+        if applied {
+            keys = job.run("deleting", (keys, "keys"), || delete.apply())?;
+            out.line(format_args!("{keys} keys were deleted"))?;
+        }
         let kinds = |all: &[(String, u64)]| -> Vec<_> {
             let kind = |(kind, n): &(String, u64)| json!({ "kind": kind, "keys": n });
             all.iter().map(kind).collect()
@@ -301,8 +328,8 @@ impl Delete {
             "keys": keys,
             "deleted": kinds(&preview.deleted),
             "kept": kinds(&preview.kept),
+            "applied": applied,
         }))?;
-        out.line(format_args!("{keys} keys were deleted"))?;
         Ok(job.exit_status(Exit::Success))
     }
 }

@@ -17,16 +17,27 @@ use streamlane::admin::consumers::{
     ConsumerKind, ConsumerProgress, PartitionProgress, ProgressState,
 };
 
-use super::rates::Rates;
-use crate::commands::status::{lag, owner, state_name, summary};
-use crate::output::format::{escape, format_count, format_id, format_time, truncate, with_commas};
+use crate::{
+    commands::status::{headline, owner, summary},
+    output::{
+        self,
+        format::{escape, format_count, format_duration, format_id, format_time, truncate},
+    },
+    overview::{
+        Overview, lag, oldest_age,
+        rates::{RateTracker, Rates, Totals, format_rate},
+        total_lag, worst_state,
+    },
+};
 
+/// The view of one consumer.
 pub(crate) struct Screen<'a> {
     pub(crate) endpoint: &'a str,
     pub(crate) progress: &'a ConsumerProgress,
     /// Indexed by partition.
     pub(crate) rates: &'a [Rates],
-    /// The error that makes the displayed data stale.
+    pub(crate) total: Totals,
+    /// The error that makes the displayed data stale, or else the most severe problem.
     pub(crate) error: Option<&'a str>,
 }
 
@@ -72,7 +83,7 @@ impl View {
         let header = [
             title.bold(),
             summary(progress).into(),
-            total_rates(screen).into(),
+            total_rates(screen.total).into(),
             error.red(),
         ];
         frame.render_widget(Line::from(server).right_aligned(), top);
@@ -80,9 +91,7 @@ impl View {
 
         let mut rows: Vec<_> = progress.partitions.iter().collect();
         let total = rows.len();
-        self.page_rows = usize::from(body.height.saturating_sub(1)).min(total);
-        self.offset = self.offset.min(total - self.page_rows);
-        let end = self.offset + self.page_rows;
+        let end = self.scroll(total, body.height.saturating_sub(1));
         let mut footer = "Press q or Ctrl-C to quit".to_owned();
         if self.page_rows < total {
             rows.sort_by_key(|p| urgency(p.state));
@@ -92,12 +101,79 @@ impl View {
                 "Rows {first}-{end} of {total}, {urgent} need attention. ↑↓ scroll, q quit"
             );
         }
-        if rows.is_empty() {
-            frame.render_widget("topic does not exist", body);
-        } else {
-            frame.render_widget(table(screen, &rows[self.offset..end], body.width), body);
-        }
+        frame.render_widget(table(screen, &rows[self.offset..end], body.width), body);
         frame.render_widget(footer, bottom);
+    }
+
+    /// Draws the result of [`consumer_lines`].
+    pub(super) fn draw_lines(
+        &mut self,
+        endpoint: &str,
+        lines: &[String],
+        error: Option<&str>,
+        frame: &mut Frame<'_>,
+    ) {
+        let [top, body, bottom] =
+            Layout::vertical([Length(1), Fill(1), Length(1)]).areas(frame.area());
+        let end = self.scroll(lines.len(), body.height);
+        frame.render_widget(
+            error.map_or(endpoint.bold(), |e| escape(format!("! {e}")).red()),
+            top,
+        );
+        frame.render_widget(
+            Text::from_iter(lines[self.offset..end].iter().map(String::as_str)),
+            body,
+        );
+        frame.render_widget("↑↓ scroll, q quit", bottom);
+    }
+
+    /// Clamps the scroll position to `total` rows, and returns the end of the visible ones.
+    fn scroll(&mut self, total: usize, height: u16) -> usize {
+        self.page_rows = usize::from(height).min(total);
+        self.offset = self.offset.min(total - self.page_rows);
+        self.offset + self.page_rows
+    }
+}
+
+/// Returns a table of all consumers, those that need attention first, followed by the problems. The lines are escaped.
+pub(super) fn consumer_lines(overview: &Overview, rates: &RateTracker) -> Vec<String> {
+    let mut consumers: Vec<_> = overview.consumers().map(|c| (c, rates.total(c))).collect();
+    consumers.sort_by_key(|(c, _)| urgency(worst_state(c)));
+    let oldest = |c: &ConsumerProgress| {
+        c.partitions
+            .iter()
+            .filter_map(|p| oldest_age(p, c.at))
+            .max()
+    };
+    let table = output::table::Table::new(&consumers)
+        .left("topic", |(c, _)| &c.topic)
+        .left("consumer", |(c, _)| &c.consumer)
+        .left("state", |(c, _)| worst_state(c).as_str())
+        .right("lag", |(c, _)| total_lag(c))
+        .right("oldest age", |(c, _)| {
+            oldest(c).map_or("?".into(), format_duration)
+        })
+        .right("in/s", |(_, total)| format_rate(total.added))
+        .right("out/s", |(_, total)| format_rate(total.processed))
+        .right("catch up", |(_, total)| catch_up(*total));
+    let problems = overview
+        .problems
+        .iter()
+        .map(|problem| escape(headline(problem)));
+    table
+        .to_string()
+        .lines()
+        .map(String::from)
+        .chain(problems)
+        .collect()
+}
+
+fn catch_up(total: Totals) -> String {
+    match (total.catch_up, total.processed) {
+        (Some(time), _) if time.is_zero() => "-".into(),
+        (Some(time), _) => format_duration(time),
+        (None, Some(_)) => "never".into(),
+        (None, None) => "?".into(),
     }
 }
 
@@ -121,7 +197,7 @@ fn table(screen: &Screen<'_>, partitions: &[&PartitionProgress], width: u16) -> 
     let rates = |p: &PartitionProgress| screen.rates.get(p.partition as usize);
     let samples = 12 + (width.saturating_sub(WIDE) / 2).min(48);
     column("partition", Length(9), right, &|p| p.partition.to_string());
-    column("state", Length(10), left, &|p| state_name(p.state).into());
+    column("state", Length(10), left, &|p| p.state.as_str().into());
     column("lag", Length(11), right, &|p| truncate(&lag(p), 11));
     if screen.progress.kind == ConsumerKind::Group {
         column("pending", Length(9), right, &|p| {
@@ -129,8 +205,7 @@ fn table(screen: &Screen<'_>, partitions: &[&PartitionProgress], width: u16) -> 
         });
     }
     column("rate/s", Length(9), right, &|p| {
-        let latest = rates(p).and_then(Rates::latest);
-        latest.map_or("?".into(), format_rate)
+        format_rate(rates(p).and_then(Rates::latest))
     });
     column("recent rates", Length(samples), left, &|p| {
         rates(p).map_or(String::new(), |rates| sparkline(rates, samples.into()))
@@ -165,35 +240,21 @@ fn bar(rate: f64, max: f64) -> char {
     BARS[((rate / max * 7.0).ceil() as usize).clamp(1, last)]
 }
 
-#[expect(clippy::cast_sign_loss, reason = "rates are never negative")]
-fn format_rate(rate: f64) -> String {
-    match rate {
-        0.0 => "0".into(),
-        rate if rate < 10.0 => format!("{rate:.1}"),
-        rate => with_commas(rate.round() as u64),
-    }
-}
-
 fn urgency(state: ProgressState) -> u8 {
     match state {
         state if state.needs_attention() => 0,
-        ProgressState::Behind => 1,
+        state if state < ProgressState::NoStream || state == ProgressState::Behind => 1,
         _ => 2,
     }
 }
 
 /// Formats the total publish and processing rates.
-fn total_rates(screen: &Screen<'_>) -> String {
-    let sum = |of: fn(&Rates) -> Option<f64>| {
-        let known: Vec<_> = screen.rates.iter().filter_map(of).collect();
-        if known.is_empty() {
-            "?".into()
-        } else {
-            format_rate(known.iter().sum())
-        }
-    };
-    let (added, processed) = (sum(|r| r.added), sum(Rates::latest));
-    format!("published {added}/s, processed {processed}/s")
+fn total_rates(total: Totals) -> String {
+    let (added, processed) = (format_rate(total.added), format_rate(total.processed));
+    format!(
+        "published {added}/s, processed {processed}/s, time to catch up: {}",
+        catch_up(total)
+    )
 }
 
 #[cfg(test)]

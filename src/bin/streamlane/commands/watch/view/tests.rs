@@ -4,7 +4,7 @@ use ratatui::{Terminal, backend::TestBackend};
 use streamlane::{StreamId, consumer::Member};
 
 use super::*;
-use crate::commands::watch::rates::RateTracker;
+use crate::overview::rates::ConsumerRates;
 
 const START_MS: u64 = 1_769_846_400_000;
 
@@ -57,7 +57,7 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
     all.members = [0, 1]
         .map(|n| partition(n, CaughtUp, None).owner.unwrap())
         .into();
-    let mut tracker = RateTracker::default();
+    let mut tracker = ConsumerRates::default();
     for second in 0..=seconds {
         all.at = StreamId::new(START_MS + 1000 * second, 0).timestamp();
         tracker.record(&all);
@@ -79,6 +79,11 @@ fn screen<'a>(all: &'a ConsumerProgress, rates: &'a [Rates], error: Option<&'a s
         endpoint: "redis.internal:6379",
         progress: all,
         rates,
+        total: Totals {
+            added: Some(rates.iter().filter_map(|r| r.added).sum()),
+            processed: Some(rates.iter().filter_map(Rates::latest).sum()),
+            catch_up: Some(Duration::from_secs(90)),
+        },
         error,
     }
 }
@@ -233,7 +238,7 @@ fn control_characters_in_names_are_escaped() {
 
 #[test]
 fn rates_are_computed_between_samples() {
-    let mut tracker = RateTracker::default();
+    let mut tracker = ConsumerRates::default();
     let mut all = ConsumerProgress::default();
     let mut sample = |second: u64, added: u64, lag: Option<u64>| {
         let mut p = PartitionProgress::default();
@@ -289,4 +294,24 @@ fn narrow_screen_omits_columns_instead_of_cutting_numbers() {
     let (all, rates) = watched(10, true, 3);
     let lines = view(&screen(&all, &rates, None), 36, 24);
     assert_eq!(lines[8], "        3 unassigned       4,900");
+}
+
+#[test]
+fn time_to_catch_up_follows_the_trend_of_the_lag() {
+    for (lags, expected) in [
+        (&[Some(100)][..], "?"),
+        (&[Some(100), Some(90), Some(80)], "8.0 s"),
+        (&[Some(100), Some(100)], "never"),
+        (&[Some(100), Some(150)], "never"),
+        (&[Some(100), Some(0)], "-"),
+        (&[Some(100), None], "?"),
+    ] {
+        let (mut all, mut tracker) = (ConsumerProgress::default(), ConsumerRates::default());
+        for lag in lags {
+            all.at += Duration::from_secs(1);
+            all.partitions = vec![partition(0, ProgressState::Behind, *lag)];
+            tracker.record(&all);
+        }
+        assert_eq!(catch_up(tracker.total()), expected, "{lags:?}");
+    }
 }

@@ -1,0 +1,94 @@
+//! Pauses and resumes a consumer in all its instances.
+
+use crate::{
+    admin::{Admin, client::TopicClient, operation::Operation},
+    commands,
+    error::{Error, ErrorKind, Result},
+    runtime::log,
+    scripts::write_despite_oom,
+    topic::Pauses,
+};
+
+impl Admin {
+    /// Pauses a consumer, or one of its partitions, in all instances until [`resume`](Self::resume) is called.
+    ///
+    /// The pause is stored in Redis, so it also applies to instances that start later. Running instances start no more
+    /// handler calls after about a second, keep their leases, and report [`Rule::Paused`](crate::health::Rule::Paused).
+    /// Instances of other libraries ignore it. Pausing one partition of a work queue does not pause its retries.
+    ///
+    /// Does not wait for the instances. [`progress`](Self::progress) shows when they have paused.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::NotFound`] if the topic or partition does not exist, or if no streamlane instance of the
+    /// consumer has ever run. Also fails if Redis is unreachable or returns an error. Safe to retry.
+    pub fn pause(
+        &self,
+        topic: impl AsRef<str>,
+        consumer: impl AsRef<str>,
+        partition: Option<u32>,
+    ) -> Result<()> {
+        let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
+        operation.run("pause a consumer", |client| {
+            let (key, field) = (
+                pause_key(client, &operation, partition)?,
+                Pauses::field(partition),
+            );
+            let now_ms = client.run(&commands::time())?;
+            let (write, timeout) = (
+                commands::hsetnx(&key, (&field, now_ms)).into_cmd(),
+                client.timeout(),
+            );
+            write_despite_oom(client.connection, key.as_bytes(), &[write], timeout)?;
+            log::warn!(
+                "consumer paused on request (event=consumer_paused {operation} partition={field})"
+            );
+            Ok(())
+        })
+    }
+
+    /// Ends the stored pause of one partition, or all stored pauses of a consumer.
+    ///
+    /// Running instances resume within about a second. A pause by [`Consumer::pause`](crate::Consumer::pause) stays in
+    /// effect.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`pause`](Self::pause). Returns [`ErrorKind::Argument`] for a partition while the whole consumer is paused.
+    pub fn resume(
+        &self,
+        topic: impl AsRef<str>,
+        consumer: impl AsRef<str>,
+        partition: Option<u32>,
+    ) -> Result<()> {
+        let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
+        operation.run("resume a consumer", |client| {
+            let key = pause_key(client, &operation, partition)?;
+            if partition.is_none() {
+                return client.run(&commands::unlink(key)).map(drop);
+            }
+            if client.run(&Pauses::read(&key))?.since(None).is_some() {
+                let message = format!(
+                    "the whole consumer is paused ({operation}); resume it without a partition"
+                );
+                return Err(Error::new(ErrorKind::Argument, "resume", message));
+            }
+            client.run(&commands::hdel(key, Pauses::field(partition)))
+        })
+    }
+}
+
+/// Checks that the consumer and partition exist, and returns the key of the consumer's pauses.
+fn pause_key(
+    client: &mut TopicClient<'_>,
+    operation: &Operation,
+    partition: Option<u32>,
+) -> Result<String> {
+    let count = client.layout()?.partitions;
+    client.select(count, partition)?;
+    if !client.registered()?.contains_key(operation.consumer()) {
+        let message = format!("no streamlane consumer has this name ({operation})");
+        return Err(Error::new(ErrorKind::NotFound, "pause", message));
+    }
+    Ok(client.keys.pauses(client.topic, operation.consumer()))
+}

@@ -1,0 +1,317 @@
+//! Lists, runs and cancels delayed messages and scheduled retries.
+//!
+//! Start with [`Admin::delayed`] or [`Admin::retries`].
+
+use std::{collections::BTreeSet, time::SystemTime};
+
+use super::{
+    Admin, Page,
+    client::{StoredLayout, TopicClient},
+    entries::{StoredEntry, fetch_page, parse_entry},
+    operation::Operation,
+    paging::MAX_PAGE_BYTES,
+};
+use crate::{
+    commands,
+    delay::item,
+    error::Result,
+    runtime::log,
+    scripts::CANCEL_SCHEDULED,
+    wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
+};
+
+const MAX_PAGE_LEN: usize = 1000;
+
+impl Admin {
+    /// Returns a handle to the delayed messages of a topic that have not been published yet.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let delayed = streams.admin().delayed("reminders");
+    /// for entry in delayed.page(None, 100)?.items {
+    ///     if entry.message.key() == "customer-7" {
+    ///         delayed.run_now(&[entry.id])?;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn delayed(&self, topic: impl Into<String>) -> Schedule {
+        Schedule(Operation::new(self, topic).per_round_trip())
+    }
+
+    /// Returns a handle to the scheduled retries of a queue. A retry leaves the schedule when it is due and an
+    /// instance has taken it.
+    pub fn retries(&self, topic: impl Into<String>, consumer: impl Into<String>) -> Schedule {
+        Schedule(
+            Operation::new(self, topic)
+                .with_consumer(consumer)
+                .per_round_trip(),
+        )
+    }
+}
+
+/// Messages that wait for a due time, created by [`Admin::delayed`] or [`Admin::retries`].
+///
+/// Calls block for a few round trips per message, and the [timeout](Admin::timeout) applies to each round trip.
+#[derive(Clone, Debug)]
+#[must_use = "this handle does nothing until one of its methods is called"]
+pub struct Schedule(Operation);
+
+/// A delayed message or a scheduled retry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ScheduledEntry {
+    /// Identifies the entry in its [`Schedule`].
+    pub id: String,
+    /// The due time, on the server clock.
+    pub due: SystemTime,
+    /// The number of this retry, starting at 1. It is 0 for a delayed message.
+    pub attempts: u32,
+    /// The message. A retry has its original ID, and a delayed message has the ID `0-0`. If the stored item is corrupt,
+    /// it is the only field.
+    pub message: StoredEntry,
+}
+
+/// The keys of a delay queue, and the partition of its first target.
+struct Queue {
+    ids: String,
+    items: String,
+    first_partition: u32,
+}
+
+impl Schedule {
+    /// Returns up to `limit` entries, earliest due time first.
+    ///
+    /// `from` is the previous page's `next`, or `None` for the first page. It counts the earlier entries, so the pages
+    /// shift as those become due. `limit` is clamped to `1..=1000`, and a page ends early after 16 MiB.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
+    pub fn page(&self, from: Option<u64>, limit: usize) -> Result<Page<ScheduledEntry, u64>> {
+        self.run("list scheduled messages", |client, layout, queues| {
+            let (from, limit) = (
+                from.unwrap_or(0).min(u32::MAX.into()),
+                limit.clamp(1, MAX_PAGE_LEN),
+            );
+            // Several queues must be merged from their start.
+            let first = if queues.len() == 1 { from } else { 0 };
+            let (start, end) = (first.cast_signed(), (from + limit as u64).cast_signed());
+            let heads = client.run_all(queues, |q| commands::zrange_by_rank(&q.ids, start, end))?;
+            let heads = queues.iter().zip(heads);
+            let mut heads: Vec<_> = heads
+                .flat_map(|(queue, ids)| ids.into_iter().map(move |id| (queue, id)))
+                .collect();
+            heads.sort_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
+            let (mut items, mut bytes) = (Vec::new(), 0);
+            for (n, (queue, (id, due))) in (from..).zip(heads.iter().skip((from - first) as usize))
+            {
+                if n == from + limit as u64 || bytes >= MAX_PAGE_BYTES {
+                    return Ok(Page {
+                        items,
+                        next: Some(n),
+                    });
+                }
+                let entry =
+                    self.read(client, layout, queue, (&String::from_utf8_lossy(id), *due))?;
+                bytes += entry.as_ref().map_or(0, |entry| entry.message.size());
+                items.extend(entry);
+            }
+            Ok(Page { items, next: None })
+        })
+    }
+
+    /// Returns the entry with this ID, if it is still scheduled.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page).
+    pub fn get(&self, id: &str) -> Result<Option<ScheduledEntry>> {
+        self.run(
+            "show a scheduled message",
+            |client, layout, queues| match find(client, queues, id)? {
+                Some((queue, due)) => self.read(client, layout, queue, (id, due)),
+                None => Ok(None),
+            },
+        )
+    }
+
+    /// Returns the IDs of all entries, in no particular order. Blocks for one round trip per 1,000 entries.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page).
+    pub fn ids(&self) -> Result<Vec<String>> {
+        const STEP: u16 = 1000;
+        self.run("list scheduled messages", |client, _, queues| {
+            let mut all = BTreeSet::new();
+            for queue in queues {
+                // Due entries leave at the start, so ranks from the end skip none of the others.
+                let len = client.run(&commands::zcard(&queue.ids))?.cast_signed();
+                for last in (1..=len).step_by(STEP.into()).map(|n| -n) {
+                    let ids = client.run(&commands::zrange_by_rank(
+                        &queue.ids,
+                        last + 1 - i64::from(STEP),
+                        last,
+                    ))?;
+                    all.extend(
+                        ids.iter()
+                            .map(|(id, _)| String::from_utf8_lossy(id).into_owned()),
+                    );
+                }
+            }
+            Ok(all.into_iter().collect())
+        })
+    }
+
+    /// Makes these entries due now, and returns how many were still scheduled.
+    ///
+    /// A running publisher or consumer of the topic then publishes delayed messages within about a second, and a
+    /// running instance of the queue delivers retries.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page). Safe to retry.
+    pub fn run_now(&self, ids: &[String]) -> Result<u64> {
+        self.run("run scheduled messages", |client, _, queues| {
+            let now_ms = client.run(&commands::time())?;
+            change_each(client, queues, ids, |client, queue, id| {
+                client.run(&commands::zadd_lower(&queue.ids, now_ms, id))?;
+                Ok(1)
+            })
+        })
+    }
+
+    /// **Permanently discards** these entries, and returns how many were still scheduled.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page). Safe to retry.
+    pub fn cancel(&self, ids: &[String]) -> Result<u64> {
+        self.run("cancel scheduled messages", |client, _, queues| {
+            let count = change_each(client, queues, ids, |client, queue, id| {
+                let (keys, timeout) = ((&queue.ids, &queue.items), client.timeout());
+                CANCEL_SCHEDULED.invoke(client.connection, keys, id, timeout)
+            })?;
+            log::warn!("scheduled messages cancelled on request (event=scheduled_cancelled {} count={count})", self.0);
+            Ok(count)
+        })
+    }
+
+    fn has_retries(&self) -> bool {
+        !self.0.consumer().is_empty()
+    }
+
+    fn run<T>(
+        &self,
+        name: &'static str,
+        f: impl FnOnce(&mut TopicClient<'_>, &StoredLayout, &[Queue]) -> Result<T>,
+    ) -> Result<T> {
+        self.0.run(name, |client| {
+            let (keys, topic, layout) = (client.keys, client.topic, client.require_layout()?);
+            let delays = |(first_partition, tag)| Queue {
+                ids: keys.delays(tag),
+                items: keys.delay_items(tag),
+                first_partition,
+            };
+            let queues = if self.has_retries() {
+                vec![Queue {
+                    ids: keys.retry_queue(topic, self.0.consumer()),
+                    items: keys.retry_items(topic, self.0.consumer()),
+                    first_partition: 0,
+                }]
+            } else {
+                (0..).zip(layout.delay_tags(topic)).map(delays).collect()
+            };
+            f(client, &layout, &queues)
+        })
+    }
+
+    /// Returns `None` if the item has left the queue.
+    fn read(
+        &self,
+        client: &mut TopicClient<'_>,
+        layout: &StoredLayout,
+        queue: &Queue,
+        (id, due_ms): (&str, f64),
+    ) -> Result<Option<ScheduledEntry>> {
+        let Some(bytes) = client.run(&commands::hget::<Vec<u8>>(&queue.items, id))? else {
+            return Ok(None);
+        };
+        let (target, mut fields) =
+            item::parse(&bytes).unwrap_or((0, vec![(b"item".into(), bytes)]));
+        // The metadata of a retry precedes the message, and its first field counts the metadata fields.
+        let count = fields
+            .first()
+            .filter(|(name, _)| name == b"!" && self.has_retries());
+        let count = count
+            .and_then(|(_, count)| decimal::parse(count))
+            .unwrap_or(0);
+        let metadata: Vec<_> = fields.drain(..fields.len().min(count as usize)).collect();
+        let get = |name: &str| FieldMap::find(None, &metadata, name.as_bytes());
+        let partition = get("!partition").and_then(parse_partition);
+        let partition = partition.unwrap_or(queue.first_partition.saturating_add(target));
+        let stream = PartitionStream {
+            topic: client.topic,
+            partition,
+            key: layout
+                .streams
+                .get(partition as usize)
+                .unwrap_or(&layout.streams[0])
+                .as_bytes(),
+        };
+        let entry = (
+            get("!first").and_then(StreamId::parse).unwrap_or_default(),
+            fields,
+        );
+        let mut message = parse_entry(client.keys, stream, layout.field_map.as_ref(), entry);
+        if client.context.fetch_payloads {
+            fetch_page(
+                client.connection,
+                std::slice::from_mut(&mut message),
+                self.0.timeout(),
+            )?;
+        }
+        #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
+        let due = StreamId::new(due_ms as u64, 0).timestamp();
+        Ok(Some(ScheduledEntry {
+            id: id.into(),
+            due,
+            attempts: get("!attempts").and_then(decimal::parse).unwrap_or(0) as u32,
+            message,
+        }))
+    }
+}
+
+/// Returns the queue that holds an entry, and its due time.
+fn find<'q>(
+    client: &mut TopicClient<'_>,
+    queues: &'q [Queue],
+    id: &str,
+) -> Result<Option<(&'q Queue, f64)>> {
+    let scores = client.run_all(queues, |queue| commands::zscore(&queue.ids, id))?;
+    Ok(queues
+        .iter()
+        .zip(scores)
+        .find_map(|(queue, due)| Some((queue, due?))))
+}
+
+/// Calls `change` for each entry that exists, until the operation is cancelled. Returns the sum of its results.
+fn change_each(
+    client: &mut TopicClient<'_>,
+    queues: &[Queue],
+    ids: &[String],
+    change: impl Fn(&mut TopicClient<'_>, &Queue, &str) -> Result<u64>,
+) -> Result<u64> {
+    let mut count = 0;
+    for (done, id) in (0..).zip(ids) {
+        if !client.context.report_progress(done) {
+            break;
+        }
+        if let Some((queue, _)) = find(client, queues, id)? {
+            count += change(client, queue, id)?;
+        }
+    }
+    Ok(count)
+}

@@ -1,0 +1,308 @@
+//! `streamlane delayed` and `streamlane retries`: list, show, run and cancel scheduled messages.
+
+use serde_json::{Value, json};
+use streamlane::admin::{
+    Admin,
+    scheduled::{Schedule, ScheduledEntry},
+};
+
+use crate::{
+    args::{ConfirmArgs, GlobalArgs},
+    exit::{CliError, Exit, Result},
+    output::{
+        Output, entry,
+        format::{escape, format_time, truncate},
+        progress::Job,
+        table::Table,
+    },
+};
+
+/// List, show, run and cancel the delayed messages of a topic
+///
+///   streamlane delayed list reminders
+#[derive(Debug, clap::Subcommand)]
+#[command(verbatim_doc_comment)]
+pub(crate) enum Delayed {
+    /// List delayed messages, earliest due time first
+    ///
+    ///   streamlane delayed list reminders
+    ///
+    /// JSON output: one line per message with "id", "due", "attempts", and "message"
+    /// (as for `tail`).
+    #[command(verbatim_doc_comment)]
+    List(List<TopicArgs>),
+    /// Show one message, including its headers and body
+    ///
+    ///   streamlane delayed show reminders ID
+    #[command(verbatim_doc_comment)]
+    Show(Show<TopicArgs>),
+    /// Make delayed messages due now
+    ///
+    ///   streamlane delayed run reminders --all
+    ///
+    /// JSON output: one object with "count", "applied".
+    #[command(verbatim_doc_comment)]
+    Run(Selection<TopicArgs>),
+    /// Permanently discard delayed messages
+    ///
+    ///   streamlane delayed cancel reminders ID --force
+    ///
+    /// JSON output: one object with "count", "applied".
+    #[command(verbatim_doc_comment)]
+    Cancel(Cancel<TopicArgs>),
+}
+
+impl Delayed {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        match self {
+            Self::List(list) => list.run(global, out),
+            Self::Show(show) => show.run(global, out),
+            Self::Run(selection) => selection.change(Change::Run, global, out),
+            Self::Cancel(Cancel { selection, force }) => {
+                selection.change(Change::Cancel { force: *force }, global, out)
+            }
+        }
+    }
+}
+
+/// List, show, run and cancel the scheduled retries of a queue
+///
+///   streamlane retries list mails sender
+#[derive(Debug, clap::Subcommand)]
+#[command(verbatim_doc_comment)]
+pub(crate) enum Retries {
+    /// List scheduled retries, earliest due time first
+    ///
+    ///   streamlane retries list mails sender
+    ///
+    /// JSON output: one line per message with "id", "due", "attempts", and "message"
+    /// (as for `tail`).
+    #[command(verbatim_doc_comment)]
+    List(List<QueueArgs>),
+    /// Show one message, including its headers and body
+    ///
+    ///   streamlane retries show mails sender ID
+    #[command(verbatim_doc_comment)]
+    Show(Show<QueueArgs>),
+    /// Make scheduled retries due now
+    ///
+    ///   streamlane retries run mails sender --all
+    ///
+    /// JSON output: one object with "count", "applied".
+    #[command(verbatim_doc_comment)]
+    Run(Selection<QueueArgs>),
+    /// Permanently discard scheduled retries
+    ///
+    ///   streamlane retries cancel mails sender ID --force
+    ///
+    /// JSON output: one object with "count", "applied".
+    #[command(verbatim_doc_comment)]
+    Cancel(Cancel<QueueArgs>),
+}
+
+impl Retries {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        match self {
+            Self::List(list) => list.run(global, out),
+            Self::Show(show) => show.run(global, out),
+            Self::Run(selection) => selection.change(Change::Run, global, out),
+            Self::Cancel(Cancel { selection, force }) => {
+                selection.change(Change::Cancel { force: *force }, global, out)
+            }
+        }
+    }
+}
+
+/// The arguments that select a schedule.
+pub(crate) trait Source: clap::Args {
+    fn open(&self, admin: &Admin) -> Result<Schedule>;
+    /// Names the messages in a sentence.
+    fn describe(&self) -> String;
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TopicArgs {
+    /// Topic name
+    topic: String,
+}
+
+impl Source for TopicArgs {
+    fn open(&self, admin: &Admin) -> Result<Schedule> {
+        Ok(admin.delayed(&self.topic))
+    }
+
+    fn describe(&self) -> String {
+        format!("delayed message(s) of topic {}", self.topic)
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct QueueArgs {
+    /// Topic name
+    topic: String,
+    /// Consumer name
+    consumer: String,
+}
+
+impl Source for QueueArgs {
+    /// Rejects unknown names, so that a typo does not look like an empty schedule.
+    fn open(&self, admin: &Admin) -> Result<Schedule> {
+        let progress = admin.progress(&self.topic, &self.consumer)?;
+        if !progress.registered && progress.retries == 0 && !progress.partitions.is_empty() {
+            return Err(CliError::no_consumer(&self.topic, &self.consumer));
+        }
+        Ok(admin.retries(&self.topic, &self.consumer))
+    }
+
+    fn describe(&self) -> String {
+        format!(
+            "scheduled retries of {} on topic {}",
+            self.consumer, self.topic
+        )
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct List<S: Source> {
+    #[command(flatten)]
+    source: S,
+    /// Maximum number of messages to list
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: usize,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Show<S: Source> {
+    #[command(flatten)]
+    source: S,
+    /// An ID from `list`
+    id: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Selection<S: Source> {
+    #[command(flatten)]
+    source: S,
+    /// IDs from `list`
+    #[arg(
+        value_name = "ID",
+        required_unless_present = "all",
+        conflicts_with = "all"
+    )]
+    ids: Vec<String>,
+    /// Select all messages
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Cancel<S: Source> {
+    #[command(flatten)]
+    selection: Selection<S>,
+    /// Allow discarding the messages, which no consumer has processed
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Run,
+    Cancel { force: bool },
+}
+
+impl<S: Source> List<S> {
+    fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        let schedule = self.source.open(&global.admin()?)?;
+        let (mut rows, mut from) = (Vec::new(), Some(0));
+        while from.is_some() && rows.len() < self.limit {
+            let page = schedule.page(from, self.limit - rows.len())?;
+            for entry in page.items {
+                out.object(&to_json(&entry))?;
+                // Bodies can be large, so only their start is kept.
+                let message = &entry.message;
+                let texts = [
+                    message.message_type().as_bytes(),
+                    message.key().as_bytes(),
+                    message.body(),
+                ];
+                let texts = texts.map(|bytes| truncate(&escape(bytes), 40));
+                rows.push((
+                    entry.id,
+                    entry.due,
+                    entry.attempts,
+                    message.partition(),
+                    texts,
+                ));
+            }
+            from = page.next;
+        }
+        let table = Table::new(&rows)
+            .left("id", |(id, ..)| id)
+            .left("due", |(_, due, ..)| format_time(*due))
+            .optional("retry", |(_, _, attempts, ..)| {
+                (*attempts > 0).then(|| attempts.to_string())
+            })
+            .right("partition", |(.., partition, _)| partition)
+            .left("type", |(.., [message_type, _, _])| message_type)
+            .left("key", |(.., [_, key, _])| key)
+            .left("body", |(.., [_, _, body])| body);
+        out.lines(table)?;
+        if from.is_some() {
+            out.line("output truncated; raise --limit to see more")?;
+        }
+        Ok(Exit::Success)
+    }
+}
+
+impl<S: Source> Show<S> {
+    fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        let entry = self.source.open(&global.admin()?)?.get(&self.id)?;
+        let entry =
+            entry.ok_or_else(|| CliError::NotFound(format!("{:?} is not scheduled", self.id)))?;
+        out.line(format_args!("{}  due {}", entry.id, format_time(entry.due)))?;
+        out.show(&to_json(&entry), &entry.message)?;
+        Ok(Exit::Success)
+    }
+}
+
+impl<S: Source> Selection<S> {
+    fn change(&self, change: Change, global: &GlobalArgs, out: &mut Output) -> Result {
+        let job = Job::new()?;
+        let schedule = self.source.open(&job.attach(&global.admin()?))?;
+        let ids = if self.all {
+            schedule.ids()?
+        } else {
+            self.ids.clone()
+        };
+        let (selected, what) = (ids.len() as u64, self.source.describe());
+        let action = match change {
+            Change::Run => format!("This makes {selected} {what} due now."),
+            Change::Cancel { force: false } if !self.confirm.dry_run => {
+                return Err(CliError::needs_force(format_args!("{selected} {what}")));
+            }
+            Change::Cancel { .. } => format!("This permanently discards {selected} {what}."),
+        };
+        if !out.confirm(global, &self.confirm, &action)? {
+            out.object(&json!({ "count": selected, "applied": false }))?;
+            return Ok(Exit::Success);
+        }
+        let (count, result) = job.run("changing", (selected, "messages"), || match change {
+            Change::Run => Ok((schedule.run_now(&ids)?, "due now")),
+            Change::Cancel { .. } => Ok((schedule.cancel(&ids)?, "cancelled")),
+        })?;
+        let text = format!("{count} {result}, {} not scheduled", selected - count);
+        out.show(&json!({ "count": count, "applied": true }), text)?;
+        Ok(job.exit_status(Exit::success_if(self.all || count == selected)))
+    }
+}
+
+fn to_json(entry: &ScheduledEntry) -> Value {
+    json!({
+        "id": entry.id,
+        "due": format_time(entry.due),
+        "attempts": entry.attempts,
+        "message": entry::to_json(&entry.message),
+    })
+}

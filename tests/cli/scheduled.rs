@@ -1,0 +1,112 @@
+//! `streamlane delayed` and `streamlane retries`.
+
+use std::{sync::mpsc, time::Duration};
+
+use streamlane::{
+    Message, Record, Settings, Streams,
+    config::{Delivery, OnError, TopicSettings},
+    producer::DeliveryTime,
+    testing::eventually,
+};
+
+use crate::support::*;
+
+const HOUR: Duration = Duration::from_hours(1);
+
+#[test]
+fn scheduled_messages_are_listed_shown_run_and_cancelled() {
+    let large = "x".repeat(2000);
+    let bodies = [r#"{"n":0}"#, &large, "2", "3"];
+    for (kind, names, co_located) in [
+        ("delayed", "t", true),
+        ("delayed", "t", false),
+        ("retries", "t c", true),
+    ] {
+        let server = server();
+        let cli = |verb: &str, rest: &str| {
+            let line = format!("{kind} {verb} {names} {rest}");
+            run(&server, &line.split_whitespace().collect::<Vec<_>>())
+        };
+        let topic = TopicSettings::default()
+            .partitions(2)
+            .co_locate_partitions(co_located)
+            .claim_check_above(1024);
+        let streams =
+            Streams::open(Settings::default().url(server.url()).with_topic("t", topic)).unwrap();
+        let (handled, received) = mpsc::channel();
+        let queue = streams
+            .consumer("t")
+            .name("c")
+            .delivery(Delivery::WorkQueue);
+        let queue = queue
+            .on_error(OnError::Retry)
+            .retry_backoff(HOUR)
+            .retry_backoff_max(HOUR);
+        let queue = queue.handler(move |m: &Message<'_>| match (kind, m.attempt()) {
+            ("retries", 1) => Err("not yet".into()),
+            _ => Ok(handled.send(m.body().to_vec())?),
+        });
+        let (_queue, publisher) = (queue.start().unwrap(), streams.publisher("t").unwrap());
+        for (n, body) in (0..).zip(bodies) {
+            let record = Record::new("T", body).key("k").partition(n % 2);
+            if kind == "delayed" {
+                publisher
+                    .schedule(&record, DeliveryTime::After(HOUR * (n + 1)))
+                    .unwrap();
+            } else {
+                publisher.send(&record).unwrap();
+            }
+        }
+        let list = || cli("list", "--json").objects(0);
+        assert!(eventually(TIMEOUT, || list().len() == bodies.len()));
+        let listed = list();
+        assert!(listed.is_sorted_by_key(|entry| entry["due"].as_str().unwrap().to_owned()));
+        let ids: Vec<_> = (0..)
+            .zip(bodies)
+            .map(|(n, body)| {
+                let entry = listed
+                    .iter()
+                    .find(|e| e["message"]["body"] == body)
+                    .unwrap();
+                assert!(entry["message"]["partition"] == n % 2 && entry["message"]["key"] == "k");
+                assert_eq!(entry["attempts"], u32::from(kind == "retries"));
+                entry["id"].as_str().unwrap()
+            })
+            .collect();
+        assert!(cli("list", "--limit 3").stdout(0).contains("truncated"));
+        let admin = streams.admin();
+        let schedule = if kind == "delayed" {
+            admin.delayed("t")
+        } else {
+            admin.retries("t", "c")
+        };
+        let last = schedule
+            .page(schedule.page(None, 3).unwrap().next, 3)
+            .unwrap();
+        assert!(
+            last.items.len() == 1 && listed[3]["id"] == *last.items[0].id && last.next.is_none()
+        );
+        assert!(cli("show", ids[0]).stdout(0).contains(bodies[0]));
+        cli("show", "unknown").stderr(1);
+
+        assert_eq!(
+            cli("run", &format!("{} -y --json", ids[1])).object(0)["count"],
+            1
+        );
+        assert_eq!(received.recv_timeout(TIMEOUT).unwrap(), large.as_bytes());
+        let cancelled = cli(
+            "cancel",
+            &format!("{} {} -y --force --json", ids[0], ids[1]),
+        );
+        assert_eq!(
+            cancelled.object(1)["count"],
+            1,
+            "only one was still scheduled"
+        );
+        assert_eq!(cli("run", "--all -y --json").object(0)["count"], 2);
+        let mut rest = [(); 2].map(|()| received.recv_timeout(TIMEOUT).unwrap());
+        rest.sort();
+        assert_eq!(rest, [b"2", b"3"]);
+        assert!(list().is_empty() && received.try_recv().is_err());
+    }
+}
