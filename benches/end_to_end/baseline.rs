@@ -96,6 +96,17 @@ impl RawConnection {
         }
     }
 
+    /// Receives replies that have `n` lines in total.
+    pub(crate) fn lines(&mut self, mut n: usize) -> io::Result<()> {
+        while n > 0 {
+            self.filled = 0;
+            self.receive()?;
+            let arrived = self.buffer[..self.filled].iter();
+            n -= arrived.map(|b| usize::from(*b == b'\n')).sum::<usize>();
+        }
+        Ok(())
+    }
+
     /// Receives the replies to `n` `XADD` commands.
     pub(crate) fn ids(&mut self, n: usize) -> io::Result<()> {
         let (mut at, mut left) = (0, n);

@@ -33,6 +33,7 @@ mod slow_jobs;
 #[allow(unreachable_pub, clippy::unwrap_used)]
 #[path = "../../tests/support/tls.rs"]
 mod tls;
+mod transactions;
 
 use std::{error::Error, io, process::ExitCode};
 
@@ -159,6 +160,7 @@ fn run() -> BenchResult<()> {
     large_messages::measure(&bench)?;
     overhead::measure(&bench)?;
     slow_jobs::measure(&bench)?;
+    transactions::measure(&bench)?;
     if bench.options.tls {
         return Ok(()); // The paced publisher reads replies from the raw socket.
     }

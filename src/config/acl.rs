@@ -61,6 +61,8 @@ roles! {
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
     Outbox, "Outbox and state store, in addition to your own commands":
         "discard exec get hexists multi unwatch watch";
+    TransactionalHandler, "Transactional handler, in addition to a publisher's and your own commands":
+        "del discard exec get hdel multi pexpire set unwatch wait watch";
     Forwarder, "Forwarder": "del hdel set xdel";
     Trimming, "Trimming by age, `dead_letters_max_age` and `ack_delete`":
         "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \

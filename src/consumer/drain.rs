@@ -203,6 +203,13 @@ impl Drain<'_> {
 
     fn is_processed(&mut self, backlog: &Backlog) -> Result<bool> {
         let spec = &backlog.lane.spec;
+        // Until the lane reads, the loaded position can be ahead of a transactional handler's mark.
+        let resources = self.state.lanes.resources();
+        if resources.is_some_and(|r| r.hooks.transactions.is_some())
+            && !matches!(backlog.lane.state(), LaneState::Running | LaneState::Paused)
+        {
+            return Ok(false);
+        }
         let is_read = empty_reads(&backlog.lane) >= backlog.required_empty_reads;
         let end = if is_read { StreamId::MIN } else { backlog.tail };
         let Some(group) = self.state.progress.group() else {

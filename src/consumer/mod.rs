@@ -39,6 +39,7 @@ pub(crate) use self::{
         is_streamlane_member,
     },
     lane::LaneId,
+    ordered::MARKS_FIELD,
 };
 pub use crate::{
     assignment::{LeaseState, Member, Ownership},

@@ -8,19 +8,23 @@ use super::{
     lane::{HandlerFactory, Hooks, LaneResources, ReadHistories},
     lane_set::LaneSet,
     name_guard::NameGuard,
+    ordered::MARKS_FIELD,
     progress::Progress,
     state::ConsumerState,
     supervisor::Supervisor,
 };
 use crate::{
     assignment::{AssignmentContext, Assignor, InstanceSlot, Lease, StaticAssignor},
-    config::{Assignment, ConsumerSettings, Delivery, Settings},
+    commands,
+    config::{Assignment, Commit, ConsumerSettings, Delivery, Settings},
     consumer_env::ConsumerEnv,
     context::{Context, instance_name},
     error::{Error, ErrorKind, Result},
     net::Connection,
+    outbox::TransactionScope,
     position::PositionTable,
     runtime::{Deadline, log},
+    scripts::write_despite_oom,
     topic::{
         ClientRole, Pauses, Topic, TopicRef, count_streams, ensure_topic, inspect_topic,
         register_consumer, warn_of_stream_with_topic_name,
@@ -113,6 +117,9 @@ fn join(
             join_topic
         };
         let (recorded, streams) = prepare(env, c, &partitions)?;
+        if let Some(scope) = &hooks.transactions {
+            register_marks(env, c, scope)?;
+        }
         let progress = Progress::start(c, env, &assignor, &streams)?;
         partitions.update_and_notify(recorded);
         let pauses = if env.is_live() {
@@ -186,6 +193,41 @@ fn find_topic(
     Ok((count, streams.collect()))
 }
 
+/// Records where a transactional handler stores its high-water marks. Fails if they are elsewhere.
+fn register_marks(env: &ConsumerEnv, c: &mut Connection, scope: &TransactionScope) -> Result<()> {
+    scope.open(&scope.topic)?;
+    let key = env.key_names.positions_meta(&env.topic, &env.name);
+    let set = commands::hsetnx(&key, (MARKS_FIELD, &scope.topic)).into_cmd();
+    write_despite_oom(c, key.as_bytes(), &[set], env.timeout)?;
+    match commands::hget::<String>(&key, MARKS_FIELD).run(c, env.timeout)? {
+        Some(stored) if stored != scope.topic => Err(Error::config(format!(
+            "the transactional handler has stored its progress with topic {stored:?}, not {:?} ({env}); \
+             keep that topic, or use a new consumer name",
+            scope.topic
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Fails unless the settings support a transactional handler.
+fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
+    let reason = if entry.is_live {
+        "a named consumer, because a live reader stores no progress"
+    } else if entry.delivery.is_queue() {
+        "ordered delivery, because one high-water mark cannot describe the progress of a queue"
+    } else if entry.concurrency.is_some() {
+        "concurrency to be unset, because it commits the messages of a partition in order"
+    } else if entry.commit == Commit::Never {
+        "committed positions, because they keep retention from deleting unprocessed messages"
+    } else if entry.assignment != Assignment::Lease {
+        "assignment by lease, because two static owners could both apply and dead-letter a message"
+    } else {
+        return Ok(());
+    };
+    let message = format!("a transactional handler needs {reason}");
+    Err(Error::new(ErrorKind::Config, "start", message))
+}
+
 /// Creates the consumer's partition assignment strategy. Queues always use leases.
 fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> Assignor {
     let assignment = AssignmentContext {
@@ -208,6 +250,10 @@ fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> A
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
+    if let Some(scope) = &hooks.transactions {
+        check_transactional(entry)?;
+        all.check_topic(&scope.topic)?;
+    }
     all.check_consumer(entry)?;
     if entry.delivery == Delivery::WorkQueue
         && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())

@@ -20,7 +20,9 @@ pub use self::handshake::server_bugs::KnownServerBug;
 #[cfg(feature = "tls")]
 pub(crate) use self::transport::check_tls_options;
 pub(crate) use self::{
-    connection::{Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket},
+    connection::{
+        Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket, add_encoded_context,
+    },
     pool::{IdleConnection, Pool, PooledConnection, SURPLUS_TIMEOUT},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     transport::{Interrupt, STOP},

@@ -7,7 +7,9 @@ use redis::{ToRedisArgs, Value};
 use crate::{
     error::{Error, ErrorKind},
     message::Text,
+    net::Connection,
     resp,
+    runtime::Deadline,
     wire::{MAX_ID_BYTES, StreamId},
 };
 
@@ -46,7 +48,7 @@ impl Command {
     /// Creates a command with the given name, such as `HSET`.
     pub fn new(name: impl AsRef<[u8]>) -> Self {
         let command = Self {
-            packed: Vec::new(),
+            packed: Vec::with_capacity(128),
             args: Vec::new(),
         };
         command.push_arg(name.as_ref(), false)
@@ -88,7 +90,7 @@ impl Command {
         keys.map(|arg| &self.packed[arg.at.clone()])
     }
 
-    fn args(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn args(&self) -> impl Iterator<Item = &[u8]> {
         self.args.iter().map(|arg| &self.packed[arg.at.clone()])
     }
 
@@ -119,6 +121,20 @@ impl Command {
         let description =
             format!("command {name:?} is not a repeatable read; use one of: {READ_COMMANDS}");
         Err(Error::new(ErrorKind::Argument, "outbox", description))
+    }
+
+    pub(super) fn check_watchable(&self) -> Result<(), Error> {
+        if self.keys().next().is_some() {
+            return Ok(());
+        }
+        let description =
+            format!("condition {self:?} has no key to watch; add one with Command::key");
+        Err(Error::new(ErrorKind::Argument, "outbox", description))
+    }
+
+    /// Runs the command in its own round trip.
+    pub(super) fn call(&self, c: &mut Connection, deadline: Deadline) -> Result<Reply, Error> {
+        Reply::parse(c.request(deadline, |out| self.encode(out))?.bytes())
     }
 
     /// Rejects commands that would make the connection unusable afterwards.
@@ -250,6 +266,12 @@ impl Reply {
             Self::Array(items) => items,
             _ => &[],
         }
+    }
+
+    /// Parses one complete reply.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, Error> {
+        let value = redis::parse_redis_value(bytes);
+        (value.map(Self::from_value)).map_err(|e| resp::invalid_reply(&e.to_string()))
     }
 
     pub(crate) fn from_value(value: Value) -> Self {

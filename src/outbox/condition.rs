@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::command::{Command, Reply, ToArg};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 
 /// A precondition for a transaction.
 ///
@@ -75,6 +75,11 @@ impl Condition {
         Self { read, test }
     }
 
+    /// Requires the reply to `read` to stay `expected`.
+    pub(crate) fn unchanged(read: Command, expected: Reply) -> Self {
+        Self::check(read, move |reply| *reply == expected)
+    }
+
     fn text_equal(read: Command, value: impl ToArg) -> Self {
         let value = value.with_bytes(<[u8]>::to_vec);
         Self::check(read, move |reply| reply.text() == Some(&value))
@@ -91,14 +96,7 @@ impl Condition {
     /// Rejects a condition whose command is not allowed or has no key.
     pub(super) fn check_read(&self) -> Result<(), Error> {
         self.read.check()?;
-        if self.read.keys().next().is_some() {
-            return Ok(());
-        }
-        let description = format!(
-            "condition {:?} has no key to watch; add one with Command::key",
-            self.read
-        );
-        Err(Error::new(ErrorKind::Argument, "outbox", description))
+        self.read.check_watchable()
     }
 
     pub(super) fn holds(&self, reply: &Reply) -> bool {
@@ -119,6 +117,7 @@ impl fmt::Debug for Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn conditions_match_only_expected_replies() {

@@ -63,7 +63,6 @@ pub(super) enum ExecResult {
 
 /// Interprets the replies to the queued commands and the final `EXEC`.
 pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult {
-    const ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of: ";
     let exec = replies.pop().unwrap_or(Ok(Value::Nil));
     let queued = |a: &Result<Value>| match a {
         Ok(Value::SimpleString(text)) => text == "QUEUED",
@@ -79,22 +78,26 @@ pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
     match (exec, refused) {
         // The command's error is more specific than `EXECABORT`.
         (Err(_), Some((i, e))) => ExecResult::Failed(Some(i), e),
-        (Err(e), None) => ExecResult::Failed(
-            None,
-            match e
-                .server_reply()
-                .and_then(|reply| reply.strip_prefix(ABORT_PREFIX))
-            {
-                Some(reason) => in_step("EXEC", Error::server("outbox", reason.as_bytes())),
-                None => in_step("EXEC", e),
-            },
-        ),
+        (Err(e), None) => ExecResult::Failed(None, in_step("EXEC", exec_error(e))),
         (Ok(Value::Nil), None) => ExecResult::WatchFailed,
         (Ok(Value::Array(values)), None) if values.len() == n => ExecResult::Done(values),
         _ => ExecResult::Failed(
             None,
             protocol_error("the EXEC reply does not match the transaction"),
         ),
+    }
+}
+
+/// Replaces an `EXECABORT` error with its cause, if it names one.
+#[cold]
+pub(super) fn exec_error(e: Error) -> Error {
+    const PREFIX: &str = "EXECABORT Transaction discarded because of: ";
+    match e
+        .server_reply()
+        .and_then(|reply| reply.strip_prefix(PREFIX))
+    {
+        Some(reason) => Error::server("outbox", reason.as_bytes()),
+        None => e,
     }
 }
 

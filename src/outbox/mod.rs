@@ -6,10 +6,13 @@
 
 // `transaction` sends the `command`s and `condition`s, and `exec_reply` interprets the replies.
 // `update` (read, decide, commit) and `state_store` (an event store) build on top.
+// `batch` commits the `handler_transaction`s of several consumed messages with the same two round trips.
 
+mod batch;
 mod command;
 mod condition;
 mod exec_reply;
+mod handler_transaction;
 mod state_store;
 mod transaction;
 mod update;
@@ -19,9 +22,14 @@ use std::{error, fmt, sync::Arc, thread, time::Duration};
 use parking_lot::{Mutex, MutexGuard};
 
 use self::transaction::{TransactionConnection, TransactionParts};
+pub(crate) use self::{
+    batch::{BatchResult, BatchTransaction, TransactionScope},
+    handler_transaction::TransactionBackend,
+};
 pub use self::{
     command::{Command, Reply, ToArg},
     condition::Condition,
+    handler_transaction::HandlerTransaction,
     state_store::{AppendResult, StateEvent, StateStore},
     update::Update,
 };
@@ -144,16 +152,8 @@ impl Outbox {
             .when(condition)
             .parts
             .check(&self.context)?;
-        let reply = self.with_connection(|c, deadline| {
-            c.send_commands(deadline, |out| {
-                command.encode(out);
-                1
-            })?;
-            c.read_replies(1, deadline)?.remove(0)
-        });
         let key = command.keys().next().unwrap_or_default();
-        reply
-            .map(Reply::from_value)
+        self.with_connection(|c, deadline| command.call(c, deadline))
             .map_err(|e| e.with_operation("read state").with_key(key))
     }
 

@@ -117,8 +117,6 @@ pub(super) struct TransactionConnection {
     /// Its send buffer holds the second round trip.
     connection: TopicConnection,
     out: Vec<u8>,
-    /// Send buffer for the first round trip.
-    begin_buf: Vec<u8>,
     encode_buffers: EncodeBuffers,
 }
 
@@ -128,7 +126,6 @@ impl TransactionConnection {
             connection: TopicConnection::new(Arc::clone(&context)),
             out: Vec::new(),
             context,
-            begin_buf: Vec::new(),
             encode_buffers: EncodeBuffers::default(),
         }
     }
@@ -197,18 +194,20 @@ impl TransactionConnection {
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
         let mut c = self.connection.take_connection(deadline)?;
-        let begun = match self.begin(parts, &mut c, deadline) {
+        let begun = match begin(&mut c, &parts.conditions, deadline) {
             // The connection was probably closed while idle. Nothing has changed yet, so retry
             // once.
             Err(e) if e.kind() == ErrorKind::Io => {
                 c = self.connection.take_connection(deadline)?;
-                self.begin(parts, &mut c, deadline)?
+                begin(&mut c, &parts.conditions, deadline)?
             }
             begun => begun?,
         };
         if !matches!(begun.holds, Ok(true)) {
-            if !begun.holds.as_ref().is_err_and(requires_reconnect) {
-                self.discard(c, begun.in_multi, deadline);
+            if !begun.holds.as_ref().is_err_and(requires_reconnect)
+                && discard(&mut c, begun.in_multi, deadline).is_ok()
+            {
+                self.connection.return_connection(c);
             }
             return begun.holds.map(|_| CommitResult::ConditionFailed);
         }
@@ -270,51 +269,6 @@ impl TransactionConnection {
         Ok(routes)
     }
 
-    /// Sends `WATCH`, the condition reads and `MULTI`.
-    ///
-    /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
-    /// outside a transaction.
-    fn begin(
-        &mut self,
-        parts: &TransactionParts,
-        c: &mut Connection,
-        deadline: Deadline,
-    ) -> Result<BeginResult> {
-        let conditions = &parts.conditions;
-        let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
-        self.begin_buf.clear();
-        if !keys.is_empty() {
-            resp::command(&mut self.begin_buf, 1 + keys.len());
-            resp::arg(&mut self.begin_buf, b"WATCH");
-            for key in &keys {
-                resp::arg(&mut self.begin_buf, key);
-            }
-        }
-        for condition in conditions {
-            condition.read().encode(&mut self.begin_buf);
-        }
-        resp::encode_command(&mut self.begin_buf, &[b"MULTI"]);
-        let n = usize::from(!keys.is_empty()) + conditions.len() + 1;
-        let sent = c.send(&self.begin_buf, deadline.io_timeout());
-        let values = sent.and_then(|()| c.read_replies(n, deadline.io_timeout()));
-        let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        c.defer_reauthentication();
-        Ok(parse_begin_replies(conditions, values))
-    }
-
-    /// Discards a transaction that has no queued commands.
-    fn discard(&mut self, mut c: Connection, in_multi: bool, deadline: Deadline) {
-        let cmd = if in_multi {
-            commands::discard()
-        } else {
-            commands::unwatch()
-        };
-        // On failure the connection is dropped, which has the same effect.
-        if let Ok(Value::Okay) = c.call(&cmd, deadline.io_timeout()) {
-            self.connection.return_connection(c);
-        }
-    }
-
     /// Encodes the user commands, the messages and `EXEC`.
     fn encode(&mut self, parts: &TransactionParts, routes: &TransactionRoutes<'_>) -> Result<()> {
         let out = &mut self.out;
@@ -329,6 +283,46 @@ impl TransactionConnection {
         resp::encode_command(out, &[b"EXEC"]);
         Ok(())
     }
+}
+
+/// Sends `WATCH`, the condition reads and `MULTI`.
+///
+/// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
+/// outside a transaction.
+pub(super) fn begin(
+    c: &mut Connection,
+    conditions: &[Condition],
+    deadline: Deadline,
+) -> Result<BeginResult> {
+    let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
+    let sent = c.send_commands(deadline, |out| {
+        if !keys.is_empty() {
+            resp::command(out, 1 + keys.len());
+            resp::arg(out, b"WATCH");
+            for key in &keys {
+                resp::arg(out, key);
+            }
+        }
+        for condition in conditions {
+            condition.read().encode(out);
+        }
+        resp::encode_command(out, &[b"MULTI"]);
+        usize::from(!keys.is_empty()) + conditions.len() + 1
+    });
+    let values = sent.and_then(|n| c.read_replies(n, deadline.io_timeout()));
+    let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+    c.defer_reauthentication();
+    Ok(parse_begin_replies(conditions, values))
+}
+
+/// Discards a transaction that has no queued commands. After an error, dropping the connection has the same effect.
+pub(super) fn discard(c: &mut Connection, in_multi: bool, deadline: Deadline) -> Result<()> {
+    let cmd = if in_multi {
+        commands::discard()
+    } else {
+        commands::unwatch()
+    };
+    cmd.run(c, deadline.io_timeout())
 }
 
 /// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.

@@ -33,8 +33,7 @@ impl Update {
     /// See [`Outbox::read`].
     pub fn read(&mut self, command: &Command) -> Result<Reply> {
         let reply = self.outbox.read(command)?;
-        let expected = reply.clone();
-        let unchanged = Condition::check(command.clone(), move |reply| *reply == expected);
+        let unchanged = Condition::unchanged(command.clone(), reply.clone());
         self.parts.conditions.push(unchanged);
         Ok(reply)
     }

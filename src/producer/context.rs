@@ -11,6 +11,8 @@ use super::{
 };
 use crate::{
     background::ServiceHandle,
+    config::{AclRole, AclRules},
+    context::Context,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target},
@@ -18,7 +20,7 @@ use crate::{
     runtime::Deadline,
     topic::{ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic},
     trace::Tracing,
-    wire::{Entry, Traceparent},
+    wire::{Entry, Traceparent, client_name, topic::read_only_error},
 };
 
 /// The topic, limits and shared services of a publisher.
@@ -58,6 +60,43 @@ impl EncodeBuffers {
 }
 
 impl PublishContext {
+    /// Does not connect. `name` is the prefix of the Redis client name.
+    pub(crate) fn new(
+        context: &Context,
+        name: &str,
+        acl_role: AclRole,
+        topic: &str,
+    ) -> Result<Self> {
+        context.target.process().check()?;
+        context.settings.check_topic(topic)?;
+        let settings = &context.settings;
+        let topic_settings = settings.topic(topic);
+        if topic_settings.has_existing_streams() {
+            return Err(read_only_error(topic));
+        }
+        let published = &context.counters.published;
+        let counts = Arc::clone(published.lock().entry(topic.to_owned()).or_default());
+        let rules = AclRules::of(acl_role).publisher(&topic_settings).topic(
+            context.keys.prefix(),
+            topic,
+            &topic_settings,
+        );
+        Ok(Self {
+            target: context.topic_target(topic).with_acl(rules),
+            topic: context.watch_topic(topic, &topic_settings),
+            client_name: client_name(&[name, topic, &context.pod]),
+            connect_timeout: settings.connect_timeout,
+            timeout: settings.publish_timeout,
+            max_message_bytes: settings.max_message_bytes as usize,
+            counts,
+            trace: context.trace.clone(),
+            scheduler: Arc::clone(&context.delays),
+            scheduler_token: Arc::clone(&context.token),
+            topics: Arc::clone(&context.topics),
+            _watcher: Arc::clone(&context.watcher),
+        })
+    }
+
     /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
     /// skip this call when tracing is off.
     #[cold]
@@ -149,7 +188,7 @@ impl PublishContext {
     }
 
     /// Connects to `target`. See [`dial`].
-    pub(super) fn dial(
+    pub(crate) fn dial(
         &self,
         target: &Target,
         name: &str,

@@ -9,6 +9,7 @@ use crate::{
     net::Connection,
     resp,
     runtime::{Deadline, clock},
+    scripts::{HAS_REPLICA, NO_ARGS},
     wire::{StreamId, decimal},
 };
 
@@ -65,6 +66,20 @@ pub(crate) fn not_durable(
         .with_details(Unconfirmed { ids, scheduled })
 }
 
+/// Waits until a replica has this connection's writes to the cluster node of `key`, if that node has a replica.
+pub(crate) fn wait_for_replica(connection: &mut Connection, key: &str, by: Deadline) -> Result<()> {
+    connection.forget_writes();
+    if !HAS_REPLICA.invoke::<bool>(connection, key, NO_ARGS, by.remaining())? {
+        return Ok(());
+    }
+    let settings = &TopicSettings::default().wait_for_replicas(1);
+    DurableWait {
+        settings,
+        connection,
+    }
+    .run(by)
+}
+
 /// One wait, on the connection that made the writes.
 pub(crate) struct DurableWait<'a> {
     pub(crate) settings: &'a TopicSettings,
@@ -74,7 +89,7 @@ pub(crate) struct DurableWait<'a> {
 impl DurableWait<'_> {
     /// Fails if the server rejects the wait command, so that no message is stored without it.
     #[cold]
-    pub(super) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {
+    pub(crate) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {
         let Err(e) = self.query(0, 1, deadline) else {
             return Ok(());
         };

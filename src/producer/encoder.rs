@@ -62,7 +62,7 @@ pub(crate) struct Encoder {
 
 impl Encoder {
     /// Creates the topic if necessary and returns an encoder for it.
-    pub(super) fn load(
+    pub(crate) fn load(
         context: &Arc<PublishContext>,
         c: &mut Connection,
         deadline: Deadline,
@@ -85,7 +85,7 @@ impl Encoder {
 
     /// Replaces a stale encoder.
     #[inline(always)]
-    pub(super) fn refresh(self: &mut Arc<Self>) {
+    pub(crate) fn refresh(self: &mut Arc<Self>) {
         if self.is_stale() {
             let context = &self.context;
             let streams = context.topic.to_ref().streams(0..context.topic.count());
@@ -219,7 +219,7 @@ impl Encoder {
     /// Returns whether the partition has room, as far as that is known without a round trip. Otherwise, call
     /// [`TopicConnection::admit`](super::topic_connection::TopicConnection::admit).
     #[inline]
-    pub(super) fn has_credit(&self, partition: u32) -> bool {
+    pub(crate) fn has_credit(&self, partition: u32) -> bool {
         self.price.is_none() || self.credits[partition as usize].balance() > 0
     }
 

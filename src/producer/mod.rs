@@ -46,7 +46,7 @@ pub(crate) use self::{
     buffered::SenderHandle,
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext, dial, lock_until},
-    durability::{DurableWait, not_durable},
+    durability::{DurableWait, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},
     publisher::Publisher,

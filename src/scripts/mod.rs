@@ -74,10 +74,11 @@ scripts! {
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
     SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
-    STORE_DELIVERY_COUNT = "store_delivery_count", "allow-oom", ["clock", "lease"];
+    STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"];
     UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "dead_letter"];
     APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"];
+    DETECT_ERRORS = "detect_errors", "allow-oom", [];
 
     // Consumer groups
     ACK = "ack", "allow-oom", ["clock", "lease", "group"];

@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 
 use crate::{
     admin::Admin,
-    config::{AclRole, AclRules, Settings},
+    config::{AclRole, Settings},
     consumer::ConsumerBuilder,
     context::Context,
     error::Result,
     idempotency::{Forwarder, Idempotency},
     outbox::{Outbox, StateStore},
     producer::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
-    wire::{check_scope, client_name, topic::read_only_error},
+    wire::{check_scope, client_name},
 };
 
 /// A client for one Redis deployment. Creates publishers and consumers.
@@ -119,7 +119,8 @@ impl Streams {
     /// Fails if the topic name is invalid.
     pub fn publisher(&self, topic: impl Into<String>) -> Result<Publisher> {
         let topic = topic.into();
-        let publish = self.publish_context("streams-pub", AclRole::Publisher, &topic)?;
+        let publish =
+            PublishContext::new(&self.context, "streams-pub", AclRole::Publisher, &topic)?;
         let mut open = self.publishers.connections.lock();
         let connections = open.upgrade().unwrap_or_else(|| {
             let name = client_name(&["streams-pub", &self.context.pod]);
@@ -144,7 +145,8 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
-        let publish = self.publish_context("streams-sender", AclRole::Publisher, &topic)?;
+        let publish =
+            PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
         let publisher = BufferedPublisher::start(publish, producer)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
@@ -159,7 +161,12 @@ impl Streams {
     /// Fails if the topic name is invalid or the topic has `stream_keys`. In a cluster, also fails if
     /// the topic has `co_locate_partitions = false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
-        let publish = self.publish_context("streams-outbox", AclRole::Outbox, &topic.into())?;
+        let publish = PublishContext::new(
+            &self.context,
+            "streams-outbox",
+            AclRole::Outbox,
+            &topic.into(),
+        )?;
         publish.check_transactions()?;
         Ok(Outbox::new(publish))
     }
@@ -172,44 +179,12 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(self.publish_context("streams-outbox", AclRole::Outbox, &topic.into())?)
-    }
-
-    /// Builds a publisher's context. `name` is the prefix of its Redis client name.
-    fn publish_context(
-        &self,
-        name: &str,
-        acl_role: AclRole,
-        topic: &str,
-    ) -> Result<PublishContext> {
-        self.context.target.process().check()?;
-        self.settings().check_topic(topic)?;
-        let (context, settings) = (&*self.context, self.settings());
-        let topic_settings = settings.topic(topic);
-        if topic_settings.has_existing_streams() {
-            return Err(read_only_error(topic));
-        }
-        let published = &context.counters.published;
-        let counts = Arc::clone(published.lock().entry(topic.to_owned()).or_default());
-        let rules = AclRules::of(acl_role).publisher(&topic_settings).topic(
-            context.keys.prefix(),
-            topic,
-            &topic_settings,
-        );
-        Ok(PublishContext {
-            target: context.topic_target(topic).with_acl(rules),
-            topic: context.watch_topic(topic, &topic_settings),
-            client_name: client_name(&[name, topic, &context.pod]),
-            connect_timeout: settings.connect_timeout,
-            timeout: settings.publish_timeout,
-            max_message_bytes: settings.max_message_bytes as usize,
-            counts,
-            trace: context.trace.clone(),
-            scheduler: Arc::clone(&context.delays),
-            scheduler_token: Arc::clone(&context.token),
-            topics: Arc::clone(&context.topics),
-            _watcher: Arc::clone(&context.watcher),
-        })
+        StateStore::new(PublishContext::new(
+            &self.context,
+            "streams-outbox",
+            AclRole::Outbox,
+            &topic.into(),
+        )?)
     }
 
     /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`
@@ -221,7 +196,8 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
-        Forwarder::new(self.publish_context(
+        Forwarder::new(PublishContext::new(
+            &self.context,
             "streams-forward",
             AclRole::Forwarder,
             &target.into(),

@@ -2,26 +2,33 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    fmt, iter, mem, slice,
+    fmt, iter, mem,
+    ops::Range,
+    slice,
     sync::Arc,
     time::Duration,
 };
 
-use super::message::{TestMessage, encode_reply};
+use super::{
+    message::{TestMessage, encode_reply},
+    publisher::MemoryPublisher,
+    transactions::{MemoryTransactions, text_of},
+};
 use crate::{
     config::{ConsumerSettings, Settings},
     consumer::{
         ConsumerBuilder,
         lane::{
             CallPlan, Control, FailedMessage, FetchedBatch, LaneId, LaneIo, LaneResources,
-            OfflineLane, Step, StoredDeadLetter, Tracker,
+            OfflineLane, Step, StoredDeadLetter, Tracker, TransactionCall,
         },
     },
     context::Context,
     error::Result,
-    handler::{Failure, NextAction},
+    handler::{Failure, HandlerResult, NextAction},
     message::IndexEntry,
     net::STOP,
+    outbox::{Command, Reply},
     runtime::unwind,
 };
 
@@ -39,6 +46,7 @@ const MAX_BLOCKED_FAILURES: usize = 10;
 pub struct TestConsumer {
     resources: Arc<LaneResources>,
     lanes: BTreeMap<LaneId, OfflineLane>,
+    transactions: MemoryTransactions,
 }
 
 /// The result of delivering one message to a [`TestConsumer`].
@@ -131,12 +139,32 @@ impl TestConsumer {
         offline.key_prefix.clone_from(&settings.key_prefix);
         offline.has_redis_events_defaults = settings.has_redis_events_defaults;
         offline.max_message_bytes = settings.max_message_bytes;
+        let mut transactions = MemoryTransactions::default();
+        transactions.settings.clone_from(&offline);
         let context = Arc::new(Context::new(offline)?);
         let builder = builder(&context);
         Ok(Self {
             resources: Arc::new(builder.offline_resources()?),
             lanes: BTreeMap::new(),
+            transactions,
         })
+    }
+
+    /// Sets the reply that a [transactional handler](ConsumerBuilder::transactional_handler) receives for a read. Other
+    /// reads fail. Commands are recorded but not executed, so they do not change the reply.
+    pub fn set_reply(&mut self, read: &Command, reply: Reply) {
+        self.transactions.replies.insert(text_of(read), reply);
+    }
+
+    /// Returns the commands that a transactional handler has committed, such as `HINCRBY balances ann 5`.
+    pub fn commands(&self) -> &[String] {
+        &self.transactions.commands
+    }
+
+    /// Returns the messages that a transactional handler has committed to `topic`, oldest first.
+    pub fn published(&self, topic: &str) -> Vec<TestMessage> {
+        let topic = self.transactions.topics.get(topic);
+        topic.map_or_else(Vec::new, MemoryPublisher::messages)
     }
 
     /// Delivers a message and all its retries.
@@ -170,7 +198,11 @@ impl TestConsumer {
             // Workers take the messages of a read one at a time.
             let is_shared = idle_workers.is_some() && !lane.takes_batches();
             let max = if is_shared { 1 } else { settings.batch_size };
-            let mut tracker = MemoryTracker::load(lane, take_batch(&mut queue, max as usize));
+            let mut tracker = MemoryTracker::load(
+                lane,
+                take_batch(&mut queue, max as usize),
+                &mut self.transactions,
+            );
             let is_running = lane.deliver(&mut tracker);
             let is_blocked = |m: &TrackedMessage| m.report.disposition == Disposition::Blocked;
             if let Some(idle) = &mut idle_workers
@@ -254,16 +286,21 @@ impl TrackedMessage {
 }
 
 /// Records what becomes of the messages of one batch.
-struct MemoryTracker {
+struct MemoryTracker<'a> {
+    transactions: &'a mut MemoryTransactions,
     /// Filtered messages are last, so that indexes match those of the lane's batch.
     batch: Vec<TrackedMessage>,
     /// The indexes of the messages that failed in the last call.
     failed: Vec<usize>,
 }
 
-impl MemoryTracker {
+impl<'a> MemoryTracker<'a> {
     /// Loads the messages into the lane, and settles those that its filter excludes.
-    fn load(lane: &mut OfflineLane, mut batch: Vec<TrackedMessage>) -> Self {
+    fn load(
+        lane: &mut OfflineLane,
+        mut batch: Vec<TrackedMessage>,
+        transactions: &'a mut MemoryTransactions,
+    ) -> Self {
         const KEY: &[u8] = b"test";
         let messages: Vec<_> = batch.iter().map(|m| &m.message).collect();
         let records = lane.load(KEY, &encode_reply(KEY, &messages));
@@ -274,6 +311,7 @@ impl MemoryTracker {
             message.settle(Disposition::Filtered);
         }
         Self {
+            transactions,
             batch,
             failed: Vec::new(),
         }
@@ -292,7 +330,7 @@ impl MemoryTracker {
     }
 }
 
-impl Tracker for MemoryTracker {
+impl Tracker for MemoryTracker<'_> {
     fn connect(&mut self, _: &mut LaneIo, _: &Control) -> Result<()> {
         Ok(())
     }
@@ -309,6 +347,18 @@ impl Tracker for MemoryTracker {
 
     fn mark_done(&mut self, record: &IndexEntry) {
         self.mark_processed_before(self.index_of(record) + 1);
+    }
+
+    fn transact(
+        &mut self,
+        batch: &FetchedBatch,
+        range: Range<usize>,
+        _: &Control,
+        call: &mut TransactionCall<'_>,
+    ) -> (usize, HandlerResult) {
+        let result = call(&batch.records()[range.start], self.transactions);
+        self.transactions.finish(result.is_ok());
+        (usize::from(result.is_ok()), result)
     }
 
     fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {

@@ -30,6 +30,7 @@ mod server;
 pub(crate) mod stub;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use std::{io, time::Duration};
 

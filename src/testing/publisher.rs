@@ -124,6 +124,18 @@ impl MemoryPublisher {
         }
     }
 
+    /// Validates and routes an output of a transactional handler.
+    pub(super) fn prepare_output(&self, record: &Record<'_>) -> Result<TestMessage> {
+        if record.dedupe_marker().is_some() {
+            return reject("a message in a transaction cannot have a dedupe id");
+        }
+        self.0.lock().prepare(record)
+    }
+
+    pub(super) fn store(&self, message: TestMessage) {
+        self.0.lock().store(message);
+    }
+
     /// Makes the next publish, enqueue or cancellation return `error` and have no effect.
     ///
     /// Each call adds one failure, and each message of a batch takes one. Create the error with

@@ -81,6 +81,11 @@ key_table! {
     Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
         "Checkpoints for existing streams (`stream_keys`) whose hash tag, `TAG`, \
          is not the topic name. Written by consumers.";
+    Mark: "hw:{TAG}:{T}:C:p", "hash", Persistent, Consumer,
+        "A transactional handler's high-water mark, in the slot of its topic `TAG`. Written with \
+         each transaction.";
+    PriorityLock: "hl:{TAG}:{T}:C", "string", Expires, Consumer,
+        "Held briefly by the partition of a transactional handler that has repeated conflicts.";
     StreamUsers: "u:{TAG}", "hash", Persistent, Prefix,
         "The consumers of existing streams with the hash tag `TAG`. Always has the prefix `re:`, \
          because all clients share it. Written by consumers at startup.";
@@ -164,8 +169,9 @@ impl KeyRow {
             partition: None,
         };
         let (mut pattern, mut rest) = (self.pattern, key);
-        if let Some(after_tag) = pattern.strip_prefix("g:{TAG}:") {
-            (pattern, rest) = (after_tag, key.strip_prefix("g:{")?.split_once("}:")?.1);
+        if let Some((head, after_tag)) = pattern.split_once("{TAG}:") {
+            let tagged = key.strip_prefix(head)?.strip_prefix('{')?;
+            (pattern, rest) = (after_tag, tagged.split_once("}:")?.1);
         }
         if let Some((head, tagged)) = pattern.split_once('{') {
             pattern = tagged.split_once('}')?.1;
@@ -175,7 +181,7 @@ impl KeyRow {
                 .split_once('}')?;
             if tagged.starts_with("T*")
                 && let Some(stream) = name.topic.strip_prefix(prefix)
-                && let Some(parts) = stream.strip_prefix("s:").and_then(topic_and_partition)
+                && let Some(parts) = stream.strip_prefix("s:").and_then(name_and_partition)
             {
                 (name.topic, name.partition) = parts;
             }
@@ -187,9 +193,12 @@ impl KeyRow {
             _ if rest.contains(['{', '}']) => return None,
             ":p" => name.partition = Some(partition(rest.strip_prefix(':')?)?),
             "s:T:p" => {
-                (name.topic, name.partition) = topic_and_partition(rest.strip_prefix("s:")?)?;
+                (name.topic, name.partition) = name_and_partition(rest.strip_prefix("s:")?)?;
             }
             ":C" => name.consumer = rest.strip_prefix(':').filter(|c| !c.ends_with(":meta"))?,
+            ":C:p" => {
+                (name.consumer, name.partition) = name_and_partition(rest.strip_prefix(':')?)?;
+            }
             ":C:meta" => name.consumer = rest.strip_prefix(':')?.strip_suffix(":meta")?,
             literal => return (rest == literal).then_some(name),
         }
@@ -207,8 +216,8 @@ fn partition(digits: &str) -> Option<u32> {
     digits.parse().ok()
 }
 
-/// Parses `<topic>:<partition>`.
-fn topic_and_partition(text: &str) -> Option<(&str, Option<u32>)> {
+/// Parses `<name>:<partition>`.
+fn name_and_partition(text: &str) -> Option<(&str, Option<u32>)> {
     let (topic, p) = text.rsplit_once(':')?;
     (!topic.is_empty()).then_some((topic, Some(partition(p)?)))
 }

@@ -154,6 +154,19 @@ impl Keys {
         }
     }
 
+    /// The high-water mark of a transactional handler, in the slot of the topic `tag`.
+    pub(crate) fn mark(&self, tag: &str, topic: &str, consumer: &str, partition: u32) -> String {
+        format!(
+            "{}hw:{{{tag}}}:{{{topic}}}:{consumer}:{partition}",
+            self.prefix
+        )
+    }
+
+    /// The lock that gives one partition of a transactional handler priority.
+    pub(crate) fn priority_lock(&self, tag: &str, topic: &str, consumer: &str) -> String {
+        format!("{}hl:{{{tag}}}:{{{topic}}}:{consumer}", self.prefix)
+    }
+
     /// The hash of partition leases and instance heartbeats.
     pub(crate) fn ownership(&self, topic: &str, consumer: &str) -> String {
         format!("{}o:{{{topic}}}:{consumer}", self.prefix)

@@ -28,6 +28,7 @@ mod testing;
 mod topic;
 mod topology;
 mod trace;
+mod transactional;
 mod wire;
 
 #[path = "../support/mod.rs"]

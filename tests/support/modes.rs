@@ -9,6 +9,7 @@ use streamlane::{
         StartFrom,
     },
     consumer::ConsumerBuilder,
+    outbox::Command,
     testing::PrivateServer,
 };
 
@@ -45,6 +46,8 @@ pub struct Mode {
     pub has_pool: bool,
     /// Whether a batch handler passes the messages on with `Batch::each`.
     pub has_batch_handler: bool,
+    /// Whether the handler is transactional, and counts its successful calls in Redis.
+    pub is_transactional: bool,
     /// Whether a thread polls, and passes the messages on with `PolledBatch::each`.
     pub is_polled: bool,
     /// Whether messages arrive as scheduled retries. Their attempts start at 1, as after a replay.
@@ -69,6 +72,7 @@ impl Mode {
             },
             has_pool: has(&["pool"]),
             has_batch_handler: has(&["batch"]),
+            is_transactional: has(&["transactional"]),
             is_polled: has(&["polling"]),
             is_retry: has(&["retry"]),
             is_double: has(&["double"]),
@@ -106,6 +110,13 @@ impl Mode {
     ) -> ConsumerBuilder {
         if self.has_batch_handler {
             return builder.batch_handler(move |batch| batch.each(&handler));
+        }
+        if self.is_transactional {
+            return builder.transactional_handler("effects", move |m, tx| {
+                let count = Command::new("HINCRBY").key(tx.state_key("counts"));
+                tx.command(count.arg(format!("{} {}", m.partition(), m.id())).arg(1))?;
+                handler(m)
+            });
         }
         builder.handler(handler)
     }

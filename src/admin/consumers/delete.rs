@@ -47,7 +47,7 @@ impl Admin {
 
 /// A builder that deletes a consumer, created by [`Admin::delete_consumer`].
 ///
-/// Deletes the consumer's positions and their metadata, leases, consumer groups with their pending
+/// Deletes the consumer's positions and their metadata, high-water marks, leases, consumer groups with their pending
 /// entries, scheduled retries and registry entry. Dead letters are kept unless
 /// [`with_dead_letters`](Self::with_dead_letters) is set. A consumer that later uses the same name
 /// starts as a new consumer.
@@ -231,6 +231,8 @@ impl DeleteConsumer {
                 own.push(key);
             }
         }
+        // Before the metadata, which names their slot.
+        own.splice(..0, client.mark_keys(name, streams.len() as u32)?);
         if self.dead_letters {
             own.push(keys.dead_letters(topic, name));
             own.push(keys.dead_letters_meta(topic, name));

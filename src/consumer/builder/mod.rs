@@ -20,6 +20,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler, typed_owned},
     message::{Batch, Json, Message},
+    outbox::{HandlerTransaction, TransactionScope},
 };
 
 /// Configures and starts a consumer.
@@ -159,6 +160,33 @@ impl ConsumerBuilder {
         self.with_handler(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
     }
 
+    /// Sets a handler whose Redis commands and outputs take effect exactly once. See [transactional
+    /// handlers](crate::guide::outbox#transactional-handlers) for an example and the limits.
+    ///
+    /// The transactions run in the cluster slot of `topic`, which is usually an output topic. It must stay the same for
+    /// this consumer name. Outside a cluster, the handler can use any keys and topics.
+    ///
+    /// All lanes call the closure concurrently, one message at a time. It can be called again for a message, but only
+    /// one successful call takes effect.
+    ///
+    /// [`start`](Self::start) fails for a queue, and with `concurrency`, static assignment or `Commit::Never`.
+    pub fn transactional_handler<F>(self, topic: impl Into<String>, handle: F) -> Self
+    where
+        F: Fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        let (topic, context) = (topic.into(), Arc::clone(&self.context));
+        let shared = Arc::new((handle, context.keys.state(&topic, "")));
+        let mut builder = self.with_handler(Arc::new(move |_| {
+            let shared = Arc::clone(&shared);
+            Handler::Transactional(Box::new(move |m, backend| {
+                let (handle, state_prefix) = &*shared;
+                handle(m, &mut HandlerTransaction::new(backend, state_prefix))
+            }))
+        }));
+        builder.hooks.transactions = Some(TransactionScope { context, topic });
+        builder
+    }
+
     /// Starts a consumer without a handler, which the application [polls](crate::guide::polling) from its own loop.
     ///
     /// Blocks like [`start`](ConsumerBuilder::start). The partitions are not read until the first poll.
@@ -184,6 +212,7 @@ impl ConsumerBuilder {
 
     fn with_handler(mut self, factory: HandlerFactory) -> Self {
         self.handler = Some(factory);
+        self.hooks.transactions = None;
         self
     }
 

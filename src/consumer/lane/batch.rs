@@ -45,6 +45,16 @@ impl FetchedBatch {
         self.index.records()
     }
 
+    /// Returns the ID and number of the last entry before the message at `end`. The end of the batch includes filtered
+    /// entries.
+    #[inline(always)]
+    pub(crate) fn last_before(&self, end: usize) -> Option<(StreamId, u32)> {
+        if end < self.records().len() {
+            return self.records()[..end].last().map(|r| (r.id, r.nth));
+        }
+        self.index.last().map(|id| (id, self.index.read()))
+    }
+
     /// Returns the reply bytes and the records, for filtering in place.
     pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<IndexEntry>) {
         (self.arena.received(), self.index.records_mut())

@@ -3,6 +3,7 @@
 use std::{
     cell::RefCell,
     mem,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -17,7 +18,7 @@ use super::{
     dead_letter::{FailedMessage, FailureSummary, payload_reference},
     failure_log::{Ids, SharedFailureLog},
     handler_timer::HandlerTimer,
-    handlers::{Handler, Handlers},
+    handlers::{Handler, Handlers, TransactionalHandler},
     io::LaneIo,
     partition_lock::PartitionLock,
     semaphore::Permit,
@@ -256,7 +257,7 @@ impl Dispatcher {
             stats.add(LaneCounter::Handled, call.delivered as u64);
             if self.attempts.calls > 1 {
                 if call.delivered == 0 {
-                    self.attempts.calls -= 1; // A polled batch was returned unprocessed.
+                    self.attempts.calls -= 1; // A polled batch was returned unprocessed, or a transaction had a conflict.
                     continue;
                 }
                 self.on_retry_succeeded(control);
@@ -462,6 +463,16 @@ impl Dispatcher {
                     None => unwind::catch(|| h.handle(&message)),
                 };
                 (result, 1, None)
+            }
+            Handler::Transactional(h) => {
+                let range = start..start + records.len().min(max_messages);
+                let (done, result) = transact(h, tracker, batch, range, context, control);
+                let failed = result.is_err();
+                (
+                    Ok(result),
+                    done + usize::from(failed),
+                    failed.then_some(done),
+                )
             }
             Handler::Polled(lender) => {
                 let len = batch_len(records, max_messages);
@@ -685,6 +696,30 @@ impl Dispatcher {
         control.stats().set_failed_calls(0);
         mem::take(&mut self.attempts)
     }
+}
+
+/// Calls a transactional handler for the messages of `range`. See [`Tracker::transact`].
+#[inline(never)]
+fn transact(
+    handle: &TransactionalHandler,
+    tracker: &mut impl Tracker,
+    batch: &FetchedBatch,
+    range: Range<usize>,
+    context: &MessageContext,
+    control: &Control,
+) -> (usize, HandlerResult) {
+    let first = batch.records()[range.start].id;
+    tracker.transact(batch, range, control, &mut |record, backend| {
+        if record.id != first {
+            context.attempt.store(1, Relaxed);
+        }
+        let message = Message::new(batch.bytes(), record, context);
+        if let Some(cause) = message.malformed() {
+            return Err(Failure::malformed(cause));
+        }
+        unwind::catch(|| handle(&message, backend))
+            .unwrap_or_else(|cause| Err(Failure::panicked("handler", cause)))
+    })
 }
 
 /// Returns how many of `records` one batch can hold. It ends before an entry with a missing field.

@@ -6,13 +6,18 @@ use super::{loan::Lender, spec::LaneSpec};
 use crate::{
     handler::{BatchHandler, HandlerResult, MessageHandler},
     message::Message,
+    outbox::TransactionBackend,
     runtime::{log, unwind},
 };
+
+pub(crate) type TransactionalHandler =
+    dyn Fn(&Message<'_>, &mut dyn TransactionBackend) -> HandlerResult + Send;
 
 /// A lane's handler.
 pub(crate) enum Handler {
     Batches(Box<dyn BatchHandler>),
     Messages(Box<dyn MessageHandler>),
+    Transactional(Box<TransactionalHandler>),
     /// The application polls for batches.
     Polled(Lender),
 }

@@ -61,6 +61,6 @@ pub(crate) use self::{
     run_loop::Lane,
     signals::{INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE},
     spec::{LaneId, LaneSpec},
-    tracker::{CallPlan, Tracker, poll_signals, retry},
+    tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
 };
 pub use crate::metrics::gap::{Gap, GapCause};

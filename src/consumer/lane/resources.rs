@@ -18,6 +18,7 @@ use crate::{
     handler::{Action, Failure},
     message::ArenaPool,
     metrics::gap::Gap,
+    outbox::TransactionScope,
     runtime::fence::Fence,
 };
 
@@ -31,6 +32,8 @@ pub(crate) struct Hooks {
     pub(crate) on_gap: Option<Arc<dyn Fn(&Gap) + Send + Sync>>,
     pub(crate) on_fail: Option<Arc<dyn Fn(&Error) + Send + Sync>>,
     pub(crate) rebalance: RebalanceHooks,
+    /// Set if the handler is transactional.
+    pub(crate) transactions: Option<TransactionScope>,
 }
 
 /// Everything that starting a lane requires. It is dropped when the consumer has stopped, because the callbacks may

@@ -21,6 +21,12 @@ pub(crate) fn traced(factory: HandlerFactory, trace: Tracing) -> HandlerFactory 
         match handler {
             Handler::Batches(handler) => Handler::Batches(Box::new(Traced { handler, trace })),
             Handler::Messages(handler) => Handler::Messages(Box::new(Traced { handler, trace })),
+            Handler::Transactional(handle) => {
+                Handler::Transactional(Box::new(move |m, backend| {
+                    let span = trace.start_process(&iter::once(*m));
+                    end(span, handle(m, backend))
+                }))
+            }
             Handler::Polled(_) => handler,
         }
     })

@@ -1,6 +1,6 @@
 //! The interface through which the dispatcher commits messages, as positions or as consumer group acknowledgements.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use super::{
     batch::FetchedBatch,
@@ -11,10 +11,15 @@ use super::{
 use crate::{
     config::ConsumerSettings,
     error::Result,
-    handler::{Failure, NextAction},
+    handler::{Action, Failure, HandlerResult, NextAction},
     message::IndexEntry,
     metrics::LaneState,
+    outbox::TransactionBackend,
 };
+
+/// Calls a transactional handler for one message.
+pub(crate) type TransactionCall<'a> =
+    dyn FnMut(&IndexEntry, &mut dyn TransactionBackend) -> HandlerResult + 'a;
 
 /// Tracks and commits processed messages. Indexes refer to [`FetchedBatch::records`].
 pub(crate) trait Tracker {
@@ -44,6 +49,24 @@ pub(crate) trait Tracker {
 
     /// Records that a running batch handler has marked all messages up to `record` as done.
     fn mark_done(&mut self, record: &IndexEntry);
+
+    /// Runs a transactional handler for the leading messages of `range`, and commits their effects. Returns their
+    /// number, which can be 0, and the failure of the next message.
+    fn transact(
+        &mut self,
+        _: &FetchedBatch,
+        _range: Range<usize>,
+        _: &Control,
+        _: &mut TransactionCall<'_>,
+    ) -> (usize, HandlerResult) {
+        (
+            0,
+            Err(Failure::new(
+                Action::Stop,
+                "this consumer does not support transactions",
+            )),
+        )
+    }
 
     /// Marks the messages before `end` as processed, in memory. The end of the batch includes filtered entries.
     fn mark_processed(&mut self, batch: &FetchedBatch, end: usize);

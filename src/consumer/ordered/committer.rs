@@ -23,6 +23,7 @@ use crate::{
 };
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Committer {
     persist: Commit,
     writer: PositionWriter,
@@ -44,6 +45,8 @@ pub(super) struct Committer {
     has_unverified_commits: bool,
     /// Set if the position and the stream are in different cluster slots.
     checkpoint: Option<PositionCheckpoint>,
+    /// Whether a high-water mark takes precedence over the stored position.
+    has_mark: bool,
 }
 
 impl Committer {
@@ -66,6 +69,7 @@ impl Committer {
             max_loaded: None,
             has_unverified_commits: false,
             checkpoint: None,
+            has_mark: false,
         }
     }
 
@@ -199,11 +203,12 @@ impl Committer {
     pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
         let (p, slack) = (control.partition(), control.settings().read_timeout);
         let connection = fetcher.io.connection("load position")?;
-        let loaded = self.store.load(connection, p..p + 1, slack)?.positions[0];
+        let loaded = self.store.load(connection, p..p + 1, slack)?;
+        self.has_mark = loaded.has_mark;
         self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
         self.resets.init(self.pending_reset.as_ref());
         self.checkpoint = None; // Another owner may have overwritten it.
-        match (&self.pending_reset, loaded) {
+        match (&self.pending_reset, loaded.positions[0]) {
             (Some(marker), _) => {
                 let (reset, start) = (marker.reset, marker.start());
                 log::warn!(
@@ -244,6 +249,47 @@ impl Committer {
         self.max_loaded = None;
         control.spec().history.record_seek(self.position().id);
         Ok(self.pending_reset.is_some())
+    }
+
+    pub(super) fn has_mark(&self) -> bool {
+        self.has_mark
+    }
+
+    /// Records whether the partition has a high-water mark. Fails unless this instance holds the lease.
+    pub(super) fn store_has_mark(
+        &mut self,
+        io: &mut LaneIo,
+        control: &Control,
+        has_mark: bool,
+    ) -> Result<()> {
+        let (c, timeout) = (io.connection("load position")?, control.env().timeout);
+        let result = self
+            .store
+            .store_has_mark(c, control.partition(), has_mark, timeout)?;
+        self.check_result(control, result)?;
+        self.has_mark = has_mark;
+        Ok(())
+    }
+
+    /// Moves the position and the cursor to a high-water mark.
+    pub(super) fn resume_at(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        to: ReadPosition,
+    ) -> Result<()> {
+        if to.id < self.position().id && self.pending_reset.is_none() {
+            self.rewind(&mut fetcher.io, control, to)?;
+        }
+        self.set(to.id, to.ordinal);
+        self.set_base(control, to.ordinal);
+        fetcher.move_to(to.id);
+        control.spec().history.record_seek(to.id);
+        Ok(())
+    }
+
+    pub(super) fn pending_reset(&self) -> Option<&StoredMarker> {
+        self.pending_reset.as_ref()
     }
 
     /// Applies the pending reset and discards fetched messages. Returns `false` if there is no reset. The new position

@@ -7,23 +7,26 @@
 //! - `gap_detector`: queries the stream for lost entries. `gap_check` interprets the replies.
 //! - `poison_detector`: finds messages that crash the process.
 //! - `replays`: delivers replayed dead letters.
+//! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects.
 
 mod checkpoint;
 mod committer;
 mod flusher;
 mod gap_check;
 mod gap_detector;
+mod mark;
 mod poison_detector;
 mod replays;
 mod resets;
 mod start;
 mod store;
 mod tracker;
+mod transactions;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
     replays::ReplayScan,
     start::Positions,
-    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
+    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD, MARKS_FIELD},
     tracker::PositionTracker,
 };

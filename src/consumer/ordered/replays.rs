@@ -4,6 +4,7 @@
 //! between two batches and delivers those of its own partition, one at a time. They do not affect the position.
 
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -11,15 +12,17 @@ use std::{
     time::Duration,
 };
 
+use super::transactions::{Source, Transactions};
 use crate::{
     commands::{self, StreamEntry},
     config::ConsumerSettings,
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, LaneIo, Step, StoredDeadLetter,
-        Tracker, retry,
+        Tracker, TransactionCall, retry,
     },
     consumer_env::ConsumerEnv,
     error::Result,
+    handler::HandlerResult,
     message::IndexEntry,
     net::Connection,
     resp,
@@ -144,7 +147,7 @@ impl Replay {
     /// Delivers the message and removes it from the retry stream. No read may be outstanding.
     pub(super) fn deliver(
         &self,
-        lane: &mut impl Tracker,
+        lane: &mut impl ReplayLane,
         lease_args: (&str, &str),
         dispatcher: &mut Dispatcher,
         io: &mut LaneIo,
@@ -159,6 +162,9 @@ impl Replay {
             is_counted: false,
             is_processed: false,
         };
+        if (tracker.lane.transactions()).is_some_and(|t| self.entry <= t.marks.mark().replay) {
+            return tracker.update(io, control, "remove").map(drop); // It has taken effect.
+        }
         let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
             return Ok(()); // A previous owner has just removed it.
         };
@@ -188,6 +194,12 @@ impl Replay {
     }
 }
 
+/// The tracker of a lane that delivers replays.
+pub(super) trait ReplayLane: Tracker {
+    /// Returns `None` unless the handler is transactional.
+    fn transactions(&mut self) -> Option<&mut Transactions>;
+}
+
 /// Commits one replayed message, and counts its deliveries for `max_deliveries`.
 struct ReplayTracker<'a, T> {
     /// Manages the connection.
@@ -202,7 +214,7 @@ struct ReplayTracker<'a, T> {
     is_processed: bool,
 }
 
-impl<T: Tracker> ReplayTracker<'_, T> {
+impl<T: ReplayLane> ReplayTracker<'_, T> {
     /// Runs an operation of the script that takes only the entry's ID, until it succeeds or is interrupted.
     fn update(&mut self, io: &mut LaneIo, control: &Control, operation: &str) -> Step<Vec<u8>> {
         self.update_with(io, control, operation, &[self.entry.to_string().into()])
@@ -233,6 +245,9 @@ impl<T: Tracker> ReplayTracker<'_, T> {
         args: &[Vec<u8>],
         timeout: Duration,
     ) -> Result<Vec<u8>> {
+        if let ("remove", Some(transactions)) = (operation, self.lane.transactions()) {
+            transactions.marks.confirm(control, None)?;
+        }
         let (env, k) = (control.env(), &control.env().keys);
         let records = env.key_names.dead_letters_meta(&env.topic, &env.name);
         let keys = (
@@ -248,7 +263,7 @@ impl<T: Tracker> ReplayTracker<'_, T> {
     }
 }
 
-impl<T: Tracker> Tracker for ReplayTracker<'_, T> {
+impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         self.lane.connect(io, control)
     }
@@ -283,6 +298,17 @@ impl<T: Tracker> Tracker for ReplayTracker<'_, T> {
 
     fn mark_done(&mut self, _: &IndexEntry) {
         self.is_processed = true;
+    }
+
+    fn transact(
+        &mut self,
+        batch: &FetchedBatch,
+        range: Range<usize>,
+        control: &Control,
+        call: &mut TransactionCall<'_>,
+    ) -> (usize, HandlerResult) {
+        let transactions = self.lane.transactions().expect("set when the lane starts");
+        transactions.run(Source::Replay(self.entry), batch, range, control, call)
     }
 
     fn mark_processed(&mut self, batch: &FetchedBatch, end: usize) {

@@ -122,6 +122,7 @@ fn resolve(
     let LoadedPositions {
         positions,
         known_partitions: known,
+        ..
     } = store.load(connection, 0..partitions, env.timeout)?;
     let (mut missing, mut gone) = (Vec::new(), Vec::new());
     let mut starts = Vec::with_capacity(positions.len());

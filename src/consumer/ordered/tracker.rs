@@ -1,23 +1,27 @@
 //! Progress tracking for ordered consumers: all messages up to the position are processed.
 
-use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
 use super::{
     committer::Committer,
     gap_detector::GapDetector,
+    mark::MarkStore,
     poison_detector::{Admission, DeliveryCount, PoisonDetector},
-    replays::ReplayScan,
+    replays::{ReplayLane, ReplayScan},
     start::Positions,
     store::PositionCommit,
+    transactions::{Source, Transactions},
 };
 use crate::{
     config::{Commit, ConsumerSettings},
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher,
-        LaneEvent, LaneIo, LaneSpec, Reader, Step, StoredDeadLetter, Tracker, poll_signals, retry,
+        Interruption, LOST, LaneEvent, LaneExit, LaneIo, LaneSpec, Reader, Step, StoredDeadLetter,
+        Tracker, TransactionCall, poll_signals, retry,
     },
     consumer_env::ConsumerEnv,
     error::{Outcome, Result},
+    handler::HandlerResult,
     message::IndexEntry,
     metrics::LaneState,
     net::STOP,
@@ -35,6 +39,8 @@ pub(crate) struct PositionTracker {
     gaps: GapDetector,
     poison: PoisonDetector,
     replays: ReplayScan,
+    /// Set if the handler is transactional.
+    transactions: Option<Box<Transactions>>,
     /// Whether the stored position has been loaded since the partition was assigned.
     loaded: Rc<Cell<bool>>,
 }
@@ -59,6 +65,7 @@ impl PositionTracker {
                 gaps: GapDetector::new(),
                 poison: PoisonDetector::new(Arc::clone(env)),
                 replays: ReplayScan::new(positions.replays.clone()),
+                transactions: None,
                 loaded: Rc::clone(&loaded),
             })
         }
@@ -71,6 +78,48 @@ impl PositionTracker {
         if self.poison.needs_sync_commit() {
             self.committer.require_commit();
         }
+    }
+
+    /// Loads the position and claims the high-water mark, each if needed. Returns `false` if the partition must stop.
+    fn prepare_position(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
+        if let Some(marks) = self.marks().filter(|marks| !marks.is_claimed()) {
+            fetcher.io.cancel_read();
+            marks.take_error().map_or(Ok(()), Err)?;
+            self.loaded.set(false);
+        }
+        self.connect(&mut fetcher.io, control)?;
+        let must_load = !self.loaded.get() && control.settings().commit != Commit::Never;
+        if must_load {
+            if self.committer.load(fetcher, control)? {
+                self.poison.reset();
+            } else {
+                self.poison.invalidate();
+            }
+            self.gaps.invalidate();
+            if self.transactions.is_none() && self.committer.has_mark() {
+                (self.committer).store_has_mark(&mut fetcher.io, control, false)?;
+            }
+            self.loaded.set(true);
+        }
+        if let Some(t) = &mut self.transactions
+            && (must_load || self.committer.pending_reset().is_some())
+        {
+            t.marks.claim(fetcher, control, &mut self.committer)?;
+            return Ok(t.marks.is_claimed());
+        }
+        Ok(true)
+    }
+
+    fn marks(&mut self) -> Option<&mut MarkStore> {
+        self.transactions.as_mut().map(|t| &mut t.marks)
+    }
+
+    /// See [`MarkStore::follow`].
+    fn update_mark(&mut self, is_rewound: bool) -> Result<()> {
+        let Some(t) = &mut self.transactions else {
+            return Ok(());
+        };
+        t.marks.follow(&self.committer, is_rewound)
     }
 
     /// Loads the stored count if needed and sets the fetch size. No read may be outstanding. Blocks
@@ -189,21 +238,21 @@ impl Reader for PositionTracker {
         self
     }
 
+    fn wait_for_capacity(&mut self, _: &mut LaneIo, _: &Control, _: bool) -> Step {
+        match self.marks().and_then(|marks| marks.stop_reason()) {
+            Some(reason) => Err(Interruption::Exit(LaneExit::ByPolicy(reason.into()))),
+            None => Ok(()),
+        }
+    }
+
     fn fetch(
         &mut self,
         fetcher: &mut Fetcher,
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Result<Fetched> {
-        self.connect(&mut fetcher.io, control)?;
-        if !self.loaded.get() && control.settings().commit != Commit::Never {
-            if self.committer.load(fetcher, control)? {
-                self.poison.reset();
-            } else {
-                self.poison.invalidate();
-            }
-            self.gaps.invalidate();
-            self.loaded.set(true);
+        if !self.prepare_position(fetcher, control)? {
+            return Ok(Fetched::Empty { caught_up: false });
         }
         self.committer.commit_reset(&mut fetcher.io, control)?;
         if !self.poison.is_normal() && !fetcher.io.is_outstanding() {
@@ -215,12 +264,14 @@ impl Reader for PositionTracker {
         if !fetcher.io.is_outstanding() && self.gaps.is_due() {
             let cursor = fetcher.cursor();
             self.gaps.check(fetcher, control, &mut self.committer)?;
+            self.update_mark(fetcher.cursor() < cursor)?;
             self.committer.save_checkpoint(&mut fetcher.io, control)?;
             if fetcher.cursor() != cursor && self.poison.needs_sync_commit() {
                 self.committer.require_commit();
             }
         }
 
+        self.update_mark(false)?;
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         if !self.poison.is_normal() {
             self.count_early(fetcher, batch, control, fetched);
@@ -239,7 +290,7 @@ impl Reader for PositionTracker {
 
     #[inline]
     fn has_replays(&self) -> bool {
-        self.replays.is_due()
+        self.replays.is_due() && (self.transactions.as_ref()).is_none_or(|t| t.marks.is_claimed())
     }
 
     #[cold]
@@ -272,6 +323,8 @@ impl Reader for PositionTracker {
     ) {
         match event {
             LaneEvent::Started => {
+                let scope = control.resources().hooks.transactions.as_ref();
+                self.transactions = scope.map(|scope| Box::new(Transactions::new(scope, control)));
                 let id = self.committer.position().id;
                 fetcher.move_to(id);
                 control.spec().history.record_seek(id);
@@ -288,7 +341,10 @@ impl Reader for PositionTracker {
                 self.poison.on_batch_done();
             }
             // After a stop, the flusher commits the final position.
-            LaneEvent::Stopped => self.undo_delivery_count(&mut fetcher.io, control),
+            LaneEvent::Stopped => {
+                let _ = self.update_mark(false); // Otherwise the next owner skips the same messages again.
+                self.undo_delivery_count(&mut fetcher.io, control);
+            }
             LaneEvent::Paused => {}
             LaneEvent::Reset => {
                 if self.committer.apply_reset(fetcher, batch, control) {
@@ -313,6 +369,12 @@ impl Reader for PositionTracker {
 
     fn fetch_error_state(&self) -> Option<LaneState> {
         self.error_state()
+    }
+}
+
+impl ReplayLane for PositionTracker {
+    fn transactions(&mut self) -> Option<&mut Transactions> {
+        self.transactions.as_deref_mut()
     }
 }
 
@@ -390,15 +452,28 @@ impl Tracker for PositionTracker {
             .set(record.id, self.committer.ordinal(record.nth));
     }
 
+    fn transact(
+        &mut self,
+        batch: &FetchedBatch,
+        range: Range<usize>,
+        control: &Control,
+        call: &mut TransactionCall<'_>,
+    ) -> (usize, HandlerResult) {
+        let (source, start) = (Source::Stream(self.committer.base()), range.start);
+        let transactions = self
+            .transactions
+            .as_mut()
+            .expect("set when the lane starts");
+        let (done, result) = transactions.run(source, batch, range, control, call);
+        if done > 0 && !control.has_signal(LOST) {
+            self.mark_done(&batch.records()[start + done - 1]); // Also if the partition stops.
+        }
+        (done, result)
+    }
+
     #[inline(always)]
     fn mark_processed(&mut self, batch: &FetchedBatch, end: usize) {
-        let (records, index) = (batch.records(), batch.index());
-        let last = if end < records.len() {
-            records[..end].last().map(|r| (r.id, r.nth))
-        } else {
-            index.last().map(|id| (id, index.read()))
-        };
-        if let Some((id, nth)) = last {
+        if let Some((id, nth)) = batch.last_before(end) {
             self.advance_to(id, nth);
         }
     }
@@ -426,10 +501,18 @@ impl Tracker for PositionTracker {
             let mut letter = message.dead_letter(control);
             let earlier = tracker.poison.deliveries_of(record.id);
             letter.metadata.deliveries = letter.metadata.deliveries.saturating_add(earlier);
-            tracker.committer.dead_letter(io, control, record, &letter)
+            if let Some(marks) = tracker.marks() {
+                marks.confirm(control, Some(record.id))?;
+            }
+            let stored = (tracker.committer).dead_letter(io, control, record, &letter)?;
+            (tracker.marks()).map_or(Ok(()), |marks| marks.confirm_dead_letter(io, control))?;
+            Ok(stored)
         })?;
         self.advance_to(record.id, record.nth);
         self.committer.mark_committed(); // The script committed the position.
+        if let (Err(e), Some(marks)) = (self.update_mark(false), self.marks()) {
+            marks.interrupt(control, &e);
+        }
         control.mark_recovered();
         Ok(stored)
     }

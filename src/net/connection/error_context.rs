@@ -22,7 +22,7 @@ pub(super) fn add_context(e: Error, cmd: &Cmd) -> Error {
 
 /// Like [`add_context`], for the `nth` of the encoded `commands`.
 #[cold]
-pub(super) fn add_encoded_context(e: Error, commands: &[u8], nth: usize) -> Error {
+pub(crate) fn add_encoded_context(e: Error, commands: &[u8], nth: usize) -> Error {
     let mut cursor = Cursor::new(commands, 0);
     let skipped = (0..nth).try_for_each(|_| cursor.skip());
     let Ok(Head::Array(count)) = skipped.and_then(|()| cursor.aggregate()) else {
@@ -52,7 +52,7 @@ pub(in crate::net) fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u
         }
         "MEMORY" | "OBJECT" | "XGROUP" | "XINFO" => 2,
         "EVAL" | "EVALSHA" | "FCALL" if *args.get(2)? == b"0" => return None,
-        "EVAL" | "EVALSHA" | "FCALL" => 3,
+        "EVAL" | "EVALSHA" | "FCALL" | "EVAL_RO" | "FCALL_RO" => 3,
         "XREAD" | "XREADGROUP" => {
             // Skip the names of the group and the member, which could be `streams`.
             let start = if name == "XREAD" { 1 } else { 4 };

@@ -27,10 +27,7 @@ use std::{
 
 use redis::{Cmd, Value};
 
-use self::{
-    channel::Channel,
-    error_context::{add_context, add_encoded_context},
-};
+use self::{channel::Channel, error_context::add_context};
 pub(super) use self::{
     channel::CommandRouter,
     connector::Connector,
@@ -38,7 +35,9 @@ pub(super) use self::{
     node::{ErrorListener, NodeConnection},
     set::ConnectionSet,
 };
-pub(crate) use self::{channel::Routing, duplex::Duplex, history_id::HistoryId};
+pub(crate) use self::{
+    channel::Routing, duplex::Duplex, error_context::add_encoded_context, history_id::HistoryId,
+};
 use super::transport::Interrupt;
 use crate::{
     config::{AclRules, Address},

@@ -353,6 +353,14 @@ impl Case {
         assert_eq!(counters(), counts);
         let ids = |calls: Vec<Call>| sorted(calls.iter().map(|c| (c.partition, c.id)).collect());
         assert_eq!(ids(self.processed.all()), with(&[Processed]));
+        if self.mode.is_transactional {
+            let counts = self.redis("HGETALL re:{effects}:state:counts");
+            let counts = counts.items().chunks(2);
+            let counts = counts.map(|pair| format!("{} {}", pair[0].text(), pair[1].text()));
+            let once = with(&[Processed]).into_iter();
+            let once = once.map(|(partition, id)| format!("{partition} {id} 1"));
+            assert_eq!(sorted(counts.collect()), sorted(once.collect()));
+        }
         let letters = self
             .dead_letters()
             .into_iter()

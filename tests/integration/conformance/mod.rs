@@ -26,9 +26,9 @@ macro_rules! promises {
             $row,
             |mode| run_cell(mode, $module::$row, &[$($($exception),+)?]),
             ordered, work_queue, pool, leased_queue,
-            polling, polling_queue, batch, batch_queue,
+            transactional, polling, polling_queue, batch, batch_queue,
             retry_lane, pool_retry_lane, leased_retry_lane,
-            double, double_pool, double_leased_batch
+            double, double_transactional, double_pool, double_leased_batch
         );
     )+};
 }
@@ -103,8 +103,8 @@ promises! {
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
     dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
-    dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER;
-    dead_letters::lost_reply_stores_a_failed_message_once except NEEDS_SERVER;
+    dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
+    dead_letters::lost_reply_stores_a_failed_message_once except NEEDS_SERVER, REPEATS_CALLS;
 
     lifecycle::stop_interrupts_blocking_reads except NEEDS_SERVER;
     lifecycle::stop_commits_processed_messages_and_starts_no_more_calls except NEEDS_SERVER;
@@ -138,8 +138,8 @@ promises! {
     outages::paused_writes_stay_unhealthy except NEEDS_SERVER;
     outages::start_fails_without_registration except NEEDS_SERVER;
     outages::lost_registration_is_restored except NEEDS_SERVER;
-    outages::closed_connections_repeat_no_message except NEEDS_SERVER;
-    outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER;
+    outages::closed_connections_repeat_no_message except NEEDS_SERVER, REPEATS_CALLS;
+    outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
     outages::cut_off_reads_are_not_deliveries except NEEDS_SERVER;
     outages::oversized_entry_is_handled_once_the_limit_is_raised except NEEDS_SERVER;
     outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit except NEEDS_SERVER;
@@ -192,6 +192,10 @@ exceptions! {
         "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
     UNORDERED: |m| m.delivery == WorkQueue || m.is_retry, "docs/guarantees.md",
         "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
+    NEEDS_MEMORY: |m| m.is_transactional, "docs/outbox.md",
+        "Redis is out of memory | The partition waits";
+    REPEATS_CALLS: |m| m.is_transactional, "docs/outbox.md",
+        "because the handler is called again after a conflict or a lost connection";
     ONE_OWNER: |m| m.delivery != WorkQueue, "docs/concepts.md",
         "Instances with the same topic and consumer name divide the partitions between them.";
     NO_OWNERS: |m| m.delivery == WorkQueue, "docs/polling.md",

@@ -207,6 +207,26 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     assert!(bets.try_begin("id", HOUR).unwrap());
     drop(bets.claim("other", HOUR).unwrap());
 
+    // A transactional handler's mark, and the lock that it takes after repeated conflicts.
+    let (other, is_locked) = (streams.outbox("used").unwrap(), Switch::default());
+    let locked = is_locked.clone();
+    let conflicting = streams.consumer("used").name("transactional");
+    let conflicting = conflicting.transactional_handler("used", move |_, tx| {
+        let key = tx.state_key("hot");
+        tx.read(&Command::new("GET").key(&key))?;
+        if !locked.is_on() {
+            let _ = other
+                .transaction()
+                .command(Command::new("INCR").key(key))
+                .commit()?;
+        }
+        Ok(())
+    });
+    let conflicting = conflicting.start().unwrap();
+    wait_until("the priority lock", || has_scanned("hl:{TAG}:{T}:C"));
+    is_locked.turn_on();
+    conflicting.stop();
+
     // Dead letter replay.
     for (name, n) in [("ordered", 1), ("queue", 2), ("leased", 1)] {
         let letters = streams.admin().dead_letters("used", name);

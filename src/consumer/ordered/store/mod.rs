@@ -29,8 +29,8 @@ use crate::{
         clock::{self, IsoTimestamp},
     },
     scripts::{
-        COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_DELIVERY_COUNT,
-        eval, with_eval_fallback, write_despite_oom,
+        COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_AS_OWNER, eval,
+        with_eval_fallback, write_despite_oom,
     },
     wire::{
         InstanceId, Keys, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue,
@@ -47,6 +47,9 @@ pub(crate) const MAX_PARTITIONS_PER_COMMIT: usize = 8;
 /// The metadata field with the number of partitions the consumer has seen. Partitions added later
 /// are read from the beginning, regardless of `start_from`.
 pub(crate) const KNOWN_PARTITIONS_FIELD: &str = "partitions";
+
+/// The metadata field with the topic in whose slot a transactional handler stores its marks.
+pub(crate) const MARKS_FIELD: &str = "marks";
 
 /// The position hashes of one consumer.
 #[derive(Clone, Debug)]
@@ -120,11 +123,15 @@ impl PositionStore {
         timeout: Duration,
     ) -> Result<LoadedPositions> {
         let fields = partitions.clone().map(|p| format!("{p}:ordinal"));
-        let fields = fields.chain([KNOWN_PARTITIONS_FIELD.into()]);
+        let fields = fields.chain([
+            KNOWN_PARTITIONS_FIELD.into(),
+            has_mark_field(partitions.start),
+        ]);
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
         let mut ordinals = commands::hmget(&self.meta_key, fields).run(connection, timeout)?;
         let positions = commands::hmget(self.key(), partitions).run(connection, timeout)?;
+        let has_mark = ordinals.pop().flatten().is_some_and(|value| value == b"1");
         let known_partitions = ordinals.pop().flatten();
         let positions = positions
             .into_iter()
@@ -144,6 +151,7 @@ impl PositionStore {
             })
             .collect();
         Ok(LoadedPositions {
+            has_mark,
             positions,
             known_partitions: known_partitions.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()),
         })
@@ -501,7 +509,30 @@ impl PositionStore {
         count: DeliveryCount,
         timeout: Duration,
     ) -> Result<PositionCommit> {
-        let (field, value) = (delivery_count_field(partition), count.to_string());
+        let pair = (delivery_count_field(partition), count.to_string());
+        self.store_as_owner(connection, partition, pair, timeout)
+    }
+
+    /// Stores [`LoadedPositions::has_mark`]. Blocks like [`store_delivery_count`](Self::store_delivery_count).
+    pub(crate) fn store_has_mark(
+        &self,
+        connection: &mut Connection,
+        partition: u32,
+        has_mark: bool,
+        timeout: Duration,
+    ) -> Result<PositionCommit> {
+        let pair = (has_mark_field(partition), u8::from(has_mark).to_string());
+        self.store_as_owner(connection, partition, pair, timeout)
+    }
+
+    /// Sets a metadata field, unless the partition's lease is lost.
+    fn store_as_owner(
+        &self,
+        connection: &mut Connection,
+        partition: u32,
+        (field, value): (String, String),
+        timeout: Duration,
+    ) -> Result<PositionCommit> {
         if self.lease.is_none() {
             commands::hset(self.meta_key(), (field, value)).run(connection, timeout)?;
             return Ok(PositionCommit::Stored);
@@ -509,7 +540,7 @@ impl PositionStore {
         let (token, mode) = self.lease_args();
         let keys = (self.meta_key(), &*self.ownership_key, &*self.expiries_key);
         let args = (token, mode, partition, field, value);
-        let code: String = STORE_DELIVERY_COUNT.invoke(connection, keys, args, timeout)?;
+        let code: String = STORE_AS_OWNER.invoke(connection, keys, args, timeout)?;
         parse_single_result(code.as_bytes())
     }
 }
@@ -526,6 +557,10 @@ fn ordinal(out: &mut Vec<u8>, position: Position) {
         }
         None => resp::arg(out, b""),
     }
+}
+
+fn has_mark_field(partition: u32) -> String {
+    format!("{partition}:mark")
 }
 
 fn delivery_count_field(partition: u32) -> String {

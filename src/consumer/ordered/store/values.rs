@@ -24,6 +24,8 @@ pub(crate) struct LoadedPositions {
     pub(crate) positions: Vec<LoadedPosition>,
     /// The number of partitions the consumer has seen; `None` before its first start.
     pub(crate) known_partitions: Option<u32>,
+    /// Whether the last owner of the first requested partition stored a high-water mark.
+    pub(crate) has_mark: bool,
 }
 
 /// A reset marker with its raw value, which is compared on deletion so that a newer marker

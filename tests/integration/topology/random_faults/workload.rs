@@ -9,9 +9,10 @@ use std::{
 
 use streamlane::{
     config::{Delivery, TopicSettings},
-    consumer::GapCause,
+    consumer::{ConsumerBuilder, GapCause},
     health::Rule,
     idempotency::SourcePosition,
+    outbox::Command,
     *,
 };
 
@@ -172,6 +173,69 @@ impl TopicRecord {
         mode: Delivery,
         timeouts: Timeouts,
     ) -> Result<Consumer> {
+        let topic_record = Arc::clone(self);
+        let builder = self.builder(streams, mode, timeouts).handler(move |m| {
+            let n: usize = body_text(m).parse().unwrap();
+            topic_record.attempts.lock().unwrap()[n]
+                .deliveries
+                .push((mode, m.id(), now_ns()));
+            Ok(())
+        });
+        builder.start()
+    }
+
+    /// Starts a transactional handler that counts each message and publishes it, in another cluster slot.
+    fn book(&self, streams: &Streams, timeouts: Timeouts) -> Consumer {
+        retry(|| {
+            let (output, builder) = (
+                self.output(),
+                self.builder(streams, Delivery::Ordered, timeouts),
+            );
+            let builder = builder.name("Transactional");
+            let builder = builder.transactional_handler(self.output(), move |m, tx| {
+                tx.command(
+                    Command::new("HINCRBY")
+                        .key(tx.state_key("counts"))
+                        .arg(m.body())
+                        .arg(1),
+                )?;
+                Ok(tx.send(&output, &Record::new("T", m.body()).partition(0))?)
+            });
+            builder.start()
+        })
+    }
+
+    fn output(&self) -> String {
+        format!("{}-booked", self.topic)
+    }
+
+    /// Describes a message that [`book`](Self::book) has applied twice, or not yet.
+    fn find_misbooked(&self, streams: &Streams) -> Option<String> {
+        let outbox = streams.outbox(self.output()).unwrap();
+        let counts = Command::new("HGETALL").key(outbox.state_key("counts").unwrap());
+        let outputs = Command::new("XLEN").key(stream_key(&self.output(), 0));
+        let [counts, outputs] = [counts, outputs].map(|read| retry(|| outbox.read(&read)));
+        let pairs = counts.items().chunks(2);
+        let counts: HashMap<_, _> = pairs
+            .map(|p| (p[0].int().unwrap(), p[1].int().unwrap()))
+            .collect();
+        let attempts = self.attempts.lock().unwrap();
+        let wrong = attempts.iter().zip(0..).find(|(attempt, n)| {
+            counts
+                .get(n)
+                .map_or(attempt.is_acknowledged(), |count| *count != 1)
+        });
+        match wrong {
+            Some((attempt, n)) => Some(format!(
+                "{n} is booked {:?} times: {attempt:?}",
+                counts.get(&n)
+            )),
+            None => (outputs.int() != counts.len().try_into().ok())
+                .then(|| format!("{outputs:?} outputs for {} messages", counts.len())),
+        }
+    }
+
+    fn builder(&self, streams: &Streams, mode: Delivery, timeouts: Timeouts) -> ConsumerBuilder {
         let mut builder = streams
             .consumer(&*self.topic)
             .name(format!("{mode:?}"))
@@ -188,15 +252,7 @@ impl TopicRecord {
                 .lease_renew(ms(1500))
                 .block_timeout(3 * SECOND);
         }
-        let topic_record = Arc::clone(self);
-        let builder = builder.handler(move |m: &Message<'_>| {
-            let n: usize = body_text(m).parse().unwrap();
-            topic_record.attempts.lock().unwrap()[n]
-                .deliveries
-                .push((mode, m.id(), now_ns()));
-            Ok(())
-        });
-        builder.start()
+        builder
     }
 
     /// Describes an acknowledged message before number `end` that a consumer has yet to handle.
@@ -374,6 +430,7 @@ impl Workload {
             let record = move |m: &Message<'_>| Ok(live.push(body_text(m).parse()?));
             reader.handler(record).start()
         }));
+        consumers.extend(instances.iter().map(|s| records[0].book(s, timeouts)));
         let gaps = Seen::default();
         consumers.extend(GAP_MODES.map(|mode| {
             retry(|| {
@@ -507,6 +564,10 @@ impl Workload {
             Some(format!("the live reader missed {n}: {:?}", attempts[n]))
         };
         totals.violations.extend(wait_for_none(find_unread).err());
+        let find_misbooked = || self.records[0].find_misbooked(&self.instances[0]);
+        totals
+            .violations
+            .extend(wait_for_none(find_misbooked).err());
         for topic_record in &self.records {
             totals
                 .violations

@@ -1,4 +1,4 @@
--- Stores a partition's delivery count for poison detection.
+-- Sets a field of the position metadata, if this instance holds the partition's lease.
 --
 -- KEYS: 1 metadata hash, 2 ownership hash, 3 expiry set.
 -- ARGV: 1 lease token, 2 expiry mode, 3 partition, 4 field, 5 value.

@@ -1,0 +1,452 @@
+//! The high-water mark of a transactional handler: the partition's progress, stored in the transaction that applies the
+//! effects.
+//!
+//! Every write requires that the mark is unchanged since this lane's last write. If it has changed, or after any
+//! connection error, the lane *claims* the mark again and resumes there. This one rule settles lost replies, stops a former
+//! owner and repeats the commits that a failover has lost. The position only follows the mark.
+
+use std::{fmt, sync::Arc};
+
+use super::{committer::Committer, gap_check::ReadPosition};
+use crate::{
+    commands::{self, Presence, find_entry},
+    consumer::lane::{Control, Fetcher, LaneIo, RESET},
+    error::{Error, ErrorKind, Result},
+    net::HistoryId,
+    outbox::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
+    producer::{Encoder, PublishContext, wait_for_replica},
+    runtime::{Escaped, clock, log, random},
+    scripts::DETECT_ERRORS,
+    wire::{StreamId, hash_of, slot_of},
+};
+
+/// How often an idle lane checks that a failover has not rolled its mark back.
+const CHECK_INTERVAL_MS: u64 = 1000;
+
+/// The field `mark` of the mark's hash. The field `error` is set if the partition must not continue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Mark {
+    /// All messages up to this ID are processed.
+    pub(super) id: StreamId,
+    pub(super) ordinal: Option<u64>,
+    /// The last applied entry of the retry stream.
+    pub(super) replay: StreamId,
+    /// The next message, if its dead letter may have been stored.
+    failing: Option<StreamId>,
+    /// The hash of the last applied reset marker.
+    reset: u64,
+    /// Random for each claim.
+    owner: u64,
+}
+
+impl Mark {
+    fn parse(text: &[u8]) -> Option<Self> {
+        let mut words = str::from_utf8(text).ok()?.split(' ');
+        let mut id = || StreamId::parse(words.next()?.as_bytes());
+        Some(Self {
+            id: id()?,
+            replay: id()?,
+            failing: Some(id()?).filter(|id| *id != StreamId::MIN),
+            reset: words.next()?.parse().ok()?,
+            owner: words.next()?.parse().ok()?,
+            ordinal: words.next().and_then(|n| n.parse().ok()),
+        })
+    }
+
+    fn position(self) -> ReadPosition {
+        let Self { id, ordinal, .. } = self;
+        ReadPosition { id, ordinal }
+    }
+
+    /// Returns a copy in which the messages up to `position` are processed.
+    pub(super) fn at(self, position: ReadPosition) -> Self {
+        Self {
+            id: position.id,
+            ordinal: position.ordinal,
+            failing: self.failing.filter(|id| *id > position.id),
+            ..self
+        }
+    }
+}
+
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (id, replay, failing) = (self.id, self.replay, self.failing.unwrap_or_default());
+        write!(f, "{id} {replay} {failing} {} {}", self.reset, self.owner)?;
+        self.ordinal.map_or(Ok(()), |n| write!(f, " {n}"))
+    }
+}
+
+/// A lane's access to its mark.
+pub(super) struct MarkStore {
+    scope: TransactionScope,
+    key: String,
+    home: Option<Arc<PublishContext>>,
+    /// `None` if the mark must be claimed.
+    transaction: Option<BatchTransaction>,
+    /// The output topics, while there is no transaction.
+    topics: Vec<Arc<Encoder>>,
+    mark: Mark,
+    /// The stored fields after this lane's last write.
+    expected: Reply,
+    checked_ms: u64,
+    /// The server and the position at which this lane created the mark, in case a failover loses the whole key.
+    created: Option<(HistoryId, ReadPosition)>,
+    /// The error that ended the last claim, until the lane reports it.
+    unreported: Option<Error>,
+    stop_reason: Option<String>,
+}
+
+impl MarkStore {
+    pub(super) fn new(scope: &TransactionScope, control: &Control) -> Self {
+        let env = control.env();
+        Self {
+            key: (env.key_names).mark(&scope.topic, &env.topic, &env.name, control.partition()),
+            scope: scope.clone(),
+            home: None,
+            transaction: None,
+            topics: Vec::new(),
+            mark: Mark::default(),
+            expected: Reply::Nil,
+            checked_ms: 0,
+            created: None,
+            unreported: None,
+            stop_reason: None,
+        }
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        self.mark
+    }
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// Returns the reason if the partition must stop.
+    pub(super) fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.as_deref()
+    }
+
+    pub(super) fn take_error(&mut self) -> Option<Error> {
+        self.unreported.take()
+    }
+
+    /// Fails unless the mark is claimed.
+    pub(super) fn transaction(&mut self) -> Result<&mut BatchTransaction> {
+        let changed = || mark_changed(&self.key);
+        self.transaction.as_mut().ok_or_else(changed)
+    }
+
+    /// Gives up the claim, and closes its connection.
+    fn release(&mut self) {
+        if let Some(transaction) = self.transaction.take() {
+            self.topics = transaction.into_topics();
+        }
+    }
+
+    /// Gives up the claim during a batch, which makes the lane report `e` and read again after a new claim.
+    #[cold]
+    pub(super) fn interrupt(&mut self, control: &Control, e: &Error) {
+        self.release();
+        self.unreported.get_or_insert_with(|| e.clone());
+        control.spec().interrupt.set(RESET);
+    }
+
+    /// Takes the mark over, applies a pending reset to it, and moves the position and the cursor there. Call it after
+    /// the position is loaded and before a reset is committed. Blocks for a few round trips.
+    pub(super) fn claim(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        committer: &mut Committer,
+    ) -> Result<()> {
+        self.release();
+        let home = match &self.home {
+            Some(home) => home,
+            None => self.home.insert(self.scope.open(&self.scope.topic)?),
+        };
+        let topics = self.topics.clone();
+        self.transaction = Some(BatchTransaction::connect(&self.scope, home, topics)?);
+        let claimed = self.try_claim(fetcher, control, committer);
+        claimed.inspect_err(|_| self.release())
+    }
+
+    fn try_claim(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        committer: &mut Committer,
+    ) -> Result<()> {
+        let read = self.read_command();
+        self.expected = self.transaction()?.call(&read)?;
+        // Between the read and the write, so that a former owner cannot claim the mark after its successor.
+        committer.store_has_mark(&mut fetcher.io, control, committer.has_mark())?;
+        let field = |i: usize| self.expected.items().get(i).and_then(Reply::text);
+        let stored = field(0).and_then(Mark::parse);
+        let error = field(1).map(|text| Escaped(String::from_utf8_lossy(text)).to_string());
+        let Some(mut mark) = self.choose_start(stored, committer)? else {
+            let key = &self.key;
+            self.stop(format!("the high-water mark {key} is missing or corrupt"));
+            return Ok(());
+        };
+        if let Some(error) = error.filter(|_| stored.unwrap_or_default().reset == mark.reset) {
+            committer.resume_at(fetcher, control, mark.position())?;
+            self.mark = mark;
+            self.stop(error);
+            return Ok(());
+        }
+        let is_ambiguous = self.check_source(&mut fetcher.io, control, &mut mark)?;
+        mark.failing = None;
+        let is_moved = stored != Some(mark);
+        mark.owner = u64::from_ne_bytes(random::bytes());
+        let clear = Command::new("HDEL").key(&self.key).arg("error");
+        self.write(mark, &[clear])?;
+        if is_moved {
+            self.wait_for_replica(control)?;
+        }
+        if !committer.has_mark() {
+            committer.store_has_mark(&mut fetcher.io, control, true)?;
+        }
+        log::debug!("resuming at the high-water mark ({control} id={})", mark.id);
+        committer.resume_at(fetcher, control, mark.position())?;
+        if is_ambiguous {
+            let reason = "a failover lost processed messages, and the new server's clock is behind \
+                          their IDs, so new messages cannot be distinguished from them";
+            self.store_error(reason.into());
+        }
+        Ok(())
+    }
+
+    /// Returns the mark to resume at, or `None` if it is lost.
+    fn choose_start(
+        &mut self,
+        stored: Option<Mark>,
+        committer: &Committer,
+    ) -> Result<Option<Mark>> {
+        let (id, ordinal) = (committer.position().id, committer.position().ordinal);
+        let position = ReadPosition { id, ordinal };
+        if let Some(marker) = committer.pending_reset() {
+            // A failover can restore a marker that was applied. Without a time, two resets can have equal markers.
+            let reset = match marker.reset.issued {
+                Some(_) => hash_of(&marker.value),
+                None => u64::from_ne_bytes(random::bytes()),
+            };
+            let mark = stored.unwrap_or_default();
+            if mark.reset != reset {
+                return Ok(Some(Mark { reset, ..mark }.at(position)));
+            }
+        }
+        let Some(mark) = stored else {
+            let (c, deadline) = self.transaction()?.connection();
+            let server = commands::history_id(c, deadline.remaining())?;
+            let start = match self.created {
+                Some((earlier, start)) if server.has_changed_from(earlier) => start,
+                _ if committer.has_mark() => return Ok(None),
+                _ => position,
+            };
+            self.created = Some((server, start));
+            return Ok(Some(Mark::default().at(start)));
+        };
+        // Since another lane wrote the mark, a handler without transactions has owned the partition.
+        let is_outdated = !committer.has_mark() && mark.owner != self.mark.owner && mark.id < id;
+        Ok(Some(mark.at(match mark.failing {
+            _ if is_outdated || mark.id == id && ordinal.is_some() => position,
+            // The script that stores a dead letter also commits the position.
+            Some(failing) if failing <= id => ReadPosition {
+                id: failing,
+                ordinal: ordinal.filter(|_| failing == id),
+            },
+            _ => mark.position(),
+        })))
+    }
+
+    /// If the stream's cluster node has lost the marked message, moves the mark back to the end of the stream. Returns
+    /// `true` if that node may have given lower IDs to new messages.
+    fn check_source(&self, io: &mut LaneIo, control: &Control, mark: &mut Mark) -> Result<bool> {
+        let is_entry = mark.id != StreamId::MIN && !mark.id.is_time_boundary();
+        if !is_entry || self.shares_history(control, control.key()) {
+            return Ok(false);
+        }
+        let (c, timeout) = (io.connection("check the stream")?, control.env().timeout);
+        if find_entry(c, control.key(), (mark.id, None), false, timeout)? != Presence::Missing {
+            return Ok(false);
+        }
+        let is_ambiguous = commands::time().run(c, timeout)? <= mark.id.ms();
+        let last = commands::StreamInfo::without_bodies(c, control.key(), timeout)?.last;
+        (mark.id, mark.ordinal) = (mark.id.min(last), None);
+        Ok(is_ambiguous)
+    }
+
+    /// Returns `true` if a failover rolls back the mark together with `key`.
+    fn shares_history(&self, control: &Control, key: &[u8]) -> bool {
+        !control.env().target.is_in_cluster() || slot_of(key) == slot_of(self.key.as_bytes())
+    }
+
+    /// If the positions are in another cluster slot, waits until a failover cannot lose the last write.
+    fn wait_for_replica(&mut self, control: &Control) -> Result<()> {
+        if self.shares_history(control, control.env().keys.ownership.as_bytes()) {
+            return Ok(());
+        }
+        let key = self.key.clone();
+        let (c, deadline) = self.transaction()?.connection();
+        wait_for_replica(c, &key, deadline)
+    }
+
+    /// Moves the mark to a position that has passed only messages without effects, and periodically checks it. The
+    /// position can be lower only if `is_rewound`.
+    pub(super) fn follow(&mut self, committer: &Committer, is_rewound: bool) -> Result<()> {
+        let (id, ordinal) = (committer.position().id, committer.position().ordinal);
+        let result = if id < self.mark.id && !is_rewound {
+            Err(mark_changed(&self.key))
+        } else if id != self.mark.id || self.mark.ordinal.is_none() && ordinal.is_some() {
+            self.write(self.mark.at(ReadPosition { id, ordinal }), &[])
+        } else if clock::coarse_ms() >= self.checked_ms + CHECK_INTERVAL_MS {
+            self.check()
+        } else {
+            Ok(())
+        };
+        result.inspect_err(|_| self.release())
+    }
+
+    /// Call before a write that depends on the earlier commits: the dead letter of the message `failing`, or the removal
+    /// of a replay. The connection for that write must be open already, so that it cannot reach a newer server.
+    pub(super) fn confirm(&mut self, control: &Control, failing: Option<StreamId>) -> Result<()> {
+        let failing = failing.or(self.mark.failing);
+        (self.write(
+            Mark {
+                failing,
+                ..self.mark
+            },
+            &[],
+        ))
+        .and_then(|()| self.wait_for_replica(control))
+        .inspect_err(|e| self.interrupt(control, e))
+    }
+
+    /// Call after a dead letter is stored. Waits until a failover cannot lose it while the mark passes its message.
+    pub(super) fn confirm_dead_letter(&self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let env = control.env();
+        if self.shares_history(control, env.keys.dead_letters.as_bytes()) {
+            return Ok(());
+        }
+        let c = io.connection("store a dead letter")?;
+        wait_for_replica(c, &env.keys.dead_letters, env.timeout.into())
+    }
+
+    /// Fails if the mark has changed.
+    fn check(&mut self) -> Result<()> {
+        let read = self.read_command();
+        if self.transaction()?.call(&read)? != self.expected {
+            return Err(mark_changed(&self.key));
+        }
+        self.checked_ms = clock::coarse_ms();
+        Ok(())
+    }
+
+    fn read_command(&self) -> Command {
+        let read = Command::new("HMGET").key(&self.key);
+        read.arg("mark").arg("error")
+    }
+
+    /// Commits `mark` alone, after `before`.
+    fn write(&mut self, mark: Mark, before: &[Command]) -> Result<()> {
+        match self.execute(mark, None, before, None)? {
+            BatchResult::Committed(_) => self.transaction()?.wait_until_durable(),
+            _ => Err(mark_changed(&self.key)),
+        }
+    }
+
+    /// Commits the completed messages, from `first` to `last`, together with `mark`. Returns `false` if `condition` or
+    /// one of their reads no longer holds.
+    ///
+    /// # Errors
+    ///
+    /// Nothing was applied if the mark is still claimed.
+    pub(super) fn commit(
+        &mut self,
+        control: &Control,
+        mark: Mark,
+        condition: Condition,
+        (first, last): (StreamId, StreamId),
+    ) -> Result<bool> {
+        let detect = Command::new("EVAL").arg(DETECT_ERRORS.text).arg(1);
+        let detect = detect.key(&self.key);
+        let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
+        let after = Some(detect.clone().arg(unnamed));
+        let confirmed = match self.execute(mark, Some(condition), &[detect], after) {
+            Ok(BatchResult::Committed(replies)) => self.finish(&replies).map(|()| true),
+            Ok(BatchResult::Conflict) => self.check().map(|()| false),
+            Ok(BatchResult::PartlyFailed(id, e)) => {
+                let reply = e.server_reply().unwrap_or_default();
+                let (name, key) = (e.operation(), e.key().unwrap_or_default());
+                self.store_error(format!(
+                    "Redis rejected {name} {key} of message {id}: {reply}"
+                ));
+                control.spec().interrupt.set(RESET);
+                Ok(true)
+            }
+            Err(e) if e.is_permanent_rejection() => return Err(e),
+            Err(e) => Err(e),
+        };
+        confirmed.inspect_err(|e| self.interrupt(control, e))
+    }
+
+    fn finish(&mut self, replies: &[Reply]) -> Result<()> {
+        if replies.first() == Some(&Reply::Int(1)) {
+            // The error was inside a script, which has handled it.
+            let clear = Command::new("HDEL").key(&self.key).arg("error");
+            self.transaction()?.call(&clear)?;
+        }
+        self.transaction()?.wait_until_durable()
+    }
+
+    fn execute(
+        &mut self,
+        mark: Mark,
+        condition: Option<Condition>,
+        before: &[Command],
+        after: Option<Command>,
+    ) -> Result<BatchResult> {
+        let unchanged = Condition::unchanged(self.read_command(), self.expected.clone());
+        let value = mark.to_string();
+        let set = Command::new("HSET").key(&self.key).arg("mark").arg(&value);
+        let after: Vec<_> = after.into_iter().chain([set]).collect();
+        let conditions = condition.into_iter().chain([unchanged]);
+        let result = self.transaction()?.commit(conditions, before, &after)?;
+        if !matches!(result, BatchResult::Conflict) {
+            self.expected = Reply::Array(vec![Reply::Text(value.into()), Reply::Nil]);
+            (self.mark, self.checked_ms) = (mark, clock::coarse_ms());
+        }
+        Ok(result)
+    }
+
+    /// Stops the partition, also under its next owners.
+    #[cold]
+    fn store_error(&mut self, reason: String) {
+        let set = Command::new("HSET").key(&self.key).arg("error");
+        if let Err(e) = (self.transaction()).and_then(|t| t.call(&set.arg(&reason))) {
+            log::debug!("cannot store why the partition stops: {e}");
+        }
+        self.stop(Escaped(reason).to_string());
+    }
+
+    fn stop(&mut self, reason: String) {
+        self.release();
+        self.stop_reason = Some(match self.mark.id {
+            StreamId::MIN => {
+                reason + "; reset the partition to its last applied message, and restart"
+            }
+            id => format!(
+                "{reason}; everything else up to message {id} is applied: repair the state, \
+                 reset the partition to that ID, and restart"
+            ),
+        });
+    }
+}
+
+#[cold]
+fn mark_changed(key: &str) -> Error {
+    let reason = "the high-water mark was changed by another owner or a failover";
+    Error::new(ErrorKind::Conflict, "commit a transaction", reason).with_key(key)
+}

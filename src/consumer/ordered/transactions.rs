@@ -1,0 +1,303 @@
+//! Runs a transactional handler: calls it for consecutive messages and commits their effects together.
+//!
+//! After a conflict, the dispatcher delivers the uncommitted messages again in a smaller transaction. A lane with repeated
+//! conflicts takes the consumer's *priority lock*, which holds back the commits of all other partitions.
+
+use std::{ops::Range, time::Duration};
+
+use super::{
+    gap_check::ReadPosition,
+    mark::{Mark, MarkStore},
+};
+use crate::{
+    commands,
+    consumer::lane::{Control, FetchedBatch, TransactionCall},
+    error::{Error, ErrorKind, Result},
+    handler::{Action, Failure, HandlerResult},
+    outbox::{BatchTransaction, Command, Condition, Reply, TransactionBackend, TransactionScope},
+    producer::{Record, requires_reconnect},
+    runtime::{clock, exponential, random},
+    wire::StreamId,
+};
+
+/// A transaction is committed early once it has this age or size.
+const MAX_OPEN_MS: u64 = 100;
+const MAX_BYTES: usize = 512 * 1024;
+const CONFLICTS_BEFORE_LOCK: u32 = 3;
+/// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
+const MAX_CONFLICTS: u32 = 20;
+const MIN_CONFLICT_BACKOFF: Duration = Duration::from_micros(250);
+const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
+/// The priority lock lasts this long, plus twice the duration of the last attempt.
+const MIN_LOCK_TTL: Duration = Duration::from_millis(100);
+const ENDED: &str = "the transaction has ended, and the message will be delivered again";
+
+/// The transactions of one lane.
+pub(super) struct Transactions {
+    pub(super) marks: MarkStore,
+    lock_key: String,
+    lock_token: String,
+    /// The number of messages that the next transaction may have.
+    limit: usize,
+    /// Consecutive attempts that ended in a conflict.
+    conflicts: u32,
+    last_attempt: Duration,
+}
+
+/// Where the messages of an attempt come from.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// The partition, with the ordinal before the batch.
+    Stream(Option<u64>),
+    /// This entry of the retry stream.
+    Replay(StreamId),
+}
+
+impl Transactions {
+    pub(super) fn new(scope: &TransactionScope, control: &Control) -> Self {
+        let env = control.env();
+        Self {
+            marks: MarkStore::new(scope, control),
+            lock_key: (env.key_names).priority_lock(&scope.topic, &env.topic, &env.name),
+            lock_token: hex::encode(random::bytes::<8>()),
+            limit: usize::MAX,
+            conflicts: 0,
+            last_attempt: Duration::ZERO,
+        }
+    }
+
+    /// See [`Tracker::transact`](crate::consumer::lane::Tracker::transact).
+    pub(super) fn run(
+        &mut self,
+        source: Source,
+        batch: &FetchedBatch,
+        range: Range<usize>,
+        control: &Control,
+        call: &mut TransactionCall<'_>,
+    ) -> (usize, HandlerResult) {
+        let needs_lock = self.conflicts >= CONFLICTS_BEFORE_LOCK;
+        let ready = if needs_lock {
+            self.wait_for_lock(control)
+        } else {
+            self.marks.transaction().map(|_| true)
+        };
+        match ready {
+            Ok(true) => {}
+            Ok(false) => return (0, Ok(())),
+            Err(e) => {
+                self.marks.interrupt(control, &e);
+                return (0, Ok(()));
+            }
+        }
+        let started_ms = clock::coarse_ms();
+        let mut attempt = Attempt {
+            next: self.marks.mark(),
+            lane: self,
+            control,
+            committed: 0,
+            pending: 0,
+            pending_ids: (StreamId::MIN, StreamId::MIN),
+            end: None,
+        };
+        let result = attempt.run(source, batch, range, call);
+        let (committed, pending, mut end) = (attempt.committed, attempt.pending, attempt.end);
+        self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
+        let is_stuck = committed == 0 && matches!(end, Some(End::Conflict));
+        self.conflicts = if is_stuck { self.conflicts + 1 } else { 0 };
+        if self.conflicts == MAX_CONFLICTS {
+            let e = conflict("another client keeps changing a value that the handler reads");
+            (self.conflicts, end) = (0, Some(End::Failed(block(control, e))));
+        }
+        if let Ok(transaction) = self.marks.transaction() {
+            transaction.clear();
+            if needs_lock && self.conflicts == 0 {
+                let (c, deadline) = transaction.connection();
+                // The lock also expires, and the next commit reports a broken connection.
+                let _ = commands::lock::release(&self.lock_key, &self.lock_token).run(c, deadline);
+            }
+        }
+        match end {
+            None => {
+                self.limit = self.limit.saturating_mul(2);
+                (committed, result)
+            }
+            Some(End::Failed(failure)) => (committed, Err(failure)),
+            Some(End::Interrupted) => (committed, Ok(())),
+            Some(End::Conflict | End::Rejected) => {
+                self.limit = (pending / 2).max(1);
+                if self.conflicts > 0 {
+                    control.sleep(backoff(self.conflicts));
+                }
+                (committed, Ok(()))
+            }
+        }
+    }
+
+    /// Acquires or renews the priority lock. Returns `false` if the lane is interrupted first.
+    #[cold]
+    fn wait_for_lock(&mut self, control: &Control) -> Result<bool> {
+        let ttl = MIN_LOCK_TTL + 2 * self.last_attempt;
+        let acquire = commands::lock::acquire(&self.lock_key, &self.lock_token, ttl);
+        while control.may_deliver() {
+            let (c, deadline) = self.marks.transaction()?.connection();
+            if acquire.run(c, deadline)? {
+                return Ok(true);
+            }
+            control.sleep(backoff(CONFLICTS_BEFORE_LOCK));
+        }
+        Ok(false)
+    }
+}
+
+fn backoff(conflicts: u32) -> Duration {
+    exponential(conflicts, MIN_CONFLICT_BACKOFF, MAX_CONFLICT_BACKOFF, 100)
+}
+
+/// Why an attempt ends regardless of the handler's result.
+enum End {
+    Conflict,
+    /// Redis refused the transaction because of one of several messages.
+    Rejected,
+    /// The lane no longer holds the mark.
+    Interrupted,
+    /// The first uncommitted message has failed.
+    Failed(Failure),
+}
+
+/// One pass over consecutive messages. It commits early if a message reads the write of an earlier one.
+struct Attempt<'a> {
+    lane: &'a mut Transactions,
+    control: &'a Control,
+    /// The mark after the pending messages.
+    next: Mark,
+    committed: usize,
+    /// The number of messages that have succeeded and are not committed.
+    pending: usize,
+    pending_ids: (StreamId, StreamId),
+    end: Option<End>,
+}
+
+impl Attempt<'_> {
+    /// Returns the failure of the handler, which applies only if `end` stays `None`.
+    fn run(
+        &mut self,
+        source: Source,
+        batch: &FetchedBatch,
+        range: Range<usize>,
+        call: &mut TransactionCall<'_>,
+    ) -> HandlerResult {
+        let (until_ms, mut result) = (clock::coarse_ms() + MAX_OPEN_MS, Ok(()));
+        for index in range.take(self.lane.limit) {
+            let record = &batch.records()[index];
+            result = call(record, self);
+            let (None, Ok(transaction)) = (&self.end, self.lane.marks.transaction()) else {
+                return result;
+            };
+            transaction.complete(result.is_ok().then_some(record.id));
+            if result.is_err() {
+                break;
+            }
+            let is_due = transaction.completed_bytes() >= MAX_BYTES;
+            self.add_pending(source, batch, index);
+            if is_due || clock::coarse_ms() >= until_ms || !self.control.may_deliver() {
+                break;
+            }
+        }
+        let _ = self.commit(); // Sets `end`.
+        result
+    }
+
+    fn add_pending(&mut self, source: Source, batch: &FetchedBatch, index: usize) {
+        let record = &batch.records()[index];
+        if self.pending == 0 {
+            self.pending_ids.0 = record.id;
+        }
+        (self.pending, self.pending_ids.1) = (self.pending + 1, record.id);
+        match source {
+            Source::Replay(entry) => self.next.replay = entry,
+            Source::Stream(base) => {
+                let (id, nth) = (batch.last_before(index + 1)).unwrap_or((record.id, record.nth));
+                let ordinal = base.map(|n| n + u64::from(nth));
+                self.next = self.next.at(ReadPosition { id, ordinal });
+            }
+        }
+    }
+
+    /// Commits the pending messages. After an error, `end` is set.
+    fn commit(&mut self) -> Result<()> {
+        let lane = &mut *self.lane;
+        if self.pending == 0 && lane.marks.transaction().is_ok_and(|t| t.is_empty()) {
+            return Ok(());
+        }
+        let token = lane.lock_token.clone();
+        let is_unlocked = Condition::check(Command::new("GET").key(&lane.lock_key), move |reply| {
+            reply.text().is_none_or(|holder| holder == token.as_bytes())
+        });
+        let result = (lane.marks).commit(self.control, self.next, is_unlocked, self.pending_ids);
+        if matches!(result, Ok(true)) {
+            self.committed += std::mem::take(&mut self.pending);
+        }
+        self.end = Some(match result {
+            _ if !lane.marks.is_claimed() => End::Interrupted,
+            Ok(true) => return Ok(()),
+            Ok(false) => End::Conflict,
+            Err(e) if e.is_denied() => End::Failed(block(self.control, e)),
+            Err(_) if self.pending > 1 => End::Rejected,
+            Err(e) => End::Failed(e.into()),
+        });
+        Err(conflict(ENDED))
+    }
+
+    /// Runs a call of the handler. Ends the attempt after an error that says nothing about the message.
+    fn with_transaction<T>(
+        &mut self,
+        f: impl FnOnce(&mut BatchTransaction) -> Result<T>,
+    ) -> Result<T> {
+        if self.end.is_some() {
+            return Err(conflict(ENDED));
+        }
+        let result = self.lane.marks.transaction().and_then(f);
+        match &result {
+            Err(e) if requires_reconnect(e) && e.kind() != ErrorKind::TooLarge => {
+                self.lane.marks.interrupt(self.control, e);
+                self.end = Some(End::Interrupted);
+            }
+            Err(e) if (e.is_retryable() || e.is_denied()) && self.commit().is_ok() => {
+                self.end = Some(End::Failed(block(self.control, e.clone())));
+            }
+            _ => {}
+        }
+        result
+    }
+}
+
+impl TransactionBackend for Attempt<'_> {
+    fn read(&mut self, command: &Command) -> Result<Reply> {
+        if self.with_transaction(|t| Ok(t.has_buffered_write(command)))? {
+            self.commit()?;
+        }
+        self.with_transaction(|t| t.read(command))
+    }
+
+    fn command(&mut self, command: &Command) -> Result<()> {
+        self.with_transaction(|t| t.command(command))
+    }
+
+    fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
+        self.with_transaction(|t| t.send(topic, record))
+    }
+}
+
+/// Returns a failure that blocks the message.
+fn block(control: &Control, e: Error) -> Failure {
+    // Without an action, the message is retried at a short interval.
+    if e.is_retryable() && control.env().blocks_on_retryable_errors {
+        return e.into();
+    }
+    Failure::from(e).with_default_action(Action::Block)
+}
+
+#[cold]
+fn conflict(reason: &'static str) -> Error {
+    Error::new(ErrorKind::Conflict, "commit a transaction", reason)
+}

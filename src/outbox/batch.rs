@@ -1,0 +1,355 @@
+//! Collects the effects of several consumed messages, and commits them in one `MULTI`/`EXEC`.
+
+use std::sync::Arc;
+
+use super::{
+    command::{Command, Reply},
+    condition::Condition,
+    exec_reply::{exec_error, protocol_error},
+    transaction::{begin, discard},
+};
+use crate::{
+    config::AclRole,
+    context::Context,
+    error::{Error, ErrorKind, Result},
+    net::{Connection, Target, add_encoded_context},
+    producer::{DurableWait, EncodeBuffers, Encoder, PublishContext, Record, release_if_large},
+    resp::{self, Cursor, Head},
+    retention,
+    runtime::Deadline,
+    wire::{StreamId, hash_of, slot_of},
+};
+
+const OPERATION: &str = "commit a transaction";
+/// Stands for the keys of a command that names none.
+const ANY_KEY: u64 = 0;
+
+/// The client and the topic in whose cluster slot a consumer's transactions run.
+#[derive(Clone)]
+pub(crate) struct TransactionScope {
+    pub(crate) context: Arc<Context>,
+    pub(crate) topic: String,
+}
+
+impl TransactionScope {
+    /// Fails if `topic` cannot be used in these transactions.
+    pub(crate) fn open(&self, topic: &str) -> Result<Arc<PublishContext>> {
+        let role = AclRole::TransactionalHandler;
+        let opened = PublishContext::new(&self.context, "streams-txn", role, topic)?;
+        opened.check_transactions()?;
+        self.check_slot(&opened.target, opened.topic.stream(0).as_bytes())?;
+        Ok(Arc::new(opened))
+    }
+
+    fn check_slot(&self, target: &Target, key: &[u8]) -> Result<()> {
+        if !target.is_in_cluster() || slot_of(key) == slot_of(self.topic.as_bytes()) {
+            return Ok(());
+        }
+        let reason = format!(
+            "a transaction cannot span cluster slots; use topic {:?} and keys from state_key",
+            self.topic
+        );
+        Err(Error::new(ErrorKind::Argument, OPERATION, reason).with_key(key))
+    }
+}
+
+/// Buffered commands, and the reads that they depend on.
+#[derive(Default)]
+struct Effects {
+    reads: Vec<Condition>,
+    encoded: Vec<u8>,
+    /// One for each encoded command.
+    origins: Vec<Origin>,
+    /// The hashes of the written keys.
+    keys: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Origin {
+    /// The consumed message.
+    message: StreamId,
+    /// For an output: the index of its topic, and its partition.
+    output: Option<(usize, u32)>,
+}
+
+impl Effects {
+    fn clear_writes(&mut self) {
+        self.encoded.clear();
+        release_if_large(&mut self.encoded);
+        self.origins.clear();
+        self.keys.clear();
+    }
+}
+
+/// The result of [`BatchTransaction::commit`].
+pub(crate) enum BatchResult {
+    /// The transaction ran. Contains the replies to the commands after those of the messages.
+    Committed(Vec<Reply>),
+    /// The transaction ran, but a command of this message failed.
+    PartlyFailed(StreamId, Error),
+    /// A condition failed, so nothing ran.
+    Conflict,
+}
+
+/// The effects of the *current* message, and of the *completed* ones that precede it.
+///
+/// It never reconnects, because a new connection may reach a server that lacks earlier commits. Drop it after an error
+/// that [requires](crate::producer::requires_reconnect) that.
+pub(crate) struct BatchTransaction {
+    scope: TransactionScope,
+    home: Arc<PublishContext>,
+    connection: Connection,
+    topics: Vec<Arc<Encoder>>,
+    current: Effects,
+    completed: Effects,
+    encode_buffers: EncodeBuffers,
+}
+
+impl BatchTransaction {
+    /// Connects. `topics` are those of an earlier connection, whose outputs may not be durable yet.
+    pub(crate) fn connect(
+        scope: &TransactionScope,
+        home: &Arc<PublishContext>,
+        topics: Vec<Arc<Encoder>>,
+    ) -> Result<Self> {
+        let deadline = Deadline::after(home.timeout);
+        Ok(Self {
+            connection: home.dial(&home.target, &home.client_name, None, deadline)?,
+            scope: scope.clone(),
+            home: Arc::clone(home),
+            topics,
+            current: Effects::default(),
+            completed: Effects::default(),
+            encode_buffers: EncodeBuffers::default(),
+        })
+    }
+
+    pub(crate) fn into_topics(self) -> Vec<Arc<Encoder>> {
+        self.topics
+    }
+
+    /// Returns the connection and the deadline for one request.
+    pub(crate) fn connection(&mut self) -> (&mut Connection, Deadline) {
+        (&mut self.connection, Deadline::after(self.home.timeout))
+    }
+
+    /// Returns `true` if a completed message may have written a key of `command`.
+    pub(crate) fn has_buffered_write(&self, command: &Command) -> bool {
+        let mut keys = command.keys().map(hash_of).chain([ANY_KEY]);
+        keys.any(|key| self.completed.keys.contains(&key))
+    }
+
+    pub(crate) fn completed_bytes(&self) -> usize {
+        self.completed.encoded.len()
+    }
+
+    /// Runs a read and adds it as a condition, without a commit.
+    pub(crate) fn read(&mut self, command: &Command) -> Result<Reply> {
+        self.check_keys(command)?;
+        let reply = self.call(command)?;
+        (self.current.reads).push(Condition::unchanged(command.clone(), reply.clone()));
+        Ok(reply)
+    }
+
+    /// Runs a command outside the transaction.
+    pub(crate) fn call(&mut self, command: &Command) -> Result<Reply> {
+        let (c, deadline) = self.connection();
+        command.call(c, deadline)
+    }
+
+    pub(crate) fn command(&mut self, command: &Command) -> Result<()> {
+        self.check_keys(command)?;
+        let current = &mut self.current;
+        command.encode(&mut current.encoded);
+        current.origins.push(Origin::default());
+        current.keys.extend(command.keys().map(hash_of));
+        if command.keys().next().is_none() {
+            current.keys.push(ANY_KEY);
+        }
+        Ok(())
+    }
+
+    fn check_keys(&self, command: &Command) -> Result<()> {
+        (command.keys()).try_for_each(|key| self.scope.check_slot(&self.home.target, key))
+    }
+
+    pub(crate) fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
+        let known = (self.topics.iter()).position(|t| t.context().topic.name == topic);
+        let index = known.map_or_else(|| self.open_topic(topic), Ok)?;
+        self.topics[index].refresh();
+        let (encoder, current) = (&self.topics[index], &mut self.current);
+        let context = encoder.context();
+        let mut add = || {
+            let entry = context.entry(record, &mut self.encode_buffers)?;
+            let partition = encoder.route(record, || encoder.next_partition())?;
+            if !encoder.has_credit(partition) {
+                let deadline = Deadline::after(context.timeout);
+                retention::admit(&mut self.connection, &context.topic, partition, deadline)
+                    .map_err(|e| encoder.add_context(e, partition))?;
+            }
+            encoder.debit(partition, record.size());
+            encoder.append(&mut current.encoded, &entry, partition);
+            Ok(partition)
+        };
+        let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
+        current.keys.push(hash_of(encoder.stream(partition)));
+        current.origins.push(Origin {
+            output: Some((index, partition)),
+            ..Origin::default()
+        });
+        Ok(())
+    }
+
+    #[cold]
+    fn open_topic(&mut self, topic: &str) -> Result<usize> {
+        let context = self.scope.open(topic)?;
+        let (connection, deadline) = self.connection();
+        let settings = &context.topic.settings;
+        if settings.is_durable() {
+            let mut wait = DurableWait {
+                settings,
+                connection,
+            };
+            wait.check_supported(deadline)?;
+        }
+        let encoder = Encoder::load(&context, connection, deadline)?;
+        self.topics.push(encoder);
+        Ok(self.topics.len() - 1)
+    }
+
+    /// Completes the current message. A failed one (`None`) keeps only its reads, which decided the failure.
+    pub(crate) fn complete(&mut self, succeeded: Option<StreamId>) {
+        let (current, completed) = (&mut self.current, &mut self.completed);
+        completed.reads.append(&mut current.reads);
+        if let Some(message) = succeeded {
+            completed.encoded.extend_from_slice(&current.encoded);
+            completed.keys.extend_from_slice(&current.keys);
+            let origins = current.origins.iter().map(|o| Origin { message, ..*o });
+            completed.origins.extend(origins);
+        }
+        current.clear_writes();
+    }
+
+    /// Discards all effects.
+    pub(crate) fn clear(&mut self) {
+        for effects in [&mut self.current, &mut self.completed] {
+            effects.reads.clear();
+            effects.clear_writes();
+        }
+    }
+
+    /// Returns `true` if the completed messages have neither reads nor writes.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.completed.reads.is_empty() && self.completed.origins.is_empty()
+    }
+
+    /// Runs the commands of the completed messages between `before` and `after`, if their reads and `conditions` hold.
+    /// Removes those messages in any case. Blocks for two round trips.
+    pub(crate) fn commit(
+        &mut self,
+        conditions: impl IntoIterator<Item = Condition>,
+        before: &[Command],
+        after: &[Command],
+    ) -> Result<BatchResult> {
+        self.completed.reads.extend(conditions);
+        let result = self.execute(before, after);
+        self.completed.reads.clear();
+        self.completed.clear_writes();
+        result.map_err(|e| self.home.target.add_context(e))
+    }
+
+    fn execute(&mut self, before: &[Command], after: &[Command]) -> Result<BatchResult> {
+        let deadline = Deadline::after(self.home.timeout);
+        let (c, effects) = (&mut self.connection, &self.completed);
+        let begun = begin(c, &effects.reads, deadline)?;
+        if !matches!(begun.holds, Ok(true)) {
+            let discarded = discard(c, begun.in_multi, deadline);
+            let discarded = discarded.map_err(|e| e.with_kind(ErrorKind::Io));
+            return match begun.holds {
+                // A read has succeeded before, so its key has been replaced.
+                Err(e) if !e.is_wrong_type() => discarded.and(Err(e)),
+                _ => discarded.map(|()| BatchResult::Conflict),
+            };
+        }
+        let queued = before.len() + effects.origins.len() + after.len();
+        let encode = |out: &mut Vec<u8>| {
+            for command in before {
+                command.encode(out);
+            }
+            out.extend_from_slice(&effects.encoded);
+            for command in after {
+                command.encode(out);
+            }
+            resp::encode_command(out, &[b"EXEC"]);
+            queued + 1
+        };
+        // The error of a rejected command comes first, and is more specific than `EXECABORT`.
+        c.exchange(deadline, encode, |i, reply| match reply.check() {
+            Err(e) if i == queued => Err(exec_error(e)),
+            checked => checked,
+        })?;
+        let reply = self.connection.last_reply();
+        match reply.head() {
+            Head::Nil => Ok(BatchResult::Conflict),
+            Head::Array(len) if len == queued => self.parse_exec(reply.bytes(), before.len(), len),
+            _ => Err(mismatched_reply()),
+        }
+    }
+
+    /// Counts the stored outputs and finds the first failure. The messages' commands start at index `first`.
+    fn parse_exec(&self, bytes: &[u8], first: usize, len: usize) -> Result<BatchResult> {
+        let (effects, mut cursor) = (&self.completed, Cursor::new(bytes, 0));
+        let (mut failure, mut replies) = (None, Vec::new());
+        cursor.head().map_err(|_| mismatched_reply())?;
+        for i in 0..len {
+            let start = cursor.at();
+            cursor.skip().map_err(|_| mismatched_reply())?;
+            let Some(nth) = i.checked_sub(first) else {
+                continue;
+            };
+            let reply = &bytes[start..cursor.at()];
+            let Some(origin) = effects.origins.get(nth) else {
+                replies.push(Reply::parse(reply)?);
+                continue;
+            };
+            match (Cursor::new(reply, 0).head(), origin.output) {
+                (Ok(Head::Error(text)), _) if failure.is_none() => {
+                    let e = Error::server(OPERATION, text.of(reply));
+                    let e = add_encoded_context(e, &effects.encoded, nth);
+                    failure = Some(BatchResult::PartlyFailed(origin.message, e));
+                }
+                (Ok(Head::Text(text)), Some((topic, partition))) => {
+                    let id = StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
+                    self.topics[topic].count_stored(partition, id);
+                }
+                _ => {}
+            }
+        }
+        Ok(failure.unwrap_or(BatchResult::Committed(replies)))
+    }
+
+    /// Waits until the last commit is as durable as the scope's topic and every output topic require.
+    pub(crate) fn wait_until_durable(&mut self) -> Result<()> {
+        let deadline = Deadline::after(self.home.timeout);
+        let outputs = self.topics.iter().map(|encoder| encoder.context());
+        let others = outputs.filter(|c| c.topic.name != self.scope.topic);
+        for context in others.chain([&*self.home]) {
+            let (settings, connection) = (&context.topic.settings, &mut self.connection);
+            if settings.is_durable() {
+                let mut wait = DurableWait {
+                    settings,
+                    connection,
+                };
+                let result = wait.run(deadline);
+                context.counts.count_wait(result.is_ok());
+                result.map_err(|e| context.add_context(e))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cold]
+fn mismatched_reply() -> Error {
+    protocol_error("the EXEC reply does not match the transaction")
+}

@@ -1,0 +1,462 @@
+//! What a transaction contains, and when it commits.
+
+use std::thread;
+
+use streamlane::{
+    admin::reset::ResetTo,
+    config::{AclRole, Assignment, Commit, Delivery, OnError, StartFrom},
+    testing::{Disposition, TestConsumer, TestMessage},
+    trace::Traceparent,
+};
+
+use super::*;
+use crate::support::{cluster::single_node_cluster, replication::Replicated};
+
+#[test]
+fn batch_commits_once_and_stores_nothing_per_message() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let trace = Traceparent::new([1; 16], [2; 8], 1);
+    bank.order(&numbers(0..300));
+    bank.streams.trace_with(move || Some(trace)).unwrap();
+    let consumer = bank.start(|m, tx| {
+        tx.command(Command::new("SET").key("any-slot").arg(m.body()))?;
+        tx.send("audit", &Record::new("Seen", m.body()).partition(0))?;
+        book(m, tx)
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    bank.assert_booked(&numbers(0..300));
+    assert_eq!(stored_bodies(&server, "audit", 0), numbers(0..300));
+    assert!(
+        entries(&server, "audit", 0)[0]
+            .1
+            .contains(&trace.to_string())
+    );
+    assert_eq!(command_text(&server, &["GET", "any-slot"]), "299");
+    assert!(call_count(&server, "exec") < 60);
+    assert!(command_int(&server, &["DBSIZE"]) < 30);
+    let stats = bank.streams.publish_stats();
+    assert_eq!(stats.iter().flat_map(|s| &s.stored).sum::<u64>(), 900);
+}
+
+#[test]
+fn failed_call_contributes_nothing_and_its_replay_takes_effect_once() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&[
+        "a", "fail", "b", "panic", "c", "retry", "arity", "d", "large",
+    ]);
+    let builder = bank
+        .builder()
+        .on_error(OnError::DeadLetter)
+        .retries(1)
+        .retry_backoff(ms(1))
+        .retry_backoff_max(ms(1));
+    let builder = builder.transactional_handler("payments", move |m, tx| {
+        book(m, tx)?;
+        match m.body() {
+            b"fail" => Err("no".into()),
+            b"panic" => panic!("out of ink"),
+            b"retry" if m.attempt() == 1 => Err("not yet".into()),
+            b"arity" => Ok(tx.command(Command::new("SET").key("k"))?),
+            b"large" => Ok(tx.send("payments", &Record::new("T", vec![0; 64 << 20]))?),
+            _ => Ok(()),
+        }
+    });
+    let consumer = builder.start().unwrap();
+    wait_for_dead_letters(&bank.streams, "orders", 4);
+    let mut booked = vec!["a", "b", "c", "retry", "d"];
+    bank.assert_booked(&booked);
+
+    // The removal of the replays is lost, as in a crash after a commit.
+    consumer.stop();
+    let retries = "re:rt:{orders}:c";
+    bank.replay(4);
+    run_command(&server, &["COPY", retries, "replays"]);
+    booked.extend(["fail", "panic", "arity", "large"]);
+    for _ in 0..2 {
+        bank.catch_up();
+        bank.assert_booked(&booked);
+        assert_eq!(command_int(&server, &["XLEN", retries]), 0);
+        run_command(&server, &["COPY", "replays", retries, "REPLACE"]);
+    }
+}
+
+#[test]
+fn reads_see_earlier_messages_and_a_slow_partition_wins_a_hot_key() {
+    let server = server();
+    let orders = TopicSettings::default().partitions(3);
+    let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
+    let (is_done, calls) = (Switch::default(), Seen::default());
+    let (done, attempts) = (is_done.clone(), calls.clone());
+    publish_to(&bank.streams, "orders", 1, &["fast"; 20]);
+    publish_to(&bank.streams, "orders", 2, &["fast"; 20]);
+    let consumer = bank.start(move |m, tx| {
+        attempts.push(m.attempt());
+        let total = tx
+            .read(&Command::new("GET").key("total"))?
+            .int()
+            .unwrap_or(0);
+        tx.command(Command::new("SET").key("total").arg(total + 1))?;
+        if m.body() == b"slow" {
+            thread::sleep(ms(50));
+            return book(m, tx);
+        }
+        if !done.is_on() {
+            tx.send("orders", &Record::new("T", "fast").partition(m.partition()))?;
+        }
+        Ok(())
+    });
+    bank.order(&["slow"; 3]);
+    bank.assert_booked(&["slow"; 3]);
+    is_done.turn_on();
+    let total = || {
+        (0..3)
+            .map(|p| stream_len(&server, "orders", p))
+            .sum::<i64>()
+    };
+    wait_until("each message to be counted once", || {
+        command_text(&server, &["GET", "total"]) == total().to_string()
+    });
+    assert!(calls.len() as u64 > total().unsigned_abs() && calls.all().iter().all(|n| *n == 1));
+    assert!(consumer.partitions().iter().all(|p| p.failures == 0));
+}
+
+#[test]
+fn failure_that_depends_on_an_outdated_read_uses_no_attempt() {
+    let server = server();
+    let (bank, client) = (
+        Bank::open(&server.url()),
+        parking_lot::Mutex::new(server.client().unwrap()),
+    );
+    bank.order(&["a"]);
+    let consumer = bank.start(move |m, tx| {
+        if tx.read(&Command::new("GET").key("funds"))? == Reply::Nil {
+            client.lock().command(&["SET", "funds", "1"])?;
+            return Err("insufficient funds".into());
+        }
+        book(m, tx)
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    bank.assert_booked(&["a"]);
+}
+
+#[test]
+fn endless_conflicts_with_another_client_block_only_their_partition() {
+    let server = server();
+    let orders = TopicSettings::default().partitions(2);
+    let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
+    let (client, is_quiet) = (
+        parking_lot::Mutex::new(server.client().unwrap()),
+        Switch::default(),
+    );
+    let quiet = is_quiet.clone();
+    bank.order(&["hot"]);
+    let _consumer = bank.start(move |m, tx| {
+        if m.body() == b"hot" && !quiet.is_on() {
+            tx.read(&Command::new("GET").key("hot"))?;
+            client.lock().command(&["INCR", "hot"])?;
+        }
+        book(m, tx)
+    });
+    assert!(
+        bank.wait_for_state(LaneState::Blocked)
+            .contains("keeps changing")
+    );
+    publish_to(&bank.streams, "orders", 1, &["cold"]);
+    bank.assert_booked(&["cold"]);
+    is_quiet.turn_on();
+    bank.assert_booked(&["cold", "hot"]);
+}
+
+#[test]
+fn error_that_a_script_handles_does_not_stop_the_partition() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&["a"]);
+    let consumer = bank.start(|m, tx| {
+        tx.command(Command::new("EVAL").arg("redis.pcall('GET')").arg(0))?;
+        book(m, tx)
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    bank.order(&["b"]);
+    bank.catch_up();
+    bank.assert_booked(&["a", "b"]);
+}
+
+#[test]
+fn only_a_reset_or_deletion_repeats_effects() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let ids = bank.order(&["a", "b"]);
+    let consumer = bank.start(book);
+    bank.assert_booked(&["a", "b"]);
+    bank.reset(ResetTo::Id(ids[0]));
+    let mut booked = vec!["a", "b", "b"];
+    bank.assert_booked(&booked);
+    consumer.stop();
+
+    let mut assert_adds = |added: &[&'static str]| {
+        bank.catch_up();
+        booked.extend(added);
+        bank.assert_booked(&booked);
+    };
+    // A failover restores a reset marker that was applied.
+    bank.reset(ResetTo::Start);
+    let marker = command_text(&server, &["HGET", &positions_key("orders"), "__reset:0"]);
+    assert_adds(&["a", "b"]);
+    run_command(
+        &server,
+        &["HSET", &positions_key("orders"), "__reset:0", &marker],
+    );
+    assert_adds(&[]);
+
+    bank.order(&["skipped"]);
+    bank.reset(ResetTo::End);
+    assert_adds(&[]);
+
+    bank.order(&["plain"]);
+    let plain = bank.builder().handler(|_| Ok(())).start().unwrap();
+    plain.drain(WAIT_TIMEOUT).unwrap();
+    assert_adds(&[]);
+
+    run_command(
+        &server,
+        &["DEL", &positions_key("orders"), "re:p:{orders}:c:meta"],
+    );
+    assert_adds(&[]);
+
+    let all = ["a", "b", "skipped", "plain"];
+    let builder = bank.builder().start_from(StartFrom::Beginning);
+    let consumer = builder.transactional_handler("payments", book).start();
+    consumer.unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_adds(&all);
+
+    let admin = bank.streams.admin();
+    admin.delete_consumer("orders", "c").apply().unwrap();
+    assert!(!exists(&server, MARK));
+    assert_adds(&all);
+
+    run_command(&server, &["DEL", MARK]);
+    let _consumer = bank.start(book);
+    assert!(bank.wait_for_state(LaneState::Stopped).contains(MARK));
+    bank.assert_booked(&booked);
+}
+
+#[test]
+fn new_partitions_and_skipped_messages_move_the_mark() {
+    let server = server();
+    let bank = Bank::with(Settings::default().url(server.url()).topic_refresh(SHORT));
+    let admin = bank.streams.admin();
+    for topic in ["orders", "payments"] {
+        admin
+            .create(topic, TopicSettings::default().partitions(1))
+            .unwrap();
+    }
+    let builder = bank.builder().filter(["Order"]).on_error(OnError::Skip);
+    let builder = builder.transactional_handler("payments", |m, tx| match m.body() {
+        b"fail" => Err("no".into()),
+        _ => book(m, tx),
+    });
+    let _consumer = builder.start().unwrap();
+    admin.grow("orders", 2).unwrap();
+    for (message_type, body) in [("Order", "a"), ("Other", "b"), ("Order", "fail")] {
+        let key = stream_key("orders", 1);
+        let id = command_text(
+            &server,
+            &["XADD", &key, "*", "b", body, "t", message_type, "k", ""],
+        );
+        wait_until("the mark to move", || {
+            command_text(&server, &["HGET", "re:hw:{payments}:{orders}:c:1", "mark"])
+                .starts_with(&id)
+        });
+    }
+    bank.assert_booked(&["a"]);
+}
+
+#[test]
+fn full_output_topic_blocks_unless_it_is_the_source() {
+    let server = server();
+    let small = TopicSettings::default().partitions(1).max_backlog(100);
+    let settings = Bank::settings(&server.url()).with_topic("orders", small.clone());
+    let bank = Bank::with(settings.with_topic("payments", small));
+    bank.order(&["split"]);
+    let consumer = bank.start(|m, tx| {
+        if m.body() == b"split" {
+            for n in numbers(0..300) {
+                tx.send("orders", &Record::new("T", n))?;
+            }
+            return Ok(());
+        }
+        book(m, tx).map_err(|e| e.with_default_action(handler::Action::DeadLetter))
+    });
+    assert!(bank.wait_for_state(LaneState::Blocked).contains("payments"));
+    let (stored, position) = (
+        stream_len(&server, "payments", 0),
+        consumer.partitions()[0].handled,
+    );
+    assert!((100..250).contains(&stored) && position == stored.unsigned_abs() + 1);
+    let reader = bank.streams.consumer("payments").name("reader");
+    let _reader = reader
+        .commit_interval(SOON)
+        .handler(|_| Ok(()))
+        .start()
+        .unwrap();
+    bank.assert_booked(&numbers(0..300));
+}
+
+#[test]
+fn commit_waits_for_the_replicas_of_an_output_topic() {
+    let pair = Replicated::start();
+    let durable = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let settings = Bank::settings(&pair.primary.url()).with_topic("audit", durable);
+    let bank = Bank::with(settings.publish_timeout(ms(500)));
+    let consumer = bank.start(|m, tx| {
+        tx.send("audit", &Record::new("Seen", ""))?;
+        book(m, tx)
+    });
+    pair.stall();
+    bank.order(&["a"]);
+    assert!(bank.wait_for_state(LaneState::Refused).contains("replicas"));
+    bank.order(&["b"]);
+    thread::sleep(3 * SECOND);
+    bank.assert_booked(&["a"]);
+    // Retention follows the position.
+    consumer.stop();
+    assert_eq!(
+        stored_position(&pair.primary, "orders", "c", 0),
+        Some(StreamId::MIN)
+    );
+    pair.catch_up();
+    bank.catch_up();
+    bank.assert_booked(&["a", "b"]);
+}
+
+#[test]
+fn denied_command_blocks_and_the_documented_rules_suffice() {
+    let server = server();
+    Bank::open(&server.url()).order(&["a", "fail"]);
+    let mut rules = vec!["on".to_owned(), ">pw".into(), "~re:topics".into()];
+    for topic in ["orders", "payments"] {
+        rules.extend([format!("~re:*{{{topic}}}*"), format!("~re:s:{topic}:0")]);
+    }
+    let roles = [
+        AclRole::OrderedConsumer,
+        AclRole::FieldExpiry,
+        AclRole::Publisher,
+        AclRole::TransactionalHandler,
+    ];
+    rules.extend(
+        roles
+            .iter()
+            .flat_map(|r| r.commands())
+            .map(|c| format!("+{c}")),
+    );
+    for rule in &rules {
+        let _ = server.command(&["ACL", "SETUSER", "app", rule]); // Older servers lack field expiry.
+    }
+    let url = server.tcp_url().replace("://", "://app:pw@");
+    let bank = Bank::open(&url);
+    let _consumer = bank.start(|m, tx| match m.body() {
+        b"fail" => Err("no".into()),
+        _ => book(m, tx),
+    });
+    assert!(bank.wait_for_state(LaneState::Blocked).contains("hincrby"));
+    run_command(&server, &["ACL", "SETUSER", "app", "+hincrby"]);
+    let admin = Bank::open(&server.url());
+    wait_for_dead_letters(&admin.streams, "orders", 1);
+    admin.assert_booked(&["a"]);
+}
+
+#[test]
+fn unsupported_combinations_are_refused_with_the_reason() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let server = single_node_cluster();
+    let spread = TopicSettings::default().co_locate_partitions(false);
+    let bank = Bank::with(Bank::settings(&server.tcp_url()).with_topic("spread", spread));
+    bank.order(&["a"]);
+    let errors = Seen::default();
+    let seen = errors.clone();
+    let consumer = bank.start(move |m, tx| {
+        let record = Record::new("T", "");
+        let results = [
+            tx.send("orders", &record),
+            tx.command(Command::new("DEL").key("elsewhere")),
+            tx.read(&Command::new("GET").key("elsewhere")).map(drop),
+            tx.send("payments", &record.dedupe("id", HOUR)),
+            tx.command(Command::new("EXEC")),
+            tx.read(&Command::new("INCR").key(COUNTS)).map(drop),
+        ];
+        seen.push(results.map(|result| result.unwrap_err().kind()));
+        book(m, tx)
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(errors.all(), [[ErrorKind::Argument; 6]]);
+    bank.assert_booked(&["a"]);
+
+    let cases: [(Configure, &str, &str); 7] = [
+        (
+            |b| b.delivery(Delivery::WorkQueue),
+            "payments",
+            "ordered delivery",
+        ),
+        (
+            |b| b.delivery(Delivery::LeasedQueue),
+            "payments",
+            "ordered delivery",
+        ),
+        (|b| b.concurrency(2), "payments", "concurrency to be unset"),
+        (
+            |b| b.commit(Commit::Never),
+            "payments",
+            "committed positions",
+        ),
+        (
+            |b| b.assignment(Assignment::Static { index: 0, count: 1 }),
+            "payments",
+            "assignment by lease",
+        ),
+        (|b| b, "spread", "one hash slot"),
+        (|b| b, "audit", "keep that topic"),
+    ];
+    for (configure, topic, reason) in cases {
+        let builder = configure(bank.builder()).transactional_handler(topic, book);
+        let e = builder.start().unwrap_err();
+        assert!(
+            e.kind() == ErrorKind::Config && e.to_string().contains(reason),
+            "{e}"
+        );
+    }
+    let reader = bank.streams.reader("orders");
+    let started = reader.transactional_handler("payments", book).start();
+    assert!(started.unwrap_err().to_string().contains("live reader"));
+    let builder = bank.builder().transactional_handler("payments", book);
+    assert_eq!(
+        builder.start_polling().unwrap_err().kind(),
+        ErrorKind::Config
+    );
+}
+
+#[test]
+fn test_consumer_records_the_effects_of_successful_calls() {
+    let limit = |account: &[u8]| Command::new("GET").key(account);
+    let mut consumer = TestConsumer::new("orders", |builder| {
+        builder.transactional_handler("payments", move |m, tx| {
+            book(m, tx)?;
+            tx.read(&limit(m.body()))?.int().ok_or("no limit")?;
+            Ok(())
+        })
+    })
+    .unwrap();
+    consumer.set_reply(&limit(b"ann"), Reply::Int(5));
+    consumer.set_reply(&limit(b"bob"), Reply::Nil);
+    let reports = ["bob", "ann", "eve"].map(|b| consumer.deliver(&TestMessage::new("k", "T", b)));
+    assert_eq!(reports[1].disposition, Disposition::Processed);
+    assert!(
+        reports[0].errors[0].contains("no limit") && reports[2].errors[0].contains("set_reply")
+    );
+    assert_eq!(consumer.commands(), [format!("HINCRBY {COUNTS} ann 1")]);
+    let published = consumer.published("payments");
+    let bodies: Vec<_> = published.iter().map(|m| m.message().body()).collect();
+    assert_eq!(bodies, [b"ann"]);
+}

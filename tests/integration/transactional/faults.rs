@@ -1,0 +1,370 @@
+//! Each message takes effect once, whatever fails.
+
+use std::{env, sync::Arc, thread};
+
+use rustix::process::{Signal, getpid, kill_process};
+use streamlane::{
+    admin::reset::ResetTo,
+    testing::{Direction, Fault, PrivateServer, Relay},
+};
+
+use super::*;
+use crate::support::{harness::PrivateCluster, process::Process, replication::Replicated};
+
+const CHILD: &str = "STREAMLANE_TEST_TRANSACTIONS";
+/// More than the reply to a commit's first round trip or its request, and less than those of the second.
+const MID_COMMIT: Fault = Fault::CutAfter(400);
+
+/// Returns a function whose first call cuts the connection during the next commit.
+fn cut_once(relay: &Arc<Relay>, direction: Direction) -> impl Fn() + use<> {
+    let (relay, is_done) = (Arc::clone(relay), Switch::default());
+    move || {
+        if !is_done.is_on() {
+            is_done.turn_on();
+            relay.fault_existing(direction, MID_COMMIT);
+        }
+    }
+}
+
+/// Runs a consumer that sends itself a signal in the call for one body.
+fn run_child(spec: &str) {
+    let [url, signal, body] =
+        <[_; 3]>::try_from(spec.split(' ').map(String::from).collect::<Vec<_>>()).unwrap();
+    let bank = Bank::with(Bank::settings(&url).instance_name("child"));
+    let is_sent = Switch::default();
+    let builder = bank.builder().batch_size(10).max_deliveries(0);
+    let builder = builder.transactional_handler("payments", move |m, tx| {
+        book(m, tx)?;
+        if m.body() == body.as_bytes() && !is_sent.is_on() {
+            is_sent.turn_on();
+            kill_process(
+                getpid(),
+                if signal == "stop" {
+                    Signal::STOP
+                } else {
+                    Signal::KILL
+                },
+            )?;
+            thread::sleep(SHORT); // Another thread may receive the signal.
+        }
+        Ok(())
+    });
+    let _consumer = builder.start().unwrap();
+    let _ = std::io::stdin().read_line(&mut String::new());
+}
+
+fn spawn(server: &PrivateServer, signal: &str, body: &str) -> Process {
+    let spec = format!("{} {signal} {body}", server.url());
+    Process::start(thread::current().name().unwrap(), &[(CHILD, &spec)])
+}
+
+#[test]
+fn killed_and_paused_owners_repeat_nothing() {
+    if let Ok(spec) = env::var(CHILD) {
+        return run_child(&spec);
+    }
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&numbers(0..100));
+    for body in ["5", "25", "49"] {
+        let mut child = spawn(&server, "kill", body);
+        wait_until("the child to kill itself", || child.exit_status().is_some());
+    }
+    // It pauses with message 60 in its transaction. Its successor commits nothing before it resumes.
+    let paused = spawn(&server, "stop", "60");
+    bank.assert_booked(&numbers(0..60));
+    let gate = HandlerGate::default();
+    let held = gate.clone();
+    let _consumer = bank.start(move |m, tx| {
+        held.enter(m)?;
+        if m.body() == b"60" && m.replay_id().is_none() {
+            return Err("no".into());
+        }
+        book(m, tx)
+    });
+    gate.wait_for(0);
+    let commits = call_count(&server, "multi");
+    paused.thaw();
+    wait_until("the former owner to try", || {
+        call_count(&server, "multi") > commits
+    });
+    thread::sleep(SHORT);
+    paused.kill();
+    bank.assert_booked(&numbers(0..60));
+    gate.open();
+    bank.assert_booked(&[numbers(0..60), numbers(61..100)].concat());
+    bank.replay(1);
+    bank.assert_booked(&[numbers(0..60), numbers(61..100), numbers(60..61)].concat());
+}
+
+#[test]
+fn rebalances_repeat_nothing() {
+    let server = server();
+    let settings =
+        Bank::settings(&server.url()).with_topic("orders", TopicSettings::default().partitions(4));
+    let [a, b] = ["a", "b"].map(|pod| Bank::with(settings.clone().instance_name(pod)));
+    let (publisher, mut sent) = (a.streams.publisher("orders").unwrap(), 0);
+    let _first = a.start(book);
+    for _ in 0..2 {
+        let second = b.start(book);
+        wait_until("the second instance to work", || {
+            sent += 1;
+            publisher.publish("", "T", sent.to_string()).unwrap();
+            second.partitions().iter().any(|p| p.handled > 5)
+        });
+        second.stop();
+    }
+    wait_until("all effects", || a.effects().1.len() >= sent as usize);
+    let (counted, outputs) = a.effects();
+    assert_eq!(
+        [counted, outputs].map(sort_numeric),
+        [0; 2].map(|_| numbers(1..sent + 1))
+    );
+}
+
+#[test]
+fn lost_request_or_reply_of_a_commit_repeats_nothing() {
+    for direction in [Direction::Requests, Direction::Replies] {
+        let server = server();
+        let relay = Arc::new(Relay::to(&server).unwrap());
+        let (bank, direct) = (Bank::open(&relay.url()), Bank::open(&server.url()));
+        direct.order(&numbers(0..50));
+        let (cut, calls) = (cut_once(&relay, direction), Seen::default());
+        let seen = calls.clone();
+        let _consumer = bank.start(move |m, tx| {
+            book(m, tx)?;
+            seen.push(());
+            if m.body() == b"49" {
+                cut();
+            }
+            Ok(())
+        });
+        calls.wait_for(50);
+        direct.order(&["50"]);
+        direct.assert_booked(&numbers(0..51));
+        assert_eq!(calls.len() > 51, direction == Direction::Requests);
+    }
+}
+
+#[test]
+fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
+    for loses_reply in [false, true] {
+        let server = server();
+        let relay = Arc::new(Relay::to(&server).unwrap());
+        let direct = Bank::open(&server.url());
+        let ids = direct.order(&numbers(0..30));
+        set_wrong_type(&server, "string");
+        let expected = if loses_reply {
+            format!(" to {}", ids[29])
+        } else {
+            format!("LPUSH string of message {}: WRONGTYPE", ids[29])
+        };
+        let cut = Arc::new(cut_once(&relay, Direction::Replies));
+        for url in [relay.url(), server.url()] {
+            let (bank, cut) = (Bank::open(&url), Arc::clone(&cut));
+            let _consumer = bank.start(move |m, tx| {
+                book(m, tx)?;
+                if m.body() == b"29" {
+                    tx.command(Command::new("LPUSH").key("string").arg("x"))?;
+                    if loses_reply {
+                        cut();
+                    }
+                }
+                Ok(())
+            });
+            let reason = bank.wait_for_state(LaneState::Stopped);
+            assert!(reason.contains(&expected), "{reason}");
+            relay.heal();
+            direct.order(&["later"]);
+            direct.assert_booked(&numbers(0..30));
+        }
+        assert!(read_dead_letters(&direct.streams, "orders").is_empty());
+        let reset = direct
+            .streams
+            .admin()
+            .reset("orders", "c", ResetTo::Id(ids[29]));
+        reset.apply().unwrap();
+        direct.catch_up();
+        direct.assert_booked(&[numbers(0..30), vec!["later".into(); 2]].concat());
+    }
+}
+
+#[test]
+fn lost_connections_before_a_dead_letter_store_it_once() {
+    let server = server();
+    let relay = Arc::new(Relay::to(&server).unwrap());
+    let (bank, direct) = (Bank::open(&relay.url()), Bank::open(&server.url()));
+    direct.order(&["a", "fail", "b"]);
+    let (is_done, faulty) = (Switch::default(), Arc::clone(&relay));
+    let builder = bank
+        .builder()
+        .transactional_handler("payments", |m, tx| match m.body() {
+            b"fail" if m.replay_id().is_none() => Err("no".into()),
+            _ => book(m, tx),
+        });
+    // The hook runs between the commit of the earlier messages and the dead letter.
+    let builder = builder.classify(move |_| {
+        if !is_done.is_on() {
+            is_done.turn_on();
+            faulty.fault_existing(Direction::Replies, Fault::CutAfter(0));
+        }
+        None
+    });
+    let _consumer = builder.start().unwrap();
+    direct.assert_booked(&["a", "b"]);
+    direct.replay(1);
+    direct.assert_booked(&["a", "b", "fail"]);
+}
+
+#[test]
+fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
+    for is_stored in [false, true] {
+        let server = server();
+        let bank = Bank::open(&server.url());
+        let ids = bank.order(&["a", "fail"]);
+        let monitor = Monitor::of(&server);
+        if !is_stored {
+            set_wrong_type(&server, "re:d:{orders}:c");
+        }
+        let consumer = bank.start(|m, tx| match m.body() {
+            b"fail" => Err("no".into()),
+            _ => book(m, tx),
+        });
+        if is_stored {
+            consumer.drain(WAIT_TIMEOUT).unwrap();
+        } else {
+            bank.wait_for_state(LaneState::Refused);
+            consumer.stop();
+        }
+        // Restore the last mark before the dead letter.
+        let writes = monitor.commands(&server, &["HSET", MARK, "mark"]);
+        let before = writes.iter().rfind(|words| words[3] == ids[0].to_string());
+        run_command(
+            &server,
+            &["HSET", MARK, "mark", &before.unwrap()[3..].join(" ")],
+        );
+        if is_stored {
+            bank.replay(1);
+        }
+        bank.catch_up();
+        bank.assert_booked(&["a", "fail"]);
+    }
+}
+
+#[test]
+fn failover_repeats_exactly_the_commits_that_it_lost() {
+    for has_mark in [false, true] {
+        let pair = Replicated::start();
+        let address = Relay::to(&pair.primary).unwrap();
+        let (bank, gate) = (Bank::open(&address.url()), HandlerGate::default());
+        bank.order(&numbers(0..5));
+        let held = gate.clone();
+        let start = || bank.start(move |m, tx| held.enter(m).and_then(|()| book(m, tx)));
+        let stall = || {
+            pair.catch_up();
+            pair.stall();
+        };
+        let _consumer = if has_mark {
+            let consumer = start();
+            gate.wait_for(0);
+            stall();
+            consumer
+        } else {
+            stall();
+            start()
+        };
+        gate.open();
+        bank.assert_booked(&numbers(0..5));
+        pair.primary.kill();
+        pair.promote();
+        let survivor = Bank::open(&pair.replica.url());
+        survivor.assert_booked(&[""; 0]);
+        address.redirect_to(&pair.replica).unwrap();
+        address.reset();
+        survivor.assert_booked(&numbers(0..5));
+        survivor.order(&["5"]);
+        survivor.assert_booked(&numbers(0..6));
+    }
+}
+
+/// Returns a function that restores the keys of a slot, as a failover to an outdated replica does.
+fn snapshot<'a>(cluster: &'a PrivateCluster, keys: &'a [String]) -> impl Fn() + 'a {
+    const COPY: &str = "for _, key in ipairs(KEYS) do redis.call('COPY', key .. ARGV[1], key .. ARGV[2], 'REPLACE') end";
+    let copy = move |from, to| {
+        let count = keys.len().to_string();
+        let mut command = vec!["EVAL", COPY, &count];
+        command.extend(keys.iter().map(String::as_str).chain([from, to]));
+        cluster.command(&keys[0], &command).unwrap();
+    };
+    copy("", "-saved");
+    move || copy("-saved", "")
+}
+
+#[test]
+fn mark_takes_precedence_if_one_cluster_node_is_rolled_back() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let port = |key| cluster.owner(key).unwrap().port();
+    assert_ne!(port("orders"), port("payments"));
+    let bank = Bank::open(&cluster.url());
+    bank.order(&numbers(0..3));
+    bank.catch_up();
+    let effects = [MARK.into(), COUNTS.into(), stream_key("payments", 0)];
+    let progress = [positions_key("orders"), "re:p:{orders}:c:meta".into()];
+    let source = [stream_key("orders", 0)];
+    let [lose_effects, lose_progress] =
+        [&effects[..], &progress].map(|keys| snapshot(&cluster, keys));
+    bank.order(&numbers(3..6));
+    bank.catch_up();
+    for lose in [&lose_effects, &lose_progress] {
+        lose();
+        bank.catch_up();
+        bank.assert_booked(&numbers(0..6));
+    }
+    let consumer = bank.start(book);
+    bank.order(&["6"]);
+    bank.assert_booked(&numbers(0..7));
+    lose_effects(); // While the lane is idle.
+    bank.assert_booked(&numbers(0..7));
+    consumer.stop();
+
+    // The source loses a message whose effects remain.
+    let lose_message = snapshot(&cluster, &source);
+    bank.order(&["7"]);
+    bank.catch_up();
+    lose_message();
+    let consumer = bank.start(book);
+    bank.order(&["8"]);
+    bank.assert_booked(&numbers(0..9));
+
+    // The lost message came from a server whose clock was ahead.
+    let lose_message = snapshot(&cluster, &source);
+    let add = [
+        "XADD",
+        &source[0],
+        "9000000000000-0",
+        "b",
+        "9",
+        "t",
+        "T",
+        "k",
+        "",
+    ];
+    cluster.command(&source[0], &add).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    lose_message();
+    bank.order(&["10"]);
+    let consumer = bank.start(book);
+    assert!(bank.wait_for_state(LaneState::Stopped).contains("clock"));
+    consumer.stop();
+
+    bank.streams
+        .admin()
+        .delete("orders")
+        .force()
+        .apply()
+        .unwrap();
+    assert_eq!(
+        cluster.command(MARK, &["EXISTS", MARK]).unwrap().int(),
+        Some(0)
+    );
+}
