@@ -1,4 +1,4 @@
-//! Stages incidents, and checks that `status` alone names the cause of each.
+//! Stages incidents, and checks that `status` and the overview of the dashboard each name their causes.
 
 use std::{thread, time::Duration};
 
@@ -9,7 +9,7 @@ use streamlane::{
     testing::{PrivateServer, Relay, eventually},
 };
 
-use crate::support::*;
+use crate::{support::*, ui::Dashboard};
 
 const HOUR: Duration = Duration::from_hours(1);
 const MESSAGES: u32 = 200;
@@ -187,8 +187,9 @@ fn stage(server: &PrivateServer) -> Vec<Consumer> {
 }
 
 #[test]
-fn status_names_the_cause_of_each_incident() {
+fn status_and_the_dashboard_name_the_cause_of_each_incident() {
     let server = server();
+    let ui = Dashboard::start(&server);
     let _consumers = stage(&server);
     for incident in INCIDENTS {
         let status = || run(&server, &["status", incident.topic]);
@@ -203,6 +204,17 @@ fn status_names_the_cause_of_each_incident() {
             "{}: {}",
             incident.topic,
             status().out
+        );
+        let shows_cause = || {
+            thread::sleep(Duration::from_millis(100));
+            let problems = ui.problems(incident.topic);
+            incident.words.iter().all(|w| problems.contains(w))
+        };
+        assert!(
+            eventually(TIMEOUT, shows_cause),
+            "{}: {}",
+            incident.topic,
+            ui.problems(incident.topic)
         );
     }
     let all = run(&server, &["status"]).stdout(1);

@@ -21,6 +21,7 @@ mod status;
 mod tail;
 mod tls;
 mod topics;
+mod ui;
 mod untrusted;
 
 #[allow(dead_code, unreachable_pub)]

@@ -15,6 +15,7 @@ mod status;
 mod tail;
 mod topics;
 mod trim;
+mod ui;
 mod watch;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -49,6 +50,7 @@ enum Command {
     Doctor(doctor::Doctor),
     Status(status::Status),
     Watch(watch::Watch),
+    Ui(ui::Ui),
     #[command(subcommand)]
     Topics(topics::Topics),
     Publish(publish::Publish),
@@ -83,6 +85,7 @@ impl Cli {
             Command::Bench(bench) => bench.run(global, out),
             Command::Status(status) => status.run(global, out),
             Command::Watch(watch) => watch.run(global, out),
+            Command::Ui(ui) => ui.run(global, out),
             Command::Topics(topics) => topics.run(global, out),
             Command::Tail(tail) => tail.run(global, out),
             Command::Pending(pending) => pending.run(global, out),

@@ -17,7 +17,7 @@ use streamlane::{
     metrics::Backlog,
 };
 
-pub(crate) use self::problems::{Problem, Severity};
+pub(crate) use self::problems::{Problem, Severity, command_line};
 use crate::{
     exit::{CliError, Exit, Result},
     output::format::{format_count, with_commas},

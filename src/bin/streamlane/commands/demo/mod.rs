@@ -7,11 +7,12 @@ mod handler;
 mod publish;
 mod report;
 mod server;
+mod shop;
 mod text;
 mod verify;
 mod workload;
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use crossbeam_channel::{Receiver, unbounded};
 use streamlane::{
@@ -53,6 +54,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// a topic with a random name and deletes it afterwards. An interrupted run
 /// leaves keys containing `{demo-`.
 ///
+/// With --ui, it instead runs a small system with failing consumers on a temporary
+/// server, and serves the dashboard until it is interrupted.
+///
 /// Exits with status 1 if verification fails, and 2 if the demo cannot run.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -76,6 +80,11 @@ pub(crate) struct Demo {
     #[arg(long, requires = "url")]
     keep: bool,
 
+    /// Serve the dashboard for a sample system (default: 127.0.0.1:7380)
+    #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = super::ui::DEFAULT_ADDRESS,
+          conflicts_with_all = ["url", "messages", "blocking"])]
+    ui: Option<SocketAddr>,
+
     /// Inject a fault into the recorded events to test the verifier
     #[arg(long, hide = true, value_name = "FAULT")]
     break_it: Option<InjectedFault>,
@@ -83,6 +92,9 @@ pub(crate) struct Demo {
 
 impl Demo {
     pub(super) fn run(&self, out: &mut Output) -> Result {
+        if let Some(listen) = self.ui {
+            return shop::run(listen, out);
+        }
         let temporary;
         let url = if let Some(url) = &self.url {
             url.clone()

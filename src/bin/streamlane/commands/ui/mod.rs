@@ -1,0 +1,195 @@
+//! `streamlane ui`: serves a read-only web dashboard.
+//!
+//! `access` and `route` validate a request. `monitor` and `lists` read from Redis at rates that do
+//! not depend on the number of viewers. `pages` renders the data with `widgets` and `chart`.
+
+mod access;
+mod chart;
+mod lists;
+mod monitor;
+mod pages;
+mod route;
+mod widgets;
+
+use std::{
+    net::{SocketAddr, TcpListener},
+    sync::Arc,
+    thread,
+    time::Duration,
+};
+
+use oxhttp::{
+    Server,
+    model::{Body, Request, Response, StatusCode, header},
+};
+use parking_lot::RwLock;
+use serde_json::json;
+use signal_hook::{
+    consts::{SIGINT, SIGTERM},
+    iterator::Signals,
+};
+use streamlane::admin::Admin;
+
+use self::{
+    access::{Access, Rejection},
+    lists::Lists,
+    monitor::Snapshot,
+};
+use crate::{
+    args::GlobalArgs,
+    exit::{CliError, Exit, Result},
+    output::Output,
+};
+
+pub(super) const DEFAULT_ADDRESS: &str = "127.0.0.1:7380";
+const MAX_CONNECTIONS: usize = 256;
+/// Longer than browsers keep an unused connection, on which they would read the timeout response.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+const HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'",
+    ),
+    ("cache-control", "no-store"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "no-referrer"),
+    ("x-content-type-options", "nosniff"),
+];
+
+/// Serve a read-only web dashboard
+///
+///   streamlane ui
+///   STREAMLANE_UI_TOKEN=... streamlane ui --listen 0.0.0.0:7380
+///
+/// Shows problems, throughput, lag, partitions and messages. Runs until it is
+/// interrupted. To see it with sample data, run `streamlane demo --ui`.
+///
+/// A non-loopback address or --allow-host requires a secret of at least 16
+/// characters in STREAMLANE_UI_TOKEN. Enter it as the password in the browser,
+/// with any user name. The connection is not encrypted, so use a TLS proxy or an
+/// SSH tunnel on an untrusted network.
+///
+/// JSON output: one line with "url".
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+pub(crate) struct Ui {
+    /// Address and port of the dashboard; port 0 selects a free port
+    #[arg(long, value_name = "ADDRESS", default_value = DEFAULT_ADDRESS)]
+    listen: SocketAddr,
+
+    /// Accept this host name besides localhost and IP addresses; repeatable
+    #[arg(long, value_name = "NAME")]
+    allow_host: Vec<String>,
+}
+
+/// The content type and body of a response.
+type Content = (&'static str, String);
+
+struct Dashboard {
+    access: Access,
+    snapshot: Arc<RwLock<Snapshot>>,
+    lists: Lists,
+}
+
+impl Ui {
+    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
+        serve(&global.admin()?, self.listen, &self.allow_host, out)
+    }
+}
+
+/// Serves the dashboard until `SIGINT` or `SIGTERM`.
+pub(super) fn serve(
+    admin: &Admin,
+    listen: SocketAddr,
+    hosts: &[String],
+    out: &mut Output,
+) -> Result {
+    let (admin, snapshot) = (admin.for_monitoring(), Arc::<RwLock<Snapshot>>::default());
+    let dashboard = Dashboard {
+        access: Access::new(listen, hosts)?,
+        snapshot: Arc::clone(&snapshot),
+        lists: Lists::new(&admin),
+    };
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let failed = |e| CliError::failed(format!("cannot listen on {listen}: {e}"));
+    // The server does not report which port it was assigned.
+    let address =
+        (TcpListener::bind(listen).and_then(|probe| probe.local_addr())).map_err(failed)?;
+    Server::new(move |request| dashboard.respond(request))
+        .bind(address)
+        .with_global_timeout(IDLE_TIMEOUT)
+        .with_max_concurrent_connections(MAX_CONNECTIONS)
+        .spawn()
+        .map_err(failed)?;
+    let monitor = thread::Builder::new().name("monitor".into());
+    monitor.spawn(move || monitor::run(&admin, &snapshot))?;
+    let url = format!("http://{address}/");
+    out.show(
+        &json!({ "url": url }),
+        format_args!("dashboard at {url} (Ctrl-C to stop)"),
+    )?;
+    out.flush()?;
+    signals.forever().next();
+    Ok(Exit::Success)
+}
+
+impl Dashboard {
+    fn respond(&self, request: &Request<Body>) -> Response<Body> {
+        let result = self
+            .access
+            .check(request)
+            .and_then(|()| self.route(request));
+        let (status, (content_type, body)) =
+            result.unwrap_or_else(|(status, reason)| (status, ("text/plain", reason.into())));
+        let mut response = Response::builder()
+            .status(status)
+            .header(
+                header::CONTENT_TYPE,
+                format!("{content_type}; charset=utf-8"),
+            )
+            .header(header::ALLOW, "GET");
+        for (name, value) in HEADERS {
+            response = response.header(name, value);
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            response = response.header(header::WWW_AUTHENTICATE, "Basic realm=\"streamlane\"");
+        }
+        response.body(body.into()).expect("the headers are valid")
+    }
+
+    fn route(
+        &self,
+        request: &Request<Body>,
+    ) -> std::result::Result<(StatusCode, Content), Rejection> {
+        let (content_type, body) = match request.uri().path() {
+            "/" => return self.page(request.uri().query().unwrap_or_default()),
+            "/style.css" => ("text/css", include_str!("style.css")),
+            "/live.js" => ("text/javascript", include_str!("live.js")),
+            "/icon.svg" => ("image/svg+xml", include_str!("icon.svg")),
+            _ => return Err((StatusCode::NOT_FOUND, "Not found.")),
+        };
+        Ok((StatusCode::OK, (content_type, body.into())))
+    }
+
+    fn page(&self, query: &str) -> std::result::Result<(StatusCode, Content), Rejection> {
+        let (scope, list) =
+            route::parse(query).ok_or((StatusCode::BAD_REQUEST, "Invalid parameters."))?;
+        let (exists, is_online) = {
+            let snapshot = self.snapshot.read();
+            (
+                snapshot.history.contains_key(&scope),
+                snapshot.is_connected(),
+            )
+        };
+        let busy = (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Too many requests. Try again.",
+        );
+        let rows = list.filter(|_| exists && is_online);
+        let rows = (rows.map(|list| self.lists.get(&scope, list).ok_or(busy))).transpose()?;
+        let (status, page) = pages::render(&self.snapshot.read(), &scope, list, rows.as_deref());
+        Ok((status, ("text/html", page.into_string())))
+    }
+}

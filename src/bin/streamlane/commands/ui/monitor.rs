@@ -1,0 +1,160 @@
+//! Reads the status at a fixed rate, and keeps the samples for the charts. All viewers share them.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::RwLock;
+use streamlane::admin::{Admin, consumers::ConsumerProgress};
+
+use super::route::Scope;
+use crate::{
+    clock,
+    overview::{Overview, TopicStatus, rates::RateTracker},
+};
+
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+/// A read that spanned an outage must not delay the next read for as long again.
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_SAMPLES: usize = 150;
+/// How late a refresh can be before the data is marked as outdated.
+const MAX_DELAY: Duration = Duration::from_secs(5);
+
+/// The figures of one scope at one time. `None` is unknown.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Sample {
+    pub(super) at_ns: u64,
+    pub(super) published: Option<f64>,
+    pub(super) processed: Option<f64>,
+    pub(super) lag: Option<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Snapshot {
+    pub(super) endpoint: String,
+    /// The latest status that could be read, and its time.
+    pub(super) latest: Option<(Overview, SystemTime)>,
+    pub(super) rates: RateTracker,
+    /// Oldest first. Has an entry for each topic and consumer in `latest`.
+    pub(super) history: HashMap<Scope, VecDeque<Sample>>,
+    error: Option<String>,
+    expected_ns: Option<u64>,
+}
+
+/// Refreshes `snapshot` until the process exits.
+pub(super) fn run(admin: &Admin, snapshot: &RwLock<Snapshot>) -> ! {
+    loop {
+        // The address can change during an outage.
+        let is_connected = snapshot.read().is_connected();
+        if !is_connected && let Ok(session) = admin.session() {
+            snapshot.write().endpoint = session.endpoint().into();
+        }
+        let started_ns = clock::now_ns();
+        let result = Overview::gather(admin, None, None);
+        let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
+        // A large system is read less often.
+        let interval = elapsed.clamp(INTERVAL, MAX_INTERVAL);
+        match result {
+            Ok(overview) => {
+                snapshot
+                    .write()
+                    .record(overview, interval + elapsed + MAX_DELAY);
+                clock::sleep(interval);
+            }
+            Err(e) => {
+                snapshot.write().record_error(e.to_string());
+                clock::sleep(INTERVAL);
+            }
+        }
+    }
+}
+
+impl Snapshot {
+    /// Returns the reason that the data is missing or outdated.
+    pub(super) fn outage(&self) -> Option<&str> {
+        let is_late = self.expected_ns.is_some_and(|at| clock::now_ns() > at);
+        (self.error.as_deref()).or(is_late.then_some("the server is not replying"))
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.latest.is_some() && self.outage().is_none()
+    }
+
+    pub(super) fn sample(&self, scope: &Scope) -> Sample {
+        let samples = self.history.get(scope).into_iter().flatten();
+        (samples.copied().rfind(|sample| sample.at_ns != 0)).unwrap_or_default()
+    }
+
+    fn record_error(&mut self, error: String) {
+        // An empty sample interrupts the lines.
+        if self.error.replace(error).is_none() {
+            (self.history.values_mut()).for_each(|samples| samples.push_back(Sample::default()));
+        }
+    }
+
+    fn record(&mut self, overview: Overview, valid_for: Duration) {
+        let at_ns = clock::now_ns();
+        self.rates.record(&overview);
+        let mut samples = Vec::new();
+        let mut topics = Vec::new();
+        for topic in &overview.topics {
+            let published = self.publish_rate(topic);
+            let sample = |consumer| Sample {
+                at_ns,
+                published,
+                processed: self.rates.total(consumer).processed,
+                lag: known_lag(consumer),
+            };
+            let consumers: Vec<_> = topic.consumers.iter().map(sample).collect();
+            let total = Sample {
+                published,
+                ..sum(at_ns, &consumers)
+            };
+            let scopes = (topic.consumers.iter()).map(|c| Scope::consumer(&c.topic, &c.consumer));
+            samples.extend(scopes.zip(consumers));
+            samples.push((Scope::Topic(topic.name.clone()), total));
+            topics.push(total);
+        }
+        samples.push((Scope::All, sum(at_ns, &topics)));
+        let mut previous = std::mem::take(&mut self.history);
+        for (scope, sample) in samples {
+            let mut history = previous.remove(&scope).unwrap_or_default();
+            history.drain(..history.len().saturating_sub(MAX_SAMPLES - 1));
+            history.push_back(sample);
+            self.history.insert(scope, history);
+        }
+        self.expected_ns = Some(at_ns + valid_for.as_nanos() as u64);
+        (self.latest, self.error) = (Some((overview, clock::now())), None);
+    }
+
+    /// Does not use the rate tracker, which covers only topics with consumers.
+    #[expect(clippy::cast_precision_loss, reason = "the value is only displayed")]
+    fn publish_rate(&self, topic: &TopicStatus) -> Option<f64> {
+        let added = |topic: &TopicStatus| -> Option<f64> {
+            let partitions = &topic.description.as_ref()?.partitions;
+            Some(partitions.iter().map(|p| p.added as f64).sum())
+        };
+        let (overview, at) = self.latest.as_ref()?;
+        let before = overview.topics.iter().find(|t| t.name == topic.name)?;
+        let seconds = clock::now().duration_since(*at).ok()?.as_secs_f64();
+        Some((added(topic)? - added(before)?).max(0.0) / seconds)
+    }
+}
+
+/// Returns a lower bound if the lag of some partitions is unknown.
+fn known_lag(consumer: &ConsumerProgress) -> Option<u64> {
+    let known = (consumer.partitions.iter()).filter_map(|p| p.lag.or(p.lag_above));
+    known.reduce(u64::saturating_add)
+}
+
+fn sum(at_ns: u64, parts: &[Sample]) -> Sample {
+    let add =
+        |value: fn(&Sample) -> Option<f64>| parts.iter().filter_map(value).reduce(|a, b| a + b);
+    Sample {
+        at_ns,
+        published: add(|part| part.published),
+        processed: add(|part| part.processed),
+        lag: (parts.iter().filter_map(|part| part.lag)).reduce(u64::saturating_add),
+    }
+}

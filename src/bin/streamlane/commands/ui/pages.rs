@@ -1,0 +1,399 @@
+//! Renders the overview, topic and consumer pages.
+
+use std::{mem::discriminant, time::SystemTime};
+
+use maud::{DOCTYPE, Markup, html};
+use oxhttp::model::StatusCode;
+use streamlane::admin::consumers::{ConsumerProgress, LaneReport, PartitionProgress};
+
+use super::{
+    lists::Rows,
+    monitor::Snapshot,
+    route::{List, Scope},
+    widgets::{self, Table, charts, empty, figures, link, state_badge},
+};
+use crate::{
+    output::format::{escape, format_count, format_duration, format_id, format_time, with_commas},
+    overview::{self, Overview, Problem, TopicStatus, rates::format_rate},
+};
+
+/// The number of partition links on each side of the current partition.
+const PARTITION_LINKS: u32 = 8;
+
+pub(super) fn render(
+    snapshot: &Snapshot,
+    scope: &Scope,
+    list: Option<List>,
+    rows: Option<&Rows>,
+) -> (StatusCode, Markup) {
+    let (status, content) = match (&snapshot.latest, snapshot.outage()) {
+        (None, None) => {
+            let text = "Reading the topics and consumers from Redis.";
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                empty("Connecting…", text, None),
+            )
+        }
+        (None, Some(_)) => {
+            let text = "Check --url and the server. This page updates when Redis replies.";
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                empty("No data yet", text, Some("streamlane doctor")),
+            )
+        }
+        (Some((overview, _)), _) => match content(snapshot, overview, scope, list, rows) {
+            Some(content) => (StatusCode::OK, content),
+            None => {
+                let text = "This topic or consumer does not exist, or cannot be read.";
+                (
+                    StatusCode::NOT_FOUND,
+                    empty("Not found", text, Some("streamlane status")),
+                )
+            }
+        },
+    };
+    // A list does not move while it is being read.
+    (status, layout(snapshot, scope, rows.is_none(), &content))
+}
+
+fn layout(snapshot: &Snapshot, scope: &Scope, is_live: bool, content: &Markup) -> Markup {
+    let title = match scope {
+        Scope::All => "Overview",
+        Scope::Topic(name) | Scope::Consumer(_, name) => name,
+    };
+    let outage = snapshot.outage();
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (escape(title)) " · streamlane" }
+                link rel="icon" href="icon.svg";
+                link rel="stylesheet" href="style.css";
+                script defer src="live.js" {}
+            }
+            body.live[is_live] { div #page {
+                header { div {
+                    a.brand href="." { img src="icon.svg" alt="" width="24" height="24"; "streamlane" }
+                    code { (escape(&snapshot.endpoint)) }
+                    span.badge.critical.if-offline { "disconnected" }
+                    @match (outage, is_live) {
+                        (Some(_), _) => span.badge.critical.if-online { "disconnected" },
+                        (None, _) if !snapshot.is_connected() => span.badge.if-online { "connecting" },
+                        (None, true) => span.badge.ok.if-online { "live" },
+                        (None, false) => a.badge href="" { "refresh" },
+                    }
+                } }
+                main.outdated[outage.is_some()] {
+                    p.banner.critical.notice.if-offline {
+                        strong { "The dashboard server is unreachable. " }
+                        "Check that streamlane is still running. Retrying."
+                    }
+                    @if let Some(error) = outage {
+                        p.banner.critical.notice.if-online {
+                            strong { "Cannot read from Redis: " } (escape(error)) ". Retrying."
+                            @if let Some((_, at)) = &snapshot.latest { " The data below is from " (format_time(*at)) "." }
+                        }
+                    }
+                    (content)
+                }
+            } }
+        }
+    }
+}
+
+/// Returns `None` if the topic or consumer is unknown.
+fn content(
+    snapshot: &Snapshot,
+    overview: &Overview,
+    scope: &Scope,
+    list: Option<List>,
+    rows: Option<&Rows>,
+) -> Option<Markup> {
+    let (name, consumer) = match scope {
+        Scope::All => return Some(overview_page(snapshot, overview)),
+        Scope::Topic(topic) => (topic, None),
+        Scope::Consumer(topic, consumer) => (topic, Some(consumer)),
+    };
+    let topic = overview.topics.iter().find(|topic| topic.name == *name)?;
+    let progress = match consumer {
+        Some(name) => Some(topic.consumers.iter().find(|c| c.consumer == *name)?),
+        None => None,
+    };
+    let description = topic.description.as_ref();
+    let tabs = match progress {
+        Some(c) => [
+            (
+                "Dead letters",
+                List::DeadLetters(None),
+                Some(c.dead_letters),
+            ),
+            ("Retries", List::Retries(None), Some(c.scheduled_retries)),
+        ],
+        None => [
+            (
+                "Messages",
+                List::Messages(0, None),
+                description.map(|d| d.entries()),
+            ),
+            (
+                "Delayed",
+                List::Delayed(None),
+                description.map(|d| d.delayed),
+            ),
+        ],
+    };
+    let is_relevant = |p: &&Problem| {
+        p.topic == *name && (consumer.zip(p.consumer.as_ref())).is_none_or(|(a, b)| a == b)
+    };
+    let problems: Vec<_> = overview.problems.iter().filter(is_relevant).collect();
+    let current = list.as_ref().map(discriminant);
+    Some(html! {
+        div {
+            small {
+                (link(&Scope::All, "Overview")) " / "
+                @if consumer.is_some() { (link(&Scope::Topic(name.clone()), name)) " / Consumer" } @else { "Topic" }
+            }
+            h1 { (escape(consumer.unwrap_or(name))) }
+        }
+        nav.tabs {
+            a href=(scope.url(None)) aria-current=[list.is_none().then_some("page")] { "Summary" }
+            @for (title, tab, count) in tabs {
+                a href=(scope.url(Some(tab))) aria-current=[(current == Some(discriminant(&tab))).then_some("page")] {
+                    (title) " " small { (format_count(count)) }
+                }
+            }
+        }
+        @if let Some(list) = list {
+            @if let Some(rows) = rows { (list_page(topic, scope, list, rows)) }
+        } @else {
+            (widgets::problems(&problems))
+            @if let Some(progress) = progress { (consumer_page(snapshot, scope, progress)) }
+            @else { (topic_page(snapshot, scope, topic)) }
+        }
+    })
+}
+
+fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
+    if overview.topics.is_empty() {
+        let text = "Topics appear here when a service publishes or consumes. To find the topics \
+                    of other clients, run:";
+        return empty("No topics yet", text, Some("streamlane topics adopt"));
+    }
+    let scope = |topic: &TopicStatus| Scope::Topic(topic.name.clone());
+    let count = |topic: &TopicStatus, count: fn(&_) -> u64| {
+        format_count(topic.description.as_ref().map(count))
+    };
+    let topics = Table::new(&overview.topics)
+        .column(("Topic", ""), |t| link(&scope(t), &t.name))
+        .column(("Partitions", "number wide"), |t| {
+            count(t, |d| d.partitions.len() as u64)
+        })
+        .column(("Consumers", "number wide"), |t| t.consumers.len())
+        .column(("Published/s", "number"), |t| {
+            format_rate(snapshot.sample(&scope(t)).published)
+        })
+        .column(("Delayed", "number wide"), |t| count(t, |d| d.delayed))
+        .column(("Backlog", "number wide"), |t| backlog(t, None))
+        .column(("Messages", "number"), |t| count(t, |d| d.entries()));
+    let dead_letters = overview.consumers().map(|c| c.dead_letters).sum();
+    html! {
+        h1 { "Overview" }
+        (widgets::problems(&overview.problems.iter().collect::<Vec<_>>()))
+        (activity(snapshot, &Scope::All, ("Dead letters", with_commas(dead_letters))))
+        (consumers(snapshot, overview.consumers().collect()))
+        (topics.titled("Topics"))
+    }
+}
+
+fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Markup {
+    let partitions = topic
+        .description
+        .as_ref()
+        .map_or(&[][..], |d| &d.partitions);
+    let messages = |partition| scope.url(Some(List::Messages(partition, None)));
+    let table = Table::new(partitions)
+        .column(
+            ("Partition", ""),
+            |p| html! { a href=(messages(p.partition)) { (p.partition) } },
+        )
+        .column(("Oldest ID", "wide"), |p| format_id(p.first))
+        .column(("Newest ID", "wide"), |p| format_id(p.last))
+        .column(("Memory", "number wide"), |p| {
+            p.memory
+                .map(|n| indicatif::HumanBytes(n).to_string())
+                .unwrap_or_default()
+        })
+        .column(("Backlog", "number"), |p| backlog(topic, Some(p.partition)))
+        .column(("Messages", "number"), |p| with_commas(p.length));
+    html! {
+        (activity(snapshot, scope, ("Backlog limit used", backlog(topic, None))))
+        (consumers(snapshot, topic.consumers.iter().collect()))
+        (table.titled("Partitions"))
+    }
+}
+
+fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress) -> Markup {
+    let owner = |p: &PartitionProgress| {
+        p.owner
+            .as_ref()
+            .map_or("-".into(), |o| escape(o.to_string()))
+    };
+    let age = |p: &PartitionProgress| duration(overview::oldest_age(p, consumer.at));
+    let partitions = Table::new(&consumer.partitions)
+        .column(("Partition", ""), |p| p.partition)
+        .column(
+            ("State", ""),
+            |p| html! { (state_badge(p.state)) small.narrow { (owner(p)) } },
+        )
+        .column(("Owner", "wide"), owner)
+        .column(("Position", "wide"), |p| format_id(p.position))
+        .column(("Pending", "number wide"), |p| {
+            p.pending.map_or("-".into(), with_commas)
+        })
+        .column(("Oldest unread", "number wide"), age)
+        .column(("Lag", "number"), overview::lag);
+    let lanes = consumer
+        .partitions
+        .iter()
+        .flat_map(|p| (p.lanes.iter()).map(|lane| (format!("Partition {}", p.partition), lane)));
+    let retry_lanes = consumer
+        .retry_lanes
+        .iter()
+        .map(|lane| ("Retries".into(), lane));
+    let lanes: Vec<_> = lanes.chain(retry_lanes).collect();
+    let catch_up = duration(snapshot.rates.total(consumer).catch_up);
+    html! {
+        (activity(snapshot, scope, ("Time to catch up", catch_up)))
+        (partitions.titled("Partitions"))
+        @if !lanes.is_empty() {
+            section.card {
+                h2 { "Reported by instances" }
+                @for (name, lane) in lanes { (lane_report(&name, lane, consumer.at)) }
+            }
+        }
+    }
+}
+
+fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
+    let age = |at| format_duration(now.duration_since(at).unwrap_or_default());
+    let counts = [
+        (lane.skipped, "skipped"),
+        (lane.dead_lettered, "dead-lettered"),
+        (lane.lost, "lost"),
+    ];
+    html! {
+        article.row {
+            div {
+                strong { (name) }
+                code { (escape(lane.member.to_string())) }
+                @if lane.is_stale { span.badge.critical { "stale" } }
+                @if let Some(state) = lane.state { (state_badge(state)) small { "for " (age(lane.since)) } }
+                @if let Some(time) = lane.time_per_message { small { (format_duration(time)) " per message" } }
+                @for (n, name) in counts { @if n > 0 { small { (with_commas(n)) " " (name) } } }
+            }
+            @if !lane.reason.is_empty() { p { (escape(&lane.reason)) } }
+            @if let Some((at, error)) = &lane.last_error {
+                p { small { "Last error, " (age(*at)) " ago: " } (escape(error)) }
+            }
+        }
+    }
+}
+
+fn list_page(topic: &TopicStatus, scope: &Scope, list: List, rows: &Rows) -> Markup {
+    let (first, title, if_empty) = match list {
+        List::Messages(p, _) => (
+            List::Messages(p, None),
+            "Newest first",
+            "No messages in this partition",
+        ),
+        List::Delayed(_) => (List::Delayed(None), "By due time", "No delayed messages"),
+        List::DeadLetters(_) => (List::DeadLetters(None), "Oldest first", "No dead letters"),
+        List::Retries(_) => (List::Retries(None), "By due time", "No scheduled retries"),
+    };
+    let count = topic
+        .description
+        .as_ref()
+        .map_or(0, |d| d.partitions.len() as u32);
+    html! {
+        @if let List::Messages(current, _) = list {
+            nav {
+                small { "Partition" }
+                @for p in current.saturating_sub(PARTITION_LINKS)..count.min(current.saturating_add(PARTITION_LINKS)) {
+                    a href=(scope.url(Some(List::Messages(p, None)))) aria-current=[(p == current).then_some("page")] { (p) }
+                }
+            }
+        }
+        @match rows {
+            Err(error) => (empty("Cannot read this list", error, None)),
+            Ok(page) if page.items.is_empty() && page.next.is_none() => {
+                (empty(if_empty, "Refresh the page to check again.", None))
+            },
+            Ok(page) => section.card {
+                h2 { (title) }
+                @for row in &page.items { (widgets::message(row)) }
+                @if list != first || page.next.is_some() {
+                    nav {
+                        @if list != first { a href=(scope.url(Some(first))) { "← First page" } }
+                        @if page.next.is_some() { a rel="next" href=(scope.url(page.next)) { "Next page →" } }
+                    }
+                }
+            },
+        }
+    }
+}
+
+/// Renders the current figures, one more figure, and the charts.
+fn activity(snapshot: &Snapshot, scope: &Scope, extra: (&str, String)) -> Markup {
+    let sample = snapshot.sample(scope);
+    html! {
+        (figures(&[
+            ("Published/s", format_rate(sample.published)),
+            ("Processed/s", format_rate(sample.processed)),
+            ("Lag", format_count(sample.lag)),
+            extra,
+        ]))
+        (charts(snapshot, scope))
+    }
+}
+
+fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
+    // Healthy consumers keep their order, so that their rows do not move.
+    all.sort_by_key(|c| !overview::worst_state(c).needs_attention());
+    let scope = |c: &ConsumerProgress| Scope::consumer(&c.topic, &c.consumer);
+    let age = |c: &ConsumerProgress| {
+        c.partitions
+            .iter()
+            .filter_map(|p| overview::oldest_age(p, c.at))
+            .max()
+    };
+
+    Table::new(&all)
+        .column(
+            ("Consumer", ""),
+            |c| html! { (link(&scope(c), &c.consumer)) small { (escape(&c.topic)) } },
+        )
+        .column(("State", ""), |c| state_badge(overview::worst_state(c)))
+        .column(("Instances", "number wide"), |c| c.members.len())
+        .column(("Processed/s", "number wide"), |c| {
+            format_rate(snapshot.sample(&scope(c)).processed)
+        })
+        .column(("Retries", "number wide"), |c| with_commas(c.retries))
+        .column(("Dead letters", "number wide"), |c| {
+            with_commas(c.dead_letters)
+        })
+        .column(("Oldest unread", "number wide"), |c| duration(age(c)))
+        .column(("Lag", "number"), |c| overview::total_lag(c))
+        .titled("Consumers")
+}
+
+/// Formats the used share of the backlog limit, for one partition or the fullest one.
+fn backlog(topic: &TopicStatus, partition: Option<u32>) -> String {
+    let selected = (topic.backlogs.iter()).filter(|b| partition.is_none_or(|p| p == b.partition));
+    (selected.map(|b| b.percent).max()).map_or("-".into(), |percent| format!("{percent}%"))
+}
+
+fn duration(time: Option<std::time::Duration>) -> String {
+    time.filter(|time| !time.is_zero())
+        .map_or("-".into(), format_duration)
+}

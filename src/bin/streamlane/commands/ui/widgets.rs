@@ -1,0 +1,170 @@
+//! The parts that pages share. `html!` escapes markup in every value, and `escape` makes control
+//! characters visible.
+
+use maud::{Markup, Render, html};
+use streamlane::admin::consumers::ProgressState;
+
+use super::{
+    chart::chart,
+    lists::Row,
+    monitor::{Sample, Snapshot},
+    route::Scope,
+};
+use crate::{
+    clock,
+    output::format::{escape, format_time},
+    overview::{Problem, Severity},
+};
+
+/// More problems are shown on request.
+const MAX_OPEN_PROBLEMS: usize = 8;
+
+/// A table that is built column by column. A column with the class `wide` is hidden on phones.
+pub(super) struct Table<'a, T> {
+    rows: &'a [T],
+    columns: Vec<(&'static str, &'static str, Vec<Markup>)>,
+}
+
+impl<'a, T> Table<'a, T> {
+    pub(super) fn new(rows: &'a [T]) -> Self {
+        Self {
+            rows,
+            columns: Vec::new(),
+        }
+    }
+
+    pub(super) fn column<R: Render>(
+        mut self,
+        (title, class): (&'static str, &'static str),
+        cell: impl Fn(&T) -> R,
+    ) -> Self {
+        let cells = self.rows.iter().map(|row| cell(row).render());
+        self.columns.push((title, class, cells.collect()));
+        self
+    }
+
+    pub(super) fn titled(&self, title: &str) -> Markup {
+        html! {
+            section.card {
+                h2 { (title) " " small { (self.rows.len()) } }
+                @if !self.rows.is_empty() {
+                    table {
+                        tr { @for (title, class, _) in &self.columns { th class=(class) { (title) } } }
+                        @for row in 0..self.rows.len() {
+                            tr { @for (_, class, cells) in &self.columns { td class=(class) { (cells[row]) } } }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn link(scope: &Scope, text: &str) -> Markup {
+    html! { a href=(scope.url(None)) { (escape(text)) } }
+}
+
+pub(super) fn state_badge(state: ProgressState) -> Markup {
+    let tone = match state {
+        ProgressState::CaughtUp => "ok",
+        ProgressState::Paused | ProgressState::Failing | ProgressState::Slow => "warning",
+        _ if state.needs_attention() => "critical",
+        _ => "",
+    };
+    html! { span class={ "badge " (tone) } { (state.as_str()) } }
+}
+
+/// Wraps between words, where browsers would also wrap after the hyphens of an option.
+fn command(line: &str) -> Markup {
+    html! {
+        code.command { @for (n, word) in escape(line).split(' ').enumerate() { @if n > 0 { " " } span { (word) } } }
+    }
+}
+
+pub(super) fn empty(title: &str, text: &str, command: Option<&str>) -> Markup {
+    html! {
+        section.card.empty {
+            h2 { (title) }
+            p { (escape(text)) }
+            @if let Some(line) = command { (self::command(line)) }
+        }
+    }
+}
+
+pub(super) fn figures(figures: &[(&str, String)]) -> Markup {
+    html! {
+        dl.figures { @for (name, value) in figures { div.card { dt { (name) } dd { (value) } } } }
+    }
+}
+
+pub(super) fn problems(problems: &[&Problem]) -> Markup {
+    let (first, rest) = problems.split_at(problems.len().min(MAX_OPEN_PROBLEMS));
+    html! {
+        @if problems.is_empty() {
+            p.banner.ok { strong { "No problems." } }
+        } @else {
+            section.card #problems {
+                h2 { "Problems " small { (problems.len()) } }
+                @for p in first { (problem(p)) }
+                @if !rest.is_empty() {
+                    details { summary { (rest.len()) " more" } @for p in rest { (problem(p)) } }
+                }
+            }
+        }
+    }
+}
+
+fn problem(problem: &Problem) -> Markup {
+    let scope = match &problem.consumer {
+        Some(consumer) => Scope::consumer(&problem.topic, consumer),
+        None => Scope::Topic(problem.topic.clone()),
+    };
+    let tone = match problem.severity {
+        Severity::Error => "critical",
+        Severity::Warning => "warning",
+    };
+    html! {
+        article class={ "row problem " (tone) } {
+            div { span.badge { (problem.kind) } strong { (link(&scope, &problem.subject())) } }
+            p { (escape(&problem.cause)) }
+            (command(&problem.command))
+        }
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "the values are only displayed")]
+pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Markup {
+    let now_ns = clock::now_ns();
+    let series = |label, value: fn(&Sample) -> Option<f64>| {
+        let samples = snapshot.history.get(scope).into_iter().flatten();
+        let point = |s: &Sample| Some((now_ns.saturating_sub(s.at_ns) as f64 / 1e9, value(s)?));
+        (label, samples.map(point).collect())
+    };
+    let rates = [
+        series("published", |s| s.published),
+        series("processed", |s| s.processed),
+    ];
+    html! {
+        div.charts {
+            (chart("Messages per second", &rates))
+            (chart("Lag", &[series("unread messages", |s| Some(s.lag? as f64))]))
+        }
+    }
+}
+
+pub(super) fn message(row: &Row) -> Markup {
+    html! {
+        article.row {
+            div {
+                strong { (row.message_type) }
+                @if !row.key.is_empty() { span { small { "key " } code { (row.key) } } }
+                span { small { "ID " } code { (row.id) } }
+                small { (row.at.map(format_time).unwrap_or_default()) }
+                small { (row.note) }
+            }
+            @if let Some(error) = &row.error { p.error { (error) } }
+            @if !row.body.is_empty() { pre { (row.body) } }
+            @if let Some(command) = &row.command { (self::command(command)) }
+        }
+    }
+}

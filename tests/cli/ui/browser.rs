@@ -1,0 +1,139 @@
+//! Controls headless Chromium through the `DevTools` protocol on a pipe.
+
+use std::{
+    env, fs,
+    io::{BufRead, BufReader, Write},
+    path::Path,
+    process::{Child, Command, Stdio},
+    thread,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use crossbeam_channel::{Receiver, unbounded};
+use serde_json::{Value, json};
+use streamlane::testing::eventually;
+
+use crate::support::TIMEOUT;
+
+pub(super) struct Browser {
+    child: Child,
+    messages: Receiver<Value>,
+    session: Option<Value>,
+    /// Script errors, failed requests and violations of the content security policy.
+    pub(super) errors: Vec<Value>,
+    _profile: tempfile::TempDir,
+}
+
+impl Browser {
+    /// Returns `None` if Chromium is not installed, except in CI.
+    pub(super) fn start() -> Option<Self> {
+        if Command::new("chromium").arg("--version").output().is_err() {
+            assert!(
+                env::var("CI").as_deref() != Ok("true"),
+                "CI requires chromium"
+            );
+            eprintln!("skipped: chromium is not installed");
+            return None;
+        }
+        let profile = tempfile::tempdir().unwrap();
+        // Chromium reads commands from descriptor 3 and replies on 4. Its sandbox cannot run as root.
+        let script = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage \
+                      --no-proxy-server --remote-debugging-pipe --user-data-dir=\"$0\" \
+                      3<&0 4>&1 >/dev/null 2>&1";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(profile.path());
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (sender, messages) = unbounded();
+        let mut replies = BufReader::new(child.stdout.take().unwrap())
+            .split(0)
+            .map_while(Result::ok);
+        let forward =
+            move || replies.all(|m| sender.send(serde_json::from_slice(&m).unwrap()).is_ok());
+        thread::Builder::new().spawn(forward).unwrap();
+        let mut browser = Self {
+            child,
+            messages,
+            session: None,
+            errors: Vec::new(),
+            _profile: profile,
+        };
+        let mut target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }));
+        target["flatten"] = true.into();
+        browser.session = Some(browser.call("Target.attachToTarget", &target)["sessionId"].take());
+        for method in ["Log.enable", "Runtime.enable"] {
+            browser.call(method, &json!({}));
+        }
+        Some(browser)
+    }
+
+    fn call(&mut self, method: &str, params: &Value) -> Value {
+        let mut request = json!({ "id": 1, "method": method, "params": params });
+        if let Some(session) = &self.session {
+            request["sessionId"] = session.clone();
+        }
+        write!(self.child.stdin.as_mut().unwrap(), "{request}\0").unwrap();
+        loop {
+            let mut message = self.messages.recv_timeout(2 * TIMEOUT).expect(method);
+            match message["method"].as_str() {
+                None => return message["result"].take(),
+                Some("Log.entryAdded" | "Runtime.exceptionThrown") => self.errors.push(message),
+                Some(_) => {}
+            }
+        }
+    }
+
+    pub(super) fn eval(&mut self, script: &str) -> Value {
+        let params = json!({ "expression": script, "returnByValue": true });
+        self.call("Runtime.evaluate", &params)["result"]["value"].take()
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for(&mut self, condition: &str) {
+        let is_met = eventually(TIMEOUT, || self.eval(condition) == true);
+        assert!(
+            is_met,
+            "{condition}: {}",
+            self.eval("document.body.innerText")
+        );
+    }
+
+    pub(super) fn open(&mut self, url: &str) {
+        self.eval("window.isPrevious = true");
+        self.call("Page.navigate", &json!({ "url": url }));
+        self.wait_for("!window.isPrevious && document.readyState == 'complete'");
+    }
+
+    pub(super) fn emulate(&mut self, width: u32, scheme: &str) {
+        let size =
+            json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", &size);
+        let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+        self.call("Emulation.setEmulatedMedia", &media);
+    }
+
+    /// Saves a screenshot in `target/tmp`.
+    pub(super) fn screenshot(&mut self, name: &str) {
+        let reply = self.call(
+            "Page.captureScreenshot",
+            &json!({ "optimizeForSpeed": true }),
+        );
+        let image = BASE64_STANDARD
+            .decode(reply["data"].as_str().unwrap())
+            .unwrap();
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ui-{name}.png"));
+        fs::write(path, image).unwrap();
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // Chromium and its child processes exit when the pipe closes.
+        drop(self.child.stdin.take());
+        eventually(TIMEOUT, || !matches!(self.child.try_wait(), Ok(None)));
+        let _ = self.child.kill();
+    }
+}

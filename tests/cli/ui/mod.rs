@@ -1,0 +1,408 @@
+//! The web dashboard. `incidents` checks the problems that it shows.
+
+mod browser;
+
+use std::{
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpStream,
+    process::{Child, Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use streamlane::{
+    Consumer, OrAction, Record, Settings, Streams,
+    config::{Delivery, TopicSettings},
+    producer::DeliveryTime,
+    testing::{PrivateServer, eventually},
+};
+
+use self::browser::Browser;
+use crate::support::*;
+
+const HOSTILE: &str = "<img src=x onerror=alert(1)>\"'&\u{202e}";
+const ESCAPED: &str = "&lt;img src=x onerror=alert(1)&gt;&quot;'&amp;\\u{202e}";
+const TOKEN: &str = "0123456789:abcdef";
+
+/// A running dashboard, which is interrupted when dropped.
+pub(crate) struct Dashboard {
+    child: Child,
+    address: String,
+}
+
+impl Dashboard {
+    pub(crate) fn start(server: &PrivateServer) -> Self {
+        Self::spawn(&mut program_for(server, &["ui", "--listen", "127.0.0.1:0"]))
+    }
+
+    fn spawn(command: &mut Command) -> Self {
+        let mut child = command
+            .arg("--json")
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let line = BufReader::new(child.stdout.take().unwrap()).lines().next();
+        let object: serde_json::Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
+        let address = object["url"].as_str().unwrap().split('/').nth(2).unwrap();
+        let address = address.replace("0.0.0.0", "127.0.0.1");
+        Self { child, address }
+    }
+
+    /// Returns the whole response to a request line and headers.
+    fn request(&self, line: &str, headers: &str) -> String {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let request = format!("{line} HTTP/1.1\r\n{headers}\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    }
+
+    fn get(&self, query: &str) -> String {
+        self.request(&format!("GET /{query}"), "Host: localhost")
+    }
+
+    /// Returns a page when it contains the text.
+    #[track_caller]
+    fn wait_for(&self, query: &str, text: &str) -> String {
+        let mut page = String::new();
+        let is_shown = eventually(TIMEOUT, || {
+            page = self.get(query);
+            page.contains(text)
+        });
+        assert!(is_shown, "{query}: {text:?} is not in {page}");
+        page
+    }
+
+    /// Returns the problems that the overview shows for a topic, in the format of `status`.
+    pub(crate) fn problems(&self, topic: &str) -> String {
+        let page = self.get("");
+        let articles = page.split("<article class=\"row problem ").skip(1);
+        let format = |article: &str| {
+            let link = links(article, "").remove(0);
+            let tags = article.split("</article>").next().unwrap().split('<');
+            let texts = tags.filter_map(|tag| Some(tag.split_once('>')?.1));
+            let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
+            let severity = if article.starts_with("critical") {
+                "error"
+            } else {
+                "warning"
+            };
+            let text = format!(
+                "{severity}: {}: {}: {}\n$ {}\n",
+                texts[1],
+                texts[0],
+                texts[2],
+                texts[3..].concat()
+            );
+            (link.split('&').next() == Some(&format!("?topic={topic}"))).then_some(text)
+        };
+        articles.filter_map(format).collect()
+    }
+
+    fn url(&self, query: &str) -> String {
+        format!("http://{}/{query}", self.address)
+    }
+}
+
+impl Drop for Dashboard {
+    fn drop(&mut self) {
+        interrupt(&self.child);
+        let status = self.child.wait().unwrap();
+        assert!(status.success() || thread::panicking(), "{status}");
+    }
+}
+
+/// Returns the links to other pages that follow `prefix`.
+fn links(page: &str, prefix: &str) -> Vec<String> {
+    let rests = page
+        .split(&format!("{prefix}href=\"?"))
+        .skip(1)
+        .map(String::from)
+        .collect::<Vec<_>>();
+    let link =
+        |rest: &String| format!("?{}", rest.split('"').next().unwrap().replace("&amp;", "&"));
+    rests.iter().map(link).collect()
+}
+
+#[test]
+fn requests_need_a_known_host_the_token_and_valid_parameters() {
+    let server = with_dead_letters(1);
+    for (args, token) in [
+        (&["--listen", "0.0.0.0:0"][..], None),
+        (&["--listen", "[::]:0"], Some("short")),
+        (&["--allow-host", "ops.example"], None),
+    ] {
+        let mut command = program_for(&server, &[&["ui"], args].concat());
+        command.envs(token.map(|token| ("STREAMLANE_UI_TOKEN", token)));
+        let error = CliOutput::of(&command.output().unwrap()).stderr(64);
+        assert!(error.contains("STREAMLANE_UI_TOKEN"), "{args:?}: {error}");
+    }
+
+    let args = ["ui", "--listen", "0.0.0.0:0", "--allow-host", "ops.example"];
+    let remote = Dashboard::spawn(program_for(&server, &args).env("STREAMLANE_UI_TOKEN", TOKEN));
+    let local = Dashboard::start(&server);
+    local.wait_for("", "billing");
+    let check = |ui: &Dashboard, line: &str, headers: &str, status: &str| {
+        let response = ui.request(line, headers);
+        assert_eq!(&response[9..12], status, "{line:.80} {headers}: {response}");
+        assert!(response.contains("content-security-policy: default-src 'none';"));
+        assert!(response.contains("nosniff") && !response.contains("unsafe-"));
+    };
+    for (host, password, status) in [
+        ("ops.example:80", TOKEN, "200"),
+        ("10.1.2.3", TOKEN, "200"),
+        ("evil.example", TOKEN, "403"),
+        ("localhost", &TOKEN[1..], "401"),
+        ("localhost", "", "401"),
+    ] {
+        let credentials = BASE64_STANDARD.encode(format!("user:{password}"));
+        let headers = format!("Host: {host}\r\nAuthorization: Basic {credentials}");
+        check(&remote, "GET /style.css", &headers, status);
+    }
+    check(&remote, "GET /", "Host: localhost", "401");
+    check(&local, "POST /", "Host: localhost", "405");
+    check(&local, "GET /", "Host: [::1]:1", "200");
+    for host in [
+        "evil.example",
+        "localhost.evil.example",
+        "127.0.0.1.evil.example",
+        "localhost@evil.example",
+    ] {
+        check(&local, "GET /", &format!("Host: {host}"), "403");
+    }
+    for (query, status) in [
+        ("../Cargo.toml", "404"),
+        ("?topic=missing&list=delayed", "404"),
+        ("?topic=lost&consumer=%ff%00", "404"),
+        (&format!("?topic={}", "x".repeat(1025)), "400"),
+        ("?topic=lost&topic=lost", "400"),
+        ("?consumer=billing", "400"),
+        ("?topic=lost&list=retries", "400"),
+        ("?topic=lost&list=delayed&limit=1000000", "400"),
+        ("?topic=lost&list=delayed&from=-1", "400"),
+        ("?topic=lost&list=delayed&from=10001", "400"),
+        ("?topic=lost&list=delayed&from=10000", "200"),
+        ("?topic=lost&list=messages&partition=4294967296", "400"),
+        ("?topic=lost&list=messages&partition=4294967295", "200"),
+        ("?topic=lost&list=messages&partition=0&from=%3Cb%3E", "400"),
+    ] {
+        check(&local, &format!("GET /{query}"), "Host: localhost", status);
+    }
+}
+
+/// Stores [`HOSTILE`] in names, keys, types, bodies and errors of every kind.
+fn stage_hostile_data(server: &PrivateServer) -> Vec<Consumer> {
+    let (topic, hour) = ("<i>\"'&", Duration::from_hours(1));
+    let settings = Settings::default()
+        .url(server.url())
+        .instance_name("<i>pod");
+    let settings = settings.with_topic(topic, TopicSettings::default().partitions(1));
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    let body = [HOSTILE.as_bytes(), &[0xff; 100_000]].concat();
+    let record = Record::new(HOSTILE, &body).key(HOSTILE);
+    publisher.send(&record).unwrap();
+    publisher
+        .schedule(&record, DeliveryTime::After(hour))
+        .unwrap();
+    server
+        .command(&["ZADD", "re:topics", "0", HOSTILE])
+        .unwrap();
+    let error = || Err::<(), _>(std::io::Error::other(HOSTILE));
+    let queue = streams
+        .consumer(topic)
+        .name("<i>queue")
+        .delivery(Delivery::WorkQueue);
+    let consumers = [
+        streams
+            .consumer(topic)
+            .name("<i>dead")
+            .handler(move |_| Ok(error().or_dead_letter()?)),
+        streams
+            .consumer(topic)
+            .name("<i>blocked")
+            .handler(move |_| Ok(error().or_block()?)),
+        queue
+            .retry_backoff(hour)
+            .retry_backoff_max(hour)
+            .handler(move |_| Ok(error()?)),
+    ];
+    consumers.map(|consumer| consumer.start().unwrap()).into()
+}
+
+const HOSTILE_PAGES: [&str; 6] = [
+    "",
+    "?topic=%3Ci%3E%22%27%26&consumer=%3Ci%3Eblocked",
+    "?topic=%3Ci%3E%22%27%26&partition=0&list=messages",
+    "?topic=%3Ci%3E%22%27%26&list=delayed",
+    "?topic=%3Ci%3E%22%27%26&consumer=%3Ci%3Edead&list=dead-letters",
+    "?topic=%3Ci%3E%22%27%26&consumer=%3Ci%3Equeue&list=retries",
+];
+
+#[test]
+fn stored_data_is_shown_only_as_text_on_every_page() {
+    let server = server();
+    let _consumers = stage_hostile_data(&server);
+    let ui = Dashboard::start(&server);
+    for query in HOSTILE_PAGES {
+        ui.wait_for(query, ESCAPED);
+    }
+    let (mut queries, mut visited) = (vec![String::new()], 0);
+    while let Some(query) = queries.get(visited) {
+        let page = ui.get(query);
+        assert!(
+            page.starts_with("HTTP/1.1 200") && page.len() < 50_000,
+            "{query}: {page:.2000}"
+        );
+        for raw in ["<i>", "<img src=x", "\u{202e}"] {
+            assert!(!page.contains(raw), "{query}: {page}");
+        }
+        for link in links(&page, "") {
+            if !queries.contains(&link) {
+                queries.push(link);
+            }
+        }
+        visited += 1;
+    }
+    assert!(
+        HOSTILE_PAGES
+            .iter()
+            .all(|query| queries.iter().any(|q| q == query)),
+        "{queries:?}"
+    );
+}
+
+#[test]
+fn lists_show_every_message_once() {
+    let server = with_dead_letters(45);
+    let ui = Dashboard::start(&server);
+    for (first, stream) in [
+        ("?topic=lost&list=messages&partition=0", "re:s:{lost}:0"),
+        (
+            "?topic=lost&consumer=billing&list=dead-letters",
+            DEAD_LETTERS,
+        ),
+    ] {
+        let (mut next, mut pages) = (Some(first.to_owned()), Vec::new());
+        while let Some(query) = next {
+            let page = ui.wait_for(&query, "<pre>");
+            next = links(&page, "rel=\"next\" ").pop();
+            pages.push(page);
+        }
+        assert_eq!(pages.len(), 3);
+        for id in ids(&server, stream) {
+            assert_eq!(
+                pages.concat().matches(&format!("<code>{id}<")).count(),
+                1,
+                "{id}"
+            );
+        }
+    }
+}
+
+#[test]
+fn load_on_redis_depends_on_time_and_not_on_viewers() {
+    let server = server();
+    drop(seed_topic(&server, "orders", 1, 1));
+    let ui = Dashboard::start(&server);
+    ui.wait_for("", "orders");
+    let calls = |command: &str| -> u64 {
+        let stats = query(&server, "INFO commandstats").text();
+        let rest = stats.split(&format!("cmdstat_{command}:calls=")).nth(1);
+        rest.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
+    };
+    let list = "?topic=orders&list=messages&partition=0";
+    // Each row has a page, the command that reads it, and the limit on reads per minute.
+    let rows: [(&(dyn Fn(u32) -> String + Sync), _, u64); 3] = [
+        (&|_| String::new(), "zrange", 30),
+        (&|_| list.into(), "xrevrange", 30),
+        (&|n| format!("{list}&from={n}-0"), "xrevrange", 240),
+    ];
+    for (page, command, per_minute) in rows {
+        let seconds = || {
+            query(&server, "TIME").items()[0]
+                .text()
+                .parse::<u64>()
+                .unwrap()
+        };
+        let (started, before) = (seconds(), calls(command));
+        thread::scope(|scope| {
+            for viewer in 1..=16 {
+                let ui = &ui;
+                scope.spawn(move || ui.wait_for(&page(viewer), "orders"));
+            }
+        });
+        let (reads, elapsed) = (calls(command) - before, seconds() - started + 1);
+        assert!(calls(command) > 0, "{command} is not used");
+        assert!(
+            reads <= 1 + elapsed * per_minute / 60,
+            "{command}: {reads} in {elapsed} s"
+        );
+    }
+}
+
+#[test]
+fn pages_work_in_a_browser() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let check_layout = |browser: &mut Browser, name: &str| {
+        for (width, scheme, color) in [
+            (400, "dark", "rgb(14, 17, 22)"),
+            (1400, "light", "rgb(245, 246, 248)"),
+        ] {
+            browser.emulate(width, scheme);
+            let overflowing = "[...document.querySelectorAll('html, .card')]\
+                               .filter(e => e.scrollWidth > e.clientWidth).length";
+            assert_eq!(browser.eval(overflowing), 0, "{name} at {width}");
+            assert_eq!(
+                browser.eval("getComputedStyle(document.body).backgroundColor"),
+                color
+            );
+            browser.screenshot(&format!("{name}-{width}"));
+        }
+    };
+    let shows = |text: &str| format!("document.body.innerText.includes({text:?})");
+
+    let demo = Dashboard::spawn(&mut program(&["demo", "--ui", "127.0.0.1:0"]));
+    let server = server();
+    let ui = Dashboard::start(&server);
+    ui.wait_for("", "No topics yet");
+    browser.open(&ui.url(""));
+    check_layout(&mut browser, "empty");
+    // The page updates without being reloaded.
+    browser.eval("window.isSamePage = true");
+    let consumers = stage_hostile_data(&server);
+    browser.wait_for(&format!("window.isSamePage && {}", shows("<i>blocked")));
+    for (n, query) in HOSTILE_PAGES.iter().enumerate() {
+        ui.wait_for(query, ESCAPED);
+        browser.open(&ui.url(query));
+        assert_eq!(browser.eval(&shows("<img src=x onerror=alert(1)>")), true);
+        assert_eq!(
+            browser.eval("document.querySelectorAll('main img, i').length"),
+            0
+        );
+        check_layout(&mut browser, &format!("hostile-{n}"));
+    }
+    drop(consumers);
+    server.kill();
+
+    demo.wait_for("", "warehouse API: connection refused");
+    browser.open(&demo.url(""));
+    browser.wait_for("document.querySelectorAll('.charts polygon').length == 3");
+    check_layout(&mut browser, "demo");
+    browser.open(&ui.url(""));
+    browser.wait_for(&shows("Cannot read from Redis"));
+    check_layout(&mut browser, "outage");
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
+
+    let inject = "document.body.setAttribute('style', 'color: red'); \
+                  try { document.body.innerHTML = '<b>' } catch {} \
+                  !document.querySelector('b') && getComputedStyle(document.body).color != 'rgb(255, 0, 0)'";
+    assert_eq!(browser.eval(inject), true, "the policy is not enforced");
+    drop(ui);
+    browser.wait_for(&shows("The dashboard server is unreachable"));
+}
