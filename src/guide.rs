@@ -2,8 +2,8 @@
 //!
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
-//! - **Features:** [publishing], [work queues](work_queues), [polling], [live readers](live_readers),
-//!   [outbox and idempotency](outbox),
+//! - **Features:** [publishing], [work queues](work_queues), [concurrency and rate limits](concurrency),
+//!   [polling], [live readers](live_readers), [outbox and idempotency](outbox),
 //!   [recipes], [codecs], [event sourcing](event_sourcing), [tracing],
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
@@ -24,6 +24,7 @@ macro_rules! pages {
 [cluster]: crate::guide::cluster
 [codecs]: crate::guide::codecs
 [concepts]: crate::guide::concepts
+[concurrency]: crate::guide::concurrency
 [configuration]: crate::guide::configuration
 [deployment]: crate::guide::deployment
 [error handling]: crate::guide::error_handling
@@ -63,6 +64,7 @@ pages! {
     testing: "testing.md",
     publishing: "publishing.md",
     work_queues: "work-queues.md",
+    concurrency: "concurrency.md",
     polling: "polling.md",
     live_readers: "live-readers.md",
     outbox: "outbox.md",

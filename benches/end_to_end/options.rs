@@ -42,7 +42,7 @@ pub(crate) struct Options {
     pub(crate) idle_consumers: usize,
     /// The duration of one round of counting idle commands.
     pub(crate) idle_window: Duration,
-    /// The duration of the slowest job in the work queue benchmark.
+    /// The duration of the slowest job in the benchmark of slow jobs.
     pub(crate) slow_job: Duration,
 }
 

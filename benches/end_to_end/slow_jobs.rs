@@ -1,4 +1,4 @@
-//! Measures how well a work queue with default settings keeps its workers busy.
+//! Measures how well consumers with default settings keep their workers busy.
 
 use std::{
     sync::mpsc,
@@ -17,8 +17,12 @@ use crate::{
     setup,
 };
 
+/// The number of keys, which are divided between two partitions.
+const KEYS: u32 = 1000;
+
 #[derive(Clone, Copy)]
 struct Workload {
+    delivery: Delivery,
     jobs: u32,
     job_time: Duration,
     instances: u32,
@@ -30,6 +34,7 @@ struct Workload {
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let slow = bench.options.slow_job;
     let pool = Workload {
+        delivery: Delivery::WorkQueue,
         jobs: 960,
         job_time: slow / 5,
         instances: 1,
@@ -43,7 +48,23 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         concurrency: None,
         ..pool
     };
+    let keyed = Workload {
+        delivery: Delivery::Ordered,
+        jobs: 3 * KEYS,
+        job_time: slow / 10,
+        concurrency: Some(64),
+        ..pool
+    };
     let cases = [
+        ("64 workers, in order per key", keyed),
+        (
+            "in order per partition",
+            Workload {
+                jobs: 40,
+                concurrency: None,
+                ..keyed
+            },
+        ),
         ("32 workers", pool),
         (
             "32 workers, as retries",
@@ -79,7 +100,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         let mut builder = streams
             .consumer(&*topic)
             .name("jobs")
-            .delivery(Delivery::WorkQueue);
+            .delivery(workload.delivery);
         if let Some(workers) = workload.concurrency {
             builder = builder.concurrency(workers);
         }
@@ -102,8 +123,10 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         instances.push((builder.start()?, streams));
     }
     let publisher = bench.streams.publisher(&*topic)?;
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut key = |n: u32| (2 * rng.u32(..KEYS / 2) + n % 2).to_string();
     let jobs: Vec<_> = (0..workload.jobs)
-        .map(|n| Record::new("Job", b"").partition(n % 2))
+        .map(|n| Record::new("Job", b"").key(key(n)).partition(n % 2))
         .collect();
     let started = Instant::now();
     for result in publisher.send_batch(&jobs) {

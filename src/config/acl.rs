@@ -34,7 +34,7 @@ roles! {
          scan xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
          xrevrange xtrim zadd";
     OrderedConsumer, "Ordered consumer":
-        "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget \
+        "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget hrandfield \
          hset hsetnx info memory|usage ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
          xinfo|groups xinfo|stream xlen xpending xrange xread xrevrange xtrim zadd zmscore \
          zrangebyscore zrem zscore";
@@ -67,6 +67,7 @@ roles! {
     Trimming, "Trimming by age, `dead_letters_max_age` and `ack_delete`":
         "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
+    RateLimit, "`rate_limit`": "get set";
     StaticAssignment, "Static assignment": "exec multi unwatch watch";
     WaitForReplicas, "`wait_for_replicas`": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
@@ -144,6 +145,7 @@ impl AclRules {
                 AclRole::StaticAssignment,
                 consumer.assignment != Assignment::Lease,
             )
+            .with(AclRole::RateLimit, consumer.rate_limit.is_some())
             .with(AclRole::Trimming, consumer.ack_delete != AckDelete::None)
             .with(AclRole::Trimming, !consumer.dead_letters_max_age.is_zero())
     }

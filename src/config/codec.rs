@@ -138,6 +138,26 @@ impl<T: Copy + PartialOrd> SettingCodec for Bounded<T> {
     }
 }
 
+/// A number of calls per period, such as `20/1s`.
+pub(super) struct Rate;
+
+impl SettingCodec for Rate {
+    type Value = (u32, Duration);
+
+    fn allowed(&self) -> String {
+        "a rate such as 20/1s, with at least 1 call and a period from 1ms to 1d".into()
+    }
+
+    fn read(&self, text: &str) -> Option<Self::Value> {
+        let (calls, period) = text.split_once('/')?;
+        (integer(1, u32::MAX).read(calls)).zip(duration(MILLISECOND, DAY).read(period))
+    }
+
+    fn write(&self, (calls, period): &Self::Value) -> Vec<String> {
+        vec![format!("{calls}/{}", FormattedDuration(*period))]
+    }
+}
+
 /// Displays a duration as a settings file has it: exactly, in the largest possible unit.
 pub(crate) struct FormattedDuration(pub(crate) Duration);
 

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     codec::{
-        DAY, FLAG, HOUR, MILLISECOND, Opt, SECOND, STRING, Scalar, SettingCodec, StringList,
+        DAY, FLAG, HOUR, MILLISECOND, Opt, Rate, SECOND, STRING, Scalar, SettingCodec, StringList,
         TEN_YEARS, duration, integer, size,
     },
     section::Section as _,
@@ -75,12 +75,16 @@ section! {
         /// How long a lane busy-polls for the reply to a blocking read before it sleeps. Reduces latency
         /// at the cost of a full core. 0 disables it.
         spin: Duration = ZERO, duration(ZERO, SECOND);
-        /// `work_queue` only. Number of worker threads that run the handler for all partitions and
-        /// retries. Each has its own connection. If unset, each partition runs one call at a time.
+        /// Number of worker threads that run the handler for all partitions and retries. An ordered
+        /// consumer keeps the order per key. If unset, each partition runs one call at a time.
         concurrency: Option<u32> = None, Opt(integer(1, 1024)), set(workers: u32) Some(workers);
         /// Maximum number of concurrent handler calls for this consumer in this process. Defaults
         /// to one per partition, plus one for retries in the queue modes.
         max_in_flight: Option<u32> = None, Opt(integer(1, 65_536)), set(calls: u32) Some(calls);
+        /// Maximum handler calls per period across all instances, such as `"20/1s"`. Retries count,
+        /// and a batch counts as one call. Unlimited by default.
+        rate_limit: Option<(u32, Duration)> = None, Opt(Rate),
+            set(calls: u32, period: Duration) Some((calls, period));
         /// Queue modes only. How long a pending message must be idle before another member can
         /// claim it. The idle time is reset for as long as its handler is running. Members check every tenth of this
         /// time, and at least every 30 s.
@@ -227,7 +231,9 @@ impl ConsumerSettings {
 
     /// Returns whether the next batch is prefetched.
     pub(crate) fn reads_ahead(&self) -> bool {
-        self.read_ahead && !self.commit.is_sync()
+        // Workers have their own look-ahead, and a rate limit needs the connection between calls.
+        let needs_connection = self.concurrency.is_some() || self.rate_limit.is_some();
+        self.read_ahead && !self.commit.is_sync() && !needs_connection
     }
 
     /// Describes a live reader, with a name that is unique in this process.

@@ -250,6 +250,7 @@ mod tests {
                 format!("{}ms", 1001 + 1000 * n),
                 format!("{}us", n + 1),
                 format!("0.{n}1"),
+                format!("{}/1500ms", n + 1),
                 n.is_multiple_of(2).to_string(),
                 names[n as usize % names.len()].into(),
                 names[0].into(),

@@ -73,7 +73,7 @@ macro_rules! section {
             $(
                 $(#[doc = $doc:literal])+
                 $field:ident: $ty:ty = $default:expr, $codec:expr
-                    $(, set($arg:ident: $argty:ty) $conv:expr)?;
+                    $(, set($($arg:ident: $argty:ty),+) $conv:expr)?;
             )*
         }
         internal {
@@ -104,7 +104,7 @@ macro_rules! section {
         impl $name {
             $( section!(
                 @setter doc = concat!("Sets [`", stringify!($field), "`](field@Self::", stringify!($field), ")."),
-                $field, $ty $(, $arg, $argty, $conv)?
+                $field, $ty $(, ($($arg: $argty),+), $conv)?
             ); )*
             $( section!(@setter doc(hidden), $ifield, $ity); )*
         }
@@ -136,12 +136,12 @@ macro_rules! section {
         }
     };
     (@setter $doc:meta, $field:ident, $ty:ty) => {
-        section!(@setter $doc, $field, $ty, value, $ty, value);
+        section!(@setter $doc, $field, $ty, (value: $ty), value);
     };
-    (@setter $doc:meta, $field:ident, $ty:ty, $arg:ident, $argty:ty, $conv:expr) => {
+    (@setter $doc:meta, $field:ident, $ty:ty, ($($arg:ident: $argty:ty),+), $conv:expr) => {
         #[$doc]
         #[must_use]
-        pub fn $field(mut self, $arg: $argty) -> Self {
+        pub fn $field(mut self, $($arg: $argty),+) -> Self {
             self.$field = $conv;
             self.explicit.0.insert(stringify!($field));
             self

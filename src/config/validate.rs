@@ -258,6 +258,7 @@ fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
         "lease_ttl",
         "max_partitions",
         "release_stalled",
+        "rate_limit",
         "dead_letters_max_len",
         "dead_letters_evict",
         "dead_letters_max_age",
@@ -346,10 +347,12 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
         let text =
             "in a work_queue, whose partitions have no owner; remove it, or use leased_queue";
         v.no_effect(&["unhealthy_behind"], "delivery", text);
-    } else {
-        let text =
-            "unless delivery is work_queue; remove it and add partitions, or change delivery";
+    } else if c.delivery == Delivery::LeasedQueue {
+        let text = "in a leased_queue; remove it, or use ordered or work_queue";
         v.no_effect(&["concurrency"], "delivery", text);
+    } else if c.concurrency.is_some() && c.commit.is_sync() {
+        let text = "cannot wait for each commit, because calls end in any order; remove it or set commit to interval";
+        v.conflict(&["concurrency", "commit"], text);
     }
     if c.concurrency.is_some() {
         let text = "with concurrency, which already limits handler calls; remove one of them";

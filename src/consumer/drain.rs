@@ -198,7 +198,9 @@ impl Drain<'_> {
 
     fn describe(&self, lane: &LaneHandle) -> String {
         let status = self.state.status(lane);
-        format!("{status} is {:?}: {}", status.state, status.reason)
+        let at = status.held_by.map(|id| format!(" at message {id}"));
+        let (state, at) = (status.state, at.unwrap_or_default());
+        format!("{status} is {state:?}{at}: {}", status.reason)
     }
 
     fn is_processed(&mut self, backlog: &Backlog) -> Result<bool> {

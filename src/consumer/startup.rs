@@ -71,6 +71,7 @@ pub(super) fn offline_resources(
     );
     let fence = Arc::new(crate::runtime::fence::Fence::never_expiring());
     Ok(LaneResources {
+        rate_limit: None,
         partition_locks: None, // All calls run on the caller's thread.
         ..LaneResources::new(context, &env, handler, hooks, fence, Arc::default())
     })

@@ -78,6 +78,8 @@ impl ConsumerState {
             stopped_by_conflict: stats.state() == LaneState::Stopped
                 && lane.yield_reason().is_some(),
             position: self.position(spec.id),
+            held_by: stats.held_by(),
+            is_rate_limited: stats.is_rate_limited(),
             handled: stats.get(LaneCounter::Handled),
             skipped: stats.get(LaneCounter::Skipped),
             dead_lettered: stats.get(LaneCounter::DeadLettered),

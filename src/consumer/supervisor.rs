@@ -15,8 +15,11 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    group::{GroupContext, GroupReader, Reclaimer, WorkerPool, run_worker},
-    lane::{LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE},
+    group::{GroupContext, GroupReader, Reclaimer},
+    lane::{
+        LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE, WorkerPool,
+        run_worker,
+    },
     lane_set::{ExitGuard, ExitSignal, LaneHandle, exit_signal},
     name_guard::NameGuard,
     ordered::{CommittedPosition, FLUSH, Flusher, PositionTracker, Positions},
@@ -85,7 +88,7 @@ pub(super) struct Supervisor {
 impl Supervisor {
     pub(super) fn new(state: ConsumerState, name_guard: NameGuard) -> Arc<Self> {
         Arc::new(Self {
-            workers: state.env.settings.concurrency.map(|_| WorkerPool::new()),
+            workers: state.env.settings.concurrency.map(|_| Arc::default()),
             state,
             stop_requested_at: OnceLock::new(),
             timeout_logged: AtomicBool::new(false),
@@ -117,11 +120,9 @@ impl Supervisor {
         match &state.progress {
             Progress::Positions(_) if state.env.settings.commit == Commit::Never => {}
             Progress::Positions(positions) => self.spawn_flusher(&context.flushers, positions)?,
-            Progress::Group(group) => {
-                self.spawn_reclaimer(&context.reclaimers, group)?;
-                self.spawn_workers(group)?;
-            }
+            Progress::Group(group) => self.spawn_reclaimer(&context.reclaimers, group)?,
         }
+        self.spawn_workers()?;
         context.register(self);
         match self.start_lanes(2 * timeout) {
             // The first lane can stop the consumer before the last one starts. `wait` or `on_fail` reports the cause.
@@ -194,8 +195,9 @@ impl Supervisor {
         // If positions are persisted, the lane replaces this with the stored position.
         writer.store_committed(start.id, start.ordinal);
         let name = format!("lane{partition}-{}", self.state.env.topic);
+        let pool = self.workers.clone();
         self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
-            let factory = PositionTracker::factory(&resources.env, &positions, spec, writer);
+            let factory = PositionTracker::factory(&resources.env, &positions, spec, writer, pool);
             Lane::run(resources, spec, factory)
         })
     }
@@ -215,9 +217,7 @@ impl Supervisor {
         let (group, pool) = (Arc::clone(group), self.workers.clone());
         self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
             let factory = GroupReader::factory(&group, spec, pool.as_ref());
-            let exit = Lane::run(resources, spec, factory);
-            pool.and_then(|pool| pool.take_exit(spec.id))
-                .unwrap_or(exit)
+            Lane::run(resources, spec, factory)
         })
     }
 
@@ -232,7 +232,8 @@ impl Supervisor {
         let (this, handle) = (Arc::clone(self), Arc::clone(&lane));
         let started = self.spawn(name, move || {
             let end = run(&resources, &lane.spec);
-            this.on_lane_exit(&lane, end, &resources);
+            let by_worker = (this.workers.as_ref()).and_then(|pool| pool.take_exit(lane.spec.id));
+            this.on_lane_exit(&lane, by_worker.unwrap_or(end), &resources);
             drop(exit_guard);
             this.flush_interrupt.set(LANE_EXITED);
             this.release_or_restart(&lane);
@@ -244,19 +245,14 @@ impl Supervisor {
     }
 
     /// Spawns the threads of the worker pool, if there is one.
-    fn spawn_workers(&self, group: &Arc<GroupContext>) -> Result<()> {
+    fn spawn_workers(&self) -> Result<()> {
         let (Some(pool), Some(resources)) = (&self.workers, self.state.lanes.resources()) else {
             return Ok(());
         };
         (0..self.state.env.settings.concurrency.unwrap_or(0)).try_for_each(|index| {
-            let (pool, resources, group) =
-                (Arc::clone(pool), Arc::clone(&resources), Arc::clone(group));
-            self.spawn(
-                format!("worker{index}-{}", self.state.env.topic),
-                move || {
-                    run_worker(&pool, index, &resources, &group);
-                },
-            )
+            let (pool, resources) = (Arc::clone(pool), Arc::clone(&resources));
+            let name = format!("worker{index}-{}", self.state.env.topic);
+            self.spawn(name, move || run_worker(&pool, index, &resources))
         })
     }
 

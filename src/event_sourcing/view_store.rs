@@ -1,6 +1,8 @@
 //! Stores the read models that projections build.
 
-use std::{collections::BTreeMap, error::Error as StdError, marker::PhantomData, sync::Arc};
+use std::{
+    collections::BTreeMap, error::Error as StdError, marker::PhantomData, sync::Arc, time::Duration,
+};
 
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
@@ -64,6 +66,8 @@ fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
 pub struct RedisViewStore<V> {
     outbox: Outbox,
     key: String,
+    /// Concurrent fenced writes for one partition would replace each other's token.
+    fenced_write: Arc<Mutex<()>>,
     view: PhantomData<fn() -> V>,
 }
 
@@ -77,6 +81,7 @@ impl<V> RedisViewStore<V> {
         Ok(Self {
             key: outbox.view_key(owner, name)?,
             outbox,
+            fenced_write: Arc::default(),
             view: PhantomData,
         })
     }
@@ -102,6 +107,12 @@ impl<V> RedisViewStore<V> {
             message.partition()
         );
         let token = |name| Command::new(name).key(&key).arg("token");
+        let _turn = loop {
+            match self.fenced_write.try_lock_for(Duration::from_millis(100)) {
+                Some(turn) => break turn,
+                None => check_fence(message)?,
+            }
+        };
         let before = self.outbox.read(&token("HGET"))?;
         check_fence(message)?;
         let result = self
@@ -179,6 +190,7 @@ impl<V> Clone for RedisViewStore<V> {
         Self {
             outbox: self.outbox.clone(),
             key: self.key.clone(),
+            fenced_write: Arc::clone(&self.fenced_write),
             view: PhantomData,
         }
     }

@@ -25,11 +25,11 @@ pub enum Action {
     /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds. Only
     /// this partition is blocked.
     Block,
-    /// Retry once after this delay, then apply the policy if the message fails again.
+    /// Defer the message: retry it after this delay, without using an attempt. Use it for an HTTP 429.
     ///
-    /// The retry preserves order, except in a [`WorkQueue`](crate::config::Delivery::WorkQueue). With
-    /// [`OnError::Retry`](crate::config::OnError::Retry), it counts as one of the policy's out-of-order
-    /// attempts and uses this delay.
+    /// A message can be deferred any number of times. To set a limit, check [`Message::attempt`], which counts every
+    /// call. Other messages continue in a [`WorkQueue`](crate::config::Delivery::WorkQueue) and under
+    /// [`OnError::Retry`](crate::config::OnError::Retry). Otherwise the retry preserves order.
     RetryAfter(Duration),
     /// Dead-letter the message and continue, regardless of the policy. See
     /// [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
@@ -272,7 +272,7 @@ pub trait OrAction<T> {
     /// Returns the original error with [`Action::Block`].
     fn or_block(self) -> HandlerResult<T>;
 
-    /// Retries the message once after a delay.
+    /// Retries the message after a delay, without using an attempt.
     ///
     /// # Errors
     ///

@@ -17,15 +17,13 @@ pub(crate) struct FailedCall {
     /// Number of messages the handler marked as done, if it marked any. Always `None` for message
     /// handlers.
     pub(crate) done: Option<usize>,
-    /// Whether the failed message has already used its `RetryAfter`.
-    pub(crate) retried: bool,
     /// Retries of the failed message so far, under the dead-letter or retry policy.
     pub(crate) attempts: u32,
     /// The limit for `attempts`.
     pub(crate) max_attempts: u32,
     /// Whether retrying is pointless: the entry is malformed or exceeded `max_deliveries`.
     pub(crate) is_permanent: bool,
-    /// Whether the message may be retried out of order.
+    /// Whether the message may be deferred out of order.
     pub(crate) out_of_order: bool,
 }
 
@@ -44,12 +42,12 @@ pub(crate) enum NextAction {
     Continue,
     /// Block the partition and redeliver the remaining messages with backoff.
     Block,
-    /// Redeliver the remaining messages after this delay.
-    Retry(Duration),
+    /// Redeliver the remaining messages after this delay, without using an attempt.
+    Defer(Duration),
     /// Redeliver the remaining messages after the dead-letter policy's backoff.
     RetryWithBackoff,
     /// Schedule the next `n` messages for retry and continue. Without a delay, the retry policy's
-    /// backoff applies.
+    /// backoff applies and an attempt is used.
     ScheduleRetry(usize, Option<Duration>),
     /// Dead-letter the next `n` messages and continue.
     DeadLetter(usize),
@@ -65,7 +63,7 @@ impl NextAction {
         match self {
             Self::Continue => ErrorAction::BestEffort,
             Self::Block => ErrorAction::Block,
-            Self::Retry(_) | Self::ScheduleRetry(..) => ErrorAction::Retry,
+            Self::Defer(_) | Self::ScheduleRetry(..) => ErrorAction::Retry,
             Self::RetryWithBackoff | Self::DeadLetter(_) => ErrorAction::DeadLetter,
             Self::StopPartition => ErrorAction::StopPartition,
             Self::Fail => ErrorAction::Fail,
@@ -79,11 +77,7 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
         Action::Block => NextAction::Block,
         Action::Stop => NextAction::StopPartition,
         Action::DeadLetter => dead_letter(f, done),
-        Action::RetryAfter(delay) if f.policy == OnError::Retry => retry(f, done, Some(delay)),
-        Action::RetryAfter(delay) if !f.retried && f.out_of_order => {
-            for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, Some(delay)))
-        }
-        Action::RetryAfter(delay) if !f.retried => NextAction::Retry(delay),
+        Action::RetryAfter(delay) if !f.is_permanent => defer(f, done, delay),
         Action::NeverSkip if f.policy == OnError::Skip => NextAction::Block,
         Action::RetryAfter(_) | Action::ApplyPolicy | Action::NeverSkip => match f.policy {
             OnError::Skip => NextAction::Continue,
@@ -94,7 +88,7 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
                 NextAction::RetryWithBackoff
             }
             OnError::DeadLetter => dead_letter(f, done),
-            OnError::Retry => retry(f, done, None),
+            OnError::Retry => retry(f, done),
         },
     };
     let finished = match (next, f.done) {
@@ -106,10 +100,17 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
     FailureDecision { finished, next }
 }
 
+fn defer(f: &FailedCall, done: usize, delay: Duration) -> NextAction {
+    if f.out_of_order {
+        return for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, Some(delay)));
+    }
+    NextAction::Defer(delay)
+}
+
 /// Schedules a retry of the failed messages, or dead-letters them if no attempts remain.
-fn retry(f: &FailedCall, done: usize, delay: Option<Duration>) -> NextAction {
+fn retry(f: &FailedCall, done: usize) -> NextAction {
     if f.attempts < f.max_attempts && !f.is_permanent {
-        return for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, delay));
+        return for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, None));
     }
     dead_letter(f, done)
 }
@@ -141,71 +142,62 @@ mod tests {
     #[test]
     fn decides_skip_block_stop_and_fail() {
         use Action::{ApplyPolicy as Pol, Block as Blk, RetryAfter, Stop};
-        use NextAction::{Block, Continue, Fail, Retry, StopPartition as End};
+        use NextAction::{Block, Continue, Defer, Fail, StopPartition as End};
         use OnError::{Fail as Fl, Skip, StopPartition as StopP};
         let (m, b) = (1, 5); // Messages per call: message handler, batch handler.
         let again = Some(RetryAfter(DELAY));
         #[rustfmt::skip]
         let table = [
-            // Columns: policy, action, delivered, done, retried -> finished, next action.
+            // Columns: policy, action, delivered, done -> finished, next action.
             // The policy decides for a bare `?` and for an explicit skip.
-            (Skip,  None,         m, None,    false, 1, Continue),
-            (Skip,  Some(Pol),    m, None,    false, 1, Continue),
-            (StopP, None,         m, None,    false, 0, End),
-            (StopP, Some(Pol),    m, None,    false, 0, End),
-            (Fl,    None,         m, None,    false, 0, Fail),
-            (Fl,    Some(Pol),    m, None,    false, 0, Fail),
+            (Skip,  None,         m, None,    1, Continue),
+            (Skip,  Some(Pol),    m, None,    1, Continue),
+            (StopP, None,         m, None,    0, End),
+            (StopP, Some(Pol),    m, None,    0, End),
+            (Fl,    None,         m, None,    0, Fail),
+            (Fl,    Some(Pol),    m, None,    0, Fail),
             // Without progress marks, the whole batch fails.
-            (Skip,  None,         b, None,    false, 5, Continue),
-            (StopP, None,         b, None,    false, 0, End),
-            (Fl,    None,         b, None,    false, 0, Fail),
+            (Skip,  None,         b, None,    5, Continue),
+            (StopP, None,         b, None,    0, End),
+            (Fl,    None,         b, None,    0, Fail),
             // With progress marks, only the first unfinished message fails.
-            (Skip,  None,         b, Some(0), false, 1, Continue),
-            (Skip,  Some(Pol),    b, Some(2), false, 3, Continue),
-            (Skip,  None,         b, Some(4), false, 5, Continue),
-            (Skip,  None,         b, Some(5), false, 5, Continue),
-            (StopP, None,         b, Some(0), false, 0, End),
-            (StopP, None,         b, Some(2), false, 2, End),
-            (StopP, Some(Pol),    b, Some(5), false, 5, End),
-            (Fl,    None,         b, Some(0), false, 0, Fail),
-            (Fl,    None,         b, Some(2), false, 2, Fail),
-            (Fl,    Some(Pol),    b, Some(5), false, 5, Fail),
+            (Skip,  None,         b, Some(0), 1, Continue),
+            (Skip,  Some(Pol),    b, Some(2), 3, Continue),
+            (Skip,  None,         b, Some(4), 5, Continue),
+            (Skip,  None,         b, Some(5), 5, Continue),
+            (StopP, None,         b, Some(0), 0, End),
+            (StopP, None,         b, Some(2), 2, End),
+            (StopP, Some(Pol),    b, Some(5), 5, End),
+            (Fl,    None,         b, Some(0), 0, Fail),
+            (Fl,    None,         b, Some(2), 2, Fail),
+            (Fl,    Some(Pol),    b, Some(5), 5, Fail),
             // Block overrides every policy and never skips.
-            (Skip,  Some(Blk),    m, None,    false, 0, Block),
-            (StopP, Some(Blk),    m, None,    false, 0, Block),
-            (Fl,    Some(Blk),    m, None,    false, 0, Block),
-            (Skip,  Some(Blk),    m, None,    true,  0, Block),
-            (Skip,  Some(Blk),    b, None,    false, 0, Block),
-            (StopP, Some(Blk),    b, Some(0), false, 0, Block),
-            (Skip,  Some(Blk),    b, Some(2), false, 2, Block),
-            (Fl,    Some(Blk),    b, Some(4), true,  4, Block),
-            // RetryAfter retries in place once, then the policy decides.
-            (Skip,  again,        m, None,    false, 0, Retry(DELAY)),
-            (StopP, again,        m, None,    false, 0, Retry(DELAY)),
-            (Fl,    again,        m, None,    false, 0, Retry(DELAY)),
-            (Skip,  again,        m, None,    true,  1, Continue),
-            (StopP, again,        m, None,    true,  0, End),
-            (Fl,    again,        m, None,    true,  0, Fail),
-            (Skip,  again,        b, None,    false, 0, Retry(DELAY)),
-            (Skip,  again,        b, None,    true,  5, Continue),
-            (Skip,  again,        b, Some(2), false, 2, Retry(DELAY)),
-            (Skip,  again,        b, Some(2), true,  3, Continue),
-            (StopP, again,        b, Some(2), true,  2, End),
-            (Fl,    again,        b, Some(2), true,  2, Fail),
+            (Skip,  Some(Blk),    m, None,    0, Block),
+            (StopP, Some(Blk),    m, None,    0, Block),
+            (Fl,    Some(Blk),    m, None,    0, Block),
+            (Skip,  Some(Blk),    b, None,    0, Block),
+            (StopP, Some(Blk),    b, Some(0), 0, Block),
+            (Skip,  Some(Blk),    b, Some(2), 2, Block),
+            (Fl,    Some(Blk),    b, Some(4), 4, Block),
+            // RetryAfter overrides every policy.
+            (Skip,  again,        m, None,    0, Defer(DELAY)),
+            (StopP, again,        m, None,    0, Defer(DELAY)),
+            (Fl,    again,        m, None,    0, Defer(DELAY)),
+            (Skip,  again,        b, None,    0, Defer(DELAY)),
+            (Skip,  again,        b, Some(2), 2, Defer(DELAY)),
             // Stop ends the lane under every policy.
-            (Skip,  Some(Stop),   m, None,    false, 0, End),
-            (StopP, Some(Stop),   m, None,    false, 0, End),
-            (Fl,    Some(Stop),   m, None,    false, 0, End),
-            (Skip,  Some(Stop),   b, None,    true,  0, End),
-            (Fl,    Some(Stop),   b, Some(3), false, 3, End),
+            (Skip,  Some(Stop),   m, None,    0, End),
+            (StopP, Some(Stop),   m, None,    0, End),
+            (Fl,    Some(Stop),   m, None,    0, End),
+            (Skip,  Some(Stop),   b, None,    0, End),
+            (Fl,    Some(Stop),   b, Some(3), 3, End),
         ];
-        for (policy, action, delivered, done, retried, finished, next) in table {
+        for (policy, action, delivered, done, finished, next) in table {
             let f = FailedCall {
                 policy,
                 action,
                 delivered,
                 done,
-                retried,
                 attempts: 0,
                 max_attempts: 0,
                 is_permanent: false,
@@ -219,7 +211,7 @@ mod tests {
     fn decides_dead_lettering() {
         use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
         use NextAction::{
-            Block, Continue, DeadLetter as Letters, Retry, RetryWithBackoff as Again,
+            Block, Continue, DeadLetter as Letters, Defer, RetryWithBackoff as Again,
             StopPartition as End,
         };
         use OnError::{DeadLetter as Dlq, Fail as Fl, Skip, StopPartition as StopP};
@@ -228,63 +220,57 @@ mod tests {
         let max_attempts = 2;
         #[rustfmt::skip]
         let table = [
-            // Columns: policy, action, delivered, done, retried, attempts, malformed -> finished,
+            // Columns: policy, action, delivered, done, attempts, malformed -> finished,
             // next action.
             // A message is retried up to the limit, then dead-lettered.
-            (Dlq,   None,         m, None,    false, 0, false, 0, Again),
-            (Dlq,   None,         m, None,    false, 1, false, 0, Again),
-            (Dlq,   None,         m, None,    false, 2, false, 0, Letters(1)),
-            (Dlq,   None,         m, None,    false, 3, false, 0, Letters(1)),
-            (Dlq,   Some(Pol),    m, None,    false, 1, false, 0, Again),
-            (Dlq,   Some(Pol),    m, None,    false, 2, false, 0, Letters(1)),
+            (Dlq,   None,         m, None,    0, false, 0, Again),
+            (Dlq,   None,         m, None,    1, false, 0, Again),
+            (Dlq,   None,         m, None,    2, false, 0, Letters(1)),
+            (Dlq,   None,         m, None,    3, false, 0, Letters(1)),
+            (Dlq,   Some(Pol),    m, None,    1, false, 0, Again),
+            (Dlq,   Some(Pol),    m, None,    2, false, 0, Letters(1)),
             // Malformed entries are not retried.
-            (Dlq,   None,         m, None,    false, 0, true,  0, Letters(1)),
-            (Dlq,   Some(Pol),    m, None,    true,  0, true,  0, Letters(1)),
+            (Dlq,   None,         m, None,    0, true,  0, Letters(1)),
+            (Dlq,   Some(Pol),    m, None,    0, true,  0, Letters(1)),
             // Without progress marks, the whole batch is retried and dead-lettered.
-            (Dlq,   None,         b, None,    false, 1, false, 0, Again),
-            (Dlq,   None,         b, None,    false, 2, false, 0, Letters(5)),
+            (Dlq,   None,         b, None,    1, false, 0, Again),
+            (Dlq,   None,         b, None,    2, false, 0, Letters(5)),
             // With progress marks, only the first unfinished message fails.
-            (Dlq,   None,         b, Some(0), false, 1, false, 0, Again),
-            (Dlq,   None,         b, Some(0), false, 2, false, 0, Letters(1)),
-            (Dlq,   None,         b, Some(3), false, 0, false, 3, Again),
-            (Dlq,   None,         b, Some(3), false, 2, false, 3, Letters(1)),
-            (Dlq,   None,         b, Some(3), false, 0, true,  3, Letters(1)),
-            (Dlq,   None,         b, Some(4), false, 2, false, 4, Letters(1)),
+            (Dlq,   None,         b, Some(0), 1, false, 0, Again),
+            (Dlq,   None,         b, Some(0), 2, false, 0, Letters(1)),
+            (Dlq,   None,         b, Some(3), 0, false, 3, Again),
+            (Dlq,   None,         b, Some(3), 2, false, 3, Letters(1)),
+            (Dlq,   None,         b, Some(3), 0, true,  3, Letters(1)),
+            (Dlq,   None,         b, Some(4), 2, false, 4, Letters(1)),
             // If all messages are done, none is dead-lettered.
-            (Dlq,   None,         b, Some(5), false, 0, false, 5, Continue),
-            (Dlq,   None,         b, Some(5), false, 2, false, 5, Continue),
+            (Dlq,   None,         b, Some(5), 0, false, 5, Continue),
+            (Dlq,   None,         b, Some(5), 2, false, 5, Continue),
             // An explicit action overrides the policy.
-            (Dlq,   Some(Blk),    m, None,    false, 2, false, 0, Block),
-            (Dlq,   Some(Blk),    b, Some(2), false, 2, true,  2, Block),
-            (Dlq,   Some(Stop),   m, None,    false, 2, false, 0, End),
-            (Dlq,   Some(Stop),   b, Some(2), true,  0, false, 2, End),
-            (Dlq,   later,        m, None,    false, 2, false, 0, Retry(DELAY)),
-            (Dlq,   later,        m, None,    true,  0, false, 0, Again),
-            (Dlq,   later,        m, None,    true,  2, false, 0, Letters(1)),
-            (Dlq,   later,        b, Some(2), true,  2, false, 2, Letters(1)),
-            (Dlq,   Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
-            (Dlq,   Some(Dead),   b, Some(1), false, 0, false, 1, Letters(1)),
+            (Dlq,   Some(Blk),    m, None,    2, false, 0, Block),
+            (Dlq,   Some(Blk),    b, Some(2), 2, true,  2, Block),
+            (Dlq,   Some(Stop),   m, None,    2, false, 0, End),
+            (Dlq,   Some(Stop),   b, Some(2), 0, false, 2, End),
+            (Dlq,   later,        m, None,    2, false, 0, Defer(DELAY)),
+            (Dlq,   Some(Dead),   m, None,    0, false, 0, Letters(1)),
+            (Dlq,   Some(Dead),   b, Some(1), 0, false, 1, Letters(1)),
             // The DeadLetter action applies under every policy.
-            (Skip,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
-            (StopP, Some(Dead),   m, None,    true,  0, false, 0, Letters(1)),
-            (Fl,    Some(Dead),   m, None,    false, 0, true,  0, Letters(1)),
-            (Skip,  Some(Dead),   b, None,    false, 0, false, 0, Letters(5)),
-            (StopP, Some(Dead),   b, Some(0), false, 0, false, 0, Letters(1)),
-            (Fl,    Some(Dead),   b, Some(4), false, 0, false, 4, Letters(1)),
-            (Skip,  Some(Dead),   b, Some(5), false, 0, false, 5, Continue),
+            (Skip,  Some(Dead),   m, None,    0, false, 0, Letters(1)),
+            (StopP, Some(Dead),   m, None,    0, false, 0, Letters(1)),
+            (Fl,    Some(Dead),   m, None,    0, true,  0, Letters(1)),
+            (Skip,  Some(Dead),   b, None,    0, false, 0, Letters(5)),
+            (StopP, Some(Dead),   b, Some(0), 0, false, 0, Letters(1)),
+            (Fl,    Some(Dead),   b, Some(4), 0, false, 4, Letters(1)),
+            (Skip,  Some(Dead),   b, Some(5), 0, false, 5, Continue),
             // Other policies treat a malformed entry as an ordinary failure.
-            (Skip,  None,         m, None,    false, 0, true,  1, Continue),
-            (StopP, None,         m, None,    false, 0, true,  0, End),
-            (Skip,  later,        m, None,    true,  9, false, 1, Continue),
+            (Skip,  None,         m, None,    0, true,  1, Continue),
+            (StopP, None,         m, None,    0, true,  0, End),
         ];
-        for (policy, action, delivered, done, retried, attempts, malformed, finished, next) in table
-        {
+        for (policy, action, delivered, done, attempts, malformed, finished, next) in table {
             let f = FailedCall {
                 policy,
                 action,
                 delivered,
                 done,
-                retried,
                 attempts,
                 max_attempts,
                 is_permanent: malformed,
@@ -298,8 +284,8 @@ mod tests {
     fn decides_out_of_order_retries() {
         use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
         use NextAction::{
-            Block, Continue, DeadLetter as Letters, Fail, Retry as InPlace,
-            RetryWithBackoff as Again, ScheduleRetry, StopPartition as End,
+            Block, Continue, DeadLetter as Letters, Defer as InPlace, RetryWithBackoff as Again,
+            ScheduleRetry, StopPartition as End,
         };
         use OnError::{DeadLetter as Dlq, Fail as Fl, Retry as Ret, Skip, StopPartition as StopP};
         let (m, b) = (1, 5);
@@ -308,74 +294,63 @@ mod tests {
         let max_attempts = 2;
         #[rustfmt::skip]
         let table = [
-            // Columns: policy, action, delivered, done, retried, attempts, permanent, out of order
+            // Columns: policy, action, delivered, done, attempts, permanent, out of order
             // -> finished, next action.
             // A message is rescheduled up to the limit, then dead-lettered.
-            (Ret,   None,         m, None,    false, 0, false, true,  0, ScheduleRetry(1, None)),
-            (Ret,   None,         m, None,    false, 1, false, true,  0, ScheduleRetry(1, None)),
-            (Ret,   None,         m, None,    true,  1, false, true,  0, ScheduleRetry(1, None)),
-            (Ret,   None,         m, None,    false, 2, false, true,  0, Letters(1)),
-            (Ret,   None,         m, None,    false, 3, false, true,  0, Letters(1)),
-            (Ret,   None,         m, None,    false, 0, false, false, 0, ScheduleRetry(1, None)),
-            (Ret,   Some(Pol),    m, None,    false, 1, false, false, 0, ScheduleRetry(1, None)),
-            (Ret,   Some(Pol),    m, None,    false, 2, false, false, 0, Letters(1)),
+            (Ret,   None,         m, None,    0, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         m, None,    1, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         m, None,    2, false, true,  0, Letters(1)),
+            (Ret,   None,         m, None,    3, false, true,  0, Letters(1)),
+            (Ret,   None,         m, None,    0, false, false, 0, ScheduleRetry(1, None)),
+            (Ret,   Some(Pol),    m, None,    1, false, false, 0, ScheduleRetry(1, None)),
+            (Ret,   Some(Pol),    m, None,    2, false, false, 0, Letters(1)),
             // Permanent failures are not retried.
-            (Ret,   None,         m, None,    false, 0, true,  true,  0, Letters(1)),
-            (Ret,   after,        m, None,    false, 0, true,  true,  0, Letters(1)),
-            (Ret,   None,         b, Some(3), false, 0, true,  true,  3, Letters(1)),
+            (Ret,   None,         m, None,    0, true,  true,  0, Letters(1)),
+            (Ret,   after,        m, None,    0, true,  true,  0, Letters(1)),
+            (Ret,   None,         b, Some(3), 0, true,  true,  3, Letters(1)),
             // Without progress marks, the whole batch is retried and dead-lettered.
-            (Ret,   None,         b, None,    false, 0, false, true,  0, ScheduleRetry(5, None)),
-            (Ret,   None,         b, None,    false, 2, false, true,  0, Letters(5)),
+            (Ret,   None,         b, None,    0, false, true,  0, ScheduleRetry(5, None)),
+            (Ret,   None,         b, None,    2, false, true,  0, Letters(5)),
             // With progress marks, only the first unfinished message fails, if there is one.
-            (Ret,   None,         b, Some(0), false, 0, false, true,  0, ScheduleRetry(1, None)),
-            (Ret,   None,         b, Some(3), false, 0, false, true,  3, ScheduleRetry(1, None)),
-            (Ret,   None,         b, Some(3), false, 2, false, true,  3, Letters(1)),
-            (Ret,   None,         b, Some(5), false, 0, false, true,  5, Continue),
-            (Ret,   after,        b, Some(5), false, 2, false, true,  5, Continue),
-            // The requested delay applies every time, and each retry counts as an attempt.
-            (Ret,   after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (Ret,   after,        m, None,    true,  1, false, true,  0, ScheduleRetry(1, own)),
-            (Ret,   after,        m, None,    false, 0, false, false, 0, ScheduleRetry(1, own)),
-            (Ret,   after,        m, None,    true,  2, false, true,  0, Letters(1)),
-            (Ret,   after,        b, None,    false, 1, false, true,  0, ScheduleRetry(5, own)),
-            (Ret,   after,        b, Some(2), false, 1, false, true,  2, ScheduleRetry(1, own)),
+            (Ret,   None,         b, Some(0), 0, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         b, Some(3), 0, false, true,  3, ScheduleRetry(1, None)),
+            (Ret,   None,         b, Some(3), 2, false, true,  3, Letters(1)),
+            (Ret,   None,         b, Some(5), 0, false, true,  5, Continue),
+            (Ret,   after,        b, Some(5), 2, false, true,  5, Continue),
+            // A deferral needs no attempt.
+            (Ret,   after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
+            (Ret,   after,        m, None,    2, false, true,  0, ScheduleRetry(1, own)),
+            (Ret,   after,        b, None,    1, false, true,  0, ScheduleRetry(5, own)),
+            (Ret,   after,        b, Some(2), 1, false, true,  2, ScheduleRetry(1, own)),
             // An explicit action overrides the policy.
-            (Ret,   Some(Blk),    m, None,    false, 2, true,  true,  0, Block),
-            (Ret,   Some(Blk),    b, Some(2), false, 0, false, true,  2, Block),
-            (Ret,   Some(Stop),   m, None,    false, 0, false, true,  0, End),
-            (Ret,   Some(Dead),   m, None,    false, 0, false, true,  0, Letters(1)),
-            (Ret,   Some(Dead),   b, Some(1), false, 0, false, true,  1, Letters(1)),
-            // Other policies allow one out-of-order retry before they apply.
-            (Skip,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (StopP, after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (Fl,    after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (Dlq,   after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (Skip,  after,        b, None,    false, 0, false, true,  0, ScheduleRetry(5, own)),
-            (Skip,  after,        b, Some(2), false, 0, false, true,  2, ScheduleRetry(1, own)),
-            (Skip,  after,        b, Some(5), false, 0, false, true,  5, Continue),
-            (Skip,  after,        m, None,    true,  1, false, true,  1, Continue),
-            (Skip,  after,        b, None,    true,  1, false, true,  5, Continue),
-            (Skip,  after,        b, Some(2), true,  1, false, true,  3, Continue),
-            (StopP, after,        m, None,    true,  1, false, true,  0, End),
-            (Fl,    after,        m, None,    true,  1, false, true,  0, Fail),
-            (Dlq,   after,        m, None,    true,  1, false, true,  0, Again),
-            (Dlq,   after,        m, None,    true,  2, false, true,  0, Letters(1)),
+            (Ret,   Some(Blk),    m, None,    2, true,  true,  0, Block),
+            (Ret,   Some(Blk),    b, Some(2), 0, false, true,  2, Block),
+            (Ret,   Some(Stop),   m, None,    0, false, true,  0, End),
+            (Ret,   Some(Dead),   m, None,    0, false, true,  0, Letters(1)),
+            (Ret,   Some(Dead),   b, Some(1), 0, false, true,  1, Letters(1)),
+            // Other policies also defer out of order.
+            (Skip,  after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
+            (StopP, after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
+            (Fl,    after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
+            (Dlq,   after,        m, None,    0, false, true,  0, ScheduleRetry(1, own)),
+            (Skip,  after,        b, None,    0, false, true,  0, ScheduleRetry(5, own)),
+            (Skip,  after,        b, Some(2), 0, false, true,  2, ScheduleRetry(1, own)),
+            (Skip,  after,        b, Some(5), 0, false, true,  5, Continue),
             // If order must be kept, the retry happens in place.
-            (Skip,  after,        m, None,    false, 0, false, false, 0, InPlace(DELAY)),
+            (Skip,  after,        m, None,    0, false, false, 0, InPlace(DELAY)),
             // Allowing out-of-order retries does not by itself cause one.
-            (Skip,  None,         m, None,    false, 0, false, true,  1, Continue),
-            (Dlq,   None,         m, None,    false, 0, false, true,  0, Again),
-            (Skip,  Some(Blk),    m, None,    false, 0, false, true,  0, Block),
+            (Skip,  None,         m, None,    0, false, true,  1, Continue),
+            (Dlq,   None,         m, None,    0, false, true,  0, Again),
+            (Skip,  Some(Blk),    m, None,    0, false, true,  0, Block),
         ];
         for row in table {
-            let (policy, action, delivered, done, retried, attempts, ..) = row;
+            let (policy, action, delivered, done, attempts, ..) = row;
             let (.., is_permanent, out_of_order, finished, next) = row;
             let f = FailedCall {
                 policy,
                 action,
                 delivered,
                 done,
-                retried,
                 attempts,
                 max_attempts,
                 is_permanent,
@@ -404,15 +379,14 @@ mod tests {
             ] {
                 for delivered in 1..6 {
                     for done in (0..=delivered).map(Some).chain([None]) {
-                        for n in 0..24 {
-                            let (retried, malformed) = (n % 2 == 1, n % 4 > 1);
-                            let (out_of_order, attempts) = (n % 8 > 3, n / 8);
+                        for n in 0..12 {
+                            let malformed = n % 2 == 1;
+                            let (out_of_order, attempts) = (n % 4 > 1, n / 4);
                             let f = FailedCall {
                                 policy,
                                 action,
                                 delivered,
                                 done,
-                                retried,
                                 attempts,
                                 max_attempts: 2,
                                 is_permanent: malformed,
@@ -427,22 +401,20 @@ mod tests {
                             let retries = policy == OnError::Retry;
                             let requested = matches!(action, Some(Action::RetryAfter(_)));
                             if let NextAction::ScheduleRetry(_, delay) = s.next {
-                                let can_retry = attempts < 2 && !malformed;
-                                let once = requested && out_of_order && !retried;
-                                assert!(if retries { can_retry } else { once }, "{f:?} {s:?}");
+                                let can_retry = retries && attempts < 2;
+                                let is_allowed = if requested { out_of_order } else { can_retry };
+                                assert!(is_allowed && !malformed, "{f:?} {s:?}");
                                 assert_eq!(delay.is_some(), requested, "{f:?} {s:?}");
                             }
                             // The Retry policy never retries in place and never drops a failed
                             // message.
-                            let in_place = matches!(
-                                s.next,
-                                NextAction::RetryWithBackoff | NextAction::Retry(_)
-                            );
+                            let in_place = s.next == NextAction::RetryWithBackoff;
                             assert!(!retries || !in_place, "{f:?} {s:?}");
                             let none_left = s.finished == done.unwrap_or(0);
                             assert!(!retries || none_left, "{f:?} {s:?}");
-                            let again = s.next == NextAction::RetryWithBackoff;
-                            assert!(!again || attempts < 2 && !malformed && s.finished < delivered);
+                            assert!(
+                                !in_place || attempts < 2 && !malformed && s.finished < delivered
+                            );
                             assert!(s.finished >= done.unwrap_or(0) && s.finished <= delivered);
                             let moved = s.finished > done.unwrap_or(0);
                             assert!(!moved || s.next == NextAction::Continue, "{f:?} {s:?}");

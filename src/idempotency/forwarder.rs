@@ -95,8 +95,8 @@ struct ForwardState {
 /// The origin of a forwarded message: a source name, a position and a dedupe ID.
 ///
 /// The source must be ordered, because every position at or below the high-water mark counts as
-/// forwarded. Messages from a [work queue](crate::config::Delivery) can arrive out of order and are
-/// rejected.
+/// forwarded. Messages from a [work queue](crate::config::Delivery) or a consumer with `concurrency` can
+/// arrive out of order and are rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SourcePosition<'a> {
     name: Cow<'a, str>,
@@ -299,9 +299,9 @@ impl Forwarder {
         }
         if !source.in_order {
             return refused(
-                "cannot forward from a queue (delivery work_queue or leased_queue) because its \
-                 messages can arrive out of order; use delivery ordered, or publish with a \
-                 dedupe id",
+                "cannot forward from a queue (delivery work_queue or leased_queue) or with \
+                 concurrency, because messages can arrive out of order; use delivery ordered \
+                 without concurrency, or publish with a dedupe id",
             );
         }
         if source.name.trim().is_empty() {

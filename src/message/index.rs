@@ -37,6 +37,19 @@ impl IndexEntry {
     pub(crate) fn missing_field(&self) -> Option<DecodeError> {
         self.malformed.filter(|reason| reason.is_missing_field())
     }
+
+    /// Returns the entry's fields within `reply`, and a copy of the entry whose offsets are relative to them.
+    pub(crate) fn extract<'a>(&self, reply: &'a [u8]) -> (Self, &'a [u8]) {
+        let mut end = Cursor::new(reply, self.fields as usize);
+        for _ in 0..2 * self.pairs {
+            let _ = end.text(); // Cannot fail: the entry was already parsed.
+        }
+        let mut entry = Self { fields: 0, ..*self };
+        for range in [&mut entry.body, &mut entry.message_type, &mut entry.key] {
+            range.at = range.at.saturating_sub(self.fields); // An absent field is at offset 0.
+        }
+        (entry, &reply[self.fields as usize..end.at()])
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

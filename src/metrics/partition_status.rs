@@ -42,8 +42,13 @@ pub struct PartitionStatus {
     /// The position up to which messages are processed. Always the default value for a
     /// [queue](crate::config::Delivery).
     pub position: Position,
+    /// The oldest unprocessed message, which the position cannot pass. Only set for an ordered consumer with
+    /// [`concurrency`](crate::consumer::ConsumerBuilder::concurrency), while it has read such a message.
+    pub held_by: Option<StreamId>,
     /// Why the position is not stored in Redis, while background commits fail.
     pub commit_error: Option<String>,
+    /// Whether a message has waited for the consumer's `rate_limit` within the last 2 s.
+    pub is_rate_limited: bool,
     /// The time since the position changed, checked once per second. Queue modes use the group's
     /// last delivered ID.
     pub position_unchanged: Option<Duration>,

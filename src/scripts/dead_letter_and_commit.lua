@@ -3,27 +3,33 @@
 -- Retrying is safe because each partition's last dead letter is recorded. This also holds after the
 -- position was moved back, unless that dead letter was deleted or replayed.
 --
+-- Without a position, a restart can redeliver many dead-lettered messages. Each then has its own record.
+--
 -- KEYS: 1 position hash, 2 metadata hash, 3 ownership hash, 4 expiry set, 5 dead-letter stream,
 --   6 dead-letter metadata.
--- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 position value (empty if not
---   persisted), 5 ordinal (or empty), 6 message ID, 7.. see prelude/dead_letter.lua.
+-- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 position value (empty to keep the
+--   position), 5 ordinal (or empty), 6 name of the message's own record, 7 message ID, 8.. see prelude/dead_letter.lua.
 -- Reply: one character, as in commit_positions.lua. `d` is followed by the result of
 --   `append_dead_letter`.
 local positions_key, meta_key, owners_key, expiries_key, dead_letters_key, records_key = unpack(KEYS)
-local partition, value, ordinal, id = unpack(ARGV, 3, 6)
+local partition, value, ordinal, own_field, id = unpack(ARGV, 3, 7)
 local lease_error = check_lease(owners_key, expiries_key, ARGV[1], ARGV[2], ARGV[3])
 if lease_error then return lease_error end
 local stored, reset = unpack(redis.call('HMGET', positions_key, partition, '__reset:' .. partition))
 if reset and value ~= '' then return 'r' end
 local record = redis.call('HGET', records_key, 'p' .. partition) or ''
 local last_id, dead_letter = string.match(record, '^(%d+%-%d+) (%d+%-%d+)$')
+local own_record = redis.call('HGET', records_key, own_field)
+if own_record then last_id, dead_letter = id, own_record end
 if value ~= '' and stored and is_valid_position(stored) and not id_less(stored, value) then
   if last_id == id then return 'd' .. dead_letter end
   return 'b'
 end
 local is_recorded = last_id == id and redis.call('HEXISTS', records_key, dead_letter) == 0
 if not is_recorded or #redis.call('XRANGE', dead_letters_key, dead_letter, dead_letter) == 0 then
-  dead_letter = append_dead_letter(dead_letters_key, 7, function(new_id)
+  if value == '' then prune_records(dead_letters_key, records_key) end
+  dead_letter = append_dead_letter(dead_letters_key, 8, function(new_id)
+    if value == '' or own_record then return redis.call('HSET', records_key, own_field, new_id) end
     redis.call('HSET', records_key, 'p' .. partition, id .. ' ' .. new_id)
   end)
   if type(dead_letter) == 'table' then return dead_letter end

@@ -75,7 +75,7 @@ scripts! {
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
     SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
-    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"];
+    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter", "prune_records"];
     UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "dead_letter"];
     APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"];
     DETECT_ERRORS = "detect_errors", "allow-oom", [];
@@ -95,7 +95,8 @@ scripts! {
     COUNT_RETRIES = "count_retries", "no-writes", [];
 
     // Other
-    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "entry_id"];
+    TAKE_TOKENS = "take_tokens", "allow-oom", [];
+    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "entry_id", "prune_records"];
     STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }

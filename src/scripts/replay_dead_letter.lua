@@ -28,12 +28,5 @@ if payload and (failed or not new_id) then redis.call('DEL', payload) end
 if failed then return new_id end
 if not new_id then return 'n' end
 redis.call('HSET', records_key, id, string.format('%.0f', now_ms()) .. ' ' .. new_id)
--- Prune some stale records when they far outnumber the dead letters.
-if redis.call('HLEN', records_key) > 2 * redis.call('XLEN', dead_letters_key) + 1000 then
-  for _, field in ipairs(redis.call('HRANDFIELD', records_key, 100)) do
-    if string.match(field, '^%d+%-%d+$') and #redis.call('XRANGE', dead_letters_key, field, field) == 0 then
-      redis.call('HDEL', records_key, field)
-    end
-  end
-end
+prune_records(dead_letters_key, records_key)
 return 'd' .. new_id

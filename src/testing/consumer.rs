@@ -74,7 +74,7 @@ pub enum Disposition {
     Skipped,
     /// The message failed and was dead-lettered.
     DeadLettered,
-    /// The message still blocked its partition after 10 attempts. A real consumer would keep retrying.
+    /// The message was still blocked or deferred after 10 calls. A real consumer would keep retrying.
     Blocked,
     /// The message failed and stopped its partition.
     PartitionStopped,
@@ -175,8 +175,8 @@ impl TestConsumer {
     /// Delivers messages in order, then their out-of-order retries. Returns a report for each message.
     ///
     /// Consecutive messages of one partition with increasing IDs form batches of up to `batch_size`.
-    /// A blocked or stopped partition resumes with the next call. With `concurrency`, a blocked message occupies one
-    /// worker instead of its partition.
+    /// A blocked or stopped partition resumes with the next call. With `concurrency`, a blocked message holds up only
+    /// its key, or in a work queue one worker.
     #[must_use = "the handler may have failed or panicked"]
     pub fn deliver_all(&mut self, messages: &[TestMessage]) -> Vec<DeliveryReport> {
         let mut queue: VecDeque<_> = messages
@@ -187,16 +187,20 @@ impl TestConsumer {
         let mut reports = vec![DeliveryReport::default(); queue.len()];
         let mut stopped = BTreeSet::new();
         let settings = &self.resources.env.settings;
-        let mut idle_workers = settings.concurrency;
-        while let Some(id) = queue.front().map(TrackedMessage::lane) {
-            if stopped.contains(&id) {
+        let is_keyed = settings.concurrency.is_some() && !settings.delivery.is_queue();
+        let mut idle_workers = settings.concurrency.filter(|_| !is_keyed);
+        let mut blocked_keys = BTreeSet::new();
+        while let Some(first) = queue.front() {
+            let id = first.lane();
+            let key = (id, first.message.message().key().as_bytes().to_vec());
+            if stopped.contains(&id) || !key.1.is_empty() && blocked_keys.contains(&key) {
                 queue.pop_front();
                 continue;
             }
             let new_lane = || OfflineLane::new(&self.resources, id);
             let lane = self.lanes.entry(id).or_insert_with(new_lane);
             // Workers take the messages of a read one at a time.
-            let is_shared = idle_workers.is_some() && !lane.takes_batches();
+            let is_shared = is_keyed || idle_workers.is_some() && !lane.takes_batches();
             let max = if is_shared { 1 } else { settings.batch_size };
             let mut tracker = MemoryTracker::load(
                 lane,
@@ -205,12 +209,11 @@ impl TestConsumer {
             );
             let is_running = lane.deliver(&mut tracker);
             let is_blocked = |m: &TrackedMessage| m.report.disposition == Disposition::Blocked;
-            if let Some(idle) = &mut idle_workers
-                && tracker.batch.iter().any(is_blocked)
-            {
-                *idle -= 1;
-            } else if !is_running {
-                stopped.insert(id);
+            match (&mut idle_workers, tracker.batch.iter().any(is_blocked)) {
+                _ if is_running => {}
+                (Some(idle), true) => *idle -= 1,
+                (None, true) if is_keyed => _ = blocked_keys.insert(key),
+                _ => _ = stopped.insert(id),
             }
             let mut has_failed = false;
             for mut tracked in tracker.batch.drain(..) {
@@ -251,8 +254,8 @@ struct TrackedMessage {
     index: usize,
     message: TestMessage,
     report: DeliveryReport,
-    /// Out-of-order retries so far.
-    retries: u32,
+    /// The attempts that out-of-order retries have used, once there was such a retry.
+    retries: Option<u32>,
     /// Deliveries in earlier batches.
     deliveries: u32,
     is_rescheduled: bool,
@@ -265,15 +268,15 @@ impl TrackedMessage {
             deliveries: message.message().attempt().saturating_sub(1),
             message: message.clone(),
             report: DeliveryReport::default(),
-            retries: 0,
+            retries: None,
             is_rescheduled: false,
         }
     }
 
     fn lane(&self) -> LaneId {
         match self.retries {
-            0 => LaneId::Partition(self.message.message().partition()),
-            _ => LaneId::Retry,
+            None => LaneId::Partition(self.message.message().partition()),
+            Some(_) => LaneId::Retry,
         }
     }
 
@@ -340,7 +343,7 @@ impl Tracker for MemoryTracker<'_> {
         CallPlan {
             partition: Some(first.message.message().partition()),
             attempt_offset: first.deliveries,
-            retries: first.retries,
+            retries: first.retries.unwrap_or(0),
             ..CallPlan::FIRST
         }
     }
@@ -380,13 +383,19 @@ impl Tracker for MemoryTracker<'_> {
                 NextAction::StopPartition => message.settle(Disposition::PartitionStopped),
                 // Also applies if the handler has marked the message as done.
                 NextAction::Fail => message.report.disposition = Disposition::ConsumerFailed,
-                NextAction::Block if is_stuck => message.settle(Disposition::Blocked),
+                NextAction::Block
+                | NextAction::Defer(_)
+                | NextAction::ScheduleRetry(_, Some(_))
+                    if is_stuck =>
+                {
+                    message.settle(Disposition::Blocked);
+                }
                 _ => {}
             }
         }
     }
 
-    fn wait_for_retry(&mut self, control: &Control, delay: Duration) {
+    fn wait_for_retry(&mut self, control: &Control, delay: Duration) -> Step {
         for &index in &self.failed {
             let report = &mut self.batch[index].report;
             match report.disposition {
@@ -394,6 +403,7 @@ impl Tracker for MemoryTracker<'_> {
                 _ => report.retry_delays.push(delay),
             }
         }
+        Ok(())
     }
 
     fn reject(
@@ -404,9 +414,11 @@ impl Tracker for MemoryTracker<'_> {
         failed: &FailedMessage<'_>,
     ) -> Step<Option<StoredDeadLetter>> {
         let message = &mut self.batch[failed.index];
-        if let Some(delay) = failed.retry_after {
+        if let Some(delay) = failed.retry_after
+            && message.report.disposition != Disposition::Blocked
+        {
             message.report.retry_delays.push(delay);
-            message.retries += 1;
+            *message.retries.get_or_insert(0) += failed.failures.used_attempts();
             message.deliveries += failed.failures.deliveries;
             message.is_rescheduled = true;
         } else {

@@ -107,11 +107,14 @@ key_table! {
          milliseconds). Written by its instances.";
     RetryItems: "ri:{T}:C", "hash", Persistent, Consumer,
         "The messages of scheduled retries, by ID.";
+    RateLimit: "rl:{T}:C", "string", Expires, Consumer,
+        "The earliest time of the next handler call under `rate_limit` (server clock, \
+         microseconds). Written by the consumer.";
     DeadLetters: "d:{T}:C", "stream", Persistent, Consumer,
         "Dead letters, including their bodies. Written by the consumer and limited by \
          the `DeadLetters` settings.";
     DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
-        "Replay records, and each partition's last dead letter and current replay.";
+        "Replay records, each partition's current replay, and records that prevent duplicate dead letters.";
     Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,
         "An externally stored body (`claim_check_above`), kept for `claim_check_ttl`. Written \
          with the entry that references it.";
@@ -334,6 +337,7 @@ mod tests {
             (keys.retries("a:b", "c"), KeyKind::Retries, "c", None),
             (keys.retry_queue("a:b", "c"), KeyKind::RetryQueue, "c", None),
             (keys.retry_items("a:b", "c"), KeyKind::RetryItems, "c", None),
+            (keys.rate_limit("a:b", "c"), KeyKind::RateLimit, "c", None),
             (
                 keys.dead_letters("a:b", "c"),
                 KeyKind::DeadLetters,

@@ -39,6 +39,7 @@ pub(crate) struct ConsumerKeys {
     pub(crate) retry_items: String,
     pub(crate) states: String,
     pub(crate) pauses: String,
+    pub(crate) rate_limit: String,
 }
 
 impl Keys {
@@ -113,6 +114,7 @@ impl Keys {
             retry_items: self.retry_items(topic, consumer),
             states: self.states(topic, consumer),
             pauses: self.pauses(topic, consumer),
+            rate_limit: self.rate_limit(topic, consumer),
         }
     }
 
@@ -176,6 +178,11 @@ impl Keys {
     /// field expiration.
     pub(crate) fn expiries(&self, topic: &str, consumer: &str) -> String {
         format!("{}e:{{{topic}}}:{consumer}", self.prefix)
+    }
+
+    /// The time of a consumer's next handler call under its rate limit.
+    pub(crate) fn rate_limit(&self, topic: &str, consumer: &str) -> String {
+        format!("{}rl:{{{topic}}}:{consumer}", self.prefix)
     }
 
     /// A consumer's dead-letter stream.

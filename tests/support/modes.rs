@@ -70,7 +70,7 @@ impl Mode {
                 () if has(&["queue", "pool", "retry"]) => WorkQueue,
                 () => Ordered,
             },
-            has_pool: has(&["pool"]),
+            has_pool: has(&["pool", "keyed"]),
             has_batch_handler: has(&["batch"]),
             is_transactional: has(&["transactional"]),
             is_polled: has(&["polling"]),
@@ -88,9 +88,16 @@ impl Mode {
     pub fn builder(self, streams: &Streams, topic: &str) -> ConsumerBuilder {
         if self.is_live {
             let reader = streams.reader(topic).name("c").block_timeout(SHORT);
-            return reader.start_from(StartFrom::Beginning);
+            let reader = reader.start_from(StartFrom::Beginning);
+            let workers = self.has_pool.then_some(WORKERS).into_iter();
+            return workers.fold(reader, ConsumerBuilder::concurrency);
         }
         self.configure(streams.consumer(topic))
+    }
+
+    /// Returns whether workers run the handler in order per key.
+    pub fn is_keyed(self) -> bool {
+        self.has_pool && !self.is_queue()
     }
 
     /// Selects this mode for consumer `c`, with short intervals.

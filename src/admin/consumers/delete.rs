@@ -222,6 +222,7 @@ impl DeleteConsumer {
             keys.retries(topic, name),
             keys.retry_queue(topic, name),
             keys.retry_items(topic, name),
+            keys.rate_limit(topic, name),
         ];
         let checkpoints = streams
             .iter()

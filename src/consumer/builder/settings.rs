@@ -13,10 +13,10 @@ use crate::{
 
 /// Declares builder methods that call the [`ConsumerSettings`] setter of the same name.
 macro_rules! setters {
-    ($($(#[$doc:meta])+ pub fn $name:ident($arg:ident: $ty:ty);)+) => {$(
+    ($($(#[$doc:meta])+ pub fn $name:ident($($arg:ident: $ty:ty),+);)+) => {$(
         $(#[$doc])+
-        pub fn $name(self, $arg: $ty) -> Self {
-            self.with(move |settings| settings.$name($arg))
+        pub fn $name(self, $($arg: $ty),+) -> Self {
+            self.with(move |settings| settings.$name($($arg),+))
         }
     )+};
 }
@@ -113,15 +113,22 @@ impl ConsumerBuilder {
         pub fn spin(spin: Duration);
 
         /// Runs the handler on a pool of `workers` threads (1 to 1024), which all partitions and retries share.
-        /// Requires [`Delivery::WorkQueue`]. Default: no pool, and one handler call at a time per partition.
+        /// Default: no pool, and one handler call at a time per partition.
         ///
-        /// Each worker has its own Redis connection, and calls a handler factory for each partition that it
-        /// serves. See the [guide](crate::guide::work_queues#worker-pool).
+        /// An ordered consumer keeps the [order per key](crate::guide::concurrency), and a
+        /// [work queue](crate::guide::work_queues#worker-pool) has no order. A handler factory is called for each
+        /// worker and partition.
         pub fn concurrency(workers: u32);
 
         /// Limits the consumer's concurrent handler calls in this process. Default: one per partition,
         /// plus one for retries in the queue modes.
         pub fn max_in_flight(calls: u32);
+
+        /// Limits the consumer to `calls` evenly spaced handler calls per `period` (1 ms to 1 day), across all its
+        /// instances. Default: no limit.
+        ///
+        /// Retries count, and a batch counts as one call. See the [guide](crate::guide::concurrency#rate-limit).
+        pub fn rate_limit(calls: u32, period: Duration);
 
         /// Sets how long a pending message must be idle before another member claims it (queue modes).
         /// A message is not idle while its handler runs. Default: 5 min.

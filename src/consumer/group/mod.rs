@@ -13,7 +13,7 @@
 //! - `retry_router`: under leases, passes each retry to the owner of its partition.
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
-//! - `pool`, `worker`: run handlers on worker threads. `read_limit` sizes reads by the speed of the handler.
+//! - `pool`: passes batches to worker threads. `read_limit` sizes reads by the speed of the handler.
 //! - `gap_check`: detects entries trimmed before delivery.
 //! - `discovery`: finds the topic's other consumers for `ack_delete`.
 
@@ -36,17 +36,14 @@ mod retry_metadata;
 mod retry_router;
 mod retry_stream;
 mod tracker;
-mod worker;
 mod xclaim;
 
 pub(crate) use self::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields},
     context::GroupContext,
     member::{check_shared_group, is_streamlane_member},
-    pool::WorkerPool,
     reader::GroupReader,
     reclaimer::Reclaimer,
     recovery::{create_group, create_groups, create_groups_for_added},
     retry_metadata::RetryMetadata,
-    worker::run_worker,
 };

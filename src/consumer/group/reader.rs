@@ -12,7 +12,7 @@ use super::{
     context::GroupContext,
     gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
     in_flight::InFlight,
-    pool::{PoolSender, WorkerPool},
+    pool::JobSender,
     processed_ids::ProcessedIds,
     read_limit::ReadLimit,
     recovery::{recover_group, resolve_ahead},
@@ -26,7 +26,7 @@ use crate::{
     config::OnError,
     consumer::lane::{
         Control, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent, LaneId, LaneIo, LaneSpec,
-        PartitionLocks, RESET, Reader, Step, Tracker, poll_signals,
+        PartitionLocks, RESET, Reader, Step, Tracker, WorkerPool, poll_signals,
     },
     error::{Error, ErrorKind, Outcome, Result},
     message::SkipReason,
@@ -61,7 +61,7 @@ pub(crate) struct GroupReader {
     read_limit: Arc<ReadLimit>,
     batch_started: Instant,
     /// Set for a lane whose messages are processed by workers.
-    pool: Option<PoolSender>,
+    pool: Option<JobSender>,
 }
 
 impl GroupReader {
@@ -80,7 +80,7 @@ impl GroupReader {
                 group: Arc::clone(group),
                 lane: spec.id,
                 tracker: AckTracker::new(group, spec.id),
-                pool: pool.map(|pool| PoolSender::new(pool, spec, &in_flight, &read_limit)),
+                pool: pool.map(|pool| JobSender::new(pool, group, spec, &in_flight, &read_limit)),
                 in_flight,
                 gap_checks: GapCheckSchedule::default(),
                 processed: Rc::clone(&processed),
@@ -97,7 +97,7 @@ impl GroupReader {
 
     fn release_worker(&mut self) {
         if let Some(pool) = &mut self.pool {
-            pool.release_reservation();
+            pool.workers.release_reservation();
         }
     }
 
@@ -217,7 +217,11 @@ impl GroupReader {
         } else if !self.has_claimed && self.group.lease.is_some() {
             self.claim_partition_pending(&mut fetcher.io, control)?;
         }
-        if self.pool.as_ref().is_some_and(PoolSender::has_reservation) {
+        if self
+            .pool
+            .as_ref()
+            .is_some_and(|pool| pool.workers.has_reservation())
+        {
             max_block = Duration::ZERO;
         }
         fetcher.set_max_block(max_block);
@@ -237,7 +241,7 @@ impl GroupReader {
                 &self.in_flight.checked_out(),
             );
         }
-        let idle_workers = self.pool.as_ref().map_or(0, PoolSender::share);
+        let idle_workers = self.pool.as_ref().map_or(0, |pool| pool.workers.share());
         fetcher.set_max_count(self.read_limit.get().max(idle_workers));
         Ok(())
     }
@@ -430,7 +434,7 @@ impl Reader for GroupReader {
         let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));
         self.read_limit.record_read(batch.index().read(), is_full);
         if let Some(pool) = &mut self.pool {
-            pool.set_backlog(is_full);
+            pool.has_backlog = is_full;
         }
         if !matches!(result, Ok(FetchResult::Entries { .. })) {
             self.release_worker();

@@ -162,7 +162,7 @@ fn retry_args(
 ) -> Vec<Vec<u8>> {
     let origin = RetryMetadata {
         since_ms: info.failed_since_ms(message.failures),
-        attempts: info.origin.attempts.saturating_add(1),
+        attempts: (info.origin.attempts).saturating_add(message.failures.used_attempts()),
         deliveries: info.deliveries(message.failures),
         ..info.origin
     };

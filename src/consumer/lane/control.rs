@@ -139,6 +139,10 @@ impl Control {
         self.worker_generation.set(Some(generation));
     }
 
+    pub(super) fn is_worker(&self) -> bool {
+        self.worker_generation.get().is_some()
+    }
+
     /// Returns `true` if a failover may have assigned the IDs of a worker's messages to other messages.
     pub(crate) fn has_stale_ids(&self) -> bool {
         self.worker_generation
@@ -222,7 +226,7 @@ impl Control {
     /// Fails and interrupts the current batch if the lane's progress is invalid on this server.
     #[cold]
     fn verify_history(&self, connection: &mut Connection, timeout: Duration) -> Result<()> {
-        let is_worker = self.worker_generation.get().is_some();
+        let is_worker = self.is_worker();
         let is_valid = if is_worker {
             !self.has_stale_ids()
         } else {
@@ -299,8 +303,8 @@ impl Control {
         caught_up: bool,
     ) {
         self.mark_recovered();
-        self.stats().add(LaneCounter::EmptyReads, 1);
         if caught_up {
+            self.stats().add(LaneCounter::EmptyReads, 1);
             self.stats().mark_caught_up();
         }
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
@@ -339,7 +343,7 @@ impl Control {
         if self.has_signal(INTERRUPTS) {
             return;
         }
-        if self.worker_generation.get().is_some()
+        if self.is_worker()
             && e.is_node_failure()
             && self.env.target.for_key(self.key()).outage().is_some()
         {

@@ -37,6 +37,8 @@ impl StoredDeadLetter {
 pub(crate) struct FailureSummary<'a> {
     /// Retries made by the error policy.
     pub(crate) attempts: u32,
+    /// Whether the handler requested the retry, which then uses no attempt.
+    pub(crate) is_deferred: bool,
     /// Total deliveries.
     pub(crate) deliveries: u32,
     pub(crate) since: Instant,
@@ -44,6 +46,13 @@ pub(crate) struct FailureSummary<'a> {
     pub(crate) error: &'a str,
     /// The reason to store, unless the entry is malformed or lacks its payload.
     pub(crate) reason: DeadLetterReason,
+}
+
+impl FailureSummary<'_> {
+    /// Returns the attempts that a scheduled retry adds to those of earlier ones.
+    pub(crate) fn used_attempts(&self) -> u32 {
+        self.attempts.saturating_add((!self.is_deferred).into())
+    }
 }
 
 /// Name and value.

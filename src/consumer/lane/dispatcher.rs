@@ -24,6 +24,7 @@ use super::{
     semaphore::Permit,
     signals::{INTERRUPTS, LOST, PAUSE, RESET},
     spec::LaneId,
+    tokens::Tokens,
     tracker::{CallPlan, Tracker, poll_signals, retry},
 };
 use crate::{
@@ -35,7 +36,7 @@ use crate::{
     metrics::{DURATION_BOUNDS, ErrorAction, LaneCounter, LaneState},
     net::STOP,
     runtime::{BlockBackoff, clock, log, unwind},
-    wire::{DeadLetterReason, StreamId},
+    wire::{DeadLetterReason, MAX_FIELDS, StreamId},
 };
 
 /// Before a retry delay of at least this length, the delivery is removed from the stored crash
@@ -46,10 +47,9 @@ const ISOLATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Retry state of the first unprocessed message.
 #[derive(Default)]
-struct RetryState {
+pub(crate) struct RetryState {
     /// Handler calls that included the message.
     calls: u32,
-    retried: bool,
     /// In-place retries under the dead-letter policy.
     policy_retries: u32,
     /// The time of the first failure.
@@ -104,6 +104,8 @@ pub(crate) struct Dispatcher {
     context: MessageContext,
     timer: HandlerTimer,
     attempts: RetryState,
+    /// Set under a rate limit.
+    tokens: Option<Tokens>,
     /// In a leased queue: the lock of the current partition.
     partition_lock: Option<Arc<PartitionLock>>,
     /// Held while the delivery of a suspected poison message is counted in Redis.
@@ -112,10 +114,11 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates the dispatcher of a lane. If the consumer has a worker pool, it creates no handler.
+    /// Creates the dispatcher of a lane. In a queue with a worker pool, it creates no handler.
     pub(super) fn new(control: &Control) -> Self {
         let partition = control.spec().id.partition();
-        let partition = partition.filter(|_| control.settings().concurrency.is_none());
+        let has_pool = control.env().is_work_queue() && control.settings().concurrency.is_some();
+        let partition = partition.filter(|_| !has_pool);
         Self::with_handler_for(partition, control, SharedFailureLog::default())
     }
 
@@ -137,10 +140,12 @@ impl Dispatcher {
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
                 replay_id: None,
-                in_order: control.env().group().is_none(),
+                in_order: control.env().group().is_none()
+                    && control.settings().concurrency.is_none(),
             },
             timer: HandlerTimer::default(),
             attempts: RetryState::default(),
+            tokens: resources.rate_limit.map(Tokens::new),
             partition_lock: None,
             isolation: None,
             log,
@@ -178,11 +183,27 @@ impl Dispatcher {
         if let Some(locks) = &control.resources().partition_locks {
             self.partition_lock = locks.get(control.partition());
         }
+        self.attempts = RetryState::default();
         let result = self.deliver_each(tracker, io, batch, control);
         self.isolation = None;
         if result.is_ok() && self.attempts.calls > 0 {
             self.reset_attempts(control);
         }
+        result
+    }
+
+    /// Like [`deliver`](Self::deliver), but continues the attempts of an interrupted delivery, and updates them.
+    pub(crate) fn resume(
+        &mut self,
+        attempts: &mut RetryState,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Step {
+        self.attempts = mem::take(attempts);
+        let result = self.deliver_each(tracker, io, batch, control);
+        *attempts = mem::take(&mut self.attempts);
         result
     }
 
@@ -199,7 +220,6 @@ impl Dispatcher {
         if total == 0 {
             tracker.mark_processed(batch, 0); // All entries were filtered out.
         }
-        self.attempts = RetryState::default();
         self.timer = HandlerTimer::default();
         // The commit round trip after each message must not count as handler time.
         let times_each_call = self.takes_batches() || settings.commit == Commit::Message;
@@ -294,8 +314,8 @@ impl Dispatcher {
         self.log.lock().flush(control);
     }
 
-    /// Fetches the payload of the message at `start` and counts its delivery, where needed. Checks the signals and the
-    /// fence after each wait. Returns the coarse time.
+    /// Fetches the payload of the message at `start`, takes a token and counts the delivery, where needed. Checks the
+    /// signals and the fence after each wait. Returns the coarse time.
     #[inline(always)]
     fn prepare(
         &mut self,
@@ -315,10 +335,14 @@ impl Dispatcher {
         if !is_signalled
             && control.resources().fence.is_valid_at(now_ms)
             && !tracker.needs_admission()
+            && self.tokens.is_none()
         {
             return Ok(now_ms);
         }
         self.timer.stop(control.stats(), start);
+        if let Some(tokens) = &mut self.tokens {
+            tokens.take(tracker, io, control)?;
+        }
         poll_signals(tracker, io, control)?;
         if tracker.needs_admission() {
             let settings = control.settings();
@@ -465,7 +489,13 @@ impl Dispatcher {
                 (result, 1, None)
             }
             Handler::Transactional(h) => {
-                let range = start..start + records.len().min(max_messages);
+                // The handler is called for each message, and a token covers one call.
+                let max = if self.tokens.is_some() {
+                    1
+                } else {
+                    max_messages
+                };
+                let range = start..start + records.len().min(max);
                 let (done, result) = transact(h, tracker, batch, range, context, control);
                 let failed = result.is_err();
                 (
@@ -525,14 +555,11 @@ impl Dispatcher {
             action,
             delivered: call.delivered,
             done: call.done,
-            retried: self.attempts.retried || plan.retries > 0,
-            attempts: match settings.on_error {
-                OnError::Retry => plan.retries,
-                _ => policy_retries, // A scheduled retry was requested by the handler.
-            },
+            attempts: plan.retries.saturating_add(policy_retries),
             max_attempts: self.max_attempts(control, failed),
             is_permanent: is_poison || call.is_invalid_entry(batch),
-            out_of_order: control.env().is_work_queue(),
+            out_of_order: (control.env().is_work_queue() || settings.on_error == OnError::Retry)
+                && failed.1.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
         });
         tracker.on_failure(failed.1, &failure, next);
         stats.record_error(|| unwind::safe_to_string(&failure));
@@ -564,13 +591,14 @@ impl Dispatcher {
                         tracker.uncount(io, batch, control);
                         self.isolation = None;
                     }
-                    tracker.wait_for_retry(control, delay);
+                    tracker.wait_for_retry(control, delay)?;
                 }
                 return Ok(start);
             }
         };
         let failures = FailureSummary {
             attempts: policy_retries,
+            is_deferred: matches!(next, NextAction::ScheduleRetry(_, Some(_))),
             deliveries: calls - u32::from(is_poison),
             since,
             until: clock::now(),
@@ -635,10 +663,7 @@ impl Dispatcher {
                 self.reset_attempts(control);
                 Ok(None)
             }
-            NextAction::Retry(delay) => {
-                attempts.retried = true;
-                Ok(Some(delay))
-            }
+            NextAction::Defer(delay) => Ok(Some(delay)),
             NextAction::RetryWithBackoff => {
                 attempts.policy_retries += 1;
                 let delay = retry_delay(control, attempts.policy_retries);

@@ -43,7 +43,10 @@ impl FailureLog {
                 "skipped (on_error skip does not retry)",
                 "event=message_skipped",
             ),
-            NextAction::Retry(_) => ("retrying once", "event=message_retrying"),
+            NextAction::Defer(_) | NextAction::ScheduleRetry(_, Some(_)) => (
+                "retrying after the requested delay",
+                "event=message_deferred",
+            ),
             NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
             NextAction::ScheduleRetry(..) => ("retrying later", "event=retry_scheduled"),
             NextAction::DeadLetter(_) => ("dead-lettering", "event=message_rejected"),

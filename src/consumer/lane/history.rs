@@ -56,6 +56,7 @@ impl ReadHistories {
                 tails: Arc::clone(&self.tails),
                 must_reconnect: AtomicBool::new(false),
                 generation: AtomicU64::new(0),
+                has_dead_letters: AtomicBool::new(false),
                 state: Mutex::new(HistoryState {
                     older: Vec::with_capacity(MAX_ANCHORS),
                     ..HistoryState::default()
@@ -78,6 +79,8 @@ pub(crate) struct ReadHistory {
     /// The flusher has reached a different server.
     must_reconnect: AtomicBool,
     generation: AtomicU64,
+    /// The position in memory may have passed a dead letter, which another server can lack despite the same entries.
+    has_dead_letters: AtomicBool,
     /// Never held across a round trip.
     state: Mutex<HistoryState>,
 }
@@ -201,6 +204,11 @@ impl ReadHistory {
         });
     }
 
+    /// Call before storing a dead letter of an ordered lane.
+    pub(crate) fn record_dead_letter(&self) {
+        self.has_dead_letters.store(true, Relaxed);
+    }
+
     /// Forgets the entries after `id`, once their loss has been reported.
     pub(crate) fn truncate(&self, id: StreamId) {
         self.state.lock().truncate(id);
@@ -259,6 +267,7 @@ impl ReadHistory {
         state.truncate(divergence.common);
         (state.server, state.flusher) = (Some(divergence.server), None);
         self.generation.fetch_add(1, Relaxed);
+        self.has_dead_letters.store(false, Relaxed);
         state.divergence.take()
     }
 
@@ -302,6 +311,7 @@ impl ReadHistory {
             return Ok(None);
         }
         let changed = server.has_changed_from(earlier);
+        let may_keep = !(changed && self.has_dead_letters.load(Relaxed));
         let (mut common, mut lost) = (anchors.first().map(|last| last.id), None);
         for (i, anchor) in anchors.iter().enumerate() {
             if !changed && lost.is_none() && i == ANCHORS_WITHOUT_INFO {
@@ -319,7 +329,9 @@ impl ReadHistory {
                 find_entry(c, &self.key, (id, fingerprint), changed, timeout)?
             };
             match presence {
-                Presence::Identical if i == 0 && !may_have_resynced_replica(c, timeout)? => {
+                Presence::Identical
+                    if i == 0 && may_keep && !may_have_resynced_replica(c, timeout)? =>
+                {
                     return Ok(None);
                 }
                 Presence::Trimmed

@@ -93,6 +93,11 @@ impl LaneIo {
         }
     }
 
+    /// Disconnects if the server has closed the connection. Does not block.
+    pub(super) fn disconnect_if_closed(&mut self) {
+        self.connection.take_if(|c| c.check_idle().is_err());
+    }
+
     /// Disconnects if the server has become a replica, because it would keep serving reads without an error.
     pub(super) fn disconnect_if_replica(&mut self) {
         if self

@@ -6,13 +6,14 @@
 //! - `fetcher`: `XREAD` or `XREADGROUP`. The `reader` trait decides what it reads. Uses `fetch_size`.
 //! - `batch`: the reply in the arena, with its index. Uses `payloads`.
 //! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore`,
-//!   `partition_lock` and `failure_log`.
+//!   `tokens`, `partition_lock` and `failure_log`.
 //! - `tracker`: the trait for committing progress. `ordered` and `group` implement both traits.
 //!
 //! `control` checks the `signals` and the fence, backs off and reports the state. It uses `history` after a failover.
 //! `spec` identifies a lane, and `resources` has what all lanes share. `backoff` computes retry delays, `dead_letter` builds
 //! dead letters and `span` adds tracing to handlers. `loan` replaces the handler call when the application polls, and
-//! `rebalance_hooks` reports assignments. `offline` serves the test consumer.
+//! `rebalance_hooks` reports assignments. `pool` and `worker` run the dispatcher on other threads. `offline` serves the
+//! test consumer.
 
 mod backoff;
 mod batch;
@@ -31,6 +32,7 @@ mod loan;
 mod offline;
 mod partition_lock;
 mod payloads;
+mod pool;
 mod reader;
 mod rebalance_hooks;
 mod resources;
@@ -39,7 +41,9 @@ mod semaphore;
 mod signals;
 mod span;
 mod spec;
+mod tokens;
 mod tracker;
+mod worker;
 
 #[cfg(feature = "testing")]
 pub(crate) use self::offline::OfflineLane;
@@ -48,19 +52,20 @@ pub(crate) use self::{
     batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
     dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
-    dispatcher::Dispatcher,
-    failure_log::SharedFailureLog,
+    dispatcher::{Dispatcher, RetryState},
     fetcher::{FetchResult, Fetcher},
     handlers::{Handler, HandlerFactory},
     history::ReadHistories,
     io::LaneIo,
     loan::{Lender, Loan, LoanQueue},
     partition_lock::PartitionLocks,
+    pool::{CHECK_INTERVAL, PoolSender, PooledLane, Task, WorkerPool, wait_until},
     reader::{Fetched, LaneEvent, Reader},
     resources::{Hooks, LaneResources},
     run_loop::Lane,
     signals::{INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE},
     spec::{LaneId, LaneSpec},
     tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
+    worker::run_worker,
 };
 pub use crate::metrics::gap::{Gap, GapCause};

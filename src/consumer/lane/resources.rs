@@ -46,6 +46,8 @@ pub(crate) struct LaneResources {
     pub(crate) fence: Arc<Fence>,
     /// Limits concurrent handler calls. `None` allows one per lane.
     pub(crate) permits: Option<Arc<Semaphore>>,
+    /// The number of handler calls per period, for all instances.
+    pub(crate) rate_limit: Option<(u32, Duration)>,
     /// Set for a leased queue.
     pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
     pub(crate) isolation: Arc<IsolationLock>,
@@ -71,6 +73,7 @@ impl LaneResources {
             hooks,
             fence,
             permits: settings.max_in_flight.map(Semaphore::new).map(Arc::new),
+            rate_limit: settings.rate_limit,
             partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
             isolation: Arc::clone(&context.isolation),
             arenas: ArenaPool::new(env.arena_bytes()),

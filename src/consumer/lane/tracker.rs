@@ -77,9 +77,10 @@ pub(crate) trait Tracker {
     /// Observes the error policy's decision for the `failed` messages, before it is applied.
     fn on_failure(&mut self, _failed: &[IndexEntry], _: &Failure, _: NextAction) {}
 
-    /// Waits before an in-place retry.
-    fn wait_for_retry(&mut self, control: &Control, delay: Duration) {
+    /// Waits before an in-place retry, or interrupts the delivery to resume it later.
+    fn wait_for_retry(&mut self, control: &Control, delay: Duration) -> Step {
         control.sleep(delay);
+        Ok(())
     }
 
     /// Atomically commits a failed message and stores its dead letter or delayed retry. Retries until it succeeds or
@@ -142,6 +143,9 @@ pub(crate) fn retry<T: Tracker, R>(
     loop {
         poll_signals(tracker, io, control)?;
         io.cancel_read();
+        if control.is_worker() {
+            io.disconnect_if_closed(); // A worker may have been idle for longer than the server allows.
+        }
         let connected = tracker.connect(io, control);
         match connected.and_then(|()| request(tracker, io)) {
             Ok(reply) => return Ok(reply),

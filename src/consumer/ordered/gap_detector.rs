@@ -63,6 +63,8 @@ pub(super) struct GapDetector {
     expires: bool,
 
     deleted_throttle: LogThrottle,
+    /// Whether messages before the cursor are unprocessed. A check then leaves the position behind the cursor.
+    pub(super) has_unprocessed: bool,
 }
 
 struct CheckReplies {
@@ -90,6 +92,7 @@ impl GapDetector {
             expires: false,
 
             deleted_throttle: LogThrottle::default(),
+            has_unprocessed: false,
         }
     }
 
@@ -279,7 +282,7 @@ impl GapDetector {
                     );
                 }
                 committer.set_base(control, ordinal);
-                if learned {
+                if learned && !self.has_unprocessed {
                     // The flusher commits the ordinal later; delivery need not wait.
                     committer.set(position.id, ordinal);
                 }
@@ -320,7 +323,9 @@ impl GapDetector {
             committer.set_base(control, at.ordinal);
             if at.id != position.id {
                 fetcher.move_to(at.id);
-                committer.advance(at.id, at.ordinal);
+                if !self.has_unprocessed {
+                    committer.advance(at.id, at.ordinal);
+                }
             }
         }
         self.validity = PositionValidity::Valid;

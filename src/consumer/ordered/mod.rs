@@ -8,9 +8,11 @@
 //! - `poison_detector`: finds messages that crash the process.
 //! - `replays`: delivers replayed dead letters.
 //! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects.
+//! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key.
 
 mod checkpoint;
 mod committer;
+mod concurrent;
 mod flusher;
 mod gap_check;
 mod gap_detector;
@@ -22,6 +24,7 @@ mod start;
 mod store;
 mod tracker;
 mod transactions;
+mod window;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},

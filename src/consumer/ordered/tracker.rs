@@ -4,6 +4,8 @@ use std::{cell::Cell, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
 use super::{
     committer::Committer,
+    concurrent::WindowSender,
+    gap_check::ReadPosition,
     gap_detector::GapDetector,
     mark::MarkStore,
     poison_detector::{Admission, DeliveryCount, PoisonDetector},
@@ -15,9 +17,10 @@ use super::{
 use crate::{
     config::{Commit, ConsumerSettings},
     consumer::lane::{
-        CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched, FetchedBatch, Fetcher,
-        Interruption, LOST, LaneEvent, LaneExit, LaneIo, LaneSpec, Reader, Step, StoredDeadLetter,
-        Tracker, TransactionCall, poll_signals, retry,
+        CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
+        FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneEvent, LaneExit, LaneIo,
+        LaneSpec, PAUSE, Reader, Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool,
+        poll_signals, retry,
     },
     consumer_env::ConsumerEnv,
     error::{Outcome, Result},
@@ -35,6 +38,8 @@ const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks and commits the position of one partition.
 pub(crate) struct PositionTracker {
+    /// Set if workers process the messages. Dropped first, so that their calls end before another lane can start.
+    window: Option<WindowSender>,
     committer: Committer,
     gaps: GapDetector,
     poison: PoisonDetector,
@@ -52,6 +57,7 @@ impl PositionTracker {
         positions: &Positions,
         spec: &LaneSpec,
         writer: PositionWriter,
+        pool: Option<Arc<WorkerPool>>,
     ) -> impl FnMut() -> Option<Self> {
         // Survives restarts, because the in-memory position is newer than the stored one.
         let loaded = Rc::<Cell<bool>>::default();
@@ -61,6 +67,7 @@ impl PositionTracker {
         move || {
             let (writer, store) = (first.take().or_else(&reacquire)?, positions.store.clone());
             Some(Self {
+                window: (pool.as_ref()).map(|pool| WindowSender::new(pool, spec, &store)),
                 committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.commit),
                 gaps: GapDetector::new(),
                 poison: PoisonDetector::new(Arc::clone(env)),
@@ -233,12 +240,82 @@ impl PositionTracker {
     }
 }
 
+// With workers, the position follows the window.
+impl PositionTracker {
+    /// Returns `true` if workers have messages before the cursor.
+    #[inline]
+    fn has_unprocessed(&self) -> bool {
+        self.window.as_ref().is_some_and(|w| !w.is_empty())
+    }
+
+    /// Moves the position past the messages that the workers have processed.
+    fn follow_workers(&mut self, control: &Control) {
+        if let Some(to) = self.window.as_ref().and_then(|w| w.advance(control)) {
+            self.committer.advance(to.id, to.ordinal);
+            self.poison.on_position_moved(to.id);
+            if self.poison.needs_sync_commit() {
+                self.committer.require_commit();
+            }
+        }
+    }
+
+    /// Blocks until the window has room for a read.
+    #[inline(never)]
+    fn wait_for_room(&mut self, io: &mut LaneIo, control: &Control) -> Step {
+        let interrupt = &control.spec().interrupt;
+        loop {
+            let wakes = interrupt.wakes();
+            self.follow_workers(control);
+            match &self.window {
+                Some(window) if !window.has_room(control.settings())? => {}
+                _ => return Ok(()),
+            }
+            interrupt.wait(wakes, clock::after(CHECK_INTERVAL));
+            poll_signals(self, io, control)?;
+        }
+    }
+
+    /// Starts no more calls on workers, and waits for the running ones while `keeps_waiting`. Then runs `f`.
+    #[cold]
+    fn without_workers<T>(
+        &mut self,
+        control: &Control,
+        keeps_waiting: impl Fn() -> bool,
+        f: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.window.iter().for_each(|w| w.set_suspended(true));
+        loop {
+            let is_idle = self.window.as_ref().is_none_or(WindowSender::poll_idle);
+            self.follow_workers(control);
+            if is_idle || !keeps_waiting() {
+                break;
+            }
+        }
+        let result = f(self);
+        self.window.iter().for_each(|w| w.set_suspended(false));
+        result
+    }
+
+    /// Waits for the running calls, discards the window and moves the cursor back to the position.
+    #[cold]
+    fn discard_window(&mut self, fetcher: &mut Fetcher, control: &Control) {
+        let clear = |this: &mut Self| this.window.iter().for_each(|w| w.clear(control));
+        self.without_workers(control, || true, clear);
+        let position = self.committer.position();
+        fetcher.seek(position.id);
+        self.committer.set_base(control, position.ordinal);
+    }
+}
+
 impl Reader for PositionTracker {
     fn tracker(&mut self) -> &mut impl Tracker {
         self
     }
 
-    fn wait_for_capacity(&mut self, _: &mut LaneIo, _: &Control, _: bool) -> Step {
+    fn wait_for_capacity(&mut self, io: &mut LaneIo, control: &Control, _: bool) -> Step {
+        if self.window.is_some() {
+            return self.wait_for_room(io, control);
+        }
         match self.marks().and_then(|marks| marks.stop_reason()) {
             Some(reason) => Err(Interruption::Exit(LaneExit::ByPolicy(reason.into()))),
             None => Ok(()),
@@ -261,9 +338,16 @@ impl Reader for PositionTracker {
         if self.committer.needs_separate_commit(control) {
             self.committer.commit(&mut fetcher.io, control)?;
         }
+        let has_unprocessed = self.has_unprocessed();
         if !fetcher.io.is_outstanding() && self.gaps.is_due() {
             let cursor = fetcher.cursor();
-            self.gaps.check(fetcher, control, &mut self.committer)?;
+            self.gaps.has_unprocessed = has_unprocessed;
+            let checked = self.gaps.check(fetcher, control, &mut self.committer);
+            if let Some(window) = &self.window {
+                let (id, ordinal) = (fetcher.cursor(), self.committer.base());
+                window.set_end(ReadPosition { id, ordinal });
+            }
+            checked?;
             self.update_mark(fetcher.cursor() < cursor)?;
             self.committer.save_checkpoint(&mut fetcher.io, control)?;
             if fetcher.cursor() != cursor && self.poison.needs_sync_commit() {
@@ -272,12 +356,22 @@ impl Reader for PositionTracker {
         }
 
         self.update_mark(false)?;
+        if self.window.is_some() {
+            // The position moves only between reads.
+            fetcher.set_max_block(if has_unprocessed {
+                CHECK_INTERVAL
+            } else {
+                Duration::MAX
+            });
+        }
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
-        if !self.poison.is_normal() {
+        if !self.poison.is_normal() && !has_unprocessed {
             self.count_early(fetcher, batch, control, fetched);
         }
         let FetchResult::Entries { full } = fetched else {
-            return Ok(Fetched::Empty { caught_up: true });
+            return Ok(Fetched::Empty {
+                caught_up: !has_unprocessed,
+            });
         };
         // Delivery counts and gap checks need a connection with no outstanding read.
         let prefetch = full
@@ -310,7 +404,37 @@ impl Reader for PositionTracker {
         let Some(replay) = found else { return Ok(()) };
         let (token, mode) = self.committer.store().lease_args();
         let token = token.to_owned();
-        replay.deliver(self, (&token, mode), dispatcher, io, batch, control)
+        // A worker may have a message with the same key.
+        let deliver = |this: &mut Self| match &this.window {
+            Some(window) if !window.poll_idle() => Ok(()), // The next scan finds the replay again.
+            _ => replay.deliver(this, (&token, mode), dispatcher, io, batch, control),
+        };
+        self.without_workers(control, || control.may_deliver(), deliver)
+    }
+
+    #[inline]
+    fn offer_to_workers(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> Step<bool> {
+        // The lane delivers suspected poison messages itself, one at a time. The window is then empty.
+        if self.window.is_none() || self.poison.is_isolating() {
+            return Ok(false);
+        }
+        if !self.has_unprocessed() {
+            if batch.records().is_empty() {
+                return Ok(false); // All entries were filtered out.
+            }
+            if self.needs_admission() {
+                self.admit(io, batch, control, 0)?;
+            }
+        }
+        self.window
+            .iter()
+            .for_each(|w| w.push(batch, &self.committer));
+        Ok(true)
     }
 
     #[inline]
@@ -321,6 +445,10 @@ impl Reader for PositionTracker {
         control: &Control,
         event: LaneEvent,
     ) {
+        use LaneEvent::{LeaseExpired, Lost, Reset, Stopped};
+        if matches!(event, Reset | LeaseExpired | Lost | Stopped) && self.window.is_some() {
+            self.discard_window(fetcher, control);
+        }
         match event {
             LaneEvent::Started => {
                 let scope = control.resources().hooks.transactions.as_ref();
@@ -338,14 +466,16 @@ impl Reader for PositionTracker {
             }
             LaneEvent::BatchDone => {
                 self.committer.end_batch(batch.index().read());
-                self.poison.on_batch_done();
+                if !self.has_unprocessed() {
+                    self.poison.on_batch_done();
+                }
             }
             // After a stop, the flusher commits the final position.
             LaneEvent::Stopped => {
                 let _ = self.update_mark(false); // Otherwise the next owner skips the same messages again.
                 self.undo_delivery_count(&mut fetcher.io, control);
             }
-            LaneEvent::Paused => {}
+            LaneEvent::Paused => self.on_pause(&mut fetcher.io, control),
             LaneEvent::Reset => {
                 if self.committer.apply_reset(fetcher, batch, control) {
                     self.poison.reset();
@@ -515,6 +645,14 @@ impl Tracker for PositionTracker {
         }
         control.mark_recovered();
         Ok(stored)
+    }
+
+    /// Moves the position past the calls that are still running.
+    fn on_pause(&mut self, _: &mut LaneIo, control: &Control) {
+        if self.has_unprocessed() {
+            let is_paused = || control.has_signal(PAUSE) && !control.has_signal(INTERRUPTS);
+            self.without_workers(control, is_paused, |_| {});
+        }
     }
 
     fn error_state(&self) -> Option<LaneState> {

@@ -25,6 +25,7 @@ pub(crate) use self::{
 use crate::{
     error::Error,
     runtime::{Escaped, LogThrottle, clock},
+    wire::StreamId,
 };
 
 /// The state of a lane, the thread that reads one partition.
@@ -173,12 +174,16 @@ pub(crate) struct LaneStats {
     pub(super) deleted_throttle: Mutex<LogThrottle>,
     /// When a payload was last found to be missing, on the coarse clock; 0 if never.
     payload_missing_ms: AtomicU64,
+    /// When the last wait for the rate limit ends, on the coarse clock; 0 if there was none.
+    rate_limited_ms: AtomicU64,
     /// Whether the last read was empty.
     is_caught_up: AtomicBool,
     /// Time of the last empty read on the coarse clock; 0 if none.
     caught_up_ms: AtomicU64,
     /// Consecutive failed handler calls for the in-flight messages.
     failed_calls: AtomicU32,
+    /// For ordered lanes with workers: the oldest message that was read and is unprocessed.
+    held_by: Mutex<Option<StreamId>>,
     /// Duration of each uninterrupted run of deliveries, in ns.
     pub(crate) durations: Histogram,
     /// Number of messages in each uninterrupted run of deliveries.
@@ -335,6 +340,14 @@ impl LaneStats {
         })
     }
 
+    pub(crate) fn set_held_by(&self, id: Option<StreamId>) {
+        *self.held_by.lock() = id;
+    }
+
+    pub(crate) fn held_by(&self) -> Option<StreamId> {
+        *self.held_by.lock()
+    }
+
     /// Records the number of entries ever added up to the cursor.
     pub(crate) fn set_read_ordinal(&self, ordinal: Option<u64>) {
         self.read_ordinal
@@ -374,6 +387,17 @@ impl LaneStats {
     pub(crate) fn since_payload_missing_ms(&self) -> Option<u64> {
         let at = self.fold(0, |at, s| at.max(s.payload_missing_ms.load(Relaxed)));
         (at > 0).then(|| clock::coarse_ms().saturating_sub(at))
+    }
+
+    pub(crate) fn record_rate_limit_wait(&self, ms: u64) {
+        self.rate_limited_ms.store(clock::coarse_ms() + ms, Relaxed);
+    }
+
+    /// Returns `true` if the lane or one of its workers has recently waited for the rate limit.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        const WINDOW_MS: u64 = 2000;
+        let at = self.fold(0, |at, s| at.max(s.rate_limited_ms.load(Relaxed)));
+        at != 0 && clock::coarse_ms() < at + WINDOW_MS
     }
 
     /// Milliseconds since the last gap was found.

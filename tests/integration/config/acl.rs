@@ -102,6 +102,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
         AclRole::QueueConsumer
     };
     let streams = open(&[role, AclRole::FieldExpiry]);
+    let limited = open(&[role, AclRole::FieldExpiry, AclRole::RateLimit]);
     let start = || {
         let builder = streams
             .consumer(topic)
@@ -131,6 +132,9 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     let consumer = start();
     let publishing = open(&[AclRole::Publisher]);
     publish(&publishing, topic, 0..3);
+    let limited = limited.consumer(topic).name("limited").delivery(delivery);
+    let limited = limited.rate_limit(100, SECOND).handler(|_| Ok(()));
+    limited.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 
     let admin = open(&[AclRole::Admin]).admin();
     set_user(&server, "[Admin]", "~re:*");

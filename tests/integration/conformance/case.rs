@@ -370,6 +370,10 @@ impl Case {
         let mut redelivered = ids(self.restart());
         // A position cannot be between a filtered message and an unprocessed one.
         redelivered.retain(|id| unprocessed.is_empty() || !with(&[Filtered]).contains(id));
+        if self.mode.is_keyed() {
+            let is_held = |id: &(u32, _)| unprocessed.iter().any(|u| u.0 == id.0 && u < id);
+            redelivered.retain(|id| unprocessed.contains(id) || !is_held(id));
+        }
         assert_eq!(redelivered, unprocessed);
         instance.total(|p| p.failures)
     }

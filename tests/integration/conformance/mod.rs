@@ -11,12 +11,16 @@ mod faults;
 mod health;
 mod instance;
 mod lifecycle;
+mod limits;
 mod outages;
 mod policies;
 
 use streamlane::config::Delivery::WorkQueue;
 
-pub use self::{case::Case, instance::Instance};
+pub use self::{
+    case::{Case, bodies},
+    instance::Instance,
+};
 use crate::support::{Mode, in_modes};
 
 /// Declares the cells of each row.
@@ -25,10 +29,10 @@ macro_rules! promises {
         in_modes!(
             $row,
             |mode| run_cell(mode, $module::$row, &[$($($exception),+)?]),
-            ordered, work_queue, pool, leased_queue,
+            ordered, keyed, work_queue, pool, leased_queue,
             transactional, polling, polling_queue, batch, batch_queue,
             retry_lane, pool_retry_lane, leased_retry_lane,
-            double, double_transactional, double_pool, double_leased_batch
+            double, double_transactional, double_pool, double_leased_batch, double_keyed
         );
     )+};
 }
@@ -74,8 +78,6 @@ promises! {
     policies::redis_events_defaults_block_under_every_policy;
     policies::queue_reads_no_new_jobs_while_too_many_retries_wait except NEEDS_SERVER, NO_SCHEDULED_RETRIES, RETRIES_CONTINUE;
     policies::requested_dead_letter_overrides_the_policy;
-    policies::retry_after_retries_once_then_applies_the_policy;
-    policies::retry_after_replaces_the_backoff;
     policies::retry_does_not_wait_for_a_blocking_read except NEEDS_SERVER;
     policies::custom_backoff_receives_the_retry_number;
     policies::publisher_can_only_lower_the_retry_limit;
@@ -90,10 +92,17 @@ promises! {
     policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
     policies::panic_is_a_failure_of_one_message except POLLED_PANIC;
     policies::handler_state_lasts_until_a_panic except NO_HANDLER;
-    policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER;
+    policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER, BATCHES_OF_ONE;
     policies::undecodable_body_fails_without_a_call except NO_HANDLER;
     policies::malformed_entry_fails_without_a_call_or_retry except BATCH_HAS_MALFORMED, POLL_HAS_MALFORMED;
     policies::batches_include_malformed_entries except NO_BATCHES;
+
+    limits::deferral_uses_no_attempt_and_replaces_the_backoff;
+    limits::deferral_neither_resets_nor_avoids_the_retry_limit;
+    limits::deferred_message_stays_unprocessed;
+    limits::rate_limit_counts_the_calls_and_retries_of_all_instances;
+    limits::waiting_for_the_rate_limit_is_no_stall_or_delivery except NEEDS_SERVER;
+    limits::no_call_starts_while_the_rate_limit_cannot_be_checked except NEEDS_SERVER;
 
     dead_letters::dead_letter_has_the_message_and_its_history except NEEDS_SERVER;
     dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
@@ -206,10 +215,12 @@ exceptions! {
         "are reported as blocked. Retries continue.";
     NO_POOL: |m| !m.has_pool, "docs/work-queues.md",
         "Without a pool, an instance runs one handler call at a time per partition";
-    POOL_CONTINUES: |m| m.has_pool, "docs/work-queues.md",
+    POOL_CONTINUES: |m| m.has_pool && m.is_queue(), "docs/work-queues.md",
         "A job that blocks or is retried in place occupies one worker.";
     POOL_LIMITS_CALLS: |m| m.has_pool, "docs/work-queues.md",
         "A pool cannot be combined with `max_in_flight`.";
+    BATCHES_OF_ONE: |m| m.is_keyed(), "docs/concurrency.md",
+        "A batch handler receives one message at a time.";
     NO_BATCHES: |m| !m.has_batch_handler && !m.is_polled, "docs/error-handling.md",
         "Unlike message handlers, raw batch handlers also receive malformed entries.";
     BATCH_HAS_MALFORMED: |m| m.has_batch_handler, "docs/error-handling.md",

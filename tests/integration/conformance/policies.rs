@@ -234,46 +234,6 @@ pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
     }
 }
 
-pub fn retry_after_retries_once_then_applies_the_policy(mode: Mode) {
-    let outcomes = [
-        (OnError::Skip, Skipped),
-        (OnError::StopPartition, PartitionStopped),
-    ];
-    for (policy, outcome) in outcomes {
-        let case = Case::new(mode, 1);
-        case.publish(0, &["later"]);
-        assert_eq!(case.expect(|b| b.on_error(policy), &[outcome]), 2);
-        assert_eq!(case.attempts("later"), [1, 2]);
-        case.assert_retry_delays("later", &[LATER]);
-    }
-    // The requested retry is not one of the policy's.
-    let case = Case::new(mode, 1);
-    case.publish(0, &["later"]);
-    assert_eq!(
-        case.expect(retrying(OnError::DeadLetter, 2), &[DeadLettered]),
-        4
-    );
-}
-
-pub fn retry_after_replaces_the_backoff(mode: Mode) {
-    let case = Case::new(mode, 1);
-    case.publish(0, &["later"]);
-    let configure = |b: ConsumerBuilder| match mode.delivery {
-        Delivery::Ordered => b
-            .on_error(OnError::DeadLetter)
-            .retries(0)
-            .retry_backoff(HOUR)
-            .retry_backoff_max(HOUR),
-        _ => b
-            .on_error(OnError::Retry)
-            .retries(1)
-            .retry_backoff(HOUR)
-            .retry_backoff_max(HOUR),
-    };
-    assert_eq!(case.expect(configure, &[DeadLettered]), 2);
-    case.assert_retry_delays("later", &[LATER]);
-}
-
 pub fn retry_does_not_wait_for_a_blocking_read(mode: Mode) {
     let case = Case::new(mode, 1);
     let instance = case.start(|b| b.block_timeout(LONG_BLOCK).on_error(OnError::Skip));
@@ -366,7 +326,9 @@ pub fn stopped_or_blocked_partition_does_not_hold_up_others(mode: Mode) {
 
 pub fn blocked_job_occupies_one_worker(mode: Mode) {
     let case = Case::new(mode, 1);
-    case.publish(0, &["block", "a", "b"]);
+    for body in ["block", "a", "b"] {
+        case.send(&Record::new("T", body).key(body).partition(0));
+    }
     case.expect(|b| b, &[Blocked, Processed, Processed]);
 }
 

@@ -9,6 +9,7 @@ mod liveness;
 mod memory;
 mod ordered;
 mod polling;
+mod rate_limit;
 mod reading;
 mod rebalance_hooks;
 mod sharing;

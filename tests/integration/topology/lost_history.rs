@@ -14,7 +14,7 @@ use crate::support::{replication::Replicated, *};
 
 type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
 
-const CONSUMERS: [(&str, Configure); 7] = [
+const CONSUMERS: [(&str, Configure); 8] = [
     ("ordered", |b| b.commit_interval(SHORT)),
     ("work", |b| b.delivery(Delivery::WorkQueue)),
     ("leased", |b| b.delivery(Delivery::LeasedQueue)),
@@ -29,6 +29,7 @@ const CONSUMERS: [(&str, Configure); 7] = [
     ("static", |b| {
         b.assignment(Assignment::Static { index: 0, count: 1 })
     }),
+    ("keyed", |b| b.commit_interval(SHORT).concurrency(2)),
 ];
 
 /// A replicated pair behind one address, with a topic that has the messages `0..5`.
@@ -296,6 +297,36 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
         if d.topic.ends_with("static") {
             assert_eq!(d.seen.all(), numbers(0..10));
         }
+    });
+}
+
+/// The replica has every entry, so only the dead letter is missing.
+#[test]
+fn message_whose_dead_letter_was_lost_is_redelivered() {
+    let consumers = [CONSUMERS[0], CONSUMERS[4], CONSUMERS[7]];
+    for_each("lost-letter", &consumers, |d| {
+        let gate = HandlerGate::default();
+        let (held, (_streams, builder)) = (gate.clone(), d.builder(&d.address.url(), "a"));
+        let handler = move |m: &Message<'_>| {
+            if m.body() != b"4" {
+                return Ok(());
+            }
+            held.enter(m)?;
+            Err(LedgerDown).or_dead_letter()
+        };
+        let _consumer = builder.handler(handler).start().unwrap();
+        gate.wait_for(0);
+        d.pair.catch_up();
+        d.pair.stall();
+        gate.open();
+        let key = format!("re:d:{{{}}}:c", d.topic);
+        wait_until("the dead letter", || exists(&d.pair.primary, &key));
+        thread::sleep(3 * SHORT); // The position passes the message.
+        d.pair.primary.kill();
+        d.pair.promote();
+        d.switch_address();
+        d.add(&d.pair.replica, 5..6, 5);
+        wait_until("a new dead letter", || exists(&d.pair.replica, &key));
     });
 }
 

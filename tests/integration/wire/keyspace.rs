@@ -172,6 +172,8 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         })
         .start()
         .unwrap();
+    let limited = streams.consumer("used").name("limited").rate_limit(1, HOUR);
+    let _limited = limited.handler(|_| Ok(())).start().unwrap();
     let leased = streams.consumer("used").name("leased");
     let leased = leased.delivery(Delivery::LeasedQueue).messages(|_| {
         |m: &Message<'_>| -> HandlerResult {

@@ -200,6 +200,13 @@ impl PoisonDetector {
         }
     }
 
+    /// Like [`on_batch_done`](Self::on_batch_done), if workers process the messages.
+    pub(crate) fn on_position_moved(&mut self, position: StreamId) {
+        if self.written.is_some_and(|t| t.message <= position) {
+            self.on_batch_done();
+        }
+    }
+
     /// Returns to normal operation after an empty read, unless the first message is still to be
     /// counted.
     pub(crate) fn on_caught_up(&mut self) {

@@ -10,6 +10,8 @@ use std::{
     time::Duration,
 };
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use self::reply::{invalid_script_reply, parse_dead_letter_reply, parse_single_result};
 pub(crate) use self::{
     reply::PositionCommit,
@@ -461,7 +463,7 @@ impl PositionStore {
         position: Option<Position>,
     ) {
         let args = letter.script_args();
-        DEAD_LETTER_AND_COMMIT.begin(out, eval, 6, 5 + args.len());
+        DEAD_LETTER_AND_COMMIT.begin(out, eval, 6, 6 + args.len());
         for key in [
             &self.positions_key,
             &self.meta_key,
@@ -483,6 +485,11 @@ impl PositionStore {
             resp::arg(out, b"");
             resp::arg(out, b"");
         }
+        // The hash distinguishes messages that have the same ID in a recreated stream.
+        let fields = letter.fields.iter().flat_map(|(name, value)| [name, value]);
+        let hash = fields.fold(0, |seed, bytes| xxh3_64_with_seed(bytes, seed));
+        let (partition, id) = (letter.metadata.partition, letter.metadata.last);
+        resp::arg(out, format!("m{partition}:{id}:{hash:x}").as_bytes());
         for arg in &args {
             resp::arg(out, arg);
         }

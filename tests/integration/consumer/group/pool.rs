@@ -241,10 +241,9 @@ fn invalid_combinations_are_refused_with_the_fix() {
     let pool = || worker(&streams, "pool-invalid").concurrency(2);
     let start = |builder: ConsumerBuilder| builder.handler(|_| Ok(())).start().unwrap_err();
     for (e, fix) in [
-        (start(pool().delivery(Delivery::Ordered)), "change delivery"),
         (
             start(pool().delivery(Delivery::LeasedQueue)),
-            "change delivery",
+            "use ordered or work_queue",
         ),
         (start(pool().concurrency(0)), "1 to 1024"),
         (start(pool().max_in_flight(1)), "remove one"),

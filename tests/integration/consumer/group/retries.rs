@@ -351,7 +351,7 @@ const CLOCK_TOLERANCE: Duration = ms(2);
 /// The delay requested with `RetryAfter`.
 const AFTER: Duration = ms(300);
 
-/// Publishes a message that always returns `RetryAfter`, followed by a normal one.
+/// Publishes a message that returns `RetryAfter` once, followed by a normal one.
 fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError, topic: &str) {
     let streams = open(&server.url(), topic, 1);
     let rescheduled = delivery == Delivery::WorkQueue || policy == OnError::Retry;
@@ -379,7 +379,7 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
         }
         all.push((body_text(m), m.attempt(), Instant::now()));
         match &*body_text(m) {
-            "asks" => Err("not yet").or_retry_after(AFTER),
+            "asks" if m.attempt() == 1 => Err("not yet").or_retry_after(AFTER),
             _ => Ok(()),
         }
     });
@@ -397,31 +397,14 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
     let delay = attempts[1].2.duration_since(attempts[0].2);
     assert!(delay + CLOCK_TOLERANCE >= AFTER, "{topic}: {delay:?}");
 
-    let skipped = || sum(&consumer, |p| p.skipped);
-    if policy == OnError::Retry {
-        wait_until("a dead letter", || {
-            read_dead_letters(&streams, topic).len() == 1
-        });
-        let letter = read_dead_letters(&streams, topic).remove(0);
-        assert_eq!((letter.attempts, letter.deliveries), (1, 2), "{topic}");
-        assert_eq!(letter.reason, Some(DeadLetterReason::Retries), "{topic}");
-        assert_eq!(letter.body(), Some(&b"asks"[..]));
-    } else {
-        wait_until("the message to be skipped", || skipped() == 1);
-    }
+    wait_until("both messages", || sum(&consumer, |p| p.handled) == 2);
     assert_drained(server, topic, 1);
-    let retries = policy == OnError::Retry;
-    assert_eq!(skipped(), u64::from(!retries), "{topic}");
-    assert_eq!(
-        read_dead_letters(&streams, topic).len(),
-        usize::from(retries)
-    );
     assert_eq!(
         sum(&consumer, |p| p.retried),
         u64::from(rescheduled),
         "{topic}"
     );
-    assert_eq!(sum(&consumer, |p| p.failures), 2, "{topic}");
+    assert_eq!(sum(&consumer, |p| p.failures), 1, "{topic}");
     assert_eq!(calls.len(), 3, "{topic}: {:?}", calls.all());
 }
 

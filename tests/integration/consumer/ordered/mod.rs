@@ -1,5 +1,6 @@
 //! Tests of the `consumer::ordered` module.
 
+mod concurrency;
 mod dead_letters;
 mod delivery_limits;
 mod gaps;

@@ -28,6 +28,8 @@ const ROUND_INTERVAL: Duration = ms(400);
 const PROGRESS_TIMEOUT: Duration = Duration::from_mins(2);
 /// The partitions of the topic that tests gap detection.
 const GAP_PARTITIONS: u32 = 3;
+/// The topic whose consumers have workers and a rate limit, and defer some messages.
+const THROTTLED: &str = "calls";
 const GAP_MODES: [Delivery; 2] = [Delivery::Ordered, Delivery::WorkQueue];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -143,6 +145,7 @@ impl TopicRecord {
         drop(attempts);
         let round = bodies.iter().zip(0..).map(|(body, partition)| {
             let record = Record::new("T", body).partition(partition);
+            let record = record.key(format!("{api:?}"));
             if api == Api::Deduplicated {
                 record.dedupe(body, WAIT_TIMEOUT)
             } else {
@@ -176,6 +179,9 @@ impl TopicRecord {
         let topic_record = Arc::clone(self);
         let builder = self.builder(streams, mode, timeouts).handler(move |m| {
             let n: usize = body_text(m).parse().unwrap();
+            if topic_record.is_throttled() && n.is_multiple_of(7) && m.attempt() == 1 {
+                return Err("later").or_retry_after(ROUND_INTERVAL + SHORT);
+            }
             topic_record.attempts.lock().unwrap()[n]
                 .deliveries
                 .push((mode, m.id(), now_ns()));
@@ -252,7 +258,14 @@ impl TopicRecord {
                 .lease_renew(ms(1500))
                 .block_timeout(3 * SECOND);
         }
+        if self.is_throttled() {
+            builder = builder.concurrency(2).rate_limit(200, SECOND);
+        }
         builder
+    }
+
+    fn is_throttled(&self) -> bool {
+        self.topic.ends_with(THROTTLED)
     }
 
     /// Describes an acknowledged message before number `end` that a consumer has yet to handle.
@@ -335,7 +348,7 @@ pub(super) struct Totals {
 
 pub(super) struct Workload {
     /// The last topic is not durable, so it uses the multiplexer and works without a replica.
-    records: [Arc<TopicRecord>; 3],
+    records: [Arc<TopicRecord>; 4],
     gap_topic: String,
     /// The mode and partition of each gap report.
     gaps: Seen<(Delivery, u32)>,
@@ -387,6 +400,13 @@ impl Workload {
                 ALL_MODES,
             ),
             topic_record(
+                THROTTLED,
+                2,
+                true,
+                &[Api::Shared, Api::Buffered],
+                &[Delivery::Ordered, Delivery::WorkQueue],
+            ),
+            topic_record(
                 "clicks",
                 3,
                 false,
@@ -416,6 +436,7 @@ impl Workload {
                 .iter()
                 .map(|mode| records[0].consume(&instances[1], *mode, timeouts)),
         );
+        consumers.push(records[2].consume(&instances[1], Delivery::Ordered, timeouts));
         for topic_record in &records {
             consumers.extend(
                 topic_record
@@ -477,7 +498,7 @@ impl Workload {
 
     /// Returns the time until new messages flow through the topic that needs no replica.
     pub(super) fn wait_for_switch(&self) -> Duration {
-        self.wait_for_progress(&self.records[2..])
+        self.wait_for_progress(&self.records[3..])
     }
 
     /// Returns the time until new messages flow through all topics and the backlog is handled.

@@ -1,0 +1,342 @@
+//! Concurrency with order per key: passes the messages of an ordered lane to the workers.
+//!
+//! The lane adds each read to its [`Window`], and reads again until that is full. A worker takes one message for
+//! one handler call. Instead of waiting for a retry, it returns the message to the window. Only the lane moves the
+//! position, between its reads.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use super::{
+    committer::{Committer, commit_error},
+    gap_check::ReadPosition,
+    store::{PositionCommit, PositionStore},
+    window::Window,
+};
+use crate::{
+    config::ConsumerSettings,
+    consumer::lane::{
+        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption, LOST, LaneIo,
+        LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step, StoredDeadLetter,
+        Task, Tracker, WorkerPool, retry,
+    },
+    error::Result,
+    message::IndexEntry,
+    metrics::{LaneState, LaneStats},
+    runtime::clock,
+};
+
+/// The look-ahead, in full reads.
+const LOOK_AHEAD_READS: usize = 32;
+
+/// The minimum look-ahead, in messages per worker.
+const LOOK_AHEAD_PER_WORKER: usize = 4;
+
+/// The worker number under which a lane reports the messages that wait in its window.
+const WINDOW_STATS: u32 = u32::MAX;
+
+/// The state that a lane shares with the workers.
+#[derive(Default)]
+struct Shared {
+    window: Window,
+    /// The lane needs all calls to end.
+    is_suspended: bool,
+    /// A worker saw the fence expire. The lane must reload the position, even if the lease was renewed since.
+    has_expired: bool,
+    /// The reason and number of failed calls of each blocked message, by sequence number.
+    blocked: BTreeMap<u64, (String, u32)>,
+    /// Reports the oldest blocked message.
+    stats: Arc<LaneStats>,
+}
+
+impl Shared {
+    fn may_dispatch(&self, control: &Control) -> bool {
+        !self.is_suspended && !self.has_expired && control.may_deliver()
+    }
+
+    /// Updates the lane's offer. If it is withdrawn because of a signal, the lane renews it later.
+    fn offer(&self, lane: &Arc<PooledLane>, control: &Control) {
+        match self.window.availability() {
+            Some(at) if self.may_dispatch(control) => lane.offer(at),
+            _ => {
+                lane.withdraw();
+                lane.wake_next_worker();
+            }
+        }
+    }
+
+    /// Records whether a message is blocked, from the stats of the worker that has delivered it.
+    fn set_blocked(&mut self, sequence: u64, by: Option<&LaneStats>) {
+        let oldest = self.blocked.keys().next().copied();
+        match by {
+            Some(stats) => self
+                .blocked
+                .insert(sequence, (stats.reason(), stats.attempt())),
+            None if oldest.is_none() => return,
+            None => self.blocked.remove(&sequence),
+        };
+        if oldest != self.blocked.keys().next().copied() {
+            self.clear_report(); // Restarts the time in the state.
+        }
+        if let Some((reason, failed_calls)) = self.blocked.values().next() {
+            self.stats.set_state(LaneState::Blocked, reason);
+            self.stats.set_failed_calls(*failed_calls);
+        }
+    }
+
+    fn clear_report(&self) {
+        self.stats.set_state(LaneState::Running, "");
+        self.stats.set_failed_calls(0);
+    }
+}
+
+/// The lane's side. Dropping it waits for the lane's running handler calls.
+pub(super) struct WindowSender {
+    workers: PoolSender,
+    shared: Arc<Mutex<Shared>>,
+}
+
+impl WindowSender {
+    pub(super) fn new(pool: &Arc<WorkerPool>, spec: &LaneSpec, store: &PositionStore) -> Self {
+        let shared = Arc::new(Mutex::new(Shared {
+            stats: spec.stats.for_worker(WINDOW_STATS),
+            ..Shared::default()
+        }));
+        let (of_task, store) = (Arc::clone(&shared), store.clone());
+        let new_task = move || KeyedTask {
+            shared: Arc::clone(&of_task),
+            store: store.clone(),
+            taken: None,
+            is_processed: false,
+            retry_delay: None,
+        };
+        Self {
+            workers: PoolSender::new(pool, spec, new_task),
+            shared,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.shared.lock().window.oldest().is_none()
+    }
+
+    /// Returns `true` if the lane may read. Fails if it must reload its position.
+    pub(super) fn has_room(&self, settings: &ConsumerSettings) -> Step<bool> {
+        let shared = self.shared.lock();
+        if shared.has_expired {
+            return Err(Interruption::LeaseExpired);
+        }
+        let (messages, bytes) = shared.window.size();
+        let min = LOOK_AHEAD_PER_WORKER * settings.concurrency.unwrap_or(0) as usize;
+        Ok(
+            messages < min.max(LOOK_AHEAD_READS * settings.batch_size as usize)
+                && bytes < LOOK_AHEAD_READS * settings.batch_bytes as usize,
+        )
+    }
+
+    /// Adds the messages of a read. The next [`advance`](Self::advance) offers them.
+    pub(super) fn push(&self, batch: &FetchedBatch, committer: &Committer) {
+        let window = &mut self.shared.lock().window;
+        for record in batch.records() {
+            window.push(batch.bytes(), record, committer.ordinal(record.nth));
+        }
+        if let Some(id) = batch.index().last() {
+            let ordinal = committer.ordinal(batch.index().read());
+            window.set_end(ReadPosition { id, ordinal });
+        }
+    }
+
+    /// Records that the cursor has moved without a read.
+    pub(super) fn set_end(&self, end: ReadPosition) {
+        self.shared.lock().window.set_end(end);
+    }
+
+    /// Offers the messages that are ready. Returns the new position if it can move.
+    pub(super) fn advance(&self, control: &Control) -> Option<ReadPosition> {
+        let mut shared = self.shared.lock();
+        shared.offer(&self.workers.lane, control);
+        let is_valid = !shared.has_expired && control.resources().fence.is_valid_strict();
+        if !is_valid || control.has_signal(RESET | LOST) {
+            return None;
+        }
+        let position = shared.window.advance(control.env().arena_bytes());
+        control.stats().set_held_by(shared.window.oldest());
+        position
+    }
+
+    /// While suspended, workers take no messages.
+    pub(super) fn set_suspended(&self, is_suspended: bool) {
+        self.shared.lock().is_suspended = is_suspended;
+    }
+
+    /// Returns `true` if no call is running. Otherwise waits briefly for one to end.
+    pub(super) fn poll_idle(&self) -> bool {
+        self.workers.poll_idle()
+    }
+
+    /// Discards all messages. No call may be running.
+    pub(super) fn clear(&self, control: &Control) {
+        let mut shared = self.shared.lock();
+        shared.window.clear();
+        shared.blocked.clear();
+        shared.clear_report();
+        shared.has_expired = false;
+        control.stats().set_held_by(None);
+    }
+}
+
+impl Drop for WindowSender {
+    fn drop(&mut self) {
+        // After a panic, the window still has messages. Idle workers keep it alive.
+        let mut shared = self.shared.lock();
+        shared.window.clear();
+        shared.clear_report();
+    }
+}
+
+/// A worker's side. Each run delivers one message once.
+struct KeyedTask {
+    shared: Arc<Mutex<Shared>>,
+    store: PositionStore,
+    /// The sequence number of the message that is being delivered.
+    taken: Option<u64>,
+    is_processed: bool,
+    /// Set if the message is to be retried.
+    retry_delay: Option<Duration>,
+}
+
+impl Task for KeyedTask {
+    fn run(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        dispatcher: &mut Dispatcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) {
+        let Some((sequence, mut retry)) = self.take(lane, batch, control) else {
+            return;
+        };
+        (self.taken, self.is_processed, self.retry_delay) = (Some(sequence), false, None);
+        let result = dispatcher.resume(&mut retry, self, io, batch, control);
+        let has_expired = matches!(result, Err(Interruption::LeaseExpired));
+        if let Err(Interruption::Exit(exit)) = result {
+            lane.stop(exit);
+        }
+
+        let (mut shared, stats) = (self.shared.lock(), control.stats());
+        self.taken = None;
+        shared.has_expired |= has_expired;
+        let mut can_advance = false;
+        if self.is_processed {
+            can_advance = shared.window.finish(sequence);
+            shared.set_blocked(sequence, None);
+        } else if let Some(delay) = self.retry_delay {
+            shared.window.put_back(sequence, retry, clock::after(delay));
+            let is_blocked = stats.state() == LaneState::Blocked;
+            shared.set_blocked(sequence, is_blocked.then_some(stats));
+        } else {
+            // A worker abandons its message if the lane's server is unreachable.
+            let delay = RETRY_DELAY * u32::from(control.has_stale_ids());
+            shared.window.put_back(sequence, retry, clock::after(delay));
+        }
+        shared.offer(lane, control);
+        drop(shared);
+        stats.set_state(LaneState::Running, "");
+        stats.set_failed_calls(0);
+        if can_advance || has_expired {
+            control.spec().interrupt.wake();
+        }
+    }
+}
+
+impl KeyedTask {
+    /// Loads the next message into `batch`.
+    fn take(
+        &self,
+        lane: &Arc<PooledLane>,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Option<(u64, RetryState)> {
+        let mut shared = self.shared.lock();
+        let mut next = None;
+        if shared.may_dispatch(control)
+            && let Some(taken) = shared.window.take(clock::now())
+        {
+            batch.copy_reply(taken.bytes);
+            batch.load_records(&[taken.record]);
+            // The lane clears the window before it starts a new generation.
+            control.set_worker_generation(control.spec().history.generation());
+            next = Some((taken.sequence, taken.retry));
+        }
+        shared.offer(lane, control);
+        next
+    }
+}
+
+impl Drop for KeyedTask {
+    fn drop(&mut self) {
+        // The worker has panicked outside the handler.
+        if let Some(sequence) = self.taken {
+            let (retry, at) = (RetryState::default(), clock::after(RETRY_DELAY));
+            self.shared.lock().window.put_back(sequence, retry, at);
+        }
+    }
+}
+
+impl Tracker for KeyedTask {
+    fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        control.connect(io).map(drop)
+    }
+
+    fn plan_call(&self, _: &ConsumerSettings, _: usize) -> CallPlan {
+        CallPlan::FIRST
+    }
+
+    fn mark_done(&mut self, _: &IndexEntry) {
+        self.is_processed = true;
+    }
+
+    fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {
+        self.is_processed |= end > 0;
+    }
+
+    fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
+        Ok(())
+    }
+
+    fn wait_for_retry(&mut self, _: &Control, delay: Duration) -> Step {
+        self.retry_delay = Some(delay);
+        Err(Interruption::Reset)
+    }
+
+    /// Stores the dead letter without a position, because earlier messages may be unprocessed.
+    fn reject(
+        &mut self,
+        io: &mut LaneIo,
+        _: &FetchedBatch,
+        control: &Control,
+        message: &FailedMessage<'_>,
+    ) -> Step<Option<StoredDeadLetter>> {
+        const OPERATION: &str = "store a dead letter";
+        control.spec().history.record_dead_letter();
+        let stored = retry(self, io, control, |Self { store, .. }, io| {
+            let (letter, timeout) = (message.dead_letter(control), control.env().reply_timeout());
+            let stored = store.dead_letter(io.connection(OPERATION)?, &letter, None, timeout);
+            let stored = stored.and_then(|(result, stored)| match (result, store.lease()) {
+                (PositionCommit::NoLease | PositionCommit::NotOwner, Some(lease)) => {
+                    lease.mailbox().request_renewal();
+                    Err(commit_error(result))
+                }
+                (PositionCommit::Stored, _) => Ok(stored),
+                _ => Err(commit_error(result)),
+            });
+            stored.map_err(|e| {
+                control.error_at(store.dead_letters_key(), e.with_operation(OPERATION))
+            })
+        })?;
+        control.mark_recovered();
+        Ok(stored)
+    }
+}

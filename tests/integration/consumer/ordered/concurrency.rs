@@ -1,0 +1,481 @@
+//! Concurrency with order per key. The conformance suite covers one key in its `keyed` mode.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    fs::{self, File},
+    io::{self, Write},
+    process,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::SeqCst},
+    },
+    thread,
+};
+
+use streamlane::{
+    admin::reset::ResetTo,
+    config::{Commit, Delivery, OnError},
+    consumer::{ConsumerBuilder, LaneState},
+    event_sourcing::{RedisViewStore, ViewStore},
+    idempotency::SourcePosition,
+    testing::{Disposition::*, TestConsumer},
+    *,
+};
+
+use crate::{
+    conformance::{Case, Instance, bodies},
+    support::{process::Process, *},
+};
+
+fn keyed() -> Case {
+    Case::for_replays(Mode::named("keyed"), 1)
+}
+
+/// Publishes each body with its own key.
+fn publish_keys(case: &Case, bodies: impl IntoIterator<Item: AsRef<str>>) -> Vec<StreamId> {
+    let send = |body: &str| case.send(&Record::new("T", body).key(body).partition(0));
+    bodies.into_iter().map(|body| send(body.as_ref())).collect()
+}
+
+fn position(case: &Case) -> Option<StreamId> {
+    stored_position(&case.server, &case.topic, "c", 0)
+}
+
+fn wait_until_held(instance: &Instance, id: StreamId) {
+    wait_until("the status to name the message", || {
+        instance.streams.partitions()[0].held_by == Some(id)
+    });
+}
+
+#[test]
+fn keys_and_keyless_messages_use_all_workers_but_no_more() {
+    for (mode, has_keys) in [("keyed", true), ("keyed", false), ("live_keyed", true)] {
+        let case = Case::new(Mode::named(mode), 1);
+        for n in 0..2 * WORKERS {
+            let key = if has_keys {
+                n.to_string()
+            } else {
+                String::new()
+            };
+            case.send(&Record::new("T", "hold").key(key).partition(0));
+        }
+        let instance = case.start(|b| b);
+        case.gate.wait_for(WORKERS as usize - 1);
+        thread::sleep(SHORT);
+        assert_eq!(case.calls.len(), WORKERS as usize);
+        case.gate.open();
+        instance.finish();
+        assert_eq!(case.processed.len(), 2 * WORKERS as usize);
+    }
+}
+
+/// Except for `hold`, more keys wait than there are workers.
+#[test]
+fn waiting_keys_delay_only_themselves_until_the_look_ahead_is_full() {
+    const LOOK_AHEAD: usize = 64; // 32 reads of 2 messages.
+    for (word, keys) in [("hold", 3), ("block", 9), ("later", 9), ("fail", 9)] {
+        let case = keyed();
+        let first = publish_keys(&case, ["first"])[0];
+        let waiting: Vec<_> = (0..keys).map(|n| format!("{word} key{n}")).collect();
+        let holder = publish_keys(&case, &waiting)[0];
+        case.send(&Record::new("T", "same key").key(&waiting[0]).partition(0));
+        let last = publish_keys(&case, numbers(0..100))[99];
+        let (release, obey) = (Switch::default(), case.handler());
+        let released = release.clone();
+        let handler = move |m: &Message<'_>| if released.is_on() { Ok(()) } else { obey(m) };
+        let configure = |b: ConsumerBuilder| {
+            let b = b.on_error(OnError::DeadLetter).retries(1_000_000);
+            b.retry_backoff_with(|_| ms(5)).batch_size(2)
+        };
+        let instance = case.start_as("a", configure, handler).unwrap();
+
+        let processed = 1 + LOOK_AHEAD - keys - 1;
+        case.processed.wait_for(processed);
+        wait_until_held(&instance, holder);
+        wait_until("the commit", || position(&case) == Some(first));
+        let e = case.streams.admin().progress(&case.topic, "c").unwrap();
+        assert_ne!(
+            e.partitions[0].state,
+            admin::consumers::ProgressState::CaughtUp
+        );
+        thread::sleep(3 * SHORT);
+        assert!(case.processed.len() <= processed + 1, "{word}");
+        assert_eq!(
+            (position(&case), case.attempts("same key")),
+            (Some(first), vec![])
+        );
+        let status = instance.streams.partitions().remove(0);
+        assert_eq!(status.state == LaneState::Blocked, word == "block");
+        assert_eq!(status.reason.contains(&holder.to_string()), word == "block");
+
+        release.turn_on();
+        case.gate.open();
+        wait_until("the last commit", || position(&case) == Some(last));
+        let status = instance.streams.partitions().remove(0);
+        assert_eq!((status.state, status.held_by), (LaneState::Running, None));
+        assert_eq!(case.processed.len(), keys + 102);
+    }
+}
+
+#[test]
+fn look_ahead_is_limited_in_bytes() {
+    let case = keyed();
+    let holder = publish_keys(&case, ["hold"])[0];
+    for n in 0..100 {
+        let record = Record::new("T", "x".repeat(4096));
+        case.send(&record.key(n.to_string()).partition(0));
+    }
+    let instance = case.start(|b| b.batch_bytes(4096).batch_size(10));
+    case.processed.wait_for(32);
+    wait_until_held(&instance, holder);
+    thread::sleep(3 * SHORT);
+    assert!(case.processed.len() <= 32 + 10, "{}", case.processed.len());
+    case.gate.open();
+    instance.finish();
+    assert_eq!(case.processed.len(), 101);
+}
+
+#[test]
+fn drain_and_stop_do_not_pass_a_waiting_message_or_repeat_dead_letters() {
+    let case = keyed();
+    let ids = publish_keys(&case, ["a", "later", "dead x", "b", "dead y"]);
+    case.send(&Record::new("Filtered", "").partition(0));
+    let run = || {
+        let instance = case.start(|b| b.filter(["T"]));
+        wait_until("the dead letters", || {
+            instance.total(|p| p.dead_lettered) == 2
+        });
+        let e = instance.with(|c| c.drain(SECOND)).unwrap_err();
+        assert!(e.to_string().contains(&ids[1].to_string()), "{e}");
+        assert_eq!(position(&case), Some(ids[0]));
+        let letters = case.dead_letters();
+        assert_eq!(
+            sorted(letters.iter().map(|l| l.first_id).collect()),
+            [ids[2], ids[4]]
+        );
+        letters.iter().map(|l| l.id).collect::<Vec<_>>()
+    };
+    let stored = run();
+    assert_eq!(run(), stored);
+    // A message whose dead letter was deleted would otherwise be lost.
+    dead_letter_admin(&case.streams, &case.topic)
+        .delete_all()
+        .unwrap();
+    assert_ne!(run(), stored);
+
+    // A lane without workers also finds them.
+    let mut case = case;
+    case.mode = Mode::named("ordered");
+    let obey = case.handler();
+    let handler = move |m: &Message<'_>| {
+        if m.body() == b"later" {
+            Ok(())
+        } else {
+            obey(m)
+        }
+    };
+    assert_eq!(case.consume(|b| b, handler), 2);
+}
+
+#[test]
+fn records_of_deleted_dead_letters_are_pruned() {
+    let case = keyed();
+    let key = format!("re:d:{{{}}}:c:meta", case.topic);
+    let fill =
+        "for i = 1, 1500 do redis.call('HSET', KEYS[1], 'm0:' .. i .. '-0:0', i .. '-0') end";
+    run_command(&case.server, &["EVAL", fill, "1", &key]);
+    publish_keys(&case, (0..10).map(|n| format!("dead key{n}")));
+    assert_eq!(case.consume(|b| b, case.handler()), 10);
+    assert!(command_int(&case.server, &["HLEN", &key]) <= 1021);
+}
+
+#[test]
+fn gap_does_not_move_the_position_past_a_running_call() {
+    const ADD_AND_TRIM: &str =
+        "redis.call('XADD', KEYS[1], '*', 'b', '') redis.call('XTRIM', KEYS[1], 'MAXLEN', 0)";
+    let case = keyed();
+    let ids = publish_keys(&case, ["a", "hold"]);
+    let instance = case.start(|b| b);
+    wait_until_held(&instance, ids[1]);
+    run_command(
+        &case.server,
+        &["EVAL", ADD_AND_TRIM, "1", &stream_key(&case.topic, 0)],
+    );
+    wait_until("the gap", || instance.total(|p| p.lost) == 1);
+    thread::sleep(3 * SHORT);
+    assert_eq!(position(&case), Some(ids[0]));
+    case.gate.open();
+    wait_until("the position to pass the gap", || {
+        position(&case) > Some(ids[1])
+    });
+    assert_eq!(instance.total(|p| p.gaps), 1);
+}
+
+#[test]
+fn message_of_a_replaced_stream_does_not_move_the_position() {
+    let case = keyed();
+    let (key, old) = (stream_key(&case.topic, 0), publish_keys(&case, ["hold"])[0]);
+    let instance = case.start(|b| b);
+    wait_until_held(&instance, old);
+    case.redis(&format!("DEL {key}"));
+    case.redis(&format!("XADD {key} 5-0 t T k new b new"));
+    assert_eq!(case.processed.wait_for(1)[0].body, "new");
+    case.gate.open();
+    case.processed.wait_for(2);
+    instance.stop();
+    assert_eq!(position(&case), Some(StreamId::new(5, 0)));
+}
+
+#[test]
+fn reset_discards_the_look_ahead_after_the_running_calls() {
+    let case = keyed();
+    let ids = publish_keys(&case, ["later", "hold", "a", "b"]);
+    let instance = case.start(|b| b);
+    case.processed.wait_for(2);
+    let reset = case
+        .streams
+        .admin()
+        .reset(&case.topic, "c", ResetTo::Id(ids[2]));
+    reset.force().apply().unwrap();
+    wait_for_log(&["event=reset_found", &case.topic]);
+    thread::sleep(3 * SHORT);
+    assert_eq!(case.attempts("b"), [1]);
+    case.gate.open();
+    wait_until("the commit", || position(&case) == Some(ids[3]));
+    instance.finish();
+    assert_eq!(bodies(&case.processed.all()), ["a", "b", "b", "hold"]);
+}
+
+#[test]
+fn replay_waits_for_running_calls_but_not_for_a_blocked_key() {
+    let case = keyed();
+    publish_keys(&case, ["block", "dead", "hold"]);
+    let obey = case.handler();
+    let handler = move |m: &Message<'_>| m.replay_id().map_or_else(|| obey(m), |_| Ok(()));
+    let _instance = case.start_as("a", |b| b, handler).unwrap();
+    let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
+    case.gate.wait_for(0);
+    dead_letter_admin(&case.streams, &case.topic)
+        .replay(&[letter.id])
+        .unwrap();
+    thread::sleep(5 * SHORT);
+    assert_eq!(case.processed.len(), 0);
+    case.gate.open();
+    case.processed.wait_for(2);
+    publish_keys(&case, ["a"]);
+    assert_eq!(bodies(&case.processed.wait_for(3)), ["a", "dead", "hold"]);
+}
+
+#[test]
+fn unsupported_combinations_are_refused_with_the_reason() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let cases: [(Configure, &str); 4] = [
+        (|b| b.commit(Commit::Batch), "commit"),
+        (|b| b.commit(Commit::Message), "commit"),
+        (|b| b.delivery(Delivery::LeasedQueue), "leased_queue"),
+        (|b| b.max_in_flight(2), "max_in_flight"),
+    ];
+    for (configure, reason) in cases {
+        let e = TestConsumer::new("t", |b| configure(b.concurrency(2)).handler(|_| Ok(())));
+        let e = e.unwrap_err().to_string();
+        assert!(e.contains("concurrency") && e.contains(reason), "{e}");
+    }
+    // A high-water mark would skip the messages that finish late.
+    let case = keyed();
+    publish_keys(&case, ["a"]);
+    let forwarder = case.streams.forwarder("out").unwrap();
+    let forward = move |m: &Message<'_>| {
+        let _ = forwarder.forward(&SourcePosition::from_message(m), &[Record::new("T", "")])?;
+        Ok(())
+    };
+    assert_eq!(case.consume(|b| b, forward), 1);
+    assert!(case.dead_letters()[0].error.contains("concurrency"));
+}
+
+#[test]
+fn test_consumer_holds_up_only_the_waiting_key() {
+    for mode in ["keyed", "double_keyed", "keyed_batch", "double_keyed_batch"] {
+        let case = Case::new(Mode::named(mode), 1);
+        for (key, body) in [
+            ("a", "block"),
+            ("b", "b"),
+            ("a", "a"),
+            ("", "block"),
+            ("", "c"),
+        ] {
+            case.send(&Record::new("T", body).key(key).partition(0));
+        }
+        if case.mode.is_double {
+            case.expect(|b| b, &[Blocked, Processed, Pending, Blocked, Processed]);
+        } else {
+            let _instance = case.start(|b| b);
+            assert_eq!(bodies(&case.processed.wait_for(2)), ["b", "c"]);
+        }
+    }
+}
+
+#[test]
+fn concurrent_views_of_one_partition_do_not_fence_each_other() {
+    let case = keyed();
+    publish_keys(&case, numbers(0..40));
+    let outbox = case.streams.outbox(&case.topic).unwrap();
+    let views = RedisViewStore::new(outbox, "service", "views").unwrap();
+    let store = views.clone();
+    let project = move |m: &Message<'_>| Ok(store.set_fenced(m, &body_text(m), &1)?);
+    assert_eq!(case.consume(|b| b, project), 0);
+    assert_eq!(views.list().unwrap().len(), 40);
+}
+
+const CHILD: &str = "STREAMLANE_KEYED_CONSUMER";
+
+/// Runs the current test in a child process, where [`child_builder`] returns `Some`.
+fn start_child(case: &Case, name: &str) -> Process {
+    let job = format!("{} {} {name}", case.server.url(), case.topic);
+    let log = case.server.dir().join("calls");
+    let vars = [(CHILD, &*job), ("LOG", log.to_str().unwrap())];
+    Process::start(thread::current().name().unwrap(), &vars)
+}
+
+fn child_builder() -> Option<(Streams, ConsumerBuilder, String)> {
+    let job = env::var(CHILD).ok()?;
+    let [url, topic, name] = job.split(' ').collect::<Vec<_>>().try_into().unwrap();
+    let streams = Streams::open(Settings::default().url(url).instance_name(name)).unwrap();
+    let builder = Mode::named("keyed").configure(streams.consumer(topic));
+    Some((streams, builder.concurrency(16), name.into()))
+}
+
+#[test]
+fn only_the_poison_message_among_many_keys_fails() {
+    if let Some((_streams, builder, _)) = child_builder() {
+        let consumer = builder.max_deliveries(4).batch_size(20).handler(|m| {
+            thread::sleep(if m.key() == "slow" { SOON } else { ms(1) });
+            if m.body() == b"poison" {
+                process::exit(9);
+            }
+            Ok(())
+        });
+        return drop(consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap());
+    }
+    // The slow key keeps the position more than one read before the poison message.
+    let case = keyed();
+    publish_keys(&case, ["slow"; 10]);
+    publish_keys(&case, numbers(0..40));
+    let poison = publish_keys(&case, ["poison", "last"])[0];
+    let mut exits = (0..40).map(|_| start_child(&case, "a").0.wait().unwrap().code());
+    assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
+    let letters = case.dead_letters();
+    assert_eq!(
+        letters.iter().map(|l| l.first_id).collect::<Vec<_>>(),
+        [poison]
+    );
+}
+
+/// Each body is the number of the message within its key.
+#[test]
+fn order_per_key_holds_through_rebalances_and_kills() {
+    const KEYS: u32 = 40;
+    const PER_KEY: u32 = 150;
+    if let Some((_streams, builder, name)) = child_builder() {
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(env::var("LOG").unwrap());
+        let (log, epochs) = (log.unwrap(), Arc::<[AtomicU32; 4]>::default());
+        let assigned = Arc::clone(&epochs);
+        let consumer = builder
+            .lease_ttl(2 * leases::TTL)
+            .lease_renew(SHORT)
+            .on_assigned(move |p| _ = assigned[p as usize].fetch_add(1, SeqCst))
+            .handler(move |m| {
+                let (p, n) = (m.partition(), body_text(m).parse::<u64>()?);
+                let owner = format!("{name}{}", epochs[p as usize].load(SeqCst));
+                let write = |event| {
+                    (&log).write_all(format!("{event} {owner} {p} {} {n}\n", m.key()).as_bytes())
+                };
+                write("start")?;
+                let choice = (m.id().seq() + n) % 20;
+                thread::sleep(ms(choice));
+                if choice == 0 && m.attempt() == 1 {
+                    write("deferred")?;
+                    return Err("later").or_retry_after(SOON);
+                }
+                if n == 3 {
+                    write("done")?;
+                    return Err("invalid").or_dead_letter();
+                }
+                Ok(write("done")?)
+            });
+        let _consumer = consumer.start().unwrap();
+        return drop(io::stdin().read_line(&mut String::new()));
+    }
+    let case = Case::new(Mode::named("keyed"), 4);
+    let record =
+        |n: u32| Record::new("T", (n / KEYS + 1).to_string()).key(format!("k{}", n % KEYS));
+    let records: Vec<_> = (0..KEYS * PER_KEY).map(record).collect();
+    let acks = case
+        .streams
+        .publisher(&case.topic)
+        .unwrap()
+        .send_batch(&records);
+    assert!(acks.iter().all(Result::is_ok));
+    let log = || fs::read_to_string(case.server.dir().join("calls")).unwrap_or_default();
+    let wait_for_calls = |name: &str| {
+        let done = format!("done {name}");
+        wait_until(name, || log().matches(&done).count() > 100);
+    };
+    let [a, mut b, _c] = ["a", "b", "c"].map(|name| {
+        let child = start_child(&case, name);
+        wait_for_calls(name);
+        child
+    });
+    a.kill();
+    writeln!(b.0.stdin.as_mut().unwrap()).unwrap();
+    assert!(b.0.wait().unwrap().success());
+    wait_up_to(3 * WAIT_TIMEOUT, "all commits", || {
+        let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
+        progress
+            .partitions
+            .iter()
+            .all(|p| p.state == admin::consumers::ProgressState::CaughtUp)
+    });
+
+    let log = log();
+    // By partition: the owner and the keys of its running calls. By key: the last owner, its last number and the highest.
+    let (mut running, mut keys) = (BTreeMap::new(), BTreeMap::new());
+    for line in log.lines() {
+        let [event, owner, p, key, n] = line.split(' ').collect::<Vec<_>>().try_into().unwrap();
+        let n: u32 = n.parse().unwrap();
+        let (previous, calls) = running.entry(p).or_insert((owner, BTreeSet::new()));
+        if *previous != owner {
+            assert!(
+                event == "start" && (calls.is_empty() || previous.starts_with('a')),
+                "{line}"
+            );
+            (*previous, *calls) = (owner, BTreeSet::new());
+        }
+        let (last_owner, last, highest) = keys.entry(key).or_insert((owner, 0, 0));
+        if event == "start" {
+            assert!(calls.insert(key), "{line} overlaps");
+            // A new owner may repeat messages.
+            let is_next = if *last_owner == owner {
+                n == *last + 1
+            } else {
+                n <= *highest + 1
+            };
+            assert!(is_next, "{line} follows {last}");
+            (*last_owner, *last) = (owner, n - 1);
+        } else {
+            assert!(calls.remove(key), "{line}");
+        }
+        if event == "done" {
+            (*last, *highest) = (n, n.max(*highest));
+        }
+    }
+    assert_eq!(keys.len(), KEYS as usize);
+    assert!(
+        keys.values().all(|(_, last, _)| *last == PER_KEY),
+        "{keys:?}"
+    );
+    assert_eq!(case.dead_letters().len(), KEYS as usize);
+}
