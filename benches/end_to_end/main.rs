@@ -74,7 +74,7 @@ impl Bench {
         } else {
             (server.tcp_url(), "loopback TCP")
         };
-        let (version, engine) = (env!("CARGO_PKG_VERSION"), server.engine()?);
+        let (version, engine) = (env!("CARGO_PKG_VERSION"), harness::Engine::of(&server)?);
         println!("streamlane {version} on {engine}, {transport}");
         println!(
             "{}",

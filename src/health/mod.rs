@@ -34,8 +34,8 @@ pub(crate) use self::{
     sampler::{SampleTarget, Sampler},
 };
 pub use self::{
-    report::{Health, HealthContext, HealthData, IdleConsumer, Reason, Rule, Status},
-    rules::{evaluate, evaluate_partition, find_idle},
+    report::{Health, HealthContext, HealthData, Reason, Rule, Status},
+    rules::{evaluate, evaluate_partition},
 };
 pub use crate::{
     metrics::partition_status::{PartitionStatus, Thresholds},

@@ -1,6 +1,6 @@
 //! Health report types.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, time::Duration};
 
 use serde::Serialize;
 
@@ -293,18 +293,4 @@ impl fmt::Display for Health {
             description => write!(f, "{:?} ({:?}): {description}", self.status, self.rule),
         }
     }
-}
-
-/// A caught-up consumer that has received no messages for longer than its threshold.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct IdleConsumer {
-    /// The topic.
-    pub topic: Arc<str>,
-    /// The consumer's name.
-    pub consumer: Arc<str>,
-    /// The time since any of its partitions made progress.
-    pub idle_for: Duration,
-    /// The threshold (`degraded_silence`).
-    pub limit: Duration,
 }

@@ -1,10 +1,10 @@
 //! Evaluates the health rules as pure functions of status snapshots.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     PartitionStatus,
-    report::{Health, HealthContext, HealthData, IdleConsumer, Reason, Rule},
+    report::{Health, HealthContext, HealthData, Reason, Rule},
 };
 use crate::{
     assignment::{LeaseState, Ownership},
@@ -123,11 +123,21 @@ pub fn evaluate_partition(partition: &PartitionStatus) -> Rule {
     matching_rules(partition).next().unwrap_or(Rule::Healthy)
 }
 
+/// A caught-up consumer that has received no messages for longer than `limit`.
+#[derive(Debug)]
+struct IdleConsumer {
+    topic: Arc<str>,
+    consumer: Arc<str>,
+    /// The time since any of its partitions made progress.
+    idle_for: Duration,
+    limit: Duration,
+}
+
 /// Returns the consumers that have been idle for longer than `degraded_silence`.
 ///
 /// A consumer is idle if each of its partitions in the slice is running, is caught up according to
 /// a fresh sample, and has not advanced for that long. Performs no I/O.
-pub fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
+fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
     let mut found: Vec<(IdleConsumer, bool)> = Vec::new();
     for p in partitions {
         if p.was_stopped_on_request() || p.partition == PartitionStatus::RETRIES {

@@ -40,7 +40,7 @@ pub use self::{
     publisher::MemoryPublisher,
     relay::{Direction, Fault, Relay},
     resp::{Client, Reply},
-    server::{Aof, Engine, PrivateServer, ServerBuilder},
+    server::{Aof, PrivateServer, ServerBuilder},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome},
@@ -78,10 +78,4 @@ fn sleep(d: Duration) {
 
 fn io_error(message: impl Into<String>) -> io::Error {
     io::Error::other(message.into())
-}
-
-/// Returns a field of an `INFO` or `CLUSTER INFO` reply.
-fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }

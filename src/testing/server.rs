@@ -18,7 +18,7 @@ use socket2::SockAddr;
 use tempfile::TempDir;
 
 use super::{
-    info_field, io_error,
+    io_error,
     listener::Port,
     resp::{Client, Reply},
     sleep,
@@ -191,23 +191,6 @@ impl ServerBuilder {
             t.push('\n');
         }
         t
-    }
-}
-
-/// Name and version of a server.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Engine {
-    /// `redis` or `valkey`.
-    pub name: String,
-    /// Major, minor and patch version. For Valkey, its own version and not the Redis compatibility
-    /// version.
-    pub version: (u32, u32, u32),
-}
-
-impl fmt::Display for Engine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (major, minor, patch) = self.version;
-        write!(f, "{} {major}.{minor}.{patch}", self.name)
     }
 }
 
@@ -427,24 +410,6 @@ impl PrivateServer {
             client.command(&["AUTH", password])?;
         }
         Ok(client)
-    }
-
-    /// Returns the server's product name and version.
-    ///
-    /// # Errors
-    ///
-    /// See [`command`](Self::command).
-    pub fn engine(&self) -> io::Result<Engine> {
-        let info = self.command(&["INFO", "server"])?.text();
-        let find = |name: &str| info_field(&info, name);
-        let name = find("server_name").unwrap_or("redis");
-        let version = find(&format!("{name}_version")).or_else(|| find("redis_version"));
-        let mut numbers = version.unwrap_or_default().split('.').map(str::parse);
-        let mut next = || numbers.next().and_then(Result::ok).unwrap_or(0);
-        Ok(Engine {
-            name: name.to_owned(),
-            version: (next(), next(), next()),
-        })
     }
 
     fn escaped_password(&self) -> Option<impl fmt::Display> {

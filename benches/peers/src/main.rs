@@ -7,6 +7,8 @@
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/baseline.rs"]
 mod baseline;
+#[path = "../../../tests/support/harness/engine.rs"]
+mod engine;
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/load.rs"]
 mod load;
@@ -92,7 +94,7 @@ impl Bench {
         placement.for_client()?;
         Ok(Self {
             options: options.clone(),
-            engine: server.engine()?.to_string(),
+            engine: engine::Engine::of(&server)?.to_string(),
             server,
         })
     }

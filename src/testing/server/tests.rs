@@ -12,8 +12,6 @@ fn server_replies_and_is_cleaned_up_on_drop() {
     let server = PrivateServer::start().unwrap();
     assert_eq!(server.command(&["PING"]).unwrap().text(), "PONG");
     assert!(server.url().starts_with("redis+unix:///"));
-    let engine = server.engine().unwrap();
-    assert!(engine.version.0 >= 7, "{engine}");
     let rejected = server.command(&["NOSUCH"]).unwrap_err().to_string();
     assert!(rejected.contains("unknown command"), "{rejected}");
     let (dir, pid) = (server.dir().to_owned(), server.pid().unwrap());

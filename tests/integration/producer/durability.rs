@@ -186,7 +186,7 @@ fn fsync_is_awaited_or_refused_before_storing() {
     assert!(e.to_string().contains("appendonly yes"), "{e}");
     assert_eq!(stream_len(&without_aof, "t", 0), 0);
 
-    if pair.primary.engine().unwrap().version >= (7, 2, 0) {
+    if harness::Engine::of(&pair.primary).unwrap().version >= (7, 2, 0) {
         publish(&pair.primary).unwrap();
         run_command(&pair.replica, &["CONFIG", "SET", "appendonly", "no"]);
         unconfirmed(publish(&pair.primary));

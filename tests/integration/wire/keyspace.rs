@@ -288,7 +288,7 @@ fn documented_keys_match_created_keys() {
     let table = keys_table();
     let rows = table.lines().skip(2);
     let mut rows: BTreeSet<_> = rows.map(|row| row.split('`').nth(1).unwrap()).collect();
-    let engine = server.engine().unwrap();
+    let engine = harness::Engine::of(&server).unwrap();
     let fields_expire = match &*engine.name {
         "valkey" => engine.version >= (9, 0, 0),
         _ => engine.version >= (7, 4, 0),

@@ -4,6 +4,8 @@ use std::{io, thread, time::Duration};
 
 use streamlane::testing::{PrivateServer, Reply, ServerBuilder, eventually};
 
+use super::engine::info_field;
+
 /// The timeout for the nodes to converge, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_mins(1);
 const SLOTS: usize = 16_384;
@@ -225,10 +227,4 @@ fn wait(activity: &str, mut is_done: impl FnMut() -> bool) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(format!("timed out {activity}")))
-}
-
-/// Returns a field of an `INFO` or `CLUSTER INFO` reply.
-fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }

@@ -6,6 +6,7 @@
 
 mod checker;
 mod cluster;
+mod engine;
 mod event_log;
 #[path = "../../../src/testing/listener.rs"]
 mod listener;
@@ -17,6 +18,7 @@ use streamlane::testing::Reply;
 pub use self::{
     checker::Checker,
     cluster::PrivateCluster,
+    engine::Engine,
     event_log::{Event, Kind, Line, Recorder, now_ns},
     report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report, Rules},
     stub::{ReceivedCommand, Stub, StubResponse},
