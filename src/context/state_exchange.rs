@@ -178,7 +178,7 @@ fn delete_old_reports(c: &mut Connection, key: &str, now_ms: u64, timeout: Durat
     if reports.is_empty() {
         return Ok(());
     }
-    commands::hdel(key, Vec::from_iter(reports.into_keys())).run(c, timeout)
+    commands::hdel(key, reports.into_keys().collect::<Vec<_>>()).run(c, timeout)
 }
 
 impl Service for StateExchange {

@@ -1,7 +1,7 @@
 //! Runs the command-line tool against private servers and compares its output with the data in
 //! Redis.
 
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 mod cancellation;
 mod cluster;

@@ -214,7 +214,8 @@ fn publish_reads_what_tail_writes() {
     }
     let [original, copy] = ["a", "b"].map(|topic| {
         let entries = query(&server, &format!("XRANGE re:s:{{{topic}}}:0 - +"));
-        Vec::from_iter(entries.items().iter().map(|entry| entry.items()[1].clone()))
+        let fields = entries.items().iter().map(|entry| entry.items()[1].clone());
+        fields.collect::<Vec<_>>()
     });
     assert_eq!((original.len(), &original), (3, &copy));
 }

@@ -341,7 +341,7 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
             let lane = LaneReport { is_stale, ..lane };
             match progress.partitions.get_mut(partition as usize) {
                 Some(p) if p.owner.as_ref().is_none_or(|owner| *owner == member) => {
-                    p.lanes.push(lane)
+                    p.lanes.push(lane);
                 }
                 None if partition == PartitionStatus::RETRIES => progress.retry_lanes.push(lane),
                 _ => {}

@@ -42,6 +42,7 @@ enum PositionValidity {
 }
 
 /// The gap detection state of one lane.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct GapDetector {
     /// The time of the next check, on the coarse clock.
     due_ms: u64,

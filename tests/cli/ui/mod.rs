@@ -202,7 +202,7 @@ fn stage_hostile_data(server: &PrivateServer) -> Vec<Consumer> {
     let settings = settings.with_topic(topic, TopicSettings::default().partitions(1));
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(topic).unwrap();
-    let body = [HOSTILE.as_bytes(), &[0xff; 100_000]].concat();
+    let body = [HOSTILE.as_bytes(), &vec![0xff; 100_000]].concat();
     let record = Record::new(HOSTILE, &body).key(HOSTILE);
     publisher.send(&record).unwrap();
     publisher
@@ -220,11 +220,11 @@ fn stage_hostile_data(server: &PrivateServer) -> Vec<Consumer> {
         streams
             .consumer(topic)
             .name("<i>dead")
-            .handler(move |_| Ok(error().or_dead_letter()?)),
+            .handler(move |_| error().or_dead_letter()),
         streams
             .consumer(topic)
             .name("<i>blocked")
-            .handler(move |_| Ok(error().or_block()?)),
+            .handler(move |_| error().or_block()),
         queue
             .retry_backoff(hour)
             .retry_backoff_max(hour)

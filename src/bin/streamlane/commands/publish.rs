@@ -226,10 +226,8 @@ fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError
             _ => run[0].to_string(),
         });
         if !lines.is_empty() {
-            text += &format!(
-                "\n{outcome}: lines {}",
-                ranges.collect::<Vec<_>>().join(", ")
-            );
+            let ranges = ranges.collect::<Vec<_>>().join(", ");
+            text = format!("{text}\n{outcome}: lines {ranges}");
         }
     }
     CliError::failed(format!(

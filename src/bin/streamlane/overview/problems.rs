@@ -319,7 +319,7 @@ fn consumer_problems(c: &ConsumerProgress) -> Vec<Problem> {
             class,
             cause,
             command,
-        ))
+        ));
     };
     let warning = |kind| (Severity::Warning, kind);
     let lanes = || {

@@ -7,7 +7,6 @@ use std::{
 };
 
 use streamlane::{
-    admin::dead_letters::DeadLetterReason,
     config::{Delivery, OnError, Trim},
     health::PartitionStatus,
     producer::DeliveryTime,

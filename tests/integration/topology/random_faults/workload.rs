@@ -448,7 +448,10 @@ impl Workload {
         let live = Seen::default();
         consumers.push(retry(|| {
             let (live, reader) = (live.clone(), instances[1].reader(&*records[0].topic));
-            let record = move |m: &Message<'_>| Ok(live.push(body_text(m).parse()?));
+            let record = move |m: &Message<'_>| {
+                live.push(body_text(m).parse()?);
+                Ok(())
+            };
             reader.handler(record).start()
         }));
         consumers.extend(instances.iter().map(|s| records[0].book(s, timeouts)));

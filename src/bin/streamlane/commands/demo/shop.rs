@@ -40,7 +40,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
         .name("shipping")
         .handler(move |order| {
             let is_down = order.partition() == 2 && seconds() % 150 < 120;
-            Ok(fail_if(is_down, "warehouse API: connection refused").or_block()?)
+            fail_if(is_down, "warehouse API: connection refused").or_block()
         });
     let _shipping = shipping.start()?;
     let mailer = streams

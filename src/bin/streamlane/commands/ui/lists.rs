@@ -50,10 +50,12 @@ pub(super) struct Page {
 /// A page of rows or an error message.
 pub(super) type Rows = Result<Page, String>;
 
+/// The recent pages and their expiry times.
+type Cache = HashMap<(Scope, List), (u64, Arc<Rows>)>;
+
 pub(super) struct Lists {
     admin: Admin,
-    /// The recent pages and their expiry times.
-    cache: Mutex<HashMap<(Scope, List), (u64, Arc<Rows>)>>,
+    cache: Mutex<Cache>,
     /// The earliest time of the next read. Locked during a read.
     next_read_ns: Mutex<u64>,
 }

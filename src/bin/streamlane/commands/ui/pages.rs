@@ -4,7 +4,10 @@ use std::{mem::discriminant, time::SystemTime};
 
 use maud::{DOCTYPE, Markup, html};
 use oxhttp::model::StatusCode;
-use streamlane::admin::consumers::{ConsumerProgress, LaneReport, PartitionProgress};
+use streamlane::admin::{
+    consumers::{ConsumerProgress, LaneReport, PartitionProgress},
+    topics::TopicDescription,
+};
 
 use super::{
     lists::Rows,
@@ -41,16 +44,17 @@ pub(super) fn render(
                 empty("No data yet", text, Some("streamlane doctor")),
             )
         }
-        (Some((overview, _)), _) => match content(snapshot, overview, scope, list, rows) {
-            Some(content) => (StatusCode::OK, content),
-            None => {
+        (Some((overview, _)), _) => {
+            if let Some(content) = content(snapshot, overview, scope, list, rows) {
+                (StatusCode::OK, content)
+            } else {
                 let text = "This topic or consumer does not exist, or cannot be read.";
                 (
                     StatusCode::NOT_FOUND,
                     empty("Not found", text, Some("streamlane status")),
                 )
             }
-        },
+        }
     };
     // A list does not move while it is being read.
     (status, layout(snapshot, scope, rows.is_none(), &content))
@@ -134,7 +138,7 @@ fn content(
             (
                 "Messages",
                 List::Messages(0, None),
-                description.map(|d| d.entries()),
+                description.map(TopicDescription::entries),
             ),
             (
                 "Delayed",
@@ -195,7 +199,9 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
         })
         .column(("Delayed", "number wide"), |t| count(t, |d| d.delayed))
         .column(("Backlog", "number wide"), |t| backlog(t, None))
-        .column(("Messages", "number"), |t| count(t, |d| d.entries()));
+        .column(("Messages", "number"), |t| {
+            count(t, TopicDescription::entries)
+        });
     let dead_letters = overview.consumers().map(|c| c.dead_letters).sum();
     html! {
         h1 { "Overview" }

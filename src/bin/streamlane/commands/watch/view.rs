@@ -121,7 +121,10 @@ impl View {
             top,
         );
         frame.render_widget(
-            Text::from_iter(lines[self.offset..end].iter().map(String::as_str)),
+            lines[self.offset..end]
+                .iter()
+                .map(String::as_str)
+                .collect::<Text<'_>>(),
             body,
         );
         frame.render_widget("↑↓ scroll, q quit", bottom);

@@ -284,9 +284,9 @@ fn sparkline_distinguishes_zero_from_low_rates() {
     assert_eq!(sparkline(&rates, 5), "▁ ▂▅█");
     rates.processed = [Some(0.0), Some(0.0)].into();
     assert_eq!(sparkline(&rates, 5), "▁▁");
-    assert_eq!(format_rate(0.0), "0");
-    assert_eq!(format_rate(0.25), "0.2");
-    assert_eq!(format_rate(1234.5), "1,235");
+    assert_eq!(format_rate(Some(0.0)), "0");
+    assert_eq!(format_rate(Some(0.25)), "0.2");
+    assert_eq!(format_rate(Some(1234.5)), "1,235");
 }
 
 #[test]
