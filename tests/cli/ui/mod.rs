@@ -362,7 +362,9 @@ fn pages_work_in_a_browser() {
                 browser.eval("getComputedStyle(document.body).backgroundColor"),
                 color
             );
-            browser.screenshot(&format!("{name}-{width}"));
+            if ["empty", "demo", "outage"].contains(&name) {
+                browser.screenshot(&format!("{name}-{width}"));
+            }
         }
     };
     let shows = |text: &str| format!("document.body.innerText.includes({text:?})");
@@ -377,7 +379,7 @@ fn pages_work_in_a_browser() {
     browser.eval("window.isSamePage = true");
     let consumers = stage_hostile_data(&server);
     browser.wait_for(&format!("window.isSamePage && {}", shows("<i>blocked")));
-    for (n, query) in HOSTILE_PAGES.iter().enumerate() {
+    for query in HOSTILE_PAGES {
         ui.wait_for(query, ESCAPED);
         browser.open(&ui.url(query));
         assert_eq!(browser.eval(&shows("<img src=x onerror=alert(1)>")), true);
@@ -385,7 +387,7 @@ fn pages_work_in_a_browser() {
             browser.eval("document.querySelectorAll('main img, i').length"),
             0
         );
-        check_layout(&mut browser, &format!("hostile-{n}"));
+        check_layout(&mut browser, query);
     }
     drop(consumers);
     server.kill();

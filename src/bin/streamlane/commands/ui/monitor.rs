@@ -77,6 +77,12 @@ impl Snapshot {
         (self.error.as_deref()).or(is_late.then_some("the server is not replying"))
     }
 
+    /// Returns the age of the data if the next read is taking long.
+    pub(super) fn delay(&self) -> Option<Duration> {
+        let age = clock::now().duration_since(self.latest.as_ref()?.1).ok();
+        age.filter(|age| *age > MAX_DELAY)
+    }
+
     pub(super) fn is_connected(&self) -> bool {
         self.latest.is_some() && self.outage().is_none()
     }

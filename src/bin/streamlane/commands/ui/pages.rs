@@ -84,7 +84,10 @@ fn layout(snapshot: &Snapshot, scope: &Scope, is_live: bool, content: &Markup) -
                     @match (outage, is_live) {
                         (Some(_), _) => span.badge.critical.if-online { "disconnected" },
                         (None, _) if !snapshot.is_connected() => span.badge.if-online { "connecting" },
-                        (None, true) => span.badge.ok.if-online { "live" },
+                        (None, true) => {
+                            @if let Some(age) = snapshot.delay() { span.badge.warning.if-online { (format_duration(age)) " old" } }
+                            @else { span.badge.ok.if-online { "live" } }
+                        },
                         (None, false) => a.badge href="" { "refresh" },
                     }
                 } }
