@@ -62,6 +62,8 @@ struct Effects {
     origins: Vec<Origin>,
     /// The hashes of the written keys.
     keys: Vec<u64>,
+    /// The hashes of the other arguments, in case one of them is a key too.
+    args: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -78,6 +80,7 @@ impl Effects {
         release_if_large(&mut self.encoded);
         self.origins.clear();
         self.keys.clear();
+        self.args.clear();
     }
 }
 
@@ -135,8 +138,10 @@ impl BatchTransaction {
 
     /// Returns `true` if a completed message may have written a key of `command`.
     pub(crate) fn has_buffered_write(&self, command: &Command) -> bool {
-        let mut keys = command.keys().map(hash_of).chain([ANY_KEY]);
-        keys.any(|key| self.completed.keys.contains(&key))
+        let written = &self.completed;
+        let mut args = command.args().skip(1).map(hash_of).chain([ANY_KEY]);
+        args.any(|arg| written.keys.contains(&arg))
+            || (command.keys().map(hash_of)).any(|key| written.args.contains(&key))
     }
 
     pub(crate) fn completed_bytes(&self) -> usize {
@@ -163,6 +168,7 @@ impl BatchTransaction {
         command.encode(&mut current.encoded);
         current.origins.push(Origin::default());
         current.keys.extend(command.keys().map(hash_of));
+        current.args.extend(command.other_args().map(hash_of));
         if command.keys().next().is_none() {
             current.keys.push(ANY_KEY);
         }
@@ -224,6 +230,7 @@ impl BatchTransaction {
         if let Some(message) = succeeded {
             completed.encoded.extend_from_slice(&current.encoded);
             completed.keys.extend_from_slice(&current.keys);
+            completed.args.extend_from_slice(&current.args);
             let origins = current.origins.iter().map(|o| Origin { message, ..*o });
             completed.origins.extend(origins);
         }

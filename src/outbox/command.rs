@@ -90,6 +90,12 @@ impl Command {
         keys.map(|arg| &self.packed[arg.at.clone()])
     }
 
+    /// Returns the arguments after the name that were not added as keys.
+    pub(super) fn other_args(&self) -> impl Iterator<Item = &[u8]> {
+        let args = self.args.iter().skip(1).filter(|arg| !arg.is_key);
+        args.map(|arg| &self.packed[arg.at.clone()])
+    }
+
     pub(crate) fn args(&self) -> impl Iterator<Item = &[u8]> {
         self.args.iter().map(|arg| &self.packed[arg.at.clone()])
     }
@@ -172,7 +178,7 @@ impl fmt::Debug for Command {
         for key in self.keys() {
             write!(f, " {}", key.escape_ascii())?;
         }
-        match self.args.iter().skip(1).filter(|arg| !arg.is_key).count() {
+        match self.other_args().count() {
             0 => Ok(()),
             n => write!(f, " (+ {n} arguments)"),
         }

@@ -43,6 +43,7 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// The reply includes the writes of earlier messages, but not those of this message. Blocks for one round trip,
     /// and for a commit if an earlier message of the batch has written the key. Each takes at most `publish_timeout`.
+    /// Name every key with [`Command::key`], because only those are watched for other writers.
     ///
     /// # Errors
     ///
