@@ -156,6 +156,7 @@ impl Control {
     }
 
     /// Checks for stop, lease expiry and reset. Blocks while the lane is paused, after calling `on_pause`.
+    /// A worker does not block; see [`leave_if_paused`](Self::leave_if_paused).
     #[inline]
     pub(super) fn poll(&self, mut on_pause: impl FnMut()) -> Step {
         loop {
@@ -169,7 +170,7 @@ impl Control {
             if bits & RESET != 0 || self.has_stale_ids() {
                 return Err(Interruption::Reset);
             }
-            if bits & PAUSE == 0 {
+            if bits & PAUSE == 0 || self.is_worker() {
                 return Ok(());
             }
             // An error state takes precedence over Paused.
@@ -183,6 +184,14 @@ impl Control {
                 self.stats().set_state(LaneState::Running, "");
             }
         }
+    }
+
+    /// Makes a worker return its messages to a paused lane, because other partitions need the worker.
+    pub(super) fn leave_if_paused(&self) -> Step {
+        if self.is_worker() && self.has_signal(PAUSE) {
+            return Err(Interruption::Reset);
+        }
+        Ok(())
     }
 
     /// Reports the expired lease, calls `before_wait`, and blocks until the lease is valid again or the lane is stopped.

@@ -355,6 +355,7 @@ impl Dispatcher {
             tracker.admit(io, batch, control, start)?;
             poll_signals(tracker, io, control)?;
         }
+        control.leave_if_paused()?;
         Ok(clock::coarse_ms())
     }
 

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    control::{Control, Interruption, Step},
+    control::{Control, Step},
     io::LaneIo,
     signals::{INTERRUPTS, PAUSE},
     tracker::{Tracker, poll_signals, retry},
@@ -58,9 +58,7 @@ impl Tokens {
         control: &Control,
     ) -> Step {
         loop {
-            if control.is_worker() && control.has_signal(PAUSE) {
-                return Err(Interruption::Reset); // Other partitions need the worker.
-            }
+            control.leave_if_paused()?;
             let (now, from) = (clock::now(), self.valid_from);
             let delay = if self.left == 0 || now >= from + LIFETIME {
                 self.request(tracker, io, control)?

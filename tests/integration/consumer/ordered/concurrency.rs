@@ -479,3 +479,27 @@ fn order_per_key_holds_through_rebalances_and_kills() {
     );
     assert_eq!(case.dead_letters().len(), KEYS as usize);
 }
+
+#[test]
+fn call_that_fails_during_a_pause_releases_its_worker() {
+    for mode in ["keyed", "pool"] {
+        let case = Case::new(Mode::named(mode), 2);
+        case.publish(0, &["a"]);
+        let gate = case.gate.clone();
+        let handler = move |m: &Message<'_>| match m.partition() {
+            0 => gate.enter(m).and(Err(LedgerDown).or_dead_letter()),
+            _ => Ok(()),
+        };
+        let instance = case.start_as("a", |b| b.concurrency(1), handler).unwrap();
+        case.gate.wait_for(0);
+        assert!(instance.with(|c| c.pause_partition(0)));
+        case.gate.open();
+        case.publish(1, &["b"]);
+        wait_until(&format!("the other partition in mode {mode}"), || {
+            case.processed.len() == 1
+        });
+        assert!(instance.with(|c| c.resume_partition(0)));
+        instance.finish();
+        assert_eq!(case.dead_letters().len(), 1);
+    }
+}
