@@ -8,7 +8,7 @@ use super::{
     lane::{HandlerFactory, Hooks, LaneResources, ReadHistories},
     lane_set::LaneSet,
     name_guard::NameGuard,
-    ordered::MARKS_FIELD,
+    ordered::{MARKS_FIELD, store_marks_topic},
     progress::Progress,
     state::ConsumerState,
     supervisor::Supervisor,
@@ -24,7 +24,6 @@ use crate::{
     outbox::TransactionScope,
     position::PositionTable,
     runtime::{Deadline, log},
-    scripts::write_despite_oom,
     topic::{
         ClientRole, Pauses, Topic, TopicRef, count_streams, ensure_topic, inspect_topic,
         register_consumer, warn_of_stream_with_topic_name,
@@ -44,7 +43,9 @@ pub(super) fn start(
     let env = describe(context, entry, &holder);
     let (topic, consumer) = (&*env.topic, &*env.name);
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
-    context.consumers.track_start((topic, consumer), || {
+    // A reader that is started again has a new name, but must replace the report of its failed start.
+    let name = if env.is_live() { "reader" } else { consumer };
+    context.consumers.track_start((topic, name), || {
         let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
         let state = join(context, &env, holder, handler, hooks).map_err(with_acl_rules)?;
         let supervisor = Supervisor::new(state, name_guard);
@@ -197,9 +198,8 @@ fn find_topic(
 /// Records where a transactional handler stores its high-water marks. Fails if they are elsewhere.
 fn register_marks(env: &ConsumerEnv, c: &mut Connection, scope: &TransactionScope) -> Result<()> {
     scope.open(&scope.topic)?;
+    store_marks_topic(env, c, &scope.topic)?;
     let key = env.key_names.positions_meta(&env.topic, &env.name);
-    let set = commands::hsetnx(&key, (MARKS_FIELD, &scope.topic)).into_cmd();
-    write_despite_oom(c, key.as_bytes(), &[set], env.timeout)?;
     match commands::hget::<String>(&key, MARKS_FIELD).run(c, env.timeout)? {
         Some(stored) if stored != scope.topic => Err(Error::config(format!(
             "the transactional handler has stored its progress with topic {stored:?}, not {:?} ({env}); \

@@ -7,16 +7,18 @@
 
 use std::{fmt, sync::Arc};
 
-use super::{committer::Committer, gap_check::ReadPosition};
+use super::{committer::Committer, gap_check::ReadPosition, store::MARKS_FIELD};
 use crate::{
     commands::{self, Presence, find_entry},
     consumer::lane::{Control, Fetcher, LaneIo, RESET},
+    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
+    net::Connection,
     net::HistoryId,
     outbox::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
     producer::{Encoder, PublishContext, wait_for_replica},
     runtime::{Escaped, clock, log, random},
-    scripts::DETECT_ERRORS,
+    scripts::{DETECT_ERRORS, write_despite_oom},
     wire::{StreamId, hash_of, slot_of},
 };
 
@@ -206,6 +208,9 @@ impl MarkStore {
             self.wait_for_replica(control)?;
         }
         if !committer.has_mark() {
+            // The metadata may have been lost since the consumer started.
+            let c = fetcher.io.connection("load position")?;
+            store_marks_topic(control.env(), c, &self.scope.topic)?;
             committer.store_has_mark(&mut fetcher.io, control, true)?;
         }
         log::debug!("resuming at the high-water mark ({control} id={})", mark.id);
@@ -443,6 +448,13 @@ impl MarkStore {
             ),
         });
     }
+}
+
+/// Records the topic in whose slot the marks are, unless one is recorded. Deleting the consumer needs it.
+pub(crate) fn store_marks_topic(env: &ConsumerEnv, c: &mut Connection, topic: &str) -> Result<()> {
+    let key = env.key_names.positions_meta(&env.topic, &env.name);
+    let set = commands::hsetnx(&key, (MARKS_FIELD, topic)).into_cmd();
+    write_despite_oom(c, key.as_bytes(), &[set], env.timeout).map(drop)
 }
 
 #[cold]

@@ -210,3 +210,14 @@ fn options_that_need_stored_state_are_refused() {
         assert!(error.to_string().contains(expected), "{expected}: {error}");
     }
 }
+
+#[test]
+fn failed_start_is_not_reported_after_another_reader_has_started() {
+    let server = server();
+    let streams = open(&server.url(), "t", 1);
+    let failing = streams.reader("t").start_after([StreamId::MIN; 2]);
+    failing.handler(|_| Ok(())).start().unwrap_err();
+    assert_eq!(streams.health().status, Status::Unhealthy);
+    let _reader = start(streams.reader("t"));
+    wait_until("health", || streams.health().status == Status::Healthy);
+}

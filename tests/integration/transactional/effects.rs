@@ -460,3 +460,44 @@ fn test_consumer_records_the_effects_of_successful_calls() {
     let bodies: Vec<_> = published.iter().map(|m| m.message().body()).collect();
     assert_eq!(bodies, [b"ann"]);
 }
+
+#[test]
+fn reads_see_earlier_writes_to_keys_that_are_passed_as_arguments() {
+    for is_read_as_argument in [false, true] {
+        let server = server();
+        let bank = Bank::open(&server.url());
+        bank.order(&numbers(0..20));
+        let consumer = bank.start(move |m, tx| {
+            let read = Command::new("MGET").key("unused");
+            let write = Command::new("MSET").key("last").arg(m.body());
+            let (read, write) = if is_read_as_argument {
+                (read.arg("total"), write.key("total"))
+            } else {
+                (read.key("total"), write.arg("total"))
+            };
+            let total = tx.read(&read)?.items()[1].int().unwrap_or(0);
+            Ok(tx.command(write.arg(total + 1))?)
+        });
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(command_text(&server, &["GET", "total"]), "20");
+    }
+}
+
+#[test]
+fn marks_that_were_recreated_while_running_are_deleted_with_the_consumer() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&["lost"]);
+    let consumer = bank.start(book);
+    bank.assert_booked(&["lost"]);
+    server.kill();
+    server.restart().unwrap();
+    let bank = Bank::open(&server.url());
+    bank.order(&["a"]);
+    bank.assert_booked(&["a"]);
+    consumer.stop();
+    let admin = bank.streams.admin();
+    admin.delete_consumer("orders", "c").apply().unwrap();
+    bank.catch_up();
+    bank.assert_booked(&["a", "a"]);
+}
