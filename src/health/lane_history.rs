@@ -10,7 +10,7 @@ use super::{
     lane_report::{LaneReport, ProgressState},
     rules::is_stalled,
 };
-use crate::{assignment::Member, metrics::LaneState, runtime::clock};
+use crate::{assignment::Member, metrics::LaneState, runtime::clock, wire::StreamId};
 
 /// Rates are measured over this many samples, which are about a second apart.
 const WINDOW: usize = 6;
@@ -26,6 +26,7 @@ struct Sample {
     at: Instant,
     handled: u64,
     failures: u64,
+    held_by: Option<StreamId>,
 }
 
 /// The recent samples of one lane, and its current report. The report changes only if the lane does.
@@ -42,6 +43,7 @@ impl LaneHistory {
             at: clock::now(),
             handled: 0,
             failures: 0,
+            held_by: None,
         };
         Self {
             samples: [start].into(),
@@ -71,7 +73,11 @@ impl LaneHistory {
             at: clock::now(),
             handled: p.handled,
             failures: p.failures,
+            held_by: p.held_by,
         });
+        let recent = self.samples.iter().rev().take(BUSY_SAMPLES as usize);
+        let is_held = recent.filter(|s| s.held_by == p.held_by).count() == BUSY_SAMPLES as usize;
+        self.report.held_by = p.held_by.filter(|_| is_held);
         self.busy_samples = p
             .handler_elapsed
             .map_or(0, |_| self.busy_samples.saturating_add(1));
@@ -118,6 +124,12 @@ impl LaneHistory {
         if failures >= handled.max(min_failures) || is_retrying || p.commit_error.is_some() {
             let reason = p.commit_error.as_deref().unwrap_or_default();
             return Some((ProgressState::Failing, Duration::ZERO, reason));
+        }
+        if p.is_rate_limited {
+            return Some((ProgressState::RateLimited, Duration::ZERO, ""));
+        }
+        if self.report.held_by.is_some() {
+            return Some((ProgressState::Slow, call, ""));
         }
         if self.busy_samples < BUSY_SAMPLES {
             return None;

@@ -50,7 +50,10 @@ states! {
     Paused = "paused",
     /// At least half of the handler calls of the last 5 s failed, or a message or commit is being retried.
     Failing = "failing",
-    /// The handler is always busy, and needs at least 5 s for the unprocessed messages.
+    /// Messages wait for the consumer's rate limit.
+    RateLimited = "rate limit",
+    /// The handler is always busy, and needs at least 5 s for the unprocessed messages. Or one message
+    /// [holds the position](LaneReport::held_by).
     Slow = "slow",
     /// The stream was never created or was deleted.
     #[default]
@@ -104,6 +107,8 @@ pub struct LaneReport {
     pub lost: u64,
     /// The recent time per processed message, if the handler is always busy.
     pub time_per_message: Option<Duration>,
+    /// In an ordered consumer with `concurrency`: the message that has kept the position from advancing for 2 s or more.
+    pub held_by: Option<StreamId>,
 }
 
 impl LaneReport {
@@ -120,6 +125,7 @@ impl LaneReport {
             dead_lettered: 0,
             lost: 0,
             time_per_message: None,
+            held_by: None,
         }
     }
 
@@ -143,6 +149,7 @@ pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> Stri
             "skipped": lane.skipped,
             "dead_lettered": lane.dead_lettered,
             "lost": lane.lost,
+            "held_by": lane.held_by.map(|id| id.to_string()),
             "ns_per_message": lane.time_per_message.map(|time| time.as_nanos() as u64),
         })
     });
@@ -170,6 +177,7 @@ pub(crate) fn parse_report(
             skipped: count("skipped"),
             dead_lettered: count("dead_lettered"),
             lost: count("lost"),
+            held_by: lane["held_by"].as_str().and_then(|id| id.parse().ok()),
             time_per_message: lane["ns_per_message"].as_u64().map(Duration::from_nanos),
         };
         Some((u32::try_from(lane["partition"].as_u64()?).ok()?, report))

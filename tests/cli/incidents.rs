@@ -118,6 +118,29 @@ const INCIDENTS: &[Incident] = &[
         ],
     },
     Incident {
+        topic: "held",
+        configure: |b| b.concurrency(2),
+        handler: |m| {
+            while m.body() == b"1" && !m.is_cancelled() {
+                thread::sleep(Duration::from_millis(50));
+            }
+            Ok(())
+        },
+        exit_status: 0,
+        words: &[
+            ": slow: message ",
+            " has held the position for ",
+            "$ streamlane tail held --partition 0 --id ",
+        ],
+    },
+    Incident {
+        topic: "limited",
+        configure: |b| b.rate_limit(1, Duration::from_secs(1)),
+        handler: |_| Ok(()),
+        exit_status: 0,
+        words: &["warning: limited[0] / billing: rate limit: messages have been waiting"],
+    },
+    Incident {
         topic: "skipping",
         configure: |b| b.on_error(OnError::Skip),
         handler: |_| Err("invalid address".into()),

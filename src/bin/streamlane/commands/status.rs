@@ -38,7 +38,9 @@ use crate::{
 ///
 ///   paused      an operator or the application paused it
 ///   failing     most recent handler calls failed
-///   slow        the handler is always busy, and is at least 5 s behind
+///   rate limit  messages wait for the consumer's rate limit
+///   slow        the handler is always busy and at least 5 s behind, or one
+///               message holds the position of concurrent handlers
 ///   no stream   the partition's stream does not exist
 ///   behind      some entries are unprocessed
 ///   retrying    all entries are read, but retries are waiting
@@ -55,7 +57,7 @@ use crate::{
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
 /// "state", "since", "reason", "last_error", "last_error_at", "stale", "paused",
-/// "skipped", "dead_lettered", "lost", "lag" (entries, or null if unknown),
+/// "held_by", "skipped", "dead_lettered", "lost", "lag" (null if unknown),
 /// "lag_above" (a lower bound if counting stopped early), "pending" (groups
 /// only), "oldest" (the oldest unprocessed ID), "oldest_age_ms",
 /// "backlog_percent", "position", "tail", "length", "owner" (null, or "instance",
@@ -198,6 +200,7 @@ fn to_json(
         "last_error": error.map(|(_, error)| error),
         "last_error_at": error.map(|(at, _)| format_time(*at)),
         "stale": p.state == ProgressState::Stale || p.lanes.first().is_some_and(|lane| lane.is_stale),
+        "held_by": json::id(lane.and_then(|lane| lane.held_by)),
         "paused": p.paused.map(format_time),
         "skipped": count(p, |lane| lane.skipped),
         "dead_lettered": count(p, |lane| lane.dead_lettered),

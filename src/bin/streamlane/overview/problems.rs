@@ -246,9 +246,12 @@ fn explain(
         .split_once("message ")
         .and_then(|(_, rest)| rest.split([':', ' ']).next());
     let failing = failing.and_then(|id| id.parse::<StreamId>().ok());
-    let show = failing.or(p.oldest).map_or("watch {T} {C}".into(), |id| {
-        format!("tail {{T}} --partition {partition} --id {id}")
-    });
+    let show = failing
+        .or(lane.and_then(|lane| lane.held_by))
+        .or(p.oldest)
+        .map_or("watch {T} {C}".into(), |id| {
+            format!("tail {{T}} --partition {partition} --id {id}")
+        });
     Some(match state {
         ProgressState::Ahead => (
             "the position is beyond the end of the stream, so nothing is read; reset it".into(),
@@ -299,6 +302,14 @@ fn explain(
             (_, 1..) => "dead-letters list {T} {C}".into(),
             _ => show,
         }),
+        ProgressState::RateLimited => (
+            format!("messages have been waiting{since}; raise the consumer's rate_limit if it cannot keep up"),
+            "watch {T} {C}".into(),
+        ),
+        ProgressState::Slow if lane?.held_by.is_some() => (
+            format!("message {} has held the position{since}{error}", lane?.held_by?),
+            show,
+        ),
         ProgressState::Slow => match lane?.time_per_message {
             Some(time) => (
                 format!("the handler has been busy{since}, at {} per message; speed it up, or add workers or partitions", format_duration(time)),

@@ -67,7 +67,10 @@ pub(super) fn link(scope: &Scope, text: &str) -> Markup {
 pub(super) fn state_badge(state: ProgressState) -> Markup {
     let tone = match state {
         ProgressState::CaughtUp => "ok",
-        ProgressState::Paused | ProgressState::Failing | ProgressState::Slow => "warning",
+        ProgressState::Paused
+        | ProgressState::Failing
+        | ProgressState::RateLimited
+        | ProgressState::Slow => "warning",
         _ if state.needs_attention() => "critical",
         _ => "",
     };
