@@ -168,7 +168,7 @@ impl Schedule {
     /// Makes these entries due now, and returns how many were still scheduled.
     ///
     /// A running publisher or consumer of the topic then publishes delayed messages within about a second, and a
-    /// running instance of the queue delivers retries.
+    /// running instance of the queue delivers retries. The entries keep the order of their due times.
     ///
     /// # Errors
     ///
@@ -176,8 +176,10 @@ impl Schedule {
     pub fn run_now(&self, ids: &[String]) -> Result<u64> {
         self.run("run scheduled messages", |client, _, queues| {
             let now_ms = client.run(&commands::time())?;
-            change_each(client, queues, ids, |client, queue, id| {
-                client.run(&commands::zadd_lower(&queue.ids, now_ms, id))?;
+            change_each(client, queues, ids, |client, queue, id, left| {
+                // Entries with the same due time would be published in the order of their IDs.
+                let due_ms = now_ms.saturating_sub(left);
+                client.run(&commands::zadd_lower(&queue.ids, due_ms, id))?;
                 Ok(1)
             })
         })
@@ -190,7 +192,7 @@ impl Schedule {
     /// Same as [`page`](Self::page). Safe to retry.
     pub fn cancel(&self, ids: &[String]) -> Result<u64> {
         self.run("cancel scheduled messages", |client, _, queues| {
-            let count = change_each(client, queues, ids, |client, queue, id| {
+            let count = change_each(client, queues, ids, |client, queue, id, _| {
                 let (keys, timeout) = ((&queue.ids, &queue.items), client.timeout());
                 CANCEL_SCHEDULED.invoke(client.connection, keys, id, timeout)
             })?;
@@ -297,21 +299,27 @@ fn find<'q>(
         .find_map(|(queue, due)| Some((queue, due?))))
 }
 
-/// Calls `change` for each entry that exists, until the operation is cancelled. Returns the sum of its results.
+/// Calls `change` for each entry that exists, earliest due time first, until the operation is cancelled. Passes it the
+/// number of entries that follow, and returns the sum of its results.
 fn change_each(
     client: &mut TopicClient<'_>,
     queues: &[Queue],
     ids: &[String],
-    change: impl Fn(&mut TopicClient<'_>, &Queue, &str) -> Result<u64>,
+    change: impl Fn(&mut TopicClient<'_>, &Queue, &str, u64) -> Result<u64>,
 ) -> Result<u64> {
+    let mut entries = Vec::new();
+    for queue in queues {
+        let scores = client.run_all(ids, |id| commands::zscore(&queue.ids, id))?;
+        let found = ids.iter().zip(scores);
+        entries.extend(found.filter_map(|(id, due)| Some((due?, id, queue))));
+    }
+    entries.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(b.1)));
     let mut count = 0;
-    for (done, id) in (0..).zip(ids) {
+    for (done, (_, id, queue)) in (0..).zip(&entries) {
         if !client.context.report_progress(done) {
             break;
         }
-        if let Some((queue, _)) = find(client, queues, id)? {
-            count += change(client, queue, id)?;
-        }
+        count += change(client, queue, id, entries.len() as u64 - done - 1)?;
     }
     Ok(count)
 }

@@ -26,8 +26,8 @@ use crate::{
     topic::Pauses,
 };
 
-/// A new instance deletes the reports that are older than this.
-const MAX_KEPT_AGE_MS: u64 = 60_000;
+/// A new instance deletes the reports that are this much older than a lease. A dead owner's report shows that it is stale.
+const KEPT_AFTER_LEASE: Duration = Duration::from_mins(1);
 
 /// Runs the exchange after each round of the sampler.
 pub(super) struct StateExchange {
@@ -162,18 +162,26 @@ impl Participant {
         let write = commands::hset(key, (field, encode_report(&lanes, now_ms))).into_cmd();
         write_despite_oom(c, key.as_bytes(), &[write], timeout)?;
         if report.stored.replace(lanes).is_none() {
-            delete_old_reports(c, key, now_ms, timeout)?;
+            let max_age = status.env().settings.lease_ttl + KEPT_AFTER_LEASE;
+            delete_old_reports(c, key, now_ms, max_age, timeout)?;
         }
         Ok(())
     }
 }
 
 /// Deletes the reports of instances that have exited, so that restarts do not grow the hash.
-fn delete_old_reports(c: &mut Connection, key: &str, now_ms: u64, timeout: Duration) -> Result<()> {
+fn delete_old_reports(
+    c: &mut Connection,
+    key: &str,
+    now_ms: u64,
+    max_age: Duration,
+    timeout: Duration,
+) -> Result<()> {
+    let max_age_ms = max_age.as_millis() as u64;
     let mut reports: BTreeMap<Vec<u8>, Vec<u8>> = commands::hgetall(key).run(c, timeout)?;
     reports.retain(|_, report| {
         let report = parse_report(&Member::default(), report);
-        report.is_none_or(|(at, _)| now_ms.abs_diff(clock::unix_ms(at)) > MAX_KEPT_AGE_MS)
+        report.is_none_or(|(at, _)| now_ms.abs_diff(clock::unix_ms(at)) > max_age_ms)
     });
     if reports.is_empty() {
         return Ok(());

@@ -1,5 +1,9 @@
 //! `streamlane publish`.
 
+use std::{io::Write, process::Stdio};
+
+use streamlane::testing::eventually;
+
 use crate::support::*;
 
 const STREAM: &str = "re:s:{output}:0";
@@ -209,6 +213,10 @@ fn publish_reads_what_tail_writes() {
             "has no \"body\"",
         ),
         (r#"{"type":"T","body":{"id":1}}"#, "has an invalid \"body\""),
+        (
+            r#"{"type":"T","body":"x","headers":{"a":"b"}}"#,
+            "has an invalid \"headers\"",
+        ),
     ] {
         assert!(publish(line).stderr(64).contains(error), "{line}");
     }
@@ -251,4 +259,18 @@ fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
         output.err.contains(&missing) && !output.err.contains("possibly"),
         "{output:?}"
     );
+}
+
+#[test]
+fn lines_are_published_while_the_input_is_still_open() {
+    let server = server();
+    topic(&server, "output", 1);
+    let mut command = program_for(&server, &["publish", "output", "--type", "T", "--lines"]);
+    let command = command.stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut child = command.spawn().unwrap();
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(b"a\nb\n").unwrap();
+    let were_published = eventually(TIMEOUT, || ids(&server, STREAM).len() == 2);
+    drop(input);
+    assert!(child.wait().unwrap().success() && were_published);
 }

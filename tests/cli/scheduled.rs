@@ -110,3 +110,19 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
         assert!(list().is_empty() && received.try_recv().is_err());
     }
 }
+
+#[test]
+fn running_delayed_messages_keeps_their_order() {
+    let server = server();
+    let streams = seed_topic(&server, "t", 1, 0);
+    let publisher = streams.publisher("t").unwrap();
+    for hours in [3, 1, 4, 2] {
+        let record = Record::new("T", hours.to_string()).key("k");
+        let time = DeliveryTime::After(HOUR * hours);
+        publisher.schedule(&record, time).unwrap();
+    }
+    run(&server, &["delayed", "run", "t", "--all", "-y"]).stdout(0);
+    assert!(eventually(TIMEOUT, || ids(&server, "re:s:{t}:0").len() == 4));
+    let bodies = run(&server, &["tail", "t", "--raw"]).stdout(0);
+    assert_eq!(bodies, "1\n2\n3\n4\n");
+}

@@ -396,3 +396,22 @@ fn status_reports_the_gap_of_a_queue_in_another_slot() {
         assert_eq!(states(&status(&server, "t", 1)), ["gap"], "{stream}");
     }
 }
+
+/// Without its report, a dead owner would not be shown as stale.
+#[test]
+fn a_new_instance_keeps_the_reports_of_instances_that_may_have_a_lease() {
+    const KEY: &str = "re:st:{t}:billing";
+    let server = server();
+    let streams = seed_topic(&server, "t", 1, 0);
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    for (field, age) in [("recent", 120), ("expired", 7200)] {
+        let report = format!(r#"{{"at":{},"lanes":[]}}"#, (now - age) * 1000);
+        server.command(&["HSET", KEY, field, &report]).unwrap();
+    }
+    let consumer = streams.consumer("t").name("billing");
+    let consumer = consumer.lease_ttl(Duration::from_hours(1)).handler(noop);
+    let _consumer = consumer.start().unwrap();
+    let exists = |field| number(&server, &format!("HEXISTS {KEY} {field}")) == 1;
+    assert!(eventually(TIMEOUT, || !exists("expired")));
+    assert!(exists("recent"));
+}

@@ -1,7 +1,7 @@
 //! `streamlane publish`: publishes messages from arguments or stdin.
 
 use std::{
-    io::{self, BufRead, Read},
+    io::{self, BufRead, BufReader, Read},
     time::Duration,
 };
 
@@ -21,6 +21,7 @@ use crate::{
 
 /// Lines published per round trip.
 const BATCH_LINES: usize = 512;
+const INPUT_BUFFER_BYTES: usize = 1 << 20;
 
 /// Publish one message, or one per line of standard input
 ///
@@ -164,7 +165,8 @@ impl Publish {
     }
 
     fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
-        let (published, mut input) = (progress::counter("published"), io::stdin().lock());
+        let published = progress::counter("published");
+        let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, io::stdin());
         loop {
             let (lines, done) = (read_lines(&mut input)?, published.position());
             if lines.is_empty() {
@@ -188,6 +190,7 @@ impl Publish {
                 }
             }
             published.inc(lines.len() as u64);
+            out.flush()?;
             if !failed.is_empty() {
                 return Err(describe_failures(&failed, published.position()));
             }
@@ -236,11 +239,16 @@ fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError
 }
 
 /// Reads the next batch of lines without their line endings. Empty at end of input.
-fn read_lines(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
-    let lines = input.split(b'\n').take(BATCH_LINES);
-    let mut lines = lines.collect::<io::Result<Vec<_>>>()?;
-    for line in &mut lines {
+///
+/// A batch ends when the input pauses between two lines, so that a slow pipe is not held back.
+fn read_lines(input: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> {
+    let mut lines = Vec::new();
+    while lines.is_empty() || lines.len() < BATCH_LINES && !input.buffer().is_empty() {
+        let Some(mut line) = input.split(b'\n').next().transpose()? else {
+            break;
+        };
         line.pop_if(|last| *last == b'\r');
+        lines.push(line);
     }
     Ok(lines)
 }
@@ -251,12 +259,12 @@ mod tests {
 
     #[test]
     fn only_line_endings_are_stripped() {
-        let mut input = &b"a\n\n b \r\nlast"[..];
+        let mut input = BufReader::new(&b"a\n\n b \r\nlast"[..]);
         let lines = read_lines(&mut input).unwrap();
         assert_eq!(lines, [&b"a"[..], b"", b" b ", b"last"]);
         assert!(read_lines(&mut input).unwrap().is_empty());
         let many = "x\n".repeat(BATCH_LINES + 1);
-        let mut input = many.as_bytes();
+        let mut input = BufReader::new(many.as_bytes());
         assert_eq!(read_lines(&mut input).unwrap().len(), BATCH_LINES);
         assert_eq!(read_lines(&mut input).unwrap().len(), 1);
         assert_eq!(parse_header("a=b=c"), Ok(("a".into(), "b=c".into())));

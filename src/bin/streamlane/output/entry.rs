@@ -70,7 +70,12 @@ pub(crate) fn from_json(line: &[u8]) -> Result<Record<'static>, String> {
         .option(get("key")?, Record::key)
         .option(get("correlation_id")?, Record::correlation_id)
         .option(get("traceparent")?, Record::traceparent);
-    for header in object["headers"].as_array().into_iter().flatten() {
+    let headers = match &object["headers"] {
+        Value::Array(headers) => &headers[..],
+        Value::Null => &[],
+        _ => return Err(r#"has an invalid "headers"; use [{"name":...,"value":...}]"#.into()),
+    };
+    for header in headers {
         record = record.header(require(header, "name")?, require(header, "value")?);
     }
     Ok(record)
