@@ -60,6 +60,10 @@ impl Process {
     /// Sends SIGSTOP and waits until the process has stopped.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
+        self.wait_until_stopped();
+    }
+
+    pub fn wait_until_stopped(&self) {
         let stopped = waitpid(Some(Pid::from_child(&self.0)), WaitOptions::UNTRACED);
         assert!(
             stopped.unwrap().unwrap().1.stopped(),

@@ -56,7 +56,7 @@ impl ReadHistories {
                 tails: Arc::clone(&self.tails),
                 must_reconnect: AtomicBool::new(false),
                 generation: AtomicU64::new(0),
-                has_dead_letters: AtomicBool::new(false),
+                has_effects: AtomicBool::new(false),
                 state: Mutex::new(HistoryState {
                     older: Vec::with_capacity(MAX_ANCHORS),
                     ..HistoryState::default()
@@ -79,8 +79,8 @@ pub(crate) struct ReadHistory {
     /// The flusher has reached a different server.
     must_reconnect: AtomicBool,
     generation: AtomicU64,
-    /// The position in memory may have passed a dead letter, which another server can lack despite the same entries.
-    has_dead_letters: AtomicBool,
+    /// The position in memory may have passed a dead letter or a transaction, which another server can lack despite the same entries.
+    has_effects: AtomicBool,
     /// Never held across a round trip.
     state: Mutex<HistoryState>,
 }
@@ -98,6 +98,8 @@ struct HistoryState {
     flusher: Option<HistoryId>,
     /// Keeps the topic watcher checking while the partition has no lane.
     watched: Option<Arc<PartitionTail>>,
+    /// The server and the position at which this process created the high-water mark.
+    mark_origin: Option<(HistoryId, StreamId)>,
 }
 
 /// An entry that can be looked up on another server.
@@ -204,9 +206,19 @@ impl ReadHistory {
         });
     }
 
-    /// Call before storing a dead letter of an ordered lane.
-    pub(crate) fn record_dead_letter(&self) {
-        self.has_dead_letters.store(true, Relaxed);
+    /// Call before an ordered lane stores a dead letter or claims a high-water mark.
+    pub(crate) fn record_effects(&self) {
+        self.has_effects.store(true, Relaxed);
+    }
+
+    /// Returns where a missing high-water mark starts, if this process created it and a failover has lost it.
+    pub(crate) fn lost_mark_origin(&self, server: HistoryId) -> Option<StreamId> {
+        let (earlier, start) = self.state.lock().mark_origin?;
+        server.has_changed_from(earlier).then_some(start)
+    }
+
+    pub(crate) fn set_mark_origin(&self, server: HistoryId, start: StreamId) {
+        self.state.lock().mark_origin = Some((server, start));
     }
 
     /// Forgets the entries after `id`, once their loss has been reported.
@@ -267,7 +279,7 @@ impl ReadHistory {
         state.truncate(divergence.common);
         (state.server, state.flusher) = (Some(divergence.server), None);
         self.generation.fetch_add(1, Relaxed);
-        self.has_dead_letters.store(false, Relaxed);
+        self.has_effects.store(false, Relaxed);
         state.divergence.take()
     }
 
@@ -311,7 +323,7 @@ impl ReadHistory {
             return Ok(None);
         }
         let changed = server.has_changed_from(earlier);
-        let may_keep = !(changed && self.has_dead_letters.load(Relaxed));
+        let may_keep = !(changed && self.has_effects.load(Relaxed));
         let (mut common, mut lost) = (anchors.first().map(|last| last.id), None);
         for (i, anchor) in anchors.iter().enumerate() {
             if !changed && lost.is_none() && i == ANCHORS_WITHOUT_INFO {
@@ -337,7 +349,7 @@ impl ReadHistory {
                 Presence::Trimmed
                     if !(changed && self.is_undelivered(c, group, id, timeout)?) =>
                 {
-                    if i == 0 {
+                    if i == 0 && may_keep {
                         return Ok(None); // No entry remains that could be skipped.
                     }
                     common.get_or_insert(id);

@@ -457,7 +457,7 @@ impl Committer {
         let (store, timeout) = (&self.store, control.env().reply_timeout());
         let connection = io.connection(OPERATION)?;
         self.resets.record_commit(id);
-        control.spec().history.record_dead_letter();
+        control.spec().history.record_effects();
         let (result, stored) = store
             .dead_letter(connection, letter, position, timeout)
             .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;

@@ -320,7 +320,7 @@ impl Tracker for KeyedTask {
         message: &FailedMessage<'_>,
     ) -> Step<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
-        control.spec().history.record_dead_letter();
+        control.spec().history.record_effects();
         let stored = retry(self, io, control, |Self { store, .. }, io| {
             let (letter, timeout) = (message.dead_letter(control), control.env().reply_timeout());
             let stored = store.dead_letter(io.connection(OPERATION)?, &letter, None, timeout);

@@ -14,7 +14,6 @@ use crate::{
     consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
     net::Connection,
-    net::HistoryId,
     outbox::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
     producer::{Encoder, PublishContext, wait_for_replica},
     runtime::{Escaped, clock, log, random},
@@ -92,8 +91,6 @@ pub(super) struct MarkStore {
     /// The stored fields after this lane's last write.
     expected: Reply,
     checked_ms: u64,
-    /// The server and the position at which this lane created the mark, in case a failover loses the whole key.
-    created: Option<(HistoryId, ReadPosition)>,
     /// The error that ended the last claim, until the lane reports it.
     unreported: Option<Error>,
     stop_reason: Option<String>,
@@ -111,7 +108,6 @@ impl MarkStore {
             mark: Mark::default(),
             expected: Reply::Nil,
             checked_ms: 0,
-            created: None,
             unreported: None,
             stop_reason: None,
         }
@@ -164,6 +160,7 @@ impl MarkStore {
         committer: &mut Committer,
     ) -> Result<()> {
         self.release();
+        control.spec().history.record_effects();
         let home = match &self.home {
             Some(home) => home,
             None => self.home.insert(self.scope.open(&self.scope.topic)?),
@@ -187,7 +184,7 @@ impl MarkStore {
         let field = |i: usize| self.expected.items().get(i).and_then(Reply::text);
         let stored = field(0).and_then(Mark::parse);
         let error = field(1).map(|text| Escaped(String::from_utf8_lossy(text)).to_string());
-        let Some(mut mark) = self.choose_start(stored, committer)? else {
+        let Some(mut mark) = self.choose_start(stored, control, committer)? else {
             let key = &self.key;
             self.stop(format!("the high-water mark {key} is missing or corrupt"));
             return Ok(());
@@ -200,7 +197,9 @@ impl MarkStore {
         }
         let is_ambiguous = self.check_source(&mut fetcher.io, control, &mut mark)?;
         mark.failing = None;
-        let is_moved = stored != Some(mark);
+        // An earlier attempt may have moved it and then failed to wait.
+        let is_moved =
+            stored != Some(mark) || !committer.has_mark() || committer.pending_reset().is_some();
         mark.owner = u64::from_ne_bytes(random::bytes());
         let clear = Command::new("HDEL").key(&self.key).arg("error");
         self.write(mark, &[clear])?;
@@ -227,6 +226,7 @@ impl MarkStore {
     fn choose_start(
         &mut self,
         stored: Option<Mark>,
+        control: &Control,
         committer: &Committer,
     ) -> Result<Option<Mark>> {
         let (id, ordinal) = (committer.position().id, committer.position().ordinal);
@@ -245,12 +245,13 @@ impl MarkStore {
         let Some(mark) = stored else {
             let (c, deadline) = self.transaction()?.connection();
             let server = commands::history_id(c, deadline.remaining())?;
-            let start = match self.created {
-                Some((earlier, start)) if server.has_changed_from(earlier) => start,
-                _ if committer.has_mark() => return Ok(None),
-                _ => position,
+            let history = &control.spec().history;
+            let start = match history.lost_mark_origin(server) {
+                Some(id) => ReadPosition { id, ordinal: None },
+                None if committer.has_mark() => return Ok(None),
+                None => position,
             };
-            self.created = Some((server, start));
+            history.set_mark_origin(server, start.id);
             return Ok(Some(Mark::default().at(start)));
         };
         // Since another lane wrote the mark, a handler without transactions has owned the partition.

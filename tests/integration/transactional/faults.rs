@@ -72,7 +72,8 @@ fn killed_and_paused_owners_repeat_nothing() {
     }
     // It pauses with message 60 in its transaction. Its successor commits nothing before it resumes.
     let paused = spawn(&server, "stop", "60");
-    bank.assert_booked(&numbers(0..60));
+    paused.wait_until_stopped();
+    let (_, committed) = bank.effects();
     let gate = HandlerGate::default();
     let held = gate.clone();
     let _consumer = bank.start(move |m, tx| {
@@ -90,7 +91,7 @@ fn killed_and_paused_owners_repeat_nothing() {
     });
     thread::sleep(SHORT);
     paused.kill();
-    bank.assert_booked(&numbers(0..60));
+    bank.assert_booked(&committed);
     gate.open();
     bank.assert_booked(&[numbers(0..60), numbers(61..100)].concat());
     bank.replay(1);
@@ -253,7 +254,7 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
 
 #[test]
 fn failover_repeats_exactly_the_commits_that_it_lost() {
-    for has_mark in [false, true] {
+    for (has_mark, loses_lease) in [(false, false), (false, true), (true, false)] {
         let pair = Replicated::start();
         let address = Relay::to(&pair.primary).unwrap();
         let (bank, gate) = (Bank::open(&address.url()), HandlerGate::default());
@@ -279,6 +280,11 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
         pair.promote();
         let survivor = Bank::open(&pair.replica.url());
         survivor.assert_booked(&[""; 0]);
+        if loses_lease {
+            wait_until("the lease to expire", || {
+                bank.streams.partitions().is_empty()
+            });
+        }
         address.redirect_to(&pair.replica).unwrap();
         address.reset();
         survivor.assert_booked(&numbers(0..5));
