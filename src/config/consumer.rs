@@ -436,7 +436,7 @@ choices! {
         Skip = "skip",
         /// The partition stops at the failed message. Other partitions continue.
         StopPartition = "stop_partition",
-        /// The consumer stops with the error.
+        /// All consumers of the client stop with the error, or only this one if it has an `on_fail` hook.
         Fail = "fail",
         /// The message is retried with backoff up to `retries` times while the partition
         /// waits. It is then dead-lettered and the partition continues.

@@ -414,10 +414,15 @@ impl Control {
 
     /// Describes a position that is beyond the `last` ID of the stream.
     pub(crate) fn position_ahead_error(&self, position: StreamId, last: StreamId) -> Error {
+        let remedy = if self.env.is_live() {
+            "start a new reader, with other IDs or without `start_after`"
+        } else {
+            "run `streamlane reset` with `--to start` to read the existing messages, or with \
+             `--to end` to read only new ones"
+        };
         let description = format!(
             "the stored position {position} is ahead of the stream (last ID {last}) and does not belong \
-             to it, so nothing would be read; run `streamlane reset` with `--to start` to read the \
-             existing messages, or with `--to end` to read only new ones",
+             to it, so nothing would be read; {remedy}",
         );
         let operation = "resume from the stored position";
         self.error_at(

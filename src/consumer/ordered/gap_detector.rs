@@ -266,7 +266,7 @@ impl GapDetector {
                 let learned = committer.base().is_none() && ordinal.is_some();
                 let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
                 // A consumer that was reset to the start has seen the stream before.
-                if starts_late && observed.previous.is_none() {
+                if starts_late && observed.previous.is_none() && !control.env().is_live() {
                     let spec = control.spec();
                     let trims = &control.env().trims;
                     trims.report_trimmed_before_start(

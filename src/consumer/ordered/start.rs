@@ -279,7 +279,9 @@ fn initial_positions(
     streams: &[Box<[u8]>],
 ) -> Result<Vec<CommittedPosition>> {
     if let Some(ids) = &env.settings.start_after {
-        let (given, count) = (ids.len(), streams.len());
+        // A reader that started before its topic existed can have surplus partitions, which stay empty.
+        let unused = ids.iter().rev().take_while(|id| **id == StreamId::MIN);
+        let (given, count) = (ids.len() - unused.count(), streams.len());
         if given > count {
             let topic = &env.topic;
             let message =
@@ -308,7 +310,7 @@ fn initial_position(
     Ok(match from {
         StartFrom::Beginning => {
             let ordinal = removed_baseline(connection, key, env.timeout)?;
-            if let Some(count @ 1..) = ordinal {
+            if let Some(count @ 1..) = ordinal.filter(|_| !env.is_live()) {
                 env.trims
                     .report_trimmed_before_start(&env.topic, partition, &env.name, count);
             }

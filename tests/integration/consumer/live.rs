@@ -92,7 +92,8 @@ fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
     assert_eq!(gaps, [(1, GapCause::Uncounted)]);
 
     publish_to(&streams, "t", 2, &["8"]);
-    let (reader, seen, gaps) = start(streams.reader("t").start_after(positions));
+    let with_surplus = positions.into_iter().chain([StreamId::MIN]);
+    let (reader, seen, gaps) = start(streams.reader("t").start_after(with_surplus));
     reader.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!((seen.all(), gaps.len()), (vec!["8".to_owned()], 0));
 }
@@ -186,7 +187,7 @@ fn failed_message_is_never_dead_lettered() {
 fn options_that_need_stored_state_are_refused() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
-    let (reader, id) = (|| streams.reader("t"), StreamId::MIN);
+    let (reader, id) = (|| streams.reader("t"), StreamId::new(1, 0));
     for (builder, expected) in [
         (reader().delivery(Delivery::WorkQueue), "delivery"),
         (reader().commit(Commit::Interval), "commit"),
