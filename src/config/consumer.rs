@@ -96,7 +96,7 @@ section! {
         /// The policy for ordinary handler errors. `dead_letter` retries the message in
         /// order, then dead-letters it. `retry` (queue modes only, and their default) retries it later, out of order,
         /// then dead-letters it. `skip` skips it. `stop_partition` stops its partition. `fail`
-        /// stops the consumer.
+        /// stops all consumers.
         on_error: OnError = OnError::DeadLetter, OnError::CODEC;
         /// Number of retries before a message is dead-lettered. The `streamlane-max-attempts` header can lower the
         /// limit. The default is 0 for an ordered consumer that does not set `on_error`.

@@ -10,7 +10,8 @@ use streamlane::{
 
 use crate::support::{replication::*, *};
 
-const READ_ONLY: &str = "ACL SETUSER viewer on nopass ~* +@read +client|setname +eval +info +ping";
+const READ_ONLY: &str =
+    "ACL SETUSER viewer on nopass ~* +@read +client|setname +config|get +eval +info +ping";
 
 /// Connects as a user that cannot write, without settings for the topic.
 fn open_read_only(server: &PrivateServer) -> Streams {
