@@ -62,9 +62,11 @@ impl Overview {
                 Err(e) if topic.is_some() => return Err(e),
                 // The topic was deleted, but is still registered.
                 Err(CliError::NotFound(_)) => continue,
-                Err(e) => overview
-                    .problems
-                    .push(Problem::unreadable(&status.name, None, &e)),
+                Err(e) => {
+                    // If the server no longer replies, each remaining topic would wait for its own timeout.
+                    admin.topics(None, 1)?;
+                    (overview.problems).push(Problem::unreadable(&status.name, None, &e));
+                }
                 Ok(()) => {}
             }
             overview.problems.extend(problems::find(&status));
