@@ -69,7 +69,7 @@ roles! {
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     RateLimit, "`rate_limit`": "get set";
     StaticAssignment, "Static assignment": "exec multi unwatch watch";
-    WaitForReplicas, "`wait_for_replicas`": "set wait";
+    WaitForReplicas, "`wait_for_replicas`, and consumers of a spread topic": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
     ServerCheck, "Optional checks of persistence. Also reveals passwords in the server's configuration":

@@ -182,8 +182,11 @@ impl Context {
     pub(crate) fn consumer_target(&self, consumer: &ConsumerSettings) -> Arc<Target> {
         let (topic, prefix) = (&consumer.topic, self.keys.prefix());
         let rules = AclRules::default().consumer(consumer).field_expiry(None);
+        let settings = self.settings.topic(topic);
+        let waits = !settings.co_locate_partitions && !consumer.is_live;
+        let rules = rules.with(AclRole::WaitForReplicas, waits);
         self.topic_target(topic)
-            .with_acl(rules.topic(prefix, topic, &self.settings.topic(topic)))
+            .with_acl(rules.topic(prefix, topic, &settings))
     }
 
     /// Completes the ACL rules in a consumer's startup error. Connects to check for hash field expiry.

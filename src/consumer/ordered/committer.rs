@@ -18,6 +18,7 @@ use crate::{
     message::IndexEntry,
     metrics::LaneState,
     position::{Position, PositionWriter},
+    producer::wait_for_replica,
     runtime::log,
     wire::StreamId,
 };
@@ -462,6 +463,7 @@ impl Committer {
             .dead_letter(connection, letter, position, timeout)
             .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;
         self.check_result(control, result)?;
+        wait_for_dead_letter(&self.store, io, control)?;
         Ok(stored)
     }
 
@@ -505,4 +507,19 @@ impl Committer {
 pub(super) fn commit_error(result: PositionCommit) -> Error {
     Error::new(ErrorKind::Server, "store position", result.description())
         .with_outcome(Outcome::NotApplied)
+}
+
+/// If the dead letters are on another cluster node than the stream, waits until a replica has the latest one. The lane
+/// would not notice a failover of that node, and its next commit would pass the message.
+pub(super) fn wait_for_dead_letter(
+    store: &PositionStore,
+    io: &mut LaneIo,
+    control: &Control,
+) -> Result<()> {
+    let env = control.env();
+    if store.shares_history(&env.target, control.key()) {
+        return Ok(());
+    }
+    let connection = io.connection("store a dead letter")?;
+    wait_for_replica(connection, &env.keys.dead_letters, env.timeout.into())
 }

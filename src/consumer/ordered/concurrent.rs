@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 
 use super::{
-    committer::{Committer, commit_error},
+    committer::{Committer, commit_error, wait_for_dead_letter},
     gap_check::ReadPosition,
     store::{PositionCommit, PositionStore},
     window::Window,
@@ -332,9 +332,10 @@ impl Tracker for KeyedTask {
                 (PositionCommit::Stored, _) => Ok(stored),
                 _ => Err(commit_error(result)),
             });
-            stored.map_err(|e| {
+            let stored = stored.map_err(|e| {
                 control.error_at(store.dead_letters_key(), e.with_operation(OPERATION))
-            })
+            })?;
+            wait_for_dead_letter(store, io, control).map(|()| stored)
         })?;
         control.mark_recovered();
         Ok(stored)

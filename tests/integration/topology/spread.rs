@@ -349,6 +349,29 @@ fn paused_node_stalls_only_its_partitions() {
 }
 
 #[test]
+fn ordered_consumer_waits_until_a_replica_has_its_dead_letter() {
+    let cluster = PrivateCluster::start(2, 1).unwrap();
+    let settings = Settings::default().url(cluster.url());
+    for (topic, workers) in [("plain", None), ("keyed", Some(2))] {
+        let streams = Streams::open(settings.clone().with_topic(topic, spread())).unwrap();
+        let results = streams
+            .publisher(topic)
+            .unwrap()
+            .send_batch(&to_each_partition("x"));
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        let waits = || call_count(cluster.owner(topic).unwrap(), "wait");
+        let (before, mut builder) = (waits(), streams.consumer(topic).name("c"));
+        if let Some(workers) = workers {
+            builder = builder.concurrency(workers);
+        }
+        let consumer = builder.handler(|_| Err("bad".into())).start().unwrap();
+        consumer.drain(LONG).unwrap();
+        wait_for_dead_letters(&streams, topic, 4);
+        assert!(waits() >= before + 4, "{topic}");
+    }
+}
+
+#[test]
 fn durable_publish_waits_on_the_node_of_each_partition() {
     let cluster = PrivateCluster::start(2, 1).unwrap();
     let (node, down, up) = partition_node(&cluster, "orders");
