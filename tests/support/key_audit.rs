@@ -26,6 +26,8 @@ const KEY_PATTERNS: [(&str, Expiry); 14] = [
     // Leases, and their expiry times on servers without HEXPIRE.
     ("re:o:{T}:C", Expiry::Never),
     ("re:e:{T}:C", Expiry::Never),
+    // The state of each instance's lanes.
+    ("re:st:{T}:C", Expiry::Never),
     // Dead letters and their metadata.
     ("re:d:{T}:C", Expiry::Never),
     ("re:d:{T}:C:meta", Expiry::Never),

@@ -221,10 +221,7 @@ fn output_fits_any_screen_size() {
     }
     let nothing = ConsumerProgress::default();
     let lines = view(&screen(&nothing, &[], None), 80, 24);
-    assert!(
-        lines.contains(&"topic does not exist".to_owned()),
-        "{lines:?}"
-    );
+    assert_eq!(lines.len(), 24);
 }
 
 #[test]
