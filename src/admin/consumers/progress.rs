@@ -231,6 +231,8 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     let layout = client.layout()?;
     let first_due = unprocessed::first_due_ms(client, &layout)?;
     let streams = layout.streams;
+    let state = ConsumerLoader::new(client, 0, &streams)?.load(client, consumer)?;
+    // After the partitions, so that a message that fails in between is not missed in both places.
     let (scheduled, due, dead_letters, now) = client.pipeline((
         commands::zcard(keys.retry_queue(topic, consumer)),
         commands::xlen(keys.retries(topic, consumer)),
@@ -238,7 +240,6 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         commands::time(),
     ))?;
     let retries = scheduled + due;
-    let state = ConsumerLoader::new(client, 0, &streams)?.load(client, consumer)?;
     let last_seen = last_seen(client, consumer, &state, &streams)?;
     let kind = match state.mode {
         CommitMode::Untracked => ConsumerKind::Ephemeral,
