@@ -217,7 +217,7 @@ fn options_that_need_stored_state_are_refused() {
 fn failed_start_is_not_reported_after_another_reader_has_started() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
-    let failing = streams.reader("t").start_after([StreamId::MIN; 2]);
+    let failing = streams.reader("t").start_after([StreamId::new(1, 0); 2]);
     failing.handler(|_| Ok(())).start().unwrap_err();
     assert_eq!(streams.health().status, Status::Unhealthy);
     let _reader = start(streams.reader("t"));

@@ -379,7 +379,7 @@ fn assert_stored_or_dropped(receipts: &mut [Receipt]) {
         .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err())
     {
         assert!(
-            e.kind() == ErrorKind::Full && e.to_string().contains("DropOldest"),
+            e.kind() == ErrorKind::Full && e.to_string().contains("drop_oldest"),
             "{e}"
         );
     }

@@ -139,7 +139,8 @@ fn run_with_timeout(
     });
     wait_until(
         "only the publisher and scheduler connections to remain",
-        || relay.open() == 2,
+        // On a busy machine, the test lasts until the first topic refresh.
+        || relay.open() == 2 + connections(server, "streams-topics").len().min(1),
     );
     publisher.publish("", "T", "last").unwrap();
     let (stats, stored) = (streams.publish_stats(), calls.iter().flatten());

@@ -101,7 +101,7 @@ fn every_publisher_works_across_nodes(
         publisher
             .send_batch(&batch)
             .into_iter()
-            .map(Result::unwrap)
+            .map(|ack| ack.unwrap().id)
             .collect::<Vec<_>>()
     };
     assert_eq!(ids(), ids());

@@ -133,9 +133,13 @@ impl Deployment {
             (1..=replicas).for_each(|n| this.node(n).replicate(this.node(0)));
         }
         if topology == Topology::Sentinel {
+            // The TLS handshakes after a failover delay the new primary, which must not cause a second failover.
+            let (down_after, timeout) = if tls { (3000, 4000) } else { (800, 1500) };
             let builder = sentinel_for(base.clone(), this.node(0).port())
-                .config(format!("sentinel down-after-milliseconds {SERVICE} 800"))
-                .config(format!("sentinel failover-timeout {SERVICE} 1500"));
+                .config(format!(
+                    "sentinel down-after-milliseconds {SERVICE} {down_after}"
+                ))
+                .config(format!("sentinel failover-timeout {SERVICE} {timeout}"));
             this.sentinels
                 .resize_with(3, || builder.clone().start().unwrap());
             this.sentinels.iter().for_each(shorten_timers);
