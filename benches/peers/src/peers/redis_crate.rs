@@ -127,7 +127,7 @@ impl Peer for Typed {
         let mut lane_meter = meter.lane(0);
         let session = &mut self.0;
         let options = StreamReadOptions::default()
-            .block_timeout(1000)
+            .block(1000)
             .count(session.workload.batch as usize);
         let mut cursor = "0-0".to_owned();
         while lane_meter.is_running() {
