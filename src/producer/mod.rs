@@ -7,7 +7,7 @@
 //! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
 //!
 //! The blocking publishers have the same methods: `publish` and `publish_json` for simple messages, and `send`,
-//! `send_batch` and `schedule` for a [`Record`](crate::Record). A buffered publisher has `enqueue` and `enqueue_json`,
+//! `send_batch` and `schedule` for a [`Record`]. A buffered publisher has `enqueue` and `enqueue_json`,
 //! which return before the message is stored. See [publishing](crate::guide::publishing).
 //!
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without

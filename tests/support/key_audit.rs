@@ -13,7 +13,7 @@ enum Expiry {
 }
 
 /// Key patterns: `T` is the topic, `C` the consumer and `N` a number.
-const KEY_PATTERNS: [(&str, Expiry); 14] = [
+const KEY_PATTERNS: [(&str, Expiry); 15] = [
     // Topic registry and metadata.
     ("re:topics", Expiry::Never),
     ("re:m:{T}", Expiry::Never),
