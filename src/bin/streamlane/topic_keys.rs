@@ -45,7 +45,7 @@ pub(crate) fn delete(
     let mut keys: Vec<_> = ["m", "c", "dl", "di"]
         .map(|kind| format!("{prefix}{kind}:{{{topic}}}"))
         .into();
-    keys.extend(["p", "o", "e"].map(|kind| format!("{prefix}{kind}:{{{topic}}}:{consumer}")));
+    keys.extend(["p", "o", "e", "st"].map(|kind| format!("{prefix}{kind}:{{{topic}}}:{consumer}")));
     keys.push(format!("{prefix}p:{{{topic}}}:{consumer}:meta"));
     keys.extend((0..partitions).map(|p| format!("{prefix}s:{{{topic}}}:{p}")));
     let unlink = keys.iter().fold(Command::new("UNLINK"), Command::key);
