@@ -7,6 +7,7 @@
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/baseline.rs"]
 mod baseline;
+#[allow(unreachable_pub, reason = "shared with the tests")]
 #[path = "../../../tests/support/harness/engine.rs"]
 mod engine;
 #[allow(dead_code, reason = "shared with the end_to_end benchmark")]
