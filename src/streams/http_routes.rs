@@ -37,7 +37,7 @@ impl Streams {
     /// - `/readyz` (readiness): 503 until a partition has been read, and while
     ///   [`health`](Self::health) is unhealthy.
     /// - `/status`: health, partitions, ownership and publish counters as JSON. Fields are named as
-    ///   in `streamlane status --json` and `streamlane ownership --json`, but hold the sampled
+    ///   in `streamlane status --json`, but hold the sampled
     ///   values of [`PartitionStatus`]. In particular, `oldest_age_ms` is the estimate in
     ///   [`PartitionStatus::lag`].
     ///
