@@ -174,6 +174,11 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
     (described.collect(), end)
 }
 
+/// Checks that lanes and admin calls decode a packed entry to the same messages.
+pub fn packed_entry(data: &[u8]) {
+    crate::message::packed_differential::check(data);
+}
+
 /// Checks that JSON which `serde_json` decodes is decoded to the same value.
 pub fn json(data: &[u8]) {
     crate::message::json_differential::check(data);

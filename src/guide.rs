@@ -3,7 +3,7 @@
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
 //! - **Features:** [publishing], [work queues](work_queues), [concurrency and rate limits](concurrency),
-//!   [polling], [live readers](live_readers), [outbox and idempotency](outbox),
+//!   [polling], [live readers](live_readers), [packed topics](packed_topics), [outbox and idempotency](outbox),
 //!   [recipes], [codecs], [event sourcing](event_sourcing), [tracing],
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
@@ -39,6 +39,7 @@ macro_rules! pages {
 [log events]: crate::guide::log_events
 [metrics]: crate::guide::metrics
 [operations]: crate::guide::operations
+[packed topics]: crate::guide::packed_topics
 [outbox]: crate::guide::outbox
 [performance]: crate::guide::performance
 [polling]: crate::guide::polling
@@ -67,6 +68,7 @@ pages! {
     concurrency: "concurrency.md",
     polling: "polling.md",
     live_readers: "live-readers.md",
+    packed_topics: "packed-topics.md",
     outbox: "outbox.md",
     recipes: "recipes.md",
     #[cfg(any(not(doctest), feature = "msgpack"))]

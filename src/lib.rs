@@ -110,7 +110,9 @@ pub use crate::{
 #[doc(hidden)]
 pub mod __private {
     #[cfg(fuzzing)]
-    pub use crate::fuzzing::{entry, header_block, json, resp_value, stream_id, xread_index};
+    pub use crate::fuzzing::{
+        entry, header_block, json, packed_entry, resp_value, stream_id, xread_index,
+    };
     pub use crate::{
         config::{acl::acl_table, display::settings_table},
         runtime::escape::{Escaped, escape_json},

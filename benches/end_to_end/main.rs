@@ -25,6 +25,7 @@ mod machine;
 mod meter;
 mod options;
 mod overhead;
+mod packed;
 mod publish;
 mod report;
 mod scale;
@@ -154,6 +155,7 @@ fn run() -> BenchResult<()> {
     drain::measure(&bench)?;
     publish::measure(&bench)?;
     backlog::measure(&bench)?;
+    packed::measure(&bench)?;
     contention::measure(&bench)?;
     lanes::measure(&bench)?;
     cluster::measure(&bench)?;

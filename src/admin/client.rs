@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
-    config::TopicSettings,
+    config::{EntryFormat, TopicSettings},
     consumer::MARKS_FIELD,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::Backlog,
@@ -50,6 +50,7 @@ pub(super) struct StoredLayout {
     /// Whether the partition count comes from metadata rather than from counting streams.
     pub(super) has_metadata: bool,
     pub(super) co_located: bool,
+    pub(super) format: EntryFormat,
     pub(super) created: Option<SystemTime>,
     pub(super) partitioner: Option<String>,
     pub(super) max_len: Option<u64>,
@@ -196,6 +197,7 @@ impl<'a> TopicClient<'a> {
                 streams,
                 has_metadata: record.partitions.is_some(),
                 created,
+                format: EntryFormat::Plain,
                 partitioner: None,
                 max_len,
                 field_map: Some(fields),
@@ -216,6 +218,7 @@ impl<'a> TopicClient<'a> {
             has_metadata: record.partitions.is_some(),
             co_located,
             created,
+            format: EntryFormat::recorded(&record).unwrap_or(EntryFormat::Plain),
             partitioner: record.partitioner.map(String::from),
             max_len,
             field_map: None,
@@ -362,7 +365,7 @@ impl<'a> TopicClient<'a> {
         Ok(values.into_iter().map(|value| parse(&value?)).collect())
     }
 
-    /// Returns `true` if an entry lies strictly between two IDs.
+    /// Returns `true` if a message lies strictly between two IDs.
     pub(super) fn has_entry_between(
         &mut self,
         key: &str,
@@ -372,7 +375,7 @@ impl<'a> TopicClient<'a> {
         Ok(self.run(&first)?.is_some())
     }
 
-    /// Counts the entries in `(after, upto]` and returns whether the count is exact. Stops at `cap`
+    /// Counts the messages in `(after, upto]` and returns whether the count is exact. Stops at `cap`
     /// entries or at `until`.
     pub(super) fn count(
         &mut self,
@@ -387,6 +390,12 @@ impl<'a> TopicClient<'a> {
         };
         if after < oldest && upto >= newest {
             return Ok((stream.length(), true));
+        }
+        if stream.is_packed {
+            let (range, timeout) = ((after, upto), self.timeout());
+            let n =
+                commands::count_packed(self.connection, key.as_bytes(), range, stream, timeout)?;
+            return Ok((n.unwrap_or(0), n.is_some()));
         }
         let (mut found, mut page) = (0, INITIAL_COUNT);
         while after < upto {

@@ -287,6 +287,14 @@ impl TrimTopic {
             let (c, proceed) = (&mut *client.connection, &mut should_continue);
             let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
             let trimmed = match self.to {
+                _ if plan.info.is_packed => {
+                    let keep = if let TrimTo::Length(n) = self.to {
+                        n
+                    } else {
+                        0
+                    };
+                    commands::trim_packed(c, stream, (plan.from, keep), timeout, proceed)
+                }
                 TrimTo::Length(n) if self.operation.force => trim(TrimStrategy::MaxLen(n)),
                 TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),
                 TrimTo::Length(_) => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{request::request, stream::xrange, stream_info::StreamInfo};
+use super::{request::request, stream::first_entry, stream_info::StreamInfo};
 use crate::{
     error::{ErrorKind, Result},
     net::{Connection, HistoryId},
@@ -91,7 +91,7 @@ pub(crate) enum Presence {
     Missing,
 }
 
-/// Looks up an entry. Takes one round trip, or two if the ID is absent.
+/// Looks up the entry that contains a message. Takes one round trip, or two if the ID is absent.
 ///
 /// Unless `server_changed`, a stream without older entries is assumed to have been recreated, which
 /// is not [`Presence::Missing`].
@@ -102,8 +102,8 @@ pub(crate) fn find_entry(
     server_changed: bool,
     timeout: Duration,
 ) -> Result<Presence> {
-    let found = if_available(xrange(key, id, id, 1).run(c, timeout))?;
-    if let Some([(_, fields)]) = found.as_deref() {
+    let found = if_available(first_entry(key, id, id).run(c, timeout))?;
+    if let Some(Some((_, (_, fields)))) = &found {
         let mut encoded = Vec::new();
         for (name, value) in fields {
             resp::arg(&mut encoded, name);

@@ -17,6 +17,7 @@ mod hash;
 mod history;
 mod keys;
 pub(crate) mod lock;
+mod packed;
 mod request;
 mod scan;
 mod server;
@@ -36,6 +37,7 @@ pub(crate) use self::{
         was_demoted,
     },
     keys::{exact_memory_usage, exists, getrange, key_type, memory_usage, set_nx_get, unlink},
+    packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
     server::{client_list, config_get, discard, exec, info, multi, time, unwatch, watch},

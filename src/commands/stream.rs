@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::request::{Parsed, Request, request};
+use super::{
+    packed::first_packed_id,
+    request::{Parsed, Request, request},
+};
 use crate::{runtime::clock, wire::StreamId};
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
@@ -35,13 +38,27 @@ pub(crate) fn xrevrange(
     request("XREVRANGE", args).try_map(parse_entries)
 }
 
-/// Returns the ID of the oldest entry in a range.
+/// Returns the ID of the oldest message in a range.
 pub(crate) fn first_id(
     key: impl AsRef<[u8]>,
     min: StreamId,
     max: StreamId,
 ) -> Request<Option<StreamId>> {
-    xrange(key, min, max, 1).map(|entries| Some(entries.first()?.0))
+    first_entry(key, min, max).map(|found| Some(found?.0))
+}
+
+/// Like [`first_id`], and also returns the entry that contains the message.
+pub(super) fn first_entry(
+    key: impl AsRef<[u8]>,
+    min: StreamId,
+    max: StreamId,
+) -> Request<Option<(StreamId, StreamEntry)>> {
+    // The ID of a packed entry can be above `max`, but has the same millisecond.
+    xrange(key, min, StreamId::new(max.ms(), u64::MAX), 1).map(move |mut entries| {
+        let entry = entries.pop()?;
+        let id = first_packed_id(&entry).map_or(entry.0, |first| first.max(min));
+        (id <= max).then_some((id, entry))
+    })
 }
 
 /// Returns the ID of the newest entry.

@@ -8,11 +8,11 @@ use crate::{
     resp,
     resp::{ByteRange, Cursor, Head, ParseError},
     scripts::STREAM_INFO,
-    wire::StreamId,
+    wire::{StreamId, packed},
 };
 
 /// A snapshot of a stream's bounds and counters. The default describes a stream that never had
-/// entries.
+/// entries. In a packed stream, all of them refer to messages instead of entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct StreamInfo {
     /// The ID of the oldest entry; `None` if the stream is empty.
@@ -28,6 +28,8 @@ pub(crate) struct StreamInfo {
     pub(crate) added: u64,
     /// How many entries were trimmed or deleted.
     pub(crate) removed: u64,
+    /// Whether the oldest entry is packed. Not persisted.
+    pub(crate) is_packed: bool,
 }
 
 /// Returns `true` if `position` is at or after `end`, and is not ahead of the stream `key`. May block for one round trip.
@@ -78,6 +80,7 @@ impl StreamInfo {
         }
         // `id` is between the first and last entry. A result outside that range means the ordinal
         // is from a different stream.
+        let ordinal = ordinal.or(self.is_packed.then_some(id.seq()));
         let entries_after = self.added.checked_sub(ordinal?)?;
         (1..self.length())
             .contains(&entries_after)
@@ -108,7 +111,7 @@ impl StreamInfo {
     }
 
     fn from_pairs(mut c: Cursor<'_>, bytes: &[u8], pairs: usize) -> Result<Self> {
-        let (mut first, mut newest) = (None, None);
+        let (mut first, mut newest, mut first_packed) = (None, None, None);
         let (mut last, mut added, mut length, mut deleted) = (None, None, None, None);
         for _ in 0..pairs {
             let mut value = |c: &mut Cursor<'_>| -> Result<(), ParseError> {
@@ -126,11 +129,13 @@ impl StreamInfo {
                     (b"first-entry" | b"last-entry", Head::Array(n)) if n > 0 => {
                         let id = at_value.text()?;
                         let id = id.and_then(|id| StreamId::parse(id.of(bytes)));
-                        *if name[0] == b'f' {
-                            &mut first
+                        if name == b"last-entry" {
+                            newest = id;
                         } else {
-                            &mut newest
-                        } = id;
+                            first = id;
+                            let id = id.filter(|_| n > 1);
+                            first_packed = id.and_then(|id| first_packed_id(id, at_value, bytes));
+                        }
                     }
                     _ => {}
                 }
@@ -148,13 +153,15 @@ impl StreamInfo {
                 "a length that is inconsistent with its other fields",
             ));
         }
+        let first_packed = first_packed.filter(|id| id.seq() - 1 <= added - length);
         Ok(Self {
-            first,
+            first: first_packed.or(first),
+            is_packed: first_packed.is_some(),
             newest,
             deleted: deleted.filter(|id| *id > StreamId::MIN),
             last,
             added,
-            removed: added - length,
+            removed: first_packed.map_or(added - length, |id| id.seq() - 1),
         })
     }
 
@@ -226,6 +233,7 @@ impl StreamInfo {
             last,
             added: n()?,
             removed: n()?,
+            is_packed: false,
         })
     }
 
@@ -266,6 +274,13 @@ impl fmt::Display for StreamInfo {
         } = self;
         write!(f, "{first} {last} {added} {removed}")
     }
+}
+
+/// Returns the ID of the first message if the entry `id`, whose fields follow at `c`, is packed.
+fn first_packed_id(id: StreamId, mut c: Cursor<'_>, bytes: &[u8]) -> Option<StreamId> {
+    c.head().ok().filter(|head| head.following_values() >= 2)?;
+    let mut text = || Some(c.text().ok()??.of(bytes));
+    packed::first_id(id, text()?, text()?)
 }
 
 fn number(span: ByteRange, bytes: &[u8]) -> Option<u64> {

@@ -63,6 +63,7 @@ roles! {
         "discard exec get hexists multi unwatch watch";
     TransactionalHandler, "Transactional handler, in addition to a publisher's and your own commands":
         "del discard exec get hdel multi pexpire set unwatch wait watch";
+    Packed, "Publishing to a packed topic": "time xdel xsetid";
     Forwarder, "Forwarder": "del hdel set xdel";
     Trimming, "Trimming by age, `dead_letters_max_age` and `ack_delete`":
         "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \
@@ -129,6 +130,7 @@ impl AclRules {
 
     pub(crate) fn publisher(self, topic: &TopicSettings) -> Self {
         self.with(AclRole::Publisher, true)
+            .with(AclRole::Packed, topic.is_packed())
             .with(AclRole::Markers, topic.claim_check_above.is_some())
             .with(
                 AclRole::WaitForReplicas,

@@ -42,7 +42,7 @@ pub use self::{
     publisher::PublisherSettings,
     secret::Secret,
     tls::PemSource,
-    topic::{TopicSettings, Trim, WhenFull},
+    topic::{EntryFormat, TopicSettings, Trim, WhenFull},
     url::ConnectionString,
 };
 pub(crate) use self::{

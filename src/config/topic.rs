@@ -9,7 +9,10 @@ use super::{
     },
     section::Section as _,
 };
-use crate::wire::{CustomPartitioner, ExistingStreams, FieldMap, Partitioner, XXH3};
+use crate::{
+    error::{Error, Result},
+    wire::{CustomPartitioner, ExistingStreams, FieldMap, Partitioner, XXH3, topic::TopicRecord},
+};
 
 section! {
     /// A topic's partitioning and retention settings. An entry of `topics`, keyed by topic name.
@@ -20,6 +23,11 @@ section! {
         /// beginning. Keys that move to another partition may be reordered across the change.
         partitions: Option<u32> = None, Opt(integer(1, 65_536)),
             set(n: u32) Some(n);
+        /// How messages are stored. `packed` and `packed_lz4` store many messages per stream entry, and support only
+        /// ordered consumers and live readers. Unset: the topic's recorded format, or `plain` for a new topic. The format
+        /// of an existing topic cannot be changed.
+        format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
+            set(format: EntryFormat) Some(format);
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes
         /// once the backlog is full. `drop_oldest` deletes messages beyond `max_len` even if they are unread.
         /// Unset: the topic's recorded choice. A new topic records `reject`, and a topic without a record, such as
@@ -107,6 +115,11 @@ impl TopicSettings {
     pub(crate) const HIGHEST_BACKLOG_LIMIT: u64 = 1 << 40;
     pub(crate) const DEFAULT_RELEASE_THRESHOLD: f64 = 0.8;
 
+    /// Returns whether a packed format is set. An existing topic can also be packed without that.
+    pub(crate) fn is_packed(&self) -> bool {
+        self.format.is_some_and(EntryFormat::is_packed)
+    }
+
     pub(crate) fn has_existing_streams(&self) -> bool {
         !self.stream_keys.is_empty()
     }
@@ -152,6 +165,51 @@ impl TopicSettings {
     pub(crate) fn max_inline(&self) -> usize {
         self.claim_check_above
             .map_or(usize::MAX, |bytes| bytes as usize)
+    }
+}
+
+choices! {
+    /// How a topic stores its messages. See [packed topics](crate::guide::packed_topics).
+    pub enum EntryFormat {
+        /// One message per stream entry. RedisEvents services read only this format.
+        Plain = "plain",
+        /// Up to 32 KiB of messages per stream entry, like Kafka's record batches.
+        Packed = "packed",
+        /// Like `Packed`, and each entry is compressed with LZ4.
+        PackedLz4 = "packed_lz4",
+    }
+}
+
+impl EntryFormat {
+    #[inline]
+    pub(crate) fn is_packed(self) -> bool {
+        self != Self::Plain
+    }
+
+    /// Returns the version that the topic's metadata records. Clients refuse a version that they do not know.
+    pub(crate) fn version(self) -> i64 {
+        match self {
+            Self::Plain => 1,
+            Self::Packed => 2,
+            Self::PackedLz4 => 3,
+        }
+    }
+
+    /// Returns the format of a topic, or `None` if its version is missing or unknown.
+    pub(crate) fn recorded(record: &TopicRecord) -> Option<Self> {
+        let all = [Self::Plain, Self::Packed, Self::PackedLz4];
+        all.into_iter()
+            .find(|f| Some(f.version()) == record.version)
+    }
+
+    /// Fails if the format is packed. `feature` names what needs one entry per message.
+    pub(crate) fn require_plain(self, topic: &str, feature: &str) -> Result<()> {
+        if !self.is_packed() {
+            return Ok(());
+        }
+        Err(Error::config(format!(
+            "topic {topic:?} has the format {self}, which does not support {feature}; use a topic with the format plain"
+        )))
     }
 }
 

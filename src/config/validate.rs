@@ -157,6 +157,10 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
         let text = "without claim_check_above; remove it or set both";
         v.no_effect(&["claim_check_ttl"], "claim_check_above", text);
     }
+    if topic.is_packed() && topic.claim_check_above.is_some() {
+        let text = "is not supported by a packed format; remove one of the two";
+        v.conflict(&["claim_check_above", "format"], text);
+    }
     if topic.has_existing_streams() {
         return check_existing_streams(s, topic, &mut v);
     }
@@ -198,6 +202,7 @@ fn check_existing_streams(
 ) {
     let keys = [
         "partitions",
+        "format",
         "co_locate_partitions",
         "partitioner_name",
         "state_metadata",
@@ -288,6 +293,11 @@ fn check_consumer(s: &Settings, c: &ConsumerSettings, problems: &mut Problems) {
     if topic.has_existing_streams() && topic.type_field.is_none() && !c.filter.is_empty() {
         let text = "would skip every message, because the topic has no type_field; set that or remove filter";
         v.conflict(&["filter"], text);
+    }
+    if topic.is_packed() && c.delivery.is_queue() {
+        let text =
+            "must be ordered, because the topic has a packed format; queues need the format plain";
+        v.conflict(&["delivery"], text);
     }
     if c.poll_interval.is_some() {
         let text = "with poll_interval, which disables blocking reads; remove one of them";

@@ -169,6 +169,9 @@ fn join_topic(
     let count = streams.len() as u32;
     partitions.note_consumer();
     partitions.limits.refresh(c, count, deadline())?;
+    if settings.delivery.is_queue() {
+        (partitions.limits.format()).require_plain(name, "queue consumers")?;
+    }
     partitions.register(c, deadline())?;
     let commit_mode = env.commit_mode();
     if commit_mode.is_group() && env.topic_settings.has_existing_streams() {

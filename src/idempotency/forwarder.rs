@@ -387,6 +387,7 @@ impl ForwardState {
         messages: &[Record<'_>],
         partitions: &[u32],
     ) -> Result<()> {
+        encoder.require_plain("forwarders")?;
         let context = &forwarder.shared.context;
         let (mut appends, mut payloads) = (Vec::new(), Vec::new());
         let mut args = 5;

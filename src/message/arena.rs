@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::resp::ByteRange;
+
 /// Offsets into an arena are 32 bits wide.
 const MAX_BYTES: usize = u32::MAX as usize;
 
@@ -54,6 +56,25 @@ impl Arena {
             self.bytes = grown;
         }
         true
+    }
+
+    /// Appends up to `max` bytes. `write` receives the contents and the space for them, and returns their number.
+    pub(crate) fn append_with(
+        &mut self,
+        max: usize,
+        write: impl FnOnce(&[u8], &mut [u8]) -> Option<usize>,
+    ) -> Option<ByteRange> {
+        let at = self.filled;
+        if self.capacity() < at + max && !self.grow_to(at + max + at / 4) {
+            return None;
+        }
+        let (received, unfilled) = self.bytes.split_at_mut(at);
+        let len = write(received, &mut unfilled[..max])?;
+        self.advance(len);
+        Some(ByteRange {
+            at: at as u32,
+            len: len as u32,
+        })
     }
 
     /// Like [`clear`](Self::clear), but keeps a prefix.

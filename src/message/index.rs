@@ -1,15 +1,18 @@
 //! Incrementally parses an `XREAD` or `XREADGROUP` reply in place and records the offsets of its
 //! messages.
 
+mod packed;
+
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
+pub(crate) use self::packed::UnpackOptions;
 use crate::{
     resp::{ByteRange, Cursor, Head, ParseError, ParseError::Invalid, ParseResult},
     runtime::log,
-    wire::{DecodeError, Field, FieldMap, Headers, PayloadRef, REFERENCE, StreamId},
+    wire::{DecodeError, Field, FieldMap, Headers, PayloadRef, REFERENCE, StreamId, packed::COUNT},
 };
 
 /// A message's ID and the offsets of its fields in the arena.
@@ -32,10 +35,12 @@ pub(crate) struct IndexEntry {
 }
 
 impl IndexEntry {
-    /// Returns the reason if the entry lacks a field that the topic's settings name. No handler receives it.
+    /// Returns the reason if no handler receives the entry, not even as a malformed message of a batch. A handler that
+    /// ignored it could lose many messages.
     #[inline]
-    pub(crate) fn missing_field(&self) -> Option<DecodeError> {
-        self.malformed.filter(|reason| reason.is_missing_field())
+    pub(crate) fn withheld(&self) -> Option<DecodeError> {
+        (self.malformed)
+            .filter(|reason| reason.is_missing_field() || *reason == DecodeError::Packed)
     }
 
     /// Returns the entry's fields within `reply`, and a copy of the entry whose offsets are relative to them.
@@ -143,6 +148,12 @@ pub(crate) struct Index {
     filtered: u32,
     /// Skipped entries, if tracked. Consumer groups must still acknowledge them.
     skipped: Option<Vec<(StreamId, SkipReason)>>,
+    /// Whether the reply has packed entries. They are malformed messages until they are [unpacked](Self::unpack).
+    has_packed: bool,
+    /// After unpacking, the encoded fields of the entry that contains the last message.
+    last_fields: Option<ByteRange>,
+    /// An empty buffer for unpacking.
+    spare: Vec<IndexEntry>,
 }
 
 /// Why an entry is not delivered.
@@ -207,6 +218,22 @@ impl Index {
         self.filtered = 0;
         self.skipped.iter_mut().for_each(Vec::clear);
         self.external = 0;
+        self.has_packed = false;
+        self.last_fields = None;
+    }
+
+    pub(crate) fn has_packed(&self) -> bool {
+        self.has_packed
+    }
+
+    /// Returns the encoded fields of the entry that contains the [last](Self::last) message, unless they are unknown.
+    #[inline]
+    pub(crate) fn last_fields<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        if self.has_packed {
+            return self.last_fields.map(|fields| fields.of(bytes));
+        }
+        let is_last = |r: &&IndexEntry| Some(r.id) == self.last && r.malformed.is_none();
+        bytes.get(self.records.last().filter(is_last)?.fields as usize..self.at)
     }
 
     pub(crate) fn records(&self) -> &[IndexEntry] {
@@ -448,6 +475,19 @@ impl Index {
             }
             _ => return Err(Invalid("something other than fields")),
         };
+        self.message(c, bytes, id, (fields, odd), filter)
+    }
+
+    /// Indexes the `fields` pairs at `c`, which are followed by a name without a value if `odd`.
+    #[inline(always)]
+    fn message(
+        &mut self,
+        c: &mut Cursor<'_>,
+        bytes: &[u8],
+        id: StreamId,
+        (fields, odd): (usize, bool),
+        filter: &Filter,
+    ) -> ParseResult<()> {
         let mut r = IndexEntry {
             id,
             body: ByteRange::default(),
@@ -491,6 +531,9 @@ impl Index {
             self.push_mapped(bytes, id, (r.fields, r.pairs), map, filter);
             return Ok(());
         }
+        if !seen.body && self.push_if_packed(bytes, r) {
+            return Ok(());
+        }
         if !filter.matches(seen.first_type.map(|t| t.of(bytes))) {
             self.filter_out(id);
             return Ok(());
@@ -522,6 +565,21 @@ impl Index {
         if let Some(skipped) = &mut self.skipped {
             skipped.push((id, SkipReason::Filtered));
         }
+    }
+
+    /// Adds an entry if it is packed, regardless of the filter, and returns whether it is.
+    #[cold]
+    #[inline(never)]
+    fn push_if_packed(&mut self, bytes: &[u8], entry: IndexEntry) -> bool {
+        let name = Cursor::new(bytes, entry.fields as usize).text();
+        let is_packed =
+            entry.pairs > 0 && matches!(name, Ok(Some(name)) if name.of(bytes) == COUNT);
+        if is_packed {
+            let malformed = Some(DecodeError::Packed);
+            self.records.push(IndexEntry { malformed, ..entry });
+            self.has_packed = true;
+        }
+        is_packed
     }
 
     /// Indexes an entry of an existing stream. A second pass keeps this off the default path.

@@ -26,7 +26,7 @@ pub(crate) mod view;
 pub use self::msgpack::MessagePack;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
-    index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason},
+    index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
     scratch::recycle_vec,
     view::{Batch, Message, MessageContext},
 };
@@ -38,3 +38,5 @@ pub use crate::wire::{DecodeError, HeaderIter, Headers};
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod json_differential;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod packed_differential;

@@ -404,7 +404,8 @@ impl<'a> Message<'a> {
     ///
     /// Only batch handlers see malformed entries, in stream order. With message handlers, such
     /// entries go directly to the error policy. So do all malformed entries of an
-    /// [existing stream](crate::guide::existing_streams).
+    /// [existing stream](crate::guide::existing_streams), and corrupt entries of a
+    /// [packed topic](crate::guide::packed_topics).
     pub fn malformed(&self) -> Option<DecodeError> {
         self.entry.malformed
     }

@@ -186,6 +186,7 @@ impl BatchTransaction {
         let (encoder, current) = (&self.topics[index], &mut self.current);
         let context = encoder.context();
         let mut add = || {
+            encoder.require_plain("transactions")?;
             let entry = context.entry(record, &mut self.encode_buffers)?;
             let partition = encoder.route(record, || encoder.next_partition())?;
             if !encoder.has_credit(partition) {

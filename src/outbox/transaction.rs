@@ -244,6 +244,7 @@ impl TransactionConnection {
         let spread = !self.context.topic.settings.co_locate_partitions;
         let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
         for m in &parts.messages {
+            encoder.require_plain("transactions")?;
             let keyless = || match partitions.first() {
                 // One transaction cannot span slots.
                 Some(p) if spread => *p,

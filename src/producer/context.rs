@@ -213,6 +213,9 @@ impl PublishContext {
         let streams = ensure_topic(c, self.topic.to_ref(), ClientRole::Publisher, deadline)?;
         let count = streams.len() as u32;
         self.topic.limits.load(c, count, deadline)?;
+        if self.topic.settings.claim_check_above.is_some() {
+            (self.topic.limits.format()).require_plain(&self.topic.name, "claim_check_above")?;
+        }
         let without_credit = (0..count).filter(|p| self.topic.credit(*p).balance() <= 0);
         match renew_small(
             c,

@@ -77,7 +77,9 @@ pub(super) fn parse_reply(
     partition: u32,
 ) -> Result<PublishAck> {
     let Some(marker) = text.strip_prefix(DUPLICATE_PREFIX) else {
-        let id = encoder.parse_id(head, text, partition).map(PublishAck::new);
+        let id = encoder
+            .parse_id(head, text, partition, 1)
+            .map(PublishAck::new);
         return id.map_err(|e| encoder.context().target.advise_with(e, AclRole::Markers));
     };
     if let Some(id) = StreamId::parse(marker) {

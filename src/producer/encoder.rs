@@ -15,16 +15,16 @@ use super::{
     routing::route,
 };
 use crate::{
-    config::Trim,
+    config::{EntryFormat, Trim},
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     net::{Connection, Target},
     resp,
     resp::Head,
     runtime::Deadline,
-    scripts::{EvalMode, PUBLISH_EXTERNAL},
+    scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED},
     topic::{PartitionCredit, PartitionTail, Price, RetentionLimits, Size, StreamKeys},
-    wire::{Entry, Keys, StreamId},
+    wire::{Entry, Keys, StreamId, packed},
 };
 
 /// Far below the number of entries that one approximate trim can delete, by default 10,000.
@@ -40,6 +40,7 @@ pub(crate) struct Encoder {
     context: Arc<PublishContext>,
     streams: StreamKeys,
     is_spread: bool,
+    format: EntryFormat,
     limits: RetentionLimits,
     limits_generation: u32,
     /// `None` if the topic does not limit its backlog.
@@ -76,7 +77,7 @@ impl Encoder {
         }
     }
 
-    /// Returns whether the topic's partition count or retention limits have changed.
+    /// Returns whether the topic's partition count, retention limits or format have changed.
     #[inline]
     pub(super) fn is_stale(&self) -> bool {
         let current = &self.context.topic;
@@ -124,15 +125,21 @@ impl Encoder {
             let tags = streams.iter().map(|key| hash_tag(context, key));
             tags.map(|tag| prefix(&context.topic.keys, &tag)).collect()
         };
-        let (max_inline, ttl) = (
-            context.topic.settings.max_inline(),
-            context.topic.settings.claim_check_ttl,
-        );
+        let (format, settings) = (context.topic.limits.format(), &context.topic.settings);
+        // A running publisher can find that its topic was recreated as packed.
+        let max_inline = if format.is_packed() {
+            usize::MAX
+        } else {
+            settings.max_inline()
+        };
         // An external body must not expire before its message does.
-        let ttl = ttl.max(limits.retention.unwrap_or_default());
+        let ttl = settings
+            .claim_check_ttl
+            .max(limits.retention.unwrap_or_default());
         let tails = context.topic.tails.for_streams(&streams, &context.target);
         Self {
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
+            format,
             markers: prefixes(Keys::dedupe_marker_prefix),
             claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
             heads: streams.iter().map(|key| head(key, &trim)).collect(),
@@ -161,6 +168,17 @@ impl Encoder {
 
     pub(crate) fn context(&self) -> &PublishContext {
         &self.context
+    }
+
+    #[inline]
+    pub(super) fn format(&self) -> EntryFormat {
+        self.format
+    }
+
+    /// Fails if the topic is packed. `feature` names what needs one entry per message.
+    pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
+        let checked = self.format.require_plain(&self.context.topic.name, feature);
+        checked.map_err(|e| self.context.add_context(e))
     }
 
     /// Returns the hash tag that places a key in the same slot as the partition's stream.
@@ -207,6 +225,9 @@ impl Encoder {
     /// Selects the partition. Calls `keyless` if the message has no partition, key or dedupe ID.
     #[inline]
     pub(crate) fn route(&self, m: &Record<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
+        if m.dedupe_marker().is_some() {
+            self.require_plain("dedupe ids")?;
+        }
         route(m, &self.context.topic.settings, self.partitions(), keyless)
             .map_err(|e| self.context.add_context(e))
     }
@@ -231,10 +252,42 @@ impl Encoder {
         }
     }
 
+    /// Encodes the command for a message whose body is not stored externally.
     #[inline]
-    pub(super) fn xadd(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+    pub(super) fn append_inline(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        if self.format.is_packed() {
+            return self.append_packed(out, entry, partition);
+        }
         self.head(out, entry.pair_count(), partition);
         encode_fields(out, entry);
+    }
+
+    /// Encodes a packed entry of one message. Always uses `EVAL`, because a shared connection cannot retry.
+    #[inline(never)]
+    fn append_packed(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        let start = out.len();
+        resp::command(out, 2 * entry.pair_count());
+        encode_fields(out, entry);
+        resp::wrap_arg(out, start, |out| {
+            self.packed_head(out, EvalMode::Eval, partition, 1, packed::MESSAGES);
+        });
+    }
+
+    /// Encodes the command for a packed entry of `count` messages, up to and including the `name` of its block.
+    pub(super) fn packed_head(
+        &self,
+        out: &mut Vec<u8>,
+        mode: EvalMode,
+        partition: u32,
+        count: u32,
+        name: &[u8],
+    ) {
+        let trims = self.limits.append_trim() != Trim::None;
+        PUBLISH_PACKED.begin(out, mode, 1, 4);
+        resp::arg(out, self.stream(partition));
+        resp::arg_number(out, if trims { self.limits.max_len } else { 0 });
+        resp::arg_number(out, count.into());
+        resp::arg(out, name);
     }
 
     /// Encodes the part of an `XADD` that precedes its `pairs` fields.
@@ -259,13 +312,13 @@ impl Encoder {
         }
     }
 
-    /// Encodes an `XADD`, or the claim check script for a large body.
+    /// Encodes the command for a message, which is the claim check script if the body is large.
     #[inline(never)]
     pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         if self.claim_check.is_external(entry.body.len()) {
             self.append_external(out, entry, partition);
         } else {
-            self.xadd(out, entry, partition);
+            self.append_inline(out, entry, partition);
         }
     }
 
@@ -305,20 +358,31 @@ impl Encoder {
         }
     }
 
-    /// Parses an `XADD` reply and counts the stored message.
+    /// Parses an `XADD` reply and counts the `messages` of the stored entry.
     #[inline]
-    pub(super) fn parse_id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
+    pub(super) fn parse_id(
+        &self,
+        head: Head,
+        text: &[u8],
+        partition: u32,
+        messages: u32,
+    ) -> Result<StreamId> {
         let id = parse_xadd_reply(head, text).map_err(|e| self.add_context(e, partition))?;
-        self.count_stored(partition, id);
+        self.count_entry(partition, id, messages);
         Ok(id)
     }
 
     #[inline]
     pub(crate) fn count_stored(&self, partition: u32, id: StreamId) {
+        self.count_entry(partition, id, 1);
+    }
+
+    #[inline]
+    fn count_entry(&self, partition: u32, id: StreamId, messages: u32) {
         let (count, tail) = &self.stored[partition as usize];
         tail.record(id);
         // Relaxed: the counter does not synchronize other memory.
-        count.fetch_add(1, Ordering::Relaxed);
+        count.fetch_add(messages.into(), Ordering::Relaxed);
     }
 
     pub(crate) fn count_repeated(&self) {

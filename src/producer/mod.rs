@@ -18,8 +18,8 @@
 // sender run a `pipeline` on a `topic_connection`.
 // Input: `record` and `typed`, validated by `context` and `marker`. `routing` selects the
 // partition.
-// Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed` and
-// `durability`.
+// Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed`,
+// `packer` and `durability`.
 
 mod batch_trim;
 mod buffered;
@@ -33,6 +33,7 @@ mod durability;
 mod encoder;
 mod marker;
 mod multiplexer;
+mod packer;
 mod pipeline;
 pub(crate) mod publisher;
 pub(crate) mod record;

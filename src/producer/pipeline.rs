@@ -5,6 +5,8 @@
 //! - A command without a reply is `Unknown`. A failed cluster node affects only its own commands.
 //! - A stored message counts as durable only after a wait on the socket that wrote it.
 //!
+//! The messages of a packed entry have the outcome of its command.
+//!
 //! Nothing here resends a command that may have been executed.
 
 use std::{mem, time::Duration};
@@ -15,6 +17,7 @@ use super::{
     durability::not_durable,
     encoder::{Encoder, encode_fields},
     marker::Dedupe,
+    packer::{Packer, Slot},
     topic_connection::{TopicConnection, release_if_large, requires_reconnect},
 };
 use crate::{
@@ -23,7 +26,7 @@ use crate::{
     resp::Reply,
     runtime::Deadline,
     scripts::EvalMode,
-    wire::Entry,
+    wire::{Entry, StreamId},
 };
 
 /// A batch is sent in chunks, each answered before the next, to bound memory on the client and server.
@@ -43,10 +46,13 @@ pub(super) struct Pipeline {
     out: Vec<u8>,
     messages: Vec<PipelinedMessage>,
     trim: BatchTrim,
+    packer: Packer,
+    /// The outcome of each packed entry whose reply was read. The ID is that of its last message.
+    packed: Vec<Result<Write>>,
     /// By partition, whether it had room at the first message of the batch.
     admissions: Vec<Option<Result<()>>>,
-    /// Whether an earlier command of the chunk loads the dedupe script.
-    has_dedupe_script: bool,
+    /// Whether an earlier command of the chunk loads the script for dedupe IDs or packed entries. No chunk has both.
+    has_script: bool,
     /// The stored messages of a durable topic since the last wait. They can span several chunks.
     unconfirmed: Vec<UnconfirmedWrite>,
     /// A reply requires a new connection. The socket stays open for the wait for durability.
@@ -65,11 +71,24 @@ enum MessageKind {
     Plain,
     /// The reply is that of the dedupe script.
     Deduplicated,
+    /// The first message of an entry reads its reply.
+    Packed(Slot),
     /// The message is invalid or was not admitted, and has no command.
     Rejected(Error),
     /// The reply was read earlier, and the message only waits for durability.
     Stored(PublishAck),
 }
+
+/// The reply to a command.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ReplyKind {
+    /// The ID of an entry with this many messages.
+    Entry(u32),
+    Deduplicated,
+}
+
+/// A stored message or entry, and the socket that must wait for its durability.
+type Write = (PublishAck, Option<WriteSocket>);
 
 #[derive(Debug)]
 struct UnconfirmedWrite {
@@ -113,16 +132,18 @@ impl Pipeline {
         self.out.clear();
         self.messages.clear();
         self.trim.begin(encoder);
-        self.has_dedupe_script = false;
+        self.packer.begin(encoder);
+        self.has_script = false;
     }
 
     /// Returns whether a message of `size` bytes must start a new chunk. Large messages are sent
     /// alone, so that a disconnect caused by their size affects no others.
     #[inline]
     pub(super) fn is_full(&self, size: usize) -> bool {
+        let bytes = self.out.len() + self.packer.bytes();
         self.messages.len() == CHUNK_MESSAGES
-            || self.out.len() >= CHUNK_BYTES
-            || size >= CHUNK_BYTES && !self.out.is_empty()
+            || bytes >= CHUNK_BYTES
+            || size >= CHUNK_BYTES && bytes > 0
     }
 
     /// Returns the number of messages, including rejected ones.
@@ -148,16 +169,13 @@ impl Pipeline {
         entry: &Entry<'_>,
         dedupe: Option<Dedupe<'_>>,
     ) {
+        if encoder.format().is_packed() {
+            let slot = self.packer.push(partition, entry);
+            return self.push_packed(encoder, partition, slot, entry.size());
+        }
         let (mut kind, start) = (MessageKind::Plain, self.out.len());
         if let Some(dedupe) = dedupe {
-            // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
-            // In a cluster, any message can be the first on its node.
-            let is_loaded = mem::replace(&mut self.has_dedupe_script, true);
-            let mode = if is_loaded && !encoder.context().target.is_in_cluster() {
-                EvalMode::EvalSha
-            } else {
-                EvalMode::Eval
-            };
+            let mode = next_eval_mode(&mut self.has_script, encoder);
             dedupe::encode(encoder, &mut self.out, entry, dedupe, partition, mode);
             kind = MessageKind::Deduplicated;
         } else if encoder.claim_check().is_external(entry.body.len()) {
@@ -170,7 +188,7 @@ impl Pipeline {
         self.messages.push(PipelinedMessage { partition, kind });
     }
 
-    /// Adds a plain `XADD` whose `pairs` fields are already encoded.
+    /// Adds a message whose `pairs` fields are already encoded.
     #[inline]
     pub(super) fn push_encoded(
         &mut self,
@@ -179,10 +197,20 @@ impl Pipeline {
         pairs: usize,
         fields: &[u8],
     ) {
+        if encoder.format().is_packed() {
+            let slot = self.packer.push_encoded(partition, pairs, fields);
+            return self.push_packed(encoder, partition, slot, fields.len());
+        }
         self.trim.head(encoder, &mut self.out, pairs, partition);
         self.out.extend_from_slice(fields);
         encoder.debit(partition, fields.len());
         let kind = MessageKind::Plain;
+        self.messages.push(PipelinedMessage { partition, kind });
+    }
+
+    fn push_packed(&mut self, encoder: &Encoder, partition: u32, slot: Slot, bytes: usize) {
+        encoder.debit(partition, bytes);
+        let kind = MessageKind::Packed(slot);
         self.messages.push(PipelinedMessage { partition, kind });
     }
 
@@ -219,16 +247,28 @@ impl Pipeline {
         results: &mut Vec<Result<R>>,
     ) -> Result<()> {
         self.trim.finish(encoder, &mut self.out);
+        let mode = || next_eval_mode(&mut self.has_script, encoder);
+        self.packer.finish(encoder, &mut self.out, mode);
         if !self.has_commands() {
             return Ok(());
         }
         c.send(&self.out, deadline).inspect_err(|e| {
             c.disconnect();
             let is_sent = |m: &PipelinedMessage| !matches!(m.kind, MessageKind::Rejected(_));
-            let last = self.messages.iter().rposition(is_sent).unwrap_or(0);
-            let (complete, rest) = self.messages.split_at(last);
-            fail_all(complete, e, encoder, results);
-            fail_all(rest, &cut_off(e.clone()), encoder, results);
+            let last = self.messages.iter().rposition(is_sent);
+            results.extend(self.messages.iter().enumerate().map(|(i, message)| {
+                let is_last = match &message.kind {
+                    MessageKind::Rejected(rejection) => return Err(rejection.clone()),
+                    MessageKind::Packed(slot) => slot.entry + 1 == self.packer.len(),
+                    _ => Some(i) == last,
+                };
+                let e = if is_last {
+                    cut_off(e.clone())
+                } else {
+                    e.clone()
+                };
+                Err(encoder.add_context(e, message.partition))
+            }));
         })
     }
 
@@ -243,58 +283,68 @@ impl Pipeline {
     ) -> Result<()> {
         let context = encoder.context();
         let is_durable = context.topic.settings.is_durable();
-        for (i, PipelinedMessage { partition, kind }) in self.messages.iter().enumerate() {
-            let is_deduplicated = match kind {
-                MessageKind::Plain => false,
-                MessageKind::Deduplicated => true,
-                MessageKind::Rejected(e) => {
-                    results.push(Err(e.clone()));
-                    continue;
-                }
-                MessageKind::Stored(ack) => {
-                    results.push(Ok((*ack).into()));
-                    continue;
-                }
-            };
-            let partition = *partition;
-            let published = match c.read_reply(*deadline) {
-                Ok(reply) => parse_ack(encoder, reply, partition, is_deduplicated),
-                Err(e) => Err(encoder.add_context(unanswered(e), partition)),
-            };
-            match published {
-                Ok(ack) => {
-                    context.trace.record_stored(partition, ack.id);
-                    if is_durable && let Ok(connection) = c.connection() {
-                        self.unconfirmed.push(UnconfirmedWrite {
-                            index: results.len(),
-                            ack,
-                            partition,
-                            socket: connection.write_socket(),
-                            needs_barrier: ack.repeated,
-                        });
-                    }
-                    results.push(Ok(ack.into()));
-                }
-                Err(e) if is_message_error(&e) => {
-                    self.must_reconnect |= requires_reconnect(&e);
-                    if e.is_node_failure() && deadline.remaining() < OTHER_NODES_TIMEOUT {
-                        *deadline = Deadline::after(OTHER_NODES_TIMEOUT);
-                    }
-                    results.push(Err(e));
-                }
-                Err(e) => {
-                    c.disconnect();
-                    fail_all(
-                        &self.messages[i..],
-                        &unanswered(e.clone()),
-                        encoder,
-                        results,
-                    );
-                    return Err(e);
-                }
+        let mut failure: Option<Error> = None;
+        let mut read = |partition, kind| -> Result<Write> {
+            if let Some(e) = &failure {
+                return Err(encoder.add_context(unanswered(e.clone()), partition));
             }
+            let e = match c.read_reply(*deadline) {
+                Ok(reply) => match parse_ack(encoder, reply, partition, kind) {
+                    Ok(ack) => {
+                        context.trace.record_stored(partition, ack.id);
+                        let connection = is_durable.then(|| c.connection().ok()).flatten();
+                        return Ok((ack, connection.map(|c| c.write_socket())));
+                    }
+                    Err(e) => e,
+                },
+                Err(e) => encoder.add_context(unanswered(e), partition),
+            };
+            if !is_message_error(&e) {
+                c.disconnect();
+                return Err(unanswered(failure.insert(e).clone()));
+            }
+            self.must_reconnect |= requires_reconnect(&e);
+            if e.is_node_failure() && deadline.remaining() < OTHER_NODES_TIMEOUT {
+                *deadline = Deadline::after(OTHER_NODES_TIMEOUT);
+            }
+            Err(e)
+        };
+        self.packed.clear();
+        for &PipelinedMessage {
+            partition,
+            ref kind,
+        } in &self.messages
+        {
+            let write = match *kind {
+                MessageKind::Plain => read(partition, ReplyKind::Entry(1)),
+                MessageKind::Deduplicated => read(partition, ReplyKind::Deduplicated),
+                MessageKind::Packed(Slot { entry, nth }) => {
+                    let count = self.packer.count(entry);
+                    if nth == 0 {
+                        self.packed.push(read(partition, ReplyKind::Entry(count)));
+                    }
+                    self.packed[entry]
+                        .clone()
+                        .map(|(PublishAck { id, .. }, socket)| {
+                            let offset = id.seq().saturating_sub((count - 1 - nth).into());
+                            (PublishAck::new(StreamId::new(id.ms(), offset)), socket)
+                        })
+                }
+                MessageKind::Rejected(ref e) => Err(e.clone()),
+                MessageKind::Stored(ack) => Ok((ack, None)),
+            };
+            if let Ok((ack, Some(socket))) = write {
+                self.unconfirmed.push(UnconfirmedWrite {
+                    index: results.len(),
+                    ack,
+                    partition,
+                    socket,
+                    needs_barrier: ack.repeated,
+                });
+            }
+            results.push(write.map(|(ack, _)| ack.into()));
         }
-        Ok(())
+        failure.map_or(Ok(()), Err)
     }
 
     /// Returns whether [`confirm`](Self::confirm) must be called before the next chunk.
@@ -441,28 +491,23 @@ pub(super) fn parse_ack(
     encoder: &Encoder,
     reply: Reply<'_>,
     partition: u32,
-    is_deduplicated: bool,
+    kind: ReplyKind,
 ) -> Result<PublishAck> {
     let (head, text) = (reply.head(), reply.contents());
-    if is_deduplicated {
-        dedupe::parse_reply(encoder, head, text, partition)
-    } else {
-        encoder.parse_id(head, text, partition).map(PublishAck::new)
+    match kind {
+        ReplyKind::Entry(n) => (encoder.parse_id(head, text, partition, n)).map(PublishAck::new),
+        ReplyKind::Deduplicated => dedupe::parse_reply(encoder, head, text, partition),
     }
 }
 
-/// Appends `e` as the result of each message that has a command.
-#[cold]
-fn fail_all<R>(
-    messages: &[PipelinedMessage],
-    e: &Error,
-    encoder: &Encoder,
-    results: &mut Vec<Result<R>>,
-) {
-    results.extend(messages.iter().map(|message| match &message.kind {
-        MessageKind::Rejected(rejection) => Err(rejection.clone()),
-        _ => Err(encoder.add_context(e.clone(), message.partition)),
-    }));
+/// Returns `EVAL` for the first script call of a chunk, because a retry after `NOSCRIPT` would reorder messages. In a
+/// cluster, any call can be the first on its node.
+fn next_eval_mode(has_script: &mut bool, encoder: &Encoder) -> EvalMode {
+    if mem::replace(has_script, true) && !encoder.context().target.is_in_cluster() {
+        EvalMode::EvalSha
+    } else {
+        EvalMode::Eval
+    }
 }
 
 /// Sets the outcome of the last command of a failed write.

@@ -365,7 +365,7 @@ impl PublisherShared {
                 }
             };
             state.command.clear();
-            encoder.xadd(&mut state.command, &entry, p);
+            encoder.append_inline(&mut state.command, &entry, p);
             encoder.debit(p, state.command.len());
             let id = multiplexer.call(&state.waiter, &state.command, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {

@@ -8,7 +8,7 @@ use super::{
     delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
     durability::not_durable,
     encoder::Encoder,
-    pipeline::{Pipeline, parse_ack},
+    pipeline::{Pipeline, ReplyKind, parse_ack},
     record::Record,
     topic_connection::{TopicConnection, release_if_large},
 };
@@ -80,7 +80,7 @@ impl TopicWriter {
                 deadline,
                 add_context,
                 |out| encoder.append(out, &entry, partition),
-                |reply| parse_ack(&encoder, reply, partition, false),
+                |reply| parse_ack(&encoder, reply, partition, ReplyKind::Entry(1)),
             ),
             Some(dedupe) => with_eval_fallback(|mode| {
                 pipeline.run_one(
@@ -88,7 +88,7 @@ impl TopicWriter {
                     deadline,
                     add_context,
                     |out| dedupe::encode(&encoder, out, &entry, dedupe, partition, mode),
-                    |reply| parse_ack(&encoder, reply, partition, true),
+                    |reply| parse_ack(&encoder, reply, partition, ReplyKind::Deduplicated),
                 )
             }),
         }?;
@@ -123,6 +123,7 @@ impl TopicWriter {
         let when = when.encode().map_err(|e| c.context().add_context(e))?;
         let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
+        encoder.require_plain("delayed messages")?;
         let partition = encoder.route(m, || encoder.next_partition())?;
         let request = ScheduleRequest {
             entry: &entry,

@@ -14,6 +14,15 @@ pub(crate) fn arg(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// Turns the bytes from `start` into an argument, which follows those that `head` encodes.
+pub(crate) fn wrap_arg(out: &mut Vec<u8>, start: usize, head: impl FnOnce(&mut Vec<u8>)) {
+    let len = out.len() - start;
+    head(out);
+    write_header(out, b'$', len);
+    out[start..].rotate_left(len);
+    out.extend_from_slice(b"\r\n");
+}
+
 /// Adds a one-byte field name and its value.
 #[inline(always)]
 pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {

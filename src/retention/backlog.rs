@@ -58,8 +58,8 @@ fn renew_before_first_scan(
     partition: u32,
     by: Deadline,
 ) -> Result<Backlog> {
-    let (stream, mut limits) = (topic.stream(partition), topic.limits.current());
-    let length = commands::xlen(&stream).run(c, by)?;
+    let mut limits = topic.limits.current();
+    let length = topic.length(partition).run(c, by)?;
     let (backlog, _) = renew(c, topic, partition, by)?;
     let processed = length.saturating_sub(backlog.messages);
     let is_untrimmed = limits.trim != Trim::None && processed / 2 > limits.max_len;
@@ -77,7 +77,14 @@ fn renew_before_first_scan(
     if let Some(low) = low.filter(|_| scan.done) {
         // Limit the delay of the publish.
         limits.max_len = (limits.max_len).max(length.saturating_sub(limits.max_backlog));
-        let trimmed = trim_processed(c, stream.as_bytes(), low, &limits, by.io_timeout());
+        let (stream, is_packed) = (topic.stream(partition), topic.is_packed());
+        let trimmed = trim_processed(
+            c,
+            (stream.as_bytes(), is_packed),
+            low,
+            &limits,
+            by.io_timeout(),
+        );
         if_available(trimmed)?;
     }
     Ok(backlog)
@@ -100,8 +107,7 @@ pub(crate) fn renew_small(
     let lock = |credit| lock_meter(credit, Deadline::after(Duration::ZERO)).ok();
     let locked = credits.iter().map(|c| Some((lock(c)?, c.balance())));
     let locked: Vec<_> = locked.collect();
-    let streams = partitions.iter().map(|p| topic.stream(*p));
-    let lengths = run_each(c, streams.map(commands::xlen), by)?;
+    let lengths = run_each(c, partitions.iter().map(|p| topic.length(*p)), by)?;
 
     let (mut short, mut rest) = (Vec::new(), Vec::new());
     for (i, length) in lengths.into_iter().enumerate() {
@@ -235,11 +241,11 @@ fn lock_meter(
     })
 }
 
-/// Deletes the entries before `low` that exceed the length limit, and returns their number. `timeout` is for each
+/// Deletes the messages before `low` that exceed the length limit, and returns their number. `timeout` is for each
 /// round trip.
 pub(crate) fn trim_processed(
     c: &mut Connection,
-    stream: &[u8],
+    (stream, is_packed): (&[u8], bool),
     low: StreamId,
     limits: &RetentionLimits,
     timeout: Duration,
@@ -247,6 +253,10 @@ pub(crate) fn trim_processed(
     let operator = match limits.trim {
         _ if low == StreamId::MIN => return Ok(0),
         Trim::None => return Ok(0),
+        _ if is_packed => {
+            let bounds = (low, limits.max_len);
+            return commands::trim_packed(c, stream, bounds, timeout, &mut |_| true);
+        }
         Trim::Approx => "~",
         Trim::Exact => {
             // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.

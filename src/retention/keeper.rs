@@ -12,7 +12,7 @@ use std::{
 use super::backlog::{renew, renew_small, trim_processed};
 use crate::{
     background::{Round, RoundErrors},
-    commands::{self, run_each},
+    commands::run_each,
     config::{AclRole, AclRules, Trim},
     error::Result,
     metrics::{TrimCounters, TrimReason},
@@ -101,7 +101,7 @@ impl KeptTopic {
         }
         let partitions = (0..topic.readable()).filter(|p| is_reachable(topic, *p));
         let partitions: Vec<_> = partitions.collect();
-        let requests = partitions.iter().map(|p| commands::xlen(topic.stream(*p)));
+        let requests = partitions.iter().map(|p| topic.length(*p));
         let mut short = Vec::new();
         for (&partition, length) in partitions.iter().zip(run_each(c, requests, timeout)?) {
             // Publishers and lanes report a stream that cannot be read.
@@ -156,9 +156,8 @@ impl KeptTopic {
         counts: Option<&TrimCounters>,
         timeout: Duration,
     ) -> Result<()> {
-        let stream = topic.stream(partition);
         // Read first, so that a concurrent append is noticed later.
-        let length = commands::xlen(&stream).run(c, timeout)?;
+        let length = topic.length(partition).run(c, timeout)?;
         let (backlog, low) = renew(c, topic, partition, Deadline::after(timeout))?;
         let (Some(low), Some(counts)) = (low, counts) else {
             return Ok(());
@@ -166,7 +165,14 @@ impl KeptTopic {
         let limits = topic.limits.current();
         let mut deleted = 0;
         if length > limits.max_len {
-            deleted = trim_processed(c, stream.as_bytes(), low, &limits, timeout)?;
+            let stream = topic.stream(partition);
+            deleted = trim_processed(
+                c,
+                (stream.as_bytes(), topic.is_packed()),
+                low,
+                &limits,
+                timeout,
+            )?;
             (counts.for_partition(&topic.name, partition)).add(TrimReason::MinId, deleted);
         }
         if backlog.messages == 0 {

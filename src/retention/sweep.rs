@@ -98,8 +98,8 @@ pub(crate) fn sweep(
     cutoff: StreamId,
 ) -> Result<RetentionReport> {
     let (c, stream, timeout) = (&mut *job.connection, job.stream, job.timeout);
+    let info = StreamInfo::without_bodies(c, stream, timeout)?;
     if job.keys.is_existing(stream) {
-        let info = StreamInfo::without_bodies(c, stream, timeout)?;
         require_time_ids(job.keys, stream, &info)?;
     }
     let location = PartitionStream {
@@ -114,10 +114,18 @@ pub(crate) fn sweep(
             progress: ReaderProgress::NoPosition,
         });
     }
-    let (length, mut trimmed) = (commands::xlen(stream), 0);
+    let (length, mut trimmed) = (commands::length(stream, info.is_packed), 0);
     let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
         let options = TrimOptions { exact, timeout };
-        let n = trim(c, stream, strategy, options, job.should_continue)?;
+        let n = if info.is_packed {
+            let bounds = match strategy {
+                TrimStrategy::MinId(id) => (id, 0),
+                TrimStrategy::MaxLen(n) => (StreamId::MAX, n),
+            };
+            commands::trim_packed(c, stream, bounds, timeout, job.should_continue)?
+        } else {
+            trim(c, stream, strategy, options, job.should_continue)?
+        };
         job.counts.add(reason, n);
         trimmed += n;
         Ok(n)

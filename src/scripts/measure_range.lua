@@ -2,18 +2,19 @@
 --
 -- KEYS: 1 stream.
 -- ARGV: 1 XRANGE or XREVRANGE, 2 and 3 its bounds, 4 the maximum number of entries.
--- Reply: the number of entries, the bytes of their values, and the last measured ID, which is
+-- Reply: the number of messages, the bytes of their values, and the last measured ID, which is
 --   empty if the whole range was measured.
-local from, count, bytes, page = ARGV[2], 0, 0, 1
+local from, count, messages, bytes, page = ARGV[2], 0, 0, 0, 1
 while true do
   local entries = redis.call(ARGV[1], KEYS[1], from, ARGV[3], 'COUNT', page)
   for _, entry in ipairs(entries) do
     local fields = entry[2]
+    messages = messages + (fields[1] == 'packed' and tonumber(string.match(fields[2], '^%d%d?%d?%d?$') or 1) or 1)
     for i = 2, #fields, 2 do bytes = bytes + #fields[i] end
   end
   count = count + #entries
-  if #entries < page or entries[page][1] == ARGV[3] then return {count, bytes, ''} end
+  if #entries < page or entries[page][1] == ARGV[3] then return {messages, bytes, ''} end
   local last = entries[page][1]
-  if count >= tonumber(ARGV[4]) or bytes >= 262144 then return {count, bytes, last} end
+  if count >= tonumber(ARGV[4]) or bytes >= 262144 then return {messages, bytes, last} end
   from, page = '(' .. last, math.min(page * 2, 32)
 end

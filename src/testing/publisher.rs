@@ -129,7 +129,9 @@ impl MemoryPublisher {
         if record.dedupe_marker().is_some() {
             return reject("a message in a transaction cannot have a dedupe id");
         }
-        self.0.lock().prepare(record)
+        let topic = self.0.lock();
+        topic.require_plain("transactions")?;
+        topic.prepare(record)
     }
 
     pub(super) fn store(&self, message: TestMessage) {
@@ -158,10 +160,15 @@ impl MemoryPublisher {
 }
 
 impl MemoryTopic {
+    fn require_plain(&self, feature: &str) -> Result<()> {
+        (self.settings.format).map_or(Ok(()), |format| format.require_plain(&self.name, feature))
+    }
+
     /// Validates, routes and copies a record.
     fn prepare(&self, m: &Record<'_>) -> Result<TestMessage> {
         if let Some(dedupe) = m.dedupe_marker() {
             check_marker("publish", dedupe.id, dedupe.ttl)?;
+            self.require_plain("dedupe ids")?;
         }
         let mut headers = Vec::new();
         let entry = m.to_entry(&mut headers, None, self.max_message_bytes)?;
@@ -229,6 +236,7 @@ impl Publish for MemoryPublisher {
 
     fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let mut topic = self.0.lock();
+        topic.require_plain("delayed messages")?;
         let message = topic.prepare(record)?;
         let partition = message.message().partition();
         let handle = ScheduledMessage::in_memory(partition, when, topic.total_scheduled + 1)?;

@@ -99,14 +99,24 @@ impl BacklogMeter {
             }
             _ => {}
         }
-        let mut reader = RangeReader { c, stream, timeout };
-        let size = match info.first.filter(|_| low < info.last) {
+        let mut reader = RangeReader {
+            c,
+            stream,
+            is_packed: info.is_packed,
+            timeout,
+        };
+        let mut size = match info.first.filter(|_| low < info.last) {
             None => Size::default(),
             Some(first) => {
                 let after = low.max(first.before());
                 self.measure_after(&mut reader, after, &info, limits)?
             }
         };
+        if info.is_packed {
+            // The measured ranges consist of whole entries, but `low` can be within one.
+            let exact = commands::count_packed(c, stream, (low, info.last), &info, timeout)?;
+            size.messages = exact.unwrap_or(size.messages);
+        }
         self.previous = Some((low, info, size));
         if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();
@@ -186,6 +196,7 @@ impl BacklogMeter {
 struct RangeReader<'a> {
     c: &'a mut Connection,
     stream: &'a [u8],
+    is_packed: bool,
     timeout: Duration,
 }
 
@@ -221,7 +232,7 @@ impl RangeReader<'_> {
 
     /// Returns `None` if the server does not report memory usage.
     fn whole_stream(&mut self) -> Result<Option<Size>> {
-        let messages = commands::xlen(self.stream).run(self.c, self.timeout)?;
+        let messages = commands::length(self.stream, self.is_packed).run(self.c, self.timeout)?;
         let bytes = commands::exact_memory_usage(self.stream).run(self.c, self.timeout);
         Ok(if_available(bytes)?.map(|bytes| Size { messages, bytes }))
     }

@@ -7,14 +7,14 @@ use super::{
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
 use crate::{
-    commands,
-    config::WhenFull,
+    commands::{self, StreamInfo},
+    config::{EntryFormat, WhenFull},
     error::{Error, Result},
     net::Connection,
     runtime::{Deadline, clock, clock::IsoTimestamp, log},
     scripts::RAISE_PARTITIONS,
     wire::{
-        InstanceId, XXH3, topic,
+        InstanceId, XXH3,
         topic::{
             MAX_PARTITIONS, PartitionDecision, TopicRecord, check_partitioner,
             excess_partitions_error, field, parse_partition, resolve_partitions,
@@ -38,7 +38,7 @@ const OPEN_REBUILT: &str = "rebuilt";
 /// # Errors
 ///
 /// Fails if fewer partitions are configured than stored, a publisher's partitioner differs from the
-/// stored one, the codec version is unknown, or a Redis request fails. Only an operator can replace
+/// stored one, the format differs or is unknown, or a Redis request fails. Only an operator can replace
 /// a stored count that is too large.
 pub(crate) fn ensure_topic(
     connection: &mut Connection,
@@ -91,7 +91,15 @@ pub(crate) fn ensure_topic(
             ..configured
         };
         let partitions = inferred.unwrap_or(wanted);
-        record = create_metadata(connection, topic, partitions, limits, open, deadline)?;
+        let format = infer_format(connection, topic, inferred.or(record.partitions), deadline)?;
+        record = create_metadata(
+            connection,
+            topic,
+            (partitions, format),
+            limits,
+            open,
+            deadline,
+        )?;
         // `create_metadata` does not replace an invalid count.
         if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
             raise_partitions(connection, topic, n, deadline)?;
@@ -115,6 +123,7 @@ pub(crate) fn ensure_topic(
         check_partitioner(name, &settings.partitioner_name, &record)?;
     }
     let decision = resolve_partitions(name, settings.partitions, &record)?;
+    check_format(topic, &record)?;
     let streams = topic.streams(0..decision.partitions());
     if existed {
         check_layout(connection, topic, deadline)?;
@@ -154,6 +163,7 @@ pub(crate) fn inspect_topic(
     if record.has_excess_partitions {
         return Err(excess_partitions_error(name));
     }
+    check_format(topic, &record)?;
     check_layout(connection, topic, deadline)?;
     // A reader follows the recorded count, even if the topic has outgrown its settings.
     let configured = settings.partitions.filter(|_| record.partitions.is_none());
@@ -168,7 +178,7 @@ pub(crate) fn inspect_topic(
 pub(crate) fn restore_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
-    seen: u32,
+    (seen, format): (u32, EntryFormat),
     has_consumer: bool,
     deadline: Deadline,
 ) -> Result<u32> {
@@ -190,7 +200,7 @@ pub(crate) fn restore_metadata(
             when_full: None,
             ..RetentionRecord::configured(topic.settings)
         };
-        create_metadata(connection, topic, n, limits, open, deadline)?;
+        create_metadata(connection, topic, (n, format), limits, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
@@ -213,20 +223,20 @@ pub(crate) fn restore_metadata(
 fn create_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
-    partitions: u32,
+    (partitions, format): (u32, EntryFormat),
     limits: RetentionRecord,
     open: Option<&str>,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
     let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
-    // Write the limits and the partitioner first, so that any reader of the partition count also sees them.
+    // Write the limits, the partitioner and the format first, so that any reader of the partition count also sees them.
     let fields = [
         match open.filter(|_| settings.partitioner_name == XXH3) {
             Some(open) => (field::PARTITIONER_OPEN, open.to_owned()),
             None => (field::PARTITIONER, settings.partitioner_name.clone()),
         },
+        (field::VERSION, format.version().to_string()),
         (field::PARTITIONS, partitions.to_string()),
-        (field::VERSION, topic::VERSION.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
     let max_len = Some(settings.max_len);
@@ -235,6 +245,40 @@ fn create_metadata(
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
     commands::run_all(connection, requests, deadline)?;
     read_metadata(topic.keys, topic.name).run(connection, deadline)
+}
+
+/// Returns the format for metadata that has none: that of the entries in the existing `partitions`, or else the
+/// configured one.
+fn infer_format(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    partitions: Option<u32>,
+    deadline: Deadline,
+) -> Result<EntryFormat> {
+    let configured = topic.settings.format;
+    for key in topic.streams(0..partitions.unwrap_or(0)) {
+        match StreamInfo::without_bodies(connection, &key, deadline.io_timeout()) {
+            Ok(info) if info.is_packed => {
+                return Ok((configured.filter(|f| f.is_packed())).unwrap_or(EntryFormat::Packed));
+            }
+            Ok(info) if info.first.is_some() => return Ok(EntryFormat::Plain),
+            Err(e) if !e.is_permanent_rejection() && !e.is_node_failure() => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(configured.unwrap_or(EntryFormat::Plain))
+}
+
+/// Fails if the configured format is not the recorded one.
+fn check_format(topic: TopicRef<'_>, record: &TopicRecord) -> Result<()> {
+    match topic.settings.format.zip(EntryFormat::recorded(record)) {
+        Some((configured, recorded)) if configured != recorded => Err(Error::config(format!(
+            "topics.{}.format: the topic was created with the format {recorded}, not {configured}; remove the \
+             setting, or use a new topic",
+            topic.name
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Records a publisher's partitioner if the topic's creator left it open. Returns whether it was left open.

@@ -15,7 +15,9 @@ use parking_lot::Mutex;
 use super::metadata::TopicRef;
 use crate::{
     commands::{self, Request},
-    config::{FormattedDuration, FormattedSize, Section, TopicSettings, Trim, WhenFull},
+    config::{
+        EntryFormat, FormattedDuration, FormattedSize, Section, TopicSettings, Trim, WhenFull,
+    },
     error::Result,
     net::Connection,
     runtime::{Deadline, LogThrottle, log},
@@ -183,13 +185,15 @@ impl RetentionRecord {
             .0)
     }
 
-    /// Returns the request for the record and the recorded partition count.
-    fn request(meta: &str) -> Request<(Self, Option<u32>)> {
-        let fields = FIELDS.into_iter().chain([field::PARTITIONS]);
+    /// Returns the request for the record, and for the topic's partition count and format.
+    fn request(meta: &str) -> Request<(Self, TopicRecord)> {
+        let fields = FIELDS
+            .into_iter()
+            .chain([field::PARTITIONS, field::VERSION]);
         commands::hmget(meta, fields).map(|values| Self::parse(&values))
     }
 
-    fn parse(values: &[Option<Vec<u8>>]) -> (Self, Option<u32>) {
+    fn parse(values: &[Option<Vec<u8>>]) -> (Self, TopicRecord) {
         let [
             max_len,
             trim,
@@ -214,13 +218,13 @@ impl RetentionRecord {
             max_backlog_bytes: positive(backlog_bytes),
             version: positive(version),
         };
-        let partitions =
-            TopicRecord::parse([values[FIELDS.len()].as_deref(), None, None]).partitions;
+        let [partitions, version] = [0, 1].map(|i| values[FIELDS.len() + i].as_deref());
+        let topic = TopicRecord::parse([partitions, version, None]);
         if record.seconds.is_some() {
             // The default is already in effect, so a later process must not record a lower one.
             record.threshold = Some(record.limits().clamp_release_threshold);
         }
-        (record, partitions)
+        (record, topic)
     }
 
     /// Returns the name and value of each field that is set.
@@ -302,7 +306,7 @@ impl RetentionRecord {
     }
 }
 
-/// The limits of one topic, shared by everything in a `Streams` that appends to it or trims it.
+/// The limits and the entry format of one topic, shared by everything in a `Streams` that appends to it or trims it.
 #[derive(Debug)]
 pub(crate) struct LimitsCache {
     keys: Keys,
@@ -311,7 +315,7 @@ pub(crate) struct LimitsCache {
     settings: TopicSettings,
     configured: RetentionRecord,
     read_only: bool,
-    /// Changes whenever [`current`](Self::current) does. Written under the lock of `state`.
+    /// Changes whenever [`current`](Self::current) or [`format`](Self::format) does. Written under the lock of `state`.
     generation: AtomicU32,
     /// Whether this process trims the topic. Other processes need not check stream lengths.
     enforced: AtomicBool,
@@ -327,12 +331,15 @@ pub(crate) struct LimitsReply {
     known: Option<RetentionRecord>,
     /// The recorded partition count, which the same command reads.
     pub(crate) partitions: Option<u32>,
+    format: Option<EntryFormat>,
 }
 
 #[derive(Debug, Default)]
 struct LimitsState {
     /// `None` before the first refresh.
     record: Option<RetentionRecord>,
+    /// The last format that was recorded.
+    format: Option<EntryFormat>,
     /// A stream is far longer than the limit, so trimming by length is suspended.
     suspended: bool,
     /// The length limit was lowered and the streams have not been within it since. They are expected to be long.
@@ -389,6 +396,12 @@ impl LimitsCache {
         limits
     }
 
+    /// Returns the format as of the last refresh, which decides how messages are appended, counted and trimmed.
+    pub(crate) fn format(&self) -> EntryFormat {
+        let recorded = self.state.lock().format;
+        (recorded.or(self.settings.format)).unwrap_or(EntryFormat::Plain)
+    }
+
     /// Refreshes and returns the limits for a caller that is about to append or trim.
     pub(crate) fn load(
         &self,
@@ -412,10 +425,11 @@ impl LimitsCache {
     /// The first half of [`refresh`](Self::refresh), for reading many topics in one round trip.
     pub(crate) fn request(&self) -> Request<LimitsReply> {
         let known = self.state.lock().record;
-        RetentionRecord::request(&self.meta).map(move |(stored, partitions)| LimitsReply {
+        RetentionRecord::request(&self.meta).map(move |(stored, topic)| LimitsReply {
             stored,
             known,
-            partitions,
+            partitions: topic.partitions,
+            format: EntryFormat::recorded(&topic),
         })
     }
 
@@ -432,9 +446,15 @@ impl LimitsCache {
         &self,
         c: &mut Connection,
         partitions: u32,
-        LimitsReply { stored, known, .. }: LimitsReply,
+        LimitsReply {
+            stored,
+            known,
+            format,
+            ..
+        }: LimitsReply,
         by: Deadline,
     ) -> Result<()> {
+        self.set_format(format);
         let known_version = known.map(|r| r.version);
         let mut configured = self.configured;
         let checks_length = self.checks_length(stored);
@@ -508,6 +528,14 @@ impl LimitsCache {
         Ok(())
     }
 
+    fn set_format(&self, recorded: Option<EntryFormat>) {
+        let mut state = self.state.lock();
+        if recorded.is_some() && state.format != recorded {
+            state.format = recorded;
+            self.generation.fetch_add(1, Relaxed);
+        }
+    }
+
     /// Returns the length of the longest partition, or `None` if it is unavailable.
     fn longest_stream(
         &self,
@@ -522,7 +550,9 @@ impl LimitsCache {
         drop(state);
         let streams = TopicRef::new(&self.keys, &self.topic, &self.settings).streams(0..partitions);
         let mut longest = None;
-        let read = commands::run_each(c, streams.iter().map(commands::xlen), by).and_then(|all| {
+        let is_packed = self.format().is_packed();
+        let lengths = streams.iter().map(|key| commands::length(key, is_packed));
+        let read = commands::run_each(c, lengths, by).and_then(|all| {
             longest = all.iter().flatten().max().copied();
             all.into_iter().try_for_each(|length| length.map(drop))
         });

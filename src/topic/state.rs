@@ -101,6 +101,15 @@ impl Topic {
         self.keys.stream(&self.name, partition, co_located)
     }
 
+    /// Returns the request for the number of messages in a partition.
+    pub(crate) fn length(&self, partition: u32) -> Request<u64> {
+        commands::length(self.stream(partition), self.is_packed())
+    }
+
+    pub(crate) fn is_packed(&self) -> bool {
+        self.limits.format().is_packed()
+    }
+
     /// Adds the topic to the registry on first use, which takes one round trip.
     ///
     /// # Errors

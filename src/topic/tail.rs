@@ -4,10 +4,8 @@
 
 use std::{
     collections::VecDeque,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    iter,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -23,10 +21,8 @@ use crate::{
     wire::StreamId,
 };
 
-/// An ID is packed into one word, with this many bits for its sequence number.
-const SEQ_BITS: u32 = 20;
-/// The last ID of every 256 ms is kept, because publishing may resume before the next check.
-const PERIOD_BITS: u32 = SEQ_BITS + 8;
+/// The last ID of each period is kept, because publishing may resume before the next check.
+const PERIOD_MS: u64 = 256;
 /// Covers 16 s of continuous publishing.
 const MAX_SAMPLES: usize = 64;
 /// How long a loss degrades health.
@@ -53,13 +49,28 @@ pub(crate) struct PartitionTail {
     partition: u32,
     key: Box<[u8]>,
     target: Arc<Target>,
-    /// The latest packed ID, or 0.
-    last: AtomicU64,
-    samples: Mutex<VecDeque<u64>>,
-    /// The samples taken for new connections since the last check.
-    connect_samples: AtomicU64,
+    /// Never held across a round trip.
+    ids: Mutex<RecentIds>,
     /// The server at the last check.
     server: Mutex<Option<HistoryId>>,
+}
+
+#[derive(Debug)]
+struct RecentIds {
+    /// 0-0 if there is none.
+    last: StreamId,
+    /// Newest first.
+    samples: VecDeque<StreamId>,
+    /// The samples taken for new connections since the last check.
+    connect_samples: u64,
+}
+
+impl RecentIds {
+    #[cold]
+    fn sample_last(&mut self) {
+        self.samples.truncate(MAX_SAMPLES - 1);
+        self.samples.push_front(self.last);
+    }
 }
 
 impl TopicTails {
@@ -76,10 +87,11 @@ impl TopicTails {
     /// publish would overwrite them.
     pub(crate) fn on_connect(&self) {
         for tail in &*self.partitions.lock() {
-            let last = tail.last.load(Relaxed);
-            let is_new = last != 0 && tail.samples.lock().front() != Some(&last);
-            if is_new && tail.connect_samples.fetch_add(1, Relaxed) < MAX_CONNECT_SAMPLES {
-                tail.add_sample(last);
+            let mut ids = tail.ids.lock();
+            let is_new = ids.last != StreamId::MIN && ids.samples.front() != Some(&ids.last);
+            if is_new && ids.connect_samples < MAX_CONNECT_SAMPLES {
+                ids.connect_samples += 1;
+                ids.sample_last();
             }
         }
     }
@@ -117,12 +129,13 @@ impl TopicTails {
             partition,
             key: key.into(),
             target: target.for_key(key),
-            last: AtomicU64::new(0),
-            connect_samples: AtomicU64::new(0),
-            samples: Mutex::new(VecDeque::with_capacity(MAX_SAMPLES)),
+            ids: Mutex::new(RecentIds {
+                last: id,
+                samples: VecDeque::with_capacity(MAX_SAMPLES),
+                connect_samples: 0,
+            }),
             server: Mutex::new(server),
         });
-        tail.record(id);
         self.watched.lock().push(Arc::downgrade(&tail));
         tail
     }
@@ -136,7 +149,7 @@ impl TopicTails {
         let tails: Vec<_> = watched.iter().filter_map(Weak::upgrade).collect();
         drop(watched);
         let (mut reachable, skipped): (Vec<_>, Vec<_>) = (tails.into_iter())
-            .filter(|tail| tail.last.load(Relaxed) != 0)
+            .filter(|tail| tail.ids.lock().last != StreamId::MIN)
             .partition(|tail| tail.target.outage().is_none());
         let (mut first, timeout) = (None, round.timeout());
         let failed = round.for_each_server(
@@ -187,40 +200,32 @@ impl PartitionTail {
     /// Records a stored message. Concurrent calls may overwrite each other; any recent ID is sufficient.
     #[inline]
     pub(crate) fn record(&self, id: StreamId) {
-        if id.seq() >> SEQ_BITS | id.ms() >> (u64::BITS - SEQ_BITS) == 0 {
-            let (previous, packed) = (self.last.load(Relaxed), id.ms() << SEQ_BITS | id.seq());
-            self.last.store(packed, Relaxed);
-            if (previous ^ packed) >> PERIOD_BITS != 0 {
-                self.add_sample(previous);
-            }
+        let mut ids = self.ids.lock();
+        if ids.last.ms() / PERIOD_MS != id.ms() / PERIOD_MS {
+            ids.sample_last();
         }
-    }
-
-    #[cold]
-    fn add_sample(&self, packed: u64) {
-        let mut samples = self.samples.lock();
-        samples.truncate(MAX_SAMPLES - 1);
-        samples.push_front(packed);
+        ids.last = id;
     }
 
     fn clear(&self) {
-        self.last.store(0, Relaxed);
-        self.samples.lock().clear();
+        let mut ids = self.ids.lock();
+        ids.last = StreamId::MIN;
+        ids.samples.clear();
     }
 
     /// After a change of server, returns the newest recorded ID that the new server never had.
     fn find_lost(&self, c: &mut Connection, timeout: Duration) -> Result<Option<StreamId>> {
         let (server, earlier) = (history_id(c, timeout)?, *self.server.lock());
-        self.connect_samples.store(0, Relaxed);
+        self.ids.lock().connect_samples = 0;
         if earlier == Some(server) {
             return Ok(None);
         }
         let changed = earlier.is_some_and(|earlier| server.has_changed_from(earlier));
-        let mut samples = vec![self.last.load(Relaxed)];
-        samples.extend(&*self.samples.lock());
+        let ids = self.ids.lock();
+        let samples: Vec<_> = iter::once(&ids.last).chain(&ids.samples).copied().collect();
+        drop(ids);
         let mut lost = None;
-        for packed in samples.into_iter().filter(|packed| *packed != 0) {
-            let id = StreamId::new(packed >> SEQ_BITS, packed % (1 << SEQ_BITS));
+        for id in samples.into_iter().filter(|id| *id != StreamId::MIN) {
             if find_entry(c, &self.key, (id, None), changed, timeout)? == Presence::Missing {
                 lost = Some(id);
                 self.clear();

@@ -157,6 +157,8 @@ pub enum DecodeError {
     /// An entry of an existing stream lacks the topic's `type_field`, so the consumer's filter cannot
     /// be applied.
     NoTypeField,
+    /// An entry of a [packed topic](crate::guide::packed_topics) is corrupt, so its messages cannot be read.
+    Packed,
 }
 
 impl DecodeError {
@@ -172,6 +174,7 @@ impl fmt::Display for DecodeError {
             Self::NoBody => "the entry has no body (field `b`)",
             Self::NoBodyField => "the entry lacks the field that body_field names; correct body_field, or set on_error to DeadLetter",
             Self::NoTypeField => "the entry lacks the field that type_field names; correct type_field, or set on_error to DeadLetter",
+            Self::Packed => "the packed entry is corrupt",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",
             Self::Headers => "the entry's header block (field `h`) is invalid",

@@ -1,5 +1,5 @@
 //! The formats stored in Redis: IDs, key names, instance identities, partitioning, entries, headers
-//! and topic metadata. Independent of sockets and RESP.
+//! and topic metadata. Independent of sockets.
 //!
 //! Parsers borrow from their input and validate all lengths. Encoders write to caller-provided
 //! buffers.
@@ -14,6 +14,7 @@ mod identity;
 mod key_table;
 mod keys;
 mod lease;
+pub(crate) mod packed;
 mod partitioner;
 mod payload;
 mod position_value;

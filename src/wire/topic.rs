@@ -5,8 +5,8 @@ use std::num::IntErrorKind;
 use super::{decimal, partitioner::XXH3};
 use crate::error::Error;
 
-/// The version of the entry format this crate writes, and the only one it reads.
-pub(crate) const VERSION: u32 = 1;
+/// The highest version of the entry format. Each is an `EntryFormat`, and RedisEvents uses version 1.
+const MAX_VERSION: i64 = 3;
 
 /// The version of a topic that consists of existing streams, whose entries have any format.
 const EXISTING_VERSION: i64 = 0;
@@ -26,7 +26,7 @@ pub(crate) fn parse_partition(text: &[u8]) -> Option<u32> {
 pub(crate) mod field {
     /// Decimal; only ever raised.
     pub(crate) const PARTITIONS: &str = "partitions";
-    /// [`VERSION`](super::VERSION), decimal.
+    /// The version of the entry format, decimal.
     pub(crate) const VERSION: &str = "v";
     /// Creation time in [`IsoTimestamp`](crate::runtime::clock::IsoTimestamp) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
@@ -138,10 +138,10 @@ pub(crate) fn resolve_partitions(
     if record.version == Some(EXISTING_VERSION) {
         return Err(read_only_error(topic));
     }
-    if let Some(version) = record.version.filter(|v| *v != i64::from(VERSION)) {
+    if let Some(version) = record.version.filter(|v| !(1..=MAX_VERSION).contains(v)) {
         return Err(Error::config(format!(
             "topic {topic:?} uses version {version} of the entry format, but this release \
-             supports only version {VERSION}; upgrade streamlane or use another topic"
+             supports only versions 1 to {MAX_VERSION}; upgrade streamlane or use another topic"
         )));
     }
     match (configured, record.partitions) {

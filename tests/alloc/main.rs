@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use streamlane::{
     Batch, Consumer, HandlerResult, Message, MessageType, Record, Result, Settings, StreamId,
     Streams,
-    config::{Commit, Delivery, OnError, PublisherSettings, TopicSettings},
+    config::{Commit, Delivery, EntryFormat, OnError, PublisherSettings, TopicSettings},
     consumer::ConsumerBuilder,
     handler::{BatchHandler, Codec, Schema, typed, typed_batch},
     message::Json,
@@ -81,6 +81,8 @@ const CASES: &[Case] = &[
     ("compressed MessagePack publish", msgpack_publish),
     ("dedicated JSON batches", dedicated_json_batches),
     ("JSON publish with options", json_with_options),
+    ("packed publish", packed_publish),
+    ("packed read", packed_read),
     ("batch read", batch_read),
     ("polled batches", polled_batches),
     ("message handler", message_handler),
@@ -161,6 +163,8 @@ impl Fixture {
             .url(server.url())
             .with_topic("orders", topic())
             .with_topic("live", topic())
+            .with_topic("ticks", topic().format(EntryFormat::PackedLz4))
+            .with_topic("quotes", topic().format(EntryFormat::PackedLz4))
             .with_topic("apart", claim_check_topic(Duration::from_hours(1)))
             .with_topic("passing", claim_check_topic(Duration::from_secs(1)));
         let settings = match pki {
@@ -321,6 +325,18 @@ fn shared_batches(fixture: &Fixture) -> Vec<AllocCount> {
             publisher.send_batch_into(&batch, &mut results);
         }
         assert!(results.len() == BATCH && results.iter().all(Result::is_ok));
+    };
+    on_publisher_threads(vec![Box::new(call)], BATCH)
+}
+
+fn packed_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    let publisher = fixture.streams.publisher("quotes").unwrap();
+    let (batch, mut results) = (vec![order(); BATCH], result_buffer(BATCH));
+    let call = move |_| {
+        results.clear();
+        publisher.send_batch_into(&batch[1..], &mut results);
+        results.push(publisher.send(&batch[0]));
+        assert!(results.iter().all(Result::is_ok));
     };
     on_publisher_threads(vec![Box::new(call)], BATCH)
 }
@@ -546,6 +562,14 @@ fn reading_messages(
             pacer.advance(1);
             Ok(())
         }
+    })
+}
+
+fn packed_read(fixture: &Fixture) -> Vec<AllocCount> {
+    fixture.fill("ticks", &order());
+    measure_lanes(true, |pacer| {
+        let builder = fixture.streams.consumer("ticks").name("packed");
+        reading_messages(builder.commit_interval(FLUSH_INTERVAL), pacer)
     })
 }
 

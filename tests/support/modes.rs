@@ -56,6 +56,8 @@ pub struct Mode {
     pub is_double: bool,
     /// Whether a live reader replaces the consumer.
     pub is_live: bool,
+    /// Whether the topic is packed, and each call of `Case::publish` stores one entry.
+    pub is_packed: bool,
 }
 
 pub const WORKERS: u32 = 4;
@@ -77,6 +79,7 @@ impl Mode {
             is_retry: has(&["retry"]),
             is_double: has(&["double"]),
             is_live: has(&["live"]),
+            is_packed: has(&["packed"]),
         }
     }
 

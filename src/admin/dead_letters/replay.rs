@@ -9,12 +9,13 @@ use crate::{
     consumer::RetryMetadata,
     error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
+    resp,
     runtime::clock,
     scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
     topic::require_time_ids,
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
-        hash_tag, pack_one, slot_of,
+        hash_tag, pack_one, packed, slot_of,
     },
 };
 
@@ -46,9 +47,20 @@ pub(super) enum ReplayResult {
 
 /// The number of replays that each partition accepts before its backlog is checked again.
 #[derive(Default)]
-pub(super) struct ReplayBudget(BTreeMap<u32, u64>);
+pub(super) struct ReplayBudget {
+    left: BTreeMap<u32, u64>,
+    is_packed: Option<bool>,
+}
 
 impl ReplayBudget {
+    /// Returns whether the topic is packed. Only the first call queries the server.
+    fn is_packed(&mut self, client: &mut TopicClient<'_>) -> Result<bool> {
+        if self.is_packed.is_none() {
+            self.is_packed = Some(client.layout()?.format.is_packed());
+        }
+        Ok(self.is_packed == Some(true))
+    }
+
     /// Reserves one replay. Fails if the partition's backlog is too long.
     fn reserve(
         &mut self,
@@ -57,7 +69,7 @@ impl ReplayBudget {
         stream: &str,
         scan: &unprocessed::ScanCache,
     ) -> Result<()> {
-        let left = self.0.entry(partition).or_default();
+        let left = self.left.entry(partition).or_default();
         if *left == 0 {
             *left = unprocessed::replay_allowance(client, partition, stream, scan)?
                 .min(MAX_UNCHECKED_REPLAYS);
@@ -204,6 +216,9 @@ impl DeadLetters {
                 new_id = "last";
             }
         }
+        if to == ReplayTo::AllConsumers && budget.is_packed(client)? {
+            (new_id, fields) = ("packed", pack_fields(&fields));
+        }
         let tag = if is_spread { &stream } else { client.topic };
         // A lane of a spread topic fetches payloads only from the slot of its partition.
         let payload = match to {
@@ -292,6 +307,20 @@ fn externalize_body<'a>(
 
 /// Name and value.
 type Field<'a> = (&'a [u8], Cow<'a, [u8]>);
+
+/// Builds the fields of a packed entry that holds one message.
+fn pack_fields(fields: &[Field<'_>]) -> Vec<Field<'static>> {
+    let args: Vec<_> = fields
+        .iter()
+        .flat_map(|(name, value)| [*name, &**value])
+        .collect();
+    let mut block = Vec::new();
+    resp::encode_command(&mut block, &args);
+    vec![
+        (packed::COUNT, b"1".into()),
+        (packed::MESSAGES, block.into()),
+    ]
+}
 
 /// Builds the fields of a retry stream entry. Returns `None` if the message is malformed.
 fn retry_fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {

@@ -1,7 +1,8 @@
 //! Reads and tails the entries of a topic without a consumer.
 //!
 //! Use [`Admin::entry`] for one entry, [`Admin::entries`] to page through a partition, and
-//! [`Admin::tail`] to follow new entries.
+//! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::packed_topics) appears as an
+//! entry of its own.
 
 mod payload_fetch;
 mod payloads;
@@ -198,11 +199,21 @@ fn read_range(
     let (mut entries, mut bytes, mut count) = (Vec::new(), 0, INITIAL_COUNT);
     loop {
         count = count.min(limit - entries.len());
-        let reply = client.run(&if newest_first {
-            commands::xrevrange(key, until, since, count)
+        let reply = if layout.format.is_packed() {
+            let (range, by) = ((since, until), client.deadline());
+            commands::read_packed(
+                client.connection,
+                key.as_bytes(),
+                range,
+                newest_first,
+                count,
+                by,
+            )?
+        } else if newest_first {
+            client.run(&commands::xrevrange(key, until, since, count))?
         } else {
-            commands::xrange(key, since, until, count)
-        })?;
+            client.run(&commands::xrange(key, since, until, count))?
+        };
         let last = reply.last().filter(|_| reply.len() == count);
         let next = last.and_then(|(id, _)| next_cursor(*id, newest_first));
         let next = next.filter(|next| (since..=until).contains(next));

@@ -16,7 +16,7 @@ use crate::{
     net::{Connection, Interrupt},
     runtime::Deadline,
     topic::date_position,
-    wire::{FieldMap, PartitionStream, StreamId, check_topic, slot_of},
+    wire::{FieldMap, PartitionStream, StreamId, check_topic, packed, slot_of},
 };
 
 const INITIAL_COUNT: usize = 4;
@@ -150,8 +150,8 @@ impl Tail {
             self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
 
-        let mut entries = Vec::new();
-        for (key, reply) in read_streams(
+        let (mut entries, mut read) = (Vec::new(), 0);
+        for (key, mut reply) in read_streams(
             connection,
             (&self.streams, &self.positions),
             self.count,
@@ -159,6 +159,13 @@ impl Tail {
             self.context.timeout,
         )? {
             if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
+                read += reply.len();
+                if self.field_map.is_none() {
+                    let messages = reply.into_iter().flat_map(packed::unpack);
+                    reply = messages
+                        .filter(|m| m.0 > self.positions[partition])
+                        .collect();
+                }
                 let source = PartitionStream {
                     topic: &self.topic,
                     partition: partition as u32,
@@ -179,7 +186,7 @@ impl Tail {
         }
         if !entries.is_empty() {
             let bytes: usize = entries.iter().map(StoredEntry::size).sum();
-            self.count = next_count(bytes * self.streams.len(), entries.len());
+            self.count = next_count(bytes * self.streams.len(), read.min(entries.len()));
         }
         Ok(entries)
     }

@@ -204,7 +204,10 @@ impl AlterTopic {
         let mut deleted = 0;
         for plan in trim.plan(client, "; increase the timeout")? {
             let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
-            let (stream, timeout) = (plan.stream.as_bytes(), client.timeout());
+            let (stream, timeout) = (
+                (plan.stream.as_bytes(), plan.info.is_packed),
+                client.timeout(),
+            );
             deleted += trim_processed(client.connection, stream, low, &exact, timeout)?;
         }
         Ok(deleted)

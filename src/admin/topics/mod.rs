@@ -20,7 +20,7 @@ use super::{
 pub use crate::topic::RetentionLimits;
 use crate::{
     commands::{self, Request},
-    config::TopicSettings,
+    config::{EntryFormat, TopicSettings},
     error::{Error, ErrorKind, Result},
     metrics::Backlog,
     net::Connection,
@@ -46,6 +46,8 @@ pub struct TopicDescription {
     pub listed: bool,
     /// Whether all partitions share a hash slot.
     pub co_located: bool,
+    /// How messages are stored. In a packed topic, all lengths count messages instead of stream entries.
+    pub format: EntryFormat,
     /// The creation time, by the creating client's clock.
     pub created: Option<SystemTime>,
     /// The partitioner name. `None` if no streamlane publisher has recorded one, which implies
@@ -351,6 +353,7 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
         has_metadata: layout.has_metadata,
         listed,
         co_located: layout.co_located,
+        format: layout.format,
         created: layout.created,
         partitioner: layout.partitioner,
         max_len: layout.max_len,

@@ -458,8 +458,8 @@ impl Dispatcher {
                 let message = Message::new(bytes, &records[0], context);
                 (Ok(Err(missing_payload(&message))), 1, None)
             }
-            Handler::Batches(_) | Handler::Polled(_) if records[0].missing_field().is_some() => {
-                let failure = records[0].missing_field().map(Failure::malformed);
+            Handler::Batches(_) | Handler::Polled(_) if records[0].withheld().is_some() => {
+                let failure = records[0].withheld().map(Failure::malformed);
                 (Ok(failure.map_or(Ok(()), Err)), 1, None)
             }
             Handler::Batches(h) => {
@@ -748,16 +748,13 @@ fn transact(
     })
 }
 
-/// Returns how many of `records` one batch can hold. It ends before an entry with a missing field.
+/// Returns how many of `records` one batch can hold. It ends before a [withheld](IndexEntry::withheld) entry.
 #[inline]
 fn batch_len(records: &[IndexEntry], max_messages: usize) -> usize {
     let records = &records[..records.len().min(max_messages)];
-    if !records.first().is_some_and(|r| r.is_mapped) {
-        return records.len();
-    }
     records
         .iter()
-        .take_while(|r| r.missing_field().is_none())
+        .take_while(|r| r.withheld().is_none())
         .count()
 }
 

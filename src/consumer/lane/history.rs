@@ -185,11 +185,7 @@ impl ReadHistory {
         let Some(id) = batch.index().last() else {
             return;
         };
-        let record = batch
-            .records()
-            .last()
-            .filter(|r| r.id == id && r.malformed.is_none());
-        let fields = record.and_then(|r| batch.bytes().get(r.fields as usize..batch.index().at()));
+        let fields = batch.index().last_fields(batch.bytes());
         self.state.lock().advance(Anchor {
             id,
             fingerprint: fields.map(fingerprint),

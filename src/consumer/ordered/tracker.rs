@@ -152,8 +152,13 @@ impl PositionTracker {
         }
 
         self.poison.before_read(clock::now());
-        let one_by_one = self.poison.is_isolating();
-        fetcher.set_max_count(if one_by_one { 1 } else { u32::MAX });
+        fetcher.set_max_count(if self.poison.is_isolating() {
+            1
+        } else if self.poison.needs_sync_commit() {
+            control.settings().batch_size // The next isolation must cover a whole read, even of packed entries.
+        } else {
+            u32::MAX
+        });
         Ok(())
     }
 
@@ -567,9 +572,10 @@ impl Tracker for PositionTracker {
     #[inline]
     fn plan_call(&self, settings: &ConsumerSettings, _: usize) -> CallPlan {
         let mut plan = CallPlan::FIRST;
-        if settings.commit == Commit::Message {
-            plan.max_messages = 1; // Each message is committed before the next is delivered.
-        }
+        plan.max_messages = match settings.commit {
+            Commit::Message => 1, // Each message is committed before the next is delivered.
+            _ => settings.batch_size as usize, // A read of packed entries can have more.
+        };
         if !self.poison.is_normal() {
             plan.unfinished = self.poison.prior_deliveries();
         }

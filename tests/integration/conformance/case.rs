@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use streamlane::{
     admin::dead_letters::DeadLetter,
-    config::{OnError, TopicSettings},
+    config::{EntryFormat, OnError, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
     producer::Publish,
     testing::{
@@ -108,7 +108,10 @@ impl Case {
         case
     }
 
-    pub fn with_topic(mode: Mode, of_topic: TopicSettings) -> Self {
+    pub fn with_topic(mode: Mode, mut of_topic: TopicSettings) -> Self {
+        if mode.is_packed {
+            of_topic = of_topic.format(EntryFormat::PackedLz4);
+        }
         let (server, topic) = (server(), unique_topic());
         let settings = Settings::default().url(server.url());
         let settings = settings.with_topic(&topic, of_topic.clone());
@@ -134,16 +137,31 @@ impl Case {
         let records = bodies
             .iter()
             .map(|body| Record::new(body.as_ref(), body.as_ref()));
-        records
-            .map(|r| self.send(&r.key("k").partition(partition)))
-            .collect()
+        let records: Vec<_> = records.map(|r| r.key("k").partition(partition)).collect();
+        if !self.mode.is_packed {
+            return records.iter().map(|record| self.send(record)).collect();
+        }
+        let acks = self
+            .streams
+            .publisher(&self.topic)
+            .unwrap()
+            .send_batch(&records);
+        let ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
+        for (record, id) in records.iter().zip(&ids) {
+            self.published.push(self.to_message(record).with_id(*id));
+        }
+        ids
+    }
+
+    fn to_message(&self, record: &Record<'_>) -> TestMessage {
+        let memory = MemoryPublisher::with_settings(&self.settings, &self.topic).unwrap();
+        memory.send(record).unwrap();
+        memory.take_messages().remove(0)
     }
 
     /// Publishes a record, which must have a partition. In the retry modes, schedules a retry of it instead.
     pub fn send(&self, record: &Record<'_>) -> StreamId {
-        let memory = MemoryPublisher::with_settings(&self.settings, &self.topic).unwrap();
-        memory.send(record).unwrap();
-        let message = memory.take_messages().remove(0);
+        let message = self.to_message(record);
         if self.mode.is_retry || self.mode.is_double {
             return self.add(message);
         }
@@ -166,6 +184,12 @@ impl Case {
     pub fn append_fields(&self, partition: u32, fields: &[&str]) -> StreamId {
         const XADD: &str = "#!lua flags=allow-oom
             return redis.call('XADD', KEYS[1], '*', unpack(ARGV))";
+        const PACK: &str = r"#!lua flags=allow-oom
+            local ms, offset = string.match(redis.call('XINFO', 'STREAM', KEYS[1])[8], '(%d+)-(%d+)')
+            local block = '*' .. #ARGV .. '\r\n'
+            for _, arg in ipairs(ARGV) do block = block .. '$' .. #arg .. '\r\n' .. arg .. '\r\n' end
+            local id = math.max(ms, redis.call('TIME')[1] * 1000) .. '-' .. offset + 1
+            return redis.call('XADD', KEYS[1], id, 'packed', 1, 'messages', block)";
         let message = TestMessage::from_fields(fields.chunks(2).map(|pair| (pair[0], pair[1])));
         let message = message.with_partition(partition);
         if self.mode.is_retry || self.mode.is_double {
@@ -177,7 +201,11 @@ impl Case {
         let key = existing
             .cloned()
             .unwrap_or(stream_key(&self.topic, partition));
-        let id = command_text(&self.server, &[&["EVAL", XADD, "1", &key], fields].concat());
+        let script = if self.mode.is_packed { PACK } else { XADD };
+        let id = command_text(
+            &self.server,
+            &[&["EVAL", script, "1", &key], fields].concat(),
+        );
         self.published.push(message.with_id(id.parse().unwrap()));
         id.parse().unwrap()
     }

@@ -110,12 +110,10 @@ pub fn replay_reaches_only_the_consumer_that_failed(mode: Mode) {
     let case = Case::for_replays(mode, 2);
     let messages: Vec<_> = (0..30).map(|n| (n / 20, "a")).collect();
     let ids = replay_while_stopped(&case, &messages);
-    let length = |p| {
-        case.redis(&format!("XLEN {}", stream_key(&case.topic, p)))
-            .int()
-    };
+    let topic = case.streams.admin().describe(&case.topic).unwrap().unwrap();
+    let length = |p: usize| topic.partitions[p].length;
     let lengths = if mode.is_retry { [0, 0] } else { [20, 10] };
-    assert_eq!([0, 1].map(length), lengths.map(Some));
+    assert_eq!([0, 1].map(length), lengths);
 
     let (replay_ids, first) = (Seen::default(), case.calls.all());
     let record = replay_ids.clone();

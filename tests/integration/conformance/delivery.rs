@@ -351,8 +351,12 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
     let (case, gaps) = (Case::new(mode, 1), Seen::default());
     case.publish(0, &["a"]);
     case.start(|b| b).finish();
-    case.publish(0, &["b", "c", "d", "e", "f"]);
-    case.redis(&format!("XTRIM {} MAXLEN 2", stream_key(&case.topic, 0)));
+    case.publish(0, &["b", "c", "d"]);
+    let first = case.publish(0, &["e", "f"])[0];
+    case.redis(&format!(
+        "XTRIM {} MINID {first}",
+        stream_key(&case.topic, 0)
+    ));
     let record = gaps.clone();
     let instance = case.start(|b| {
         b.on_gap(move |gap| {

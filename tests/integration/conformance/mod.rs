@@ -30,7 +30,7 @@ macro_rules! promises {
             $row,
             |mode| run_cell(mode, $module::$row, &[$($($exception),+)?]),
             ordered, keyed, work_queue, pool, leased_queue,
-            transactional, polling, polling_queue, batch, batch_queue,
+            transactional, polling, polling_queue, batch, batch_queue, packed,
             retry_lane, pool_retry_lane, leased_retry_lane,
             double, double_transactional, double_pool, double_leased_batch, double_keyed
         );
@@ -50,10 +50,10 @@ promises! {
     delivery::message_has_the_published_contents_in_every_attempt;
     delivery::filter_delivers_exact_types_and_commits_the_rest;
     delivery::failed_message_between_filtered_ones_is_retried;
-    delivery::external_payload_reaches_every_attempt_and_the_dead_letter;
-    delivery::missing_payload_fails_without_a_call_or_retry;
-    delivery::fields_of_an_existing_stream_are_mapped;
-    delivery::entry_without_the_body_field_is_not_skipped;
+    delivery::external_payload_reaches_every_attempt_and_the_dead_letter except NO_CLAIM_CHECK;
+    delivery::missing_payload_fails_without_a_call_or_retry except NO_CLAIM_CHECK;
+    delivery::fields_of_an_existing_stream_are_mapped except NO_OTHER_WRITERS;
+    delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS;
     delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
     delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
     delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
@@ -196,9 +196,31 @@ mod live {
     }
 }
 
+/// The rows that move a position to a message within an entry, for the other ways to consume a packed topic.
+mod within_entry {
+    use super::{delivery, in_modes, policies};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident;)+) => {$(
+            in_modes!($row, $module::$row, packed_keyed, packed_transactional, packed_polling, packed_batch, packed_live);
+        )+};
+    }
+
+    rows! {
+        delivery::every_message_is_delivered_once_and_committed;
+        delivery::filter_delivers_exact_types_and_commits_the_rest;
+        policies::best_effort_skips_only_the_failed_message;
+        policies::stopped_or_blocked_message_holds_up_later_ones;
+    }
+}
+
 exceptions! {
     NEEDS_SERVER: |m| m.is_double, "docs/testing.md",
         "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
+    NO_CLAIM_CHECK: |m| m.is_packed, "docs/packed-topics.md",
+        "Dedupe IDs, delayed messages and `claim_check_above`.";
+    NO_OTHER_WRITERS: |m| m.is_packed, "docs/packed-topics.md",
+        "other clients must not write to its streams";
     UNORDERED: |m| m.delivery == WorkQueue || m.is_retry, "docs/guarantees.md",
         "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
     NEEDS_MEMORY: |m| m.is_transactional, "docs/outbox.md",

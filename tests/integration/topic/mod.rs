@@ -3,3 +3,4 @@
 mod existing_streams;
 mod growth;
 mod limits;
+mod packed;

@@ -12,9 +12,10 @@ use smallvec::SmallVec;
 use self::request::RequestPrefix;
 use super::{batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo};
 use crate::{
+    config::Commit,
     consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Outcome, Result},
-    message::ParseProgress,
+    message::{ParseProgress, UnpackOptions},
     resp::{self, ByteRange},
     runtime::{clock, log},
     wire::{MAX_ID_BYTES, StreamId},
@@ -128,7 +129,7 @@ impl Fetcher {
         self.reading_pending
     }
 
-    /// Limits `COUNT` for all following reads.
+    /// Limits the number of messages of all following reads.
     pub(crate) fn set_max_count(&mut self, entries: u32) {
         self.max_count = entries;
     }
@@ -260,7 +261,8 @@ impl Fetcher {
         self.lost_connection = false;
         self.io.set_outstanding(false);
         let read = batch.index.read();
-        self.fetch_size.update(read, batch.bytes().len());
+        let used = self.unpack(batch);
+        self.fetch_size.update(used, batch.bytes().len());
         batch.finish_reply();
         let Some(last) = batch.index.last() else {
             self.reading_pending = false;
@@ -270,6 +272,25 @@ impl Fetcher {
         Ok(FetchResult::Entries {
             full: read >= self.requested,
         })
+    }
+
+    /// Replaces packed entries with their messages. Returns the number of entries in the batch.
+    #[inline]
+    fn unpack(&self, batch: &mut FetchedBatch) -> u32 {
+        // A queue cannot acknowledge part of an entry, so it dead-letters the whole entry.
+        if !batch.index.has_packed() || self.env.group().is_some() {
+            return batch.index.read();
+        }
+        let options = UnpackOptions {
+            cursor: self.cursor,
+            filter: &self.env.filter,
+            max_messages: match self.env.settings.commit {
+                Commit::Batch => self.max_count.min(self.env.settings.batch_size),
+                _ => self.max_count,
+            },
+            max_bytes: self.max_reply_bytes(),
+        };
+        batch.index.unpack(&mut batch.arena, options)
     }
 
     /// Receives more bytes of the reply that starts at offset `at`.
@@ -352,6 +373,7 @@ impl Fetcher {
             String::from_utf8_lossy(&self.key),
         );
         self.fetch_size.update(read, bytes);
+        self.unpack(batch);
         self.cursor = batch.index.last().unwrap_or(self.cursor);
         batch.finish_reply();
         self.io.disconnect();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Delivery, TopicSettings},
+    config::{Delivery, EntryFormat, TopicSettings},
     consumer::{ConsumerBuilder, GapCause},
     health::Rule,
     idempotency::SourcePosition,
@@ -30,6 +30,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_mins(2);
 const GAP_PARTITIONS: u32 = 3;
 /// The topic whose consumers have workers and a rate limit, and defer some messages.
 const THROTTLED: &str = "calls";
+/// The topic with packed entries. Each round has two messages for each partition, which batches store in one entry.
+const PACKED: &str = "ticks";
 const GAP_MODES: [Delivery; 2] = [Delivery::Ordered, Delivery::WorkQueue];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,7 +137,9 @@ impl TopicRecord {
     fn publish_round(&self, api: Api, send: &mut SendRound) {
         let mut attempts = self.attempts.lock().unwrap();
         let first = attempts.len();
-        attempts.extend((0..self.partitions).map(|partition| Attempt {
+        let copies = if self.is_packed() { 2 } else { 1 };
+        let partitions = (0..copies * self.partitions).map(|n| n % self.partitions);
+        attempts.extend(partitions.clone().map(|partition| Attempt {
             api,
             partition,
             result: None,
@@ -143,7 +147,7 @@ impl TopicRecord {
         }));
         let bodies: Vec<_> = (first..attempts.len()).map(|n| n.to_string()).collect();
         drop(attempts);
-        let round = bodies.iter().zip(0..).map(|(body, partition)| {
+        let round = bodies.iter().zip(partitions).map(|(body, partition)| {
             let record = Record::new("T", body).partition(partition);
             let record = record.key(format!("{api:?}"));
             if api == Api::Deduplicated {
@@ -264,6 +268,10 @@ impl TopicRecord {
         builder
     }
 
+    fn is_packed(&self) -> bool {
+        self.topic.ends_with(PACKED)
+    }
+
     fn is_throttled(&self) -> bool {
         self.topic.ends_with(THROTTLED)
     }
@@ -348,7 +356,7 @@ pub(super) struct Totals {
 
 pub(super) struct Workload {
     /// The last topic is not durable, so it uses the multiplexer and works without a replica.
-    records: [Arc<TopicRecord>; 4],
+    records: [Arc<TopicRecord>; 5],
     gap_topic: String,
     /// The mode and partition of each gap report.
     gaps: Seen<(Delivery, u32)>,
@@ -407,6 +415,13 @@ impl Workload {
                 &[Delivery::Ordered, Delivery::WorkQueue],
             ),
             topic_record(
+                PACKED,
+                2,
+                true,
+                &[Api::Shared, Api::Dedicated, Api::Buffered],
+                &[Delivery::Ordered],
+            ),
+            topic_record(
                 "clicks",
                 3,
                 false,
@@ -417,6 +432,11 @@ impl Workload {
         for h in &records {
             let topic = TopicSettings::default()
                 .partitions(h.partitions)
+                .format(if h.is_packed() {
+                    EntryFormat::PackedLz4
+                } else {
+                    EntryFormat::Plain
+                })
                 .max_len(10_000_000)
                 .co_locate_partitions(!spread || h.apis.contains(&Api::Outbox))
                 .wait_for_replicas(if h.is_durable { replicas } else { 0 });
@@ -501,7 +521,7 @@ impl Workload {
 
     /// Returns the time until new messages flow through the topic that needs no replica.
     pub(super) fn wait_for_switch(&self) -> Duration {
-        self.wait_for_progress(&self.records[3..])
+        self.wait_for_progress(&self.records[4..])
     }
 
     /// Returns the time until new messages flow through all topics and the backlog is handled.

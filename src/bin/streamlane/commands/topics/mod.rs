@@ -9,7 +9,7 @@ use streamlane::{
         consumers::{ConsumerKind, ConsumerProgress},
         topics::{DeleteTopic, TopicDescription},
     },
-    config::TopicSettings,
+    config::{EntryFormat, TopicSettings},
 };
 
 use self::alter::{Alter, BacklogArgs};
@@ -66,8 +66,8 @@ pub(crate) struct List {}
 /// Exits with status 1 if the topic does not exist.
 ///
 /// JSON output: one object with "topic", "has_metadata", "registered",
-/// "co_located", "created", "partitioner", "max_len", "limits" (as for `topics
-/// alter`), "delayed", "entries", "memory",
+/// "co_located", "format", "created", "partitioner", "max_len", "limits" (as for
+/// `topics alter`), "delayed", "entries", "memory",
 /// "consumers" (each with "name", "is_group", "registered"),
 /// "partitions" (each with "partition", "key", "exists", "length", "first",
 /// "tail", "added", "groups", "memory").
@@ -94,6 +94,9 @@ pub(crate) struct Create {
     /// Number of partitions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: Option<u32>,
+    /// How messages are stored: plain, packed or packed_lz4 (default: plain)
+    #[arg(long, conflicts_with = "stream_keys")]
+    format: Option<EntryFormat>,
     /// Messages to keep per partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
@@ -238,6 +241,7 @@ impl Create {
                 TopicSettings::co_locate_partitions,
             )
             .option(self.partitions, TopicSettings::partitions)
+            .option(self.format, TopicSettings::format)
             .option(self.max_len, TopicSettings::max_len)
             .option(self.backlog.when_full, TopicSettings::when_full)
             .option(self.backlog.max_backlog, TopicSettings::max_backlog)
@@ -354,6 +358,7 @@ fn to_json(t: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::
         "has_metadata": t.has_metadata,
         "registered": t.listed,
         "co_located": t.co_located,
+        "format": t.format.to_string(),
         "created": t.created.map(format_time),
         "partitioner": t.partitioner,
         "max_len": t.max_len,
@@ -381,8 +386,9 @@ fn print_description(
         with_commas(t.delayed)
     ))?;
     out.line(format_args!(
-        "created {}, max length {}, partitioner {}{}{}",
+        "created {}, format {}, max length {}, partitioner {}{}{}",
         t.created.map_or("?".into(), format_time),
+        t.format,
         format_count(t.max_len),
         t.partitioner.as_deref().unwrap_or("xxh3"),
         note(!t.has_metadata, ", metadata missing"),

@@ -1,0 +1,30 @@
+-- Returns the number of messages that were added before an entry, or before the next one if there is
+-- none. `state` is the result of `stream_state`.
+local function offset_before(state, entry)
+  if not entry then return state['entries-added'] end
+  local count = entry[2][1] == 'packed' and tonumber(entry[2][2]) or 1
+  return math.max(string.match(entry[1], '%-(%d+)') - count, 0)
+end
+
+-- Deletes the oldest entries up to the offset `upto`, but only those before the ID `before`. Returns
+-- the number of deleted messages. Requires `stream_id`.
+--
+-- The millisecond of an offset is unknown, so each step deletes the entries of one millisecond. The
+-- number of steps is limited to avoid blocking the server.
+local function trim_packed(stream, state, upto, before)
+  local first, entries = state['first-entry'], 0
+  for _ = 1, 512 do
+    if not first or upto < 1 then break end
+    local bound = string.format('%s-%.0f', string.match(first[1], '^%d+'), upto + 1)
+    if before and id_less(before, bound) then bound = before end
+    if not id_less(first[1], bound) then break end
+    if id_less(state['max-deleted-entry-id'], first[1]) then
+      entries = entries + redis.call('XTRIM', stream, 'MINID', bound)
+    else
+      -- Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
+      entries = entries + redis.call('XDEL', stream, first[1])
+    end
+    first = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
+  end
+  return math.max(entries, offset_before(state, first) - offset_before(state, state['first-entry']))
+end

@@ -1,0 +1,557 @@
+//! Packed topics. The conformance suite covers the promises that they share with plain topics.
+
+use std::ops::Range;
+
+use streamlane::{
+    admin::{reset::ResetTo, trim::TrimTo},
+    config::{
+        Commit, Delivery,
+        EntryFormat::{self, Packed, PackedLz4, Plain},
+        TopicSettings, WhenFull,
+    },
+    consumer::{ConsumerBuilder, GapCause},
+    health::Rule,
+    producer::{DeliveryTime, Publish},
+    testing::{MemoryPublisher, PrivateServer},
+    *,
+};
+
+use crate::support::{
+    replication::{Replicated, host_list},
+    *,
+};
+
+/// A topic of one partition. Its client has no settings, so it follows the recorded format.
+struct Fixture {
+    streams: Streams,
+    topic: String,
+    key: String,
+    server: PrivateServer,
+}
+
+fn of_format(format: EntryFormat) -> TopicSettings {
+    TopicSettings::default().partitions(1).format(format)
+}
+
+impl Fixture {
+    fn new(settings: TopicSettings) -> Self {
+        let (server, topic) = (server(), unique_topic());
+        connect_admin(&server).create(&topic, settings).unwrap();
+        let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
+        Self {
+            streams: Streams::open(settings.sample_interval(SAMPLE_INTERVAL)).unwrap(),
+            key: stream_key(&topic, 0),
+            topic,
+            server,
+        }
+    }
+
+    /// Publishes the numbers in entries of `len` messages.
+    fn publish(&self, range: Range<u32>, len: usize) -> Vec<StreamId> {
+        let publisher = self.streams.publisher(&self.topic).unwrap();
+        let bodies = numbers(range);
+        let records: Vec<_> = bodies.iter().map(|n| Record::new("T", n)).collect();
+        let acks = records.chunks(len).flat_map(|c| publisher.send_batch(c));
+        acks.map(|ack| ack.unwrap().id).collect()
+    }
+
+    fn consumer(&self) -> ConsumerBuilder {
+        let builder = self.streams.consumer(&self.topic).name("c");
+        builder.commit_interval(SOON)
+    }
+
+    /// Returns the bodies of the backlog.
+    fn drain(&self, builder: ConsumerBuilder) -> Vec<String> {
+        let seen = Seen::default();
+        let consumer = recording(builder, &seen).start().unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        seen.all()
+    }
+
+    fn reset_after(&self, id: StreamId) {
+        let reset = (self.streams.admin()).reset(&self.topic, "c", ResetTo::Id(id));
+        reset.create().force().apply().unwrap();
+    }
+
+    /// Returns the number of messages, and that of entries.
+    fn lengths(&self) -> (u64, i64) {
+        let described = self.streams.admin().describe(&self.topic).unwrap().unwrap();
+        (
+            described.entries(),
+            stream_len(&self.server, &self.topic, 0),
+        )
+    }
+
+    /// Appends an entry that counts as `messages`.
+    fn append(&self, messages: u64, fields: &[&[u8]]) -> StreamId {
+        let described = self.streams.admin().describe(&self.topic).unwrap().unwrap();
+        let last = described.partitions[0].last_generated;
+        let id = StreamId::new(last.ms(), last.seq() + messages);
+        let text = id.to_string();
+        let head: [&[u8]; 3] = [b"XADD", self.key.as_bytes(), text.as_bytes()];
+        self.server.command(&[&head, fields].concat()).unwrap();
+        let added = id.seq().to_string();
+        run_command(
+            &self.server,
+            &["XSETID", &self.key, &text, "ENTRIESADDED", &added],
+        );
+        id
+    }
+}
+
+#[test]
+fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
+    let bytes = [Packed, PackedLz4].map(|format| {
+        let f = Fixture::new(of_format(format).partitions(2));
+        let mut bodies: Vec<_> = (0..1200).map(|n| json_document(n, 200)).collect();
+        bodies[7].clear();
+        bodies[40] = json_document(40, 40_000);
+        bodies[700] = json_document(700, 200_000);
+        let record = |(n, body): (u32, _)| {
+            let record = Record::new(format!("T{n}"), body).key(format!("k{n}"));
+            record.header("n", n.to_string()).partition(n % 2)
+        };
+        let records: Vec<_> = (0..).zip(&bodies).map(record).collect();
+        let publisher = f.streams.publisher(&f.topic).unwrap();
+        let buffered = f.streams.buffered(&f.topic).unwrap();
+        let mut acks = publisher.send_batch(&records[..800]);
+        acks.push(publisher.send(&records[800]));
+        acks.push(publisher.dedicated().send(&records[801]));
+        let mut ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
+        let enqueue = |record| buffered.enqueue_tracked(record).unwrap();
+        let receipts: Vec<_> = records[802..].iter().map(enqueue).collect();
+        ids.extend((receipts.into_iter()).map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()));
+        assert!(ids.iter().zip(0..).all(|(id, n)| id.seq() == n / 2 + 1));
+        assert_eq!(publish_stats(&f.streams).stored.iter().sum::<u64>(), 1200);
+
+        let seen = Seen::default();
+        let record = seen.clone();
+        let consumer = f.consumer().batch_handler(move |batch| {
+            assert!(batch.len() <= 100, "batch_size is exceeded");
+            batch.messages().for_each(|m| record.push(m.to_owned()));
+            Ok(())
+        });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        let mut messages = seen.all();
+        messages.sort_by_key(|m| (m.id.seq(), m.partition));
+        assert_eq!(messages.len(), 1200);
+        for (n, m) in messages.iter().enumerate() {
+            let text = |bytes: &[u8]| String::from_utf8(bytes.into()).unwrap();
+            let fields = [&m.message_type, &m.key, &m.headers[0].1, &m.body].map(|f| text(f));
+            let expected = [
+                format!("T{n}"),
+                format!("k{n}"),
+                n.to_string(),
+                bodies[n].clone(),
+            ];
+            assert_eq!((m.id, fields), (ids[n], expected));
+        }
+        let early = ["XRANGE", &f.key, "-", &ids[798].to_string()];
+        let early = run_command(&f.server, &early);
+        assert!(early.items().len() < 10, "the batch is not packed");
+        let described = f.streams.admin().describe(&f.topic).unwrap().unwrap();
+        assert_eq!((described.format, described.entries()), (format, 1200));
+        command_int(
+            &f.server,
+            &["MEMORY", "USAGE", &stream_key(&f.topic, 1), "SAMPLES", "0"],
+        )
+    });
+    assert!(bytes[1] < bytes[0], "{bytes:?}");
+}
+
+#[test]
+fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
+    for commit in [Commit::Interval, Commit::Batch, Commit::Message] {
+        let f = Fixture::new(of_format(PackedLz4));
+        let ids = f.publish(0..90, 30);
+        f.reset_after(ids[39]);
+        let progress = f.streams.admin().progress(&f.topic, "c").unwrap();
+        let progress = &progress.partitions[0];
+        assert_eq!((progress.lag, progress.oldest), (Some(50), Some(ids[40])));
+
+        let builder = || {
+            f.streams
+                .consumer(&f.topic)
+                .name("c")
+                .commit(commit)
+                .batch_size(7)
+        };
+        let blocked = builder().handler(|m| match &*body_text(m) {
+            "65" => Err(LedgerDown).or_block(),
+            _ => Ok(()),
+        });
+        let blocked = blocked.start().unwrap();
+        wait_until("the lag to be sampled", || {
+            let lane = blocked.partitions().remove(0);
+            lane.position.id == ids[64]
+                && lane.stream_length == Some(90)
+                && lane.lag_entries == Some(25)
+        });
+        blocked.stop();
+        assert_eq!(f.drain(builder()), numbers(65..90));
+        assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
+    }
+}
+
+#[test]
+fn commit_per_batch_covers_no_more_than_batch_size() {
+    let f = Fixture::new(of_format(Packed));
+    let ids = f.publish(0..90, 90);
+    let gate = HandlerGate::default();
+    let builder = f.streams.consumer(&f.topic).name("c").batch_size(10);
+    let _consumer = gate.on(builder.commit(Commit::Batch)).start().unwrap();
+    gate.release(25);
+    gate.wait_for(25);
+    assert_eq!(stored_position(&f.server, &f.topic, "c", 0), Some(ids[19]));
+    gate.open();
+}
+
+#[test]
+fn admin_reads_and_resets_single_messages() {
+    let f = Fixture::new(of_format(PackedLz4));
+    let (ids, admin) = (f.publish(0..100, 20), f.streams.admin());
+    let entry = admin.entry(&f.topic, 0, ids[33]).unwrap().unwrap();
+    assert_eq!(entry.field("b").unwrap(), "33");
+    for newest_first in [false, true] {
+        let query = admin.entries(&f.topic, 0).since(ids[5]).until(ids[70]);
+        let query = if newest_first {
+            query.newest_first()
+        } else {
+            query
+        };
+        let (mut found, mut from) = (Vec::new(), None);
+        while found.is_empty() || from.is_some() {
+            let page = query.page(from, 7).unwrap();
+            found.extend(page.items.iter().map(|entry| entry.id()));
+            from = page.next;
+        }
+        if newest_first {
+            found.reverse();
+        }
+        assert_eq!(found, ids[5..=70]);
+    }
+    let recent = admin.recent(&f.topic, 3).unwrap();
+    assert!(recent.iter().rev().map(|e| e.id()).eq(ids[97..].to_vec()));
+    let mut tail = admin.tail(&f.topic, ResetTo::Id(ids[89])).unwrap();
+    assert!(
+        tail.next(SECOND)
+            .unwrap()
+            .iter()
+            .map(|e| e.id())
+            .eq(ids[90..].to_vec())
+    );
+
+    // Both IDs are in the same entry.
+    f.reset_after(ids[22]);
+    let reset = admin.reset(&f.topic, "c", ResetTo::Id(ids[25]));
+    assert_eq!(reset.preview().unwrap().partitions[0].entries, 3);
+    assert!(reset.apply().unwrap_err().to_string().contains("discard"));
+}
+
+#[test]
+fn dropped_messages_are_counted_as_a_gap() {
+    let f = Fixture::new(
+        of_format(Packed)
+            .when_full(WhenFull::DropOldest)
+            .max_len(50),
+    );
+    let mut ids = f.publish(0..20, 20);
+    assert_eq!(f.drain(f.consumer()), numbers(0..20));
+    ids.extend(f.publish(20..200, 20));
+    assert_eq!(f.lengths(), (60, 3));
+    let gaps = Seen::default();
+    let consumer = || {
+        let gaps = gaps.clone();
+        f.consumer()
+            .on_gap(move |gap| gaps.push((gap.cause, gap.lost, gap.first)))
+    };
+    assert_eq!(f.drain(consumer()), numbers(140..200));
+
+    // The offset survives in an empty stream.
+    f.publish(200..230, 30);
+    run_command(&f.server, &["XTRIM", &f.key, "MAXLEN", "0"]);
+    let id = f.publish(230..240, 10)[0];
+    assert_eq!((id.seq(), f.drain(consumer())), (231, numbers(230..240)));
+    let removed = |lost, first| (GapCause::Removed, Some(lost), Some(first));
+    assert_eq!(gaps.all(), [removed(120, ids[140]), removed(30, id)]);
+}
+
+#[test]
+fn backlog_limit_and_trimming_count_messages() {
+    let f = Fixture::new(of_format(PackedLz4).max_backlog(300).max_len(50));
+    let ids = f.publish(0..300, 20);
+    let publisher = f.streams.publisher(&f.topic).unwrap();
+    let e = publisher.publish("k", "T", "300").unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::TopicFull, "{e}");
+
+    // The entry that contains the position has unprocessed messages.
+    f.reset_after(ids[109]);
+    let admin = f.streams.admin();
+    assert_eq!(admin.backlogs(&f.topic).unwrap()[0].messages, 190);
+    wait_until("processed entries to be trimmed", || {
+        f.lengths() == (200, 10)
+    });
+    assert_eq!(f.drain(f.consumer()), numbers(110..300));
+    wait_until("the topic to be trimmed to max_len", || {
+        f.lengths() == (60, 3)
+    });
+
+    // An entry that was deleted must not stop the trim.
+    run_command(&f.server, &["XDEL", &f.key, &ids[279].to_string()]);
+    admin.trim(&f.topic, TrimTo::Length(20)).apply().unwrap();
+    assert_eq!(f.lengths(), (20, 1));
+    let trimmed = admin.trim(&f.topic, TrimTo::Length(0)).force().apply();
+    assert_eq!((trimmed.unwrap()[0].trimmed, f.lengths()), (20, (0, 0)));
+}
+
+#[test]
+fn age_limit_keeps_an_entry_with_unprocessed_messages() {
+    let f = Fixture::new(of_format(Packed).retention(SECOND).max_len(1000));
+    let ids = f.publish(0..60, 20);
+    f.reset_after(ids[29]);
+    std::thread::sleep(SECOND + SHORT);
+    let trimmed = f.streams.admin().trim_now(&f.topic).unwrap().remove(0);
+    assert_eq!((trimmed.trimmed, f.lengths()), (20, (40, 2)));
+}
+
+#[test]
+fn corrupt_entry_becomes_one_dead_letter_in_every_handler() {
+    let message = b"*4\r\n$1\r\nb\r\n$3\r\nbad\r\n$1\r\nt\r\n$1\r\nT\r\n";
+    let two = message.repeat(2);
+    // One literal, then a match that repeats it 255,000 times.
+    let bomb = [b"\x1fa\x01\0", &[0xff; 1000][..], b"\0\x10a"].concat();
+    let corrupt: [(u64, &[&[u8]]); 7] = [
+        (2, &[b"packed", b"2", b"messages", &two[..two.len() - 3]]),
+        (3, &[b"packed", b"3", b"messages", &two]),
+        (1, &[b"packed", b"1", b"messages", &two]),
+        (2, &[b"packed", b"2", b"lz4", &two]),
+        (2, &[b"packed", b"2", b"lz4", &bomb]),
+        (2, &[b"packed", b"2"]),
+        (1, &[b"packed", b"99999999999", b"messages", message]),
+    ];
+    for mode in ["ordered", "batch", "keyed", "transactional"].map(Mode::named) {
+        let (f, seen) = (Fixture::new(of_format(Packed)), Seen::default());
+        f.publish(0..3, 3);
+        let ids = corrupt.map(|(messages, fields)| f.append(messages, fields));
+        f.publish(3..6, 3);
+        let record = seen.clone();
+        let builder = mode.set_handler(mode.configure(f.consumer()).filter(["T"]), move |m| {
+            record.push(body_text(m));
+            Ok(())
+        });
+        builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(sorted(seen.all()), numbers(0..6));
+        let mut letters = read_dead_letters(&f.streams, &f.topic);
+        letters.sort_by_key(|letter| letter.first_id);
+        assert!(letters.iter().map(|letter| letter.first_id).eq(ids));
+        assert_eq!(letters[4].fields[1].1, bomb);
+        // A new lane compares the stored count of messages with that of the stream.
+        assert_eq!(f.drain(f.consumer()), [""; 0]);
+        assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
+    }
+}
+
+#[test]
+fn plain_entries_of_another_client_are_delivered_and_counted() {
+    let f = Fixture::new(of_format(Packed));
+    for (n, id) in [(0, "*"), (10, "4000000000000-500")] {
+        f.publish(n..n + 9, 5);
+        let body = (n + 9).to_string();
+        run_command(&f.server, &["XADD", &f.key, id, "b", &body, "t", "T"]);
+    }
+    assert_eq!(f.publish(20..25, 5)[0].seq(), 21);
+    run_command(&f.server, &["XADD", &f.key, "*", "b", "x", "t", "Other"]);
+    let consumer = || f.consumer().filter(["T"]);
+    assert_eq!(f.drain(consumer()), numbers(0..25));
+    assert_eq!(f.drain(consumer()), [""; 0]);
+    assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
+}
+
+#[test]
+fn replay_to_all_consumers_appends_a_packed_entry() {
+    let f = Fixture::new(of_format(PackedLz4));
+    f.publish(0..10, 10);
+    let consumer = f.consumer().handler(|m| match m.body() {
+        b"4" => Err(LedgerDown)?,
+        _ => Ok(()),
+    });
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    run_command(&f.server, &["XTRIM", &f.key, "MAXLEN", "0"]);
+    let letters = dead_letter_admin(&f.streams, &f.topic).to_all_consumers();
+    letters.replay_all(100).unwrap();
+    assert_eq!(f.publish(11..20, 9)[0].seq(), 12);
+    assert_eq!(f.lengths(), (10, 2));
+    assert_eq!(f.drain(f.consumer())[..2], ["4", "11"]);
+}
+
+#[test]
+fn unsupported_features_are_refused_and_store_nothing() {
+    let f = Fixture::new(of_format(Packed));
+    let (streams, topic) = (&f.streams, &*f.topic);
+    let record = Record::new("T", "body");
+    let (once, later) = (record.clone().dedupe("id", HOUR), DeliveryTime::After(HOUR));
+    let configured = |of_topic| {
+        Settings::default()
+            .url(f.server.url())
+            .with_topic(topic, of_topic)
+    };
+    let publish_with = |of_topic| {
+        Streams::open(configured(of_topic))?
+            .publisher(topic)?
+            .send(&record)
+    };
+    let memory = MemoryPublisher::with_settings(&configured(of_format(Packed)), topic).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    let queue = |delivery| f.consumer().delivery(delivery).handler(|_| Ok(())).start();
+    let mut errors = vec![
+        publisher.send(&once).err(),
+        publisher
+            .send_batch(std::slice::from_ref(&once))
+            .remove(0)
+            .err(),
+        publisher.schedule(&record, later).err(),
+        memory.send(&once).err(),
+        memory.schedule(&record, later).err(),
+        queue(Delivery::WorkQueue).err(),
+        queue(Delivery::LeasedQueue).err(),
+        publish_with(TopicSettings::default().claim_check_above(1024)).err(),
+        publish_with(of_format(Packed).claim_check_above(1024)).err(),
+        publish_with(of_format(Plain)).err(),
+    ];
+    let apis = publish_apis(streams, topic).into_iter();
+    let in_transactions =
+        apis.filter(|api| ["outbox", "state store", "forwarder"].contains(&api.0));
+    errors.extend(in_transactions.map(|(_, publish)| publish(Default::default()).err()));
+    let (failures, output) = (Seen::default(), f.topic.clone());
+    let report = failures.clone();
+    let source = streams
+        .consumer("source")
+        .name("c")
+        .transactional_handler(topic, move |_, tx| {
+            report.push(tx.send(&output, &Record::new("T", "body")).err());
+            Ok(())
+        });
+    publish(streams, "source", 0..1);
+    source.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    errors.extend(failures.all());
+    assert_eq!(errors.len(), 14);
+    for (i, e) in errors.into_iter().enumerate() {
+        let e = e.unwrap_or_else(|| panic!("case {i} succeeded"));
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Config, Outcome::NotApplied),
+            "{e}"
+        );
+        assert!(e.to_string().contains("packed"), "{e}");
+    }
+    assert_eq!(f.lengths(), (0, 0));
+    assert_eq!(streams.admin().consumers(topic).unwrap(), [""; 0]);
+}
+
+#[test]
+fn format_survives_the_loss_of_the_metadata() {
+    let f = Fixture::new(of_format(PackedLz4));
+    let meta = format!("re:m:{{{}}}", f.topic);
+    let version = || f.server.command(&["HGET", &meta, "v"]).unwrap().int();
+    let publisher = f.streams.publisher(&f.topic).unwrap();
+    f.publish(0..10, 10);
+    run_command(&f.server, &["DEL", &meta]);
+    wait_until("the running client to restore it", || version() == Some(3));
+
+    drop((publisher, f.streams));
+    run_command(&f.server, &["DEL", &meta]);
+    let streams = Streams::connect(f.server.url()).unwrap();
+    let id = streams.publisher(&f.topic).unwrap().publish("k", "T", "10");
+    assert_eq!(id.unwrap().seq(), 11);
+    assert!(version() > Some(1));
+}
+
+#[test]
+fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
+    let f = Fixture::new(of_format(Packed));
+    run_command(&f.server, &["ACL", "SETUSER", "default", "-xsetid"]);
+    let records = [Record::new("T", "0"), Record::new("T", "1")];
+    for result in f.streams.publisher(&f.topic).unwrap().send_batch(&records) {
+        let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
+        assert!(e.to_string().contains("xsetid"), "{e}");
+    }
+    let buffered = f.streams.buffered(&f.topic).unwrap();
+    records.iter().for_each(|r| buffered.enqueue(r).unwrap());
+    assert!(!buffered.flush(SHORT).is_clean());
+    run_command(&f.server, &["ACL", "SETUSER", "default", "+xsetid"]);
+    assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+    assert_eq!(f.drain(f.consumer()), ["0", "1"]);
+}
+
+#[test]
+fn failover_is_reported_only_if_it_loses_an_entry() {
+    for is_lost in [false, true] {
+        let (pair, topic, seen) = (Replicated::start(), unique_topic(), Seen::default());
+        let settings = Settings::default().url(host_list([&pair.primary, &pair.replica]));
+        let settings = settings
+            .topic_refresh(SHORT)
+            .with_topic(&topic, of_format(PackedLz4));
+        let (writer, reader) = (
+            Streams::open(settings.clone()).unwrap(),
+            Streams::open(settings).unwrap(),
+        );
+        let _publisher = writer.publisher(&topic).unwrap();
+        publish_batch(&writer, &topic, 0..1);
+        // Offsets outgrow the sequence numbers of plain entries.
+        let (key, last) = (
+            stream_key(&topic, 0),
+            format!(
+                "{}-5000000",
+                StreamId::starting_at(std::time::SystemTime::now()).ms() + 1
+            ),
+        );
+        run_command(&pair.primary, &["XTRIM", &key, "MAXLEN", "0"]);
+        run_command(
+            &pair.primary,
+            &["XSETID", &key, &last, "ENTRIESADDED", "5000000"],
+        );
+        let builder = reader
+            .consumer(&topic)
+            .name("c")
+            .commit(Commit::Batch)
+            .batch_size(7);
+        let consumer = recording(builder, &seen).start().unwrap();
+        publish_batch(&writer, &topic, 0..20);
+        seen.wait_for(20);
+        pair.catch_up();
+        if is_lost {
+            pair.stall();
+        }
+        publish_batch(&writer, &topic, 20..40);
+        seen.wait_for(40);
+        if !is_lost {
+            pair.catch_up();
+        }
+        pair.promote();
+        pair.demote();
+        wait_until("a publish to the new primary", || {
+            writer
+                .publisher(&topic)
+                .unwrap()
+                .publish("k", "T", "40")
+                .is_ok()
+        });
+        wait_until("its delivery", || seen.all().contains(&"40".into()));
+        let has_loss = |streams: &Streams| {
+            streams
+                .health()
+                .reasons
+                .iter()
+                .any(|f| f.rule == Rule::TailLost)
+        };
+        if is_lost {
+            wait_until("both clients to report the loss", || {
+                has_loss(&writer) && has_loss(&reader)
+            });
+        } else {
+            std::thread::sleep(3 * SHORT);
+            assert!(!has_loss(&writer) && !has_loss(&reader));
+        }
+        consumer.stop();
+    }
+}
