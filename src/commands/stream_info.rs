@@ -299,6 +299,7 @@ mod tests {
 
     fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
         StreamInfo {
+            is_packed: false,
             first: (length > 0).then(|| StreamId::new(first, 0)),
             newest: None,
             deleted: None,

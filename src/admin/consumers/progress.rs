@@ -495,6 +495,7 @@ mod tests {
     fn stream(from: u64, to: u64) -> StreamInfo {
         let is_empty = to < from;
         StreamInfo {
+            is_packed: false,
             first: (!is_empty).then_some(id(from)),
             newest: (!is_empty).then_some(id(to)),
             last: id(to.max(from - 1)),

@@ -159,6 +159,7 @@ mod tests {
     /// `first` is ignored if `length` is 0.
     fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
         StreamInfo {
+            is_packed: false,
             newest: None,
             deleted: None,
             first: (length > 0).then(|| id(first)),
@@ -534,6 +535,7 @@ mod tests {
 
         fn info(&self) -> StreamInfo {
             StreamInfo {
+                is_packed: false,
                 newest: None,
                 deleted: None,
                 first: self.entries.first().map(|n| id(*n)),

@@ -19,6 +19,7 @@ fn at(ms: u64, ordinal: u64) -> Position {
 /// A stream whose first and last entries were added at these coarse-clock times.
 fn stream(first: u64, last: u64, length: u64) -> StreamInfo {
     StreamInfo {
+        is_packed: false,
         first: (length > 0).then(|| id(first)),
         newest: (length > 0).then(|| id(last)),
         deleted: None,
