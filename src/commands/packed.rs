@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     request::{Request, request},
-    stream::{StreamEntry, first_entry, xlen, xrange, xrevrange},
+    stream::{StreamEntry, first_entry, first_packed_id, xlen, xrange, xrevrange},
     stream_info::StreamInfo,
 };
 use crate::{
@@ -47,12 +47,6 @@ pub(crate) fn count_packed(
     };
     let offsets = offset_at(after)?.zip(offset_at(upto)?);
     Ok(offsets.map(|(after, upto)| upto.saturating_sub(after)))
-}
-
-/// Returns the ID of the first message if the entry is packed.
-pub(super) fn first_packed_id((id, fields): &StreamEntry) -> Option<StreamId> {
-    let (name, value) = fields.first()?;
-    packed::first_id(*id, name, value)
 }
 
 /// Like `XRANGE` or `XREVRANGE`, but the bounds, `count` and the result refer to messages.

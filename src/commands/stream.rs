@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{
-    packed::first_packed_id,
-    request::{Parsed, Request, request},
+use super::request::{Parsed, Request, request};
+use crate::{
+    runtime::clock,
+    wire::{StreamId, packed},
 };
-use crate::{runtime::clock, wire::StreamId};
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 type RawEntries = Vec<(Vec<u8>, Fields)>;
@@ -59,6 +59,12 @@ pub(super) fn first_entry(
         let id = first_packed_id(&entry).map_or(entry.0, |first| first.max(min));
         (id <= max).then_some((id, entry))
     })
+}
+
+/// Returns the ID of the first message if the entry is packed.
+pub(super) fn first_packed_id((id, fields): &StreamEntry) -> Option<StreamId> {
+    let (name, value) = fields.first()?;
+    packed::first_id(*id, name, value)
 }
 
 /// Returns the ID of the newest entry.

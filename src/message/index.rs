@@ -9,6 +9,8 @@ use std::sync::{
 };
 
 pub(crate) use self::packed::UnpackOptions;
+use self::packed::Unpacker;
+use super::arena::Arena;
 use crate::{
     resp::{ByteRange, Cursor, Head, ParseError, ParseError::Invalid, ParseResult},
     runtime::log,
@@ -319,6 +321,19 @@ impl Index {
             Err(ParseError::Incomplete(need)) => Ok(ParseProgress::Partial(need)),
             Err(Invalid(reason)) => Err(reason),
         }
+    }
+
+    /// Indexes the messages of the packed entries, and appends decompressed blocks to `arena`, which holds the reply.
+    /// Afterwards, [`read`](Self::read) and [`last`](Self::last) refer to messages.
+    ///
+    /// A corrupt entry stays one malformed message. Returns the number of entries that were used, completely or partly.
+    /// Messages beyond the limits are left to the next read.
+    pub(crate) fn unpack(&mut self, arena: &mut Arena, options: UnpackOptions<'_>) -> u32 {
+        Unpacker {
+            index: self,
+            options,
+        }
+        .run(arena)
     }
 
     fn run(

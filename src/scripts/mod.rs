@@ -42,8 +42,8 @@ macro_rules! scripts {
 scripts! {
     // Publishing
     PUBLISH_EXTERNAL = "publish_external", [];
-    PUBLISH_DEDUPED = "publish_deduped", ["clock", "map", "packed", "entry_id"];
-    PUBLISH_PACKED = "publish_packed", ["clock", "map", "stream_id", "packed", "packed_trim"];
+    PUBLISH_DEDUPED = "publish_deduped", ["clock", "map", "packed", "packed_id", "entry_id"];
+    PUBLISH_PACKED = "publish_packed", ["clock", "map", "stream_id", "packed", "packed_id", "packed_trim"];
     FORWARD = "forward", ["stream_id"];
 
     // Locks and idempotency
@@ -60,7 +60,7 @@ scripts! {
     MEASURE_RANGE = "measure_range", "no-writes", [];
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];
     TRIM_PACKED = "trim_packed", "allow-oom", ["map", "stream_id", "packed", "packed_trim"];
-    PACKED_LENGTH = "packed_length", "no-writes", ["map", "packed", "packed_trim"];
+    PACKED_LENGTH = "packed_length", "no-writes", ["map", "stream_id", "packed", "packed_trim"];
 
     // Delay queues
     SCHEDULE = "schedule", [];
@@ -99,7 +99,7 @@ scripts! {
 
     // Other
     TAKE_TOKENS = "take_tokens", "allow-oom", [];
-    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "packed", "entry_id", "prune_records"];
+    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records"];
     STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }

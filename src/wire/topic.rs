@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn other_versions_are_rejected_and_unparsable_ones_ignored() {
-        for version in ["2", "-1", " 7 "] {
+        for version in ["4", "-1", " 7 "] {
             let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some(version)))
                 .unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);

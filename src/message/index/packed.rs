@@ -4,7 +4,7 @@ use std::mem;
 
 use super::{BodyLocation, Filter, Index, IndexEntry};
 use crate::{
-    message::Arena,
+    message::arena::Arena,
     resp::{ByteRange, Cursor},
     wire::{
         DecodeError, StreamId,
@@ -23,60 +23,62 @@ pub(crate) struct UnpackOptions<'a> {
     pub(crate) max_bytes: usize,
 }
 
-impl Index {
-    /// Indexes the messages of the packed entries, and appends decompressed blocks to `arena`, which holds the reply.
-    /// Afterwards, [`read`](Self::read) and [`last`](Self::last) refer to messages.
-    ///
-    /// A corrupt entry stays one malformed message. Returns the number of entries that were used, completely or partly.
-    /// Messages beyond the limits are left to the next read.
-    pub(crate) fn unpack(&mut self, arena: &mut Arena, options: UnpackOptions<'_>) -> u32 {
-        let entries = mem::replace(&mut self.records, mem::take(&mut self.spare));
-        let (total, last) = (self.read, self.last.take());
-        (self.read, self.filtered, self.external) = (0, 0, 0);
-        let (max_bytes, mut used) = (arena.received().len() + options.max_bytes, 0);
+pub(super) struct Unpacker<'a> {
+    pub(super) index: &'a mut Index,
+    pub(super) options: UnpackOptions<'a>,
+}
+
+impl Unpacker<'_> {
+    /// See [`Index::unpack`].
+    pub(super) fn run(mut self, arena: &mut Arena) -> u32 {
+        let entries = mem::replace(&mut self.index.records, mem::take(&mut self.index.spare));
+        let (total, last) = (self.index.read, self.index.last.take());
+        (self.index.read, self.index.filtered, self.index.external) = (0, 0, 0);
+        let (max_bytes, mut used) = (arena.received().len() + self.options.max_bytes, 0);
         let mut has_room = true;
         for entry in &entries {
             self.add_filtered(entry.nth - 1 - used);
             used = entry.nth;
             let len = entry.extract(arena.received()).1.len() as u32;
-            self.last_fields = Some(ByteRange {
+            self.index.last_fields = Some(ByteRange {
                 at: entry.fields,
                 len,
             });
             if entry.malformed == Some(DecodeError::Packed) {
-                self.unpack_entry(arena, entry, options);
+                self.unpack_entry(arena, entry);
             } else {
                 self.push_whole(entry, 1);
             }
-            has_room = self.read < options.max_messages && arena.received().len() < max_bytes;
+            has_room =
+                self.index.read < self.options.max_messages && arena.received().len() < max_bytes;
             if !has_room {
                 break;
             }
         }
         if has_room && used < total {
             self.add_filtered(total - used);
-            (self.last, self.last_fields, used) = (last, None, total);
+            (self.index.last, self.index.last_fields, used) = (last, None, total);
         }
-        self.spare = entries;
-        self.spare.clear();
+        self.index.spare = entries;
+        self.index.spare.clear();
         used
     }
 
     fn add_filtered(&mut self, entries: u32) {
-        self.read += entries;
-        self.filtered += entries;
+        self.index.read += entries;
+        self.index.filtered += entries;
     }
 
     /// Adds an entry as one message, which counts as `messages`.
     fn push_whole(&mut self, entry: &IndexEntry, messages: u32) {
-        self.read += messages;
-        self.external += u32::from(entry.location != BodyLocation::InArena);
-        self.last = Some(entry.id);
-        let nth = self.read;
-        self.records.push(IndexEntry { nth, ..*entry });
+        self.index.read += messages;
+        self.index.external += u32::from(entry.location != BodyLocation::InArena);
+        self.index.last = Some(entry.id);
+        let nth = self.index.read;
+        self.index.records.push(IndexEntry { nth, ..*entry });
     }
 
-    fn unpack_entry(&mut self, arena: &mut Arena, entry: &IndexEntry, options: UnpackOptions<'_>) {
+    fn unpack_entry(&mut self, arena: &mut Arena, entry: &IndexEntry) {
         let bytes = arena.received();
         let mut c = Cursor::new(bytes, entry.fields as usize);
         let mut text = || c.text().ok().flatten().unwrap_or_default();
@@ -90,17 +92,15 @@ impl Index {
             }),
             _ => None,
         };
-        let start = first.max(self.last.unwrap_or(options.cursor).next());
+        let start = first.max(self.index.last.unwrap_or(self.options.cursor).next());
         let (len, counts) = (
-            self.records.len(),
-            (self.read, self.filtered, self.external),
+            self.index.records.len(),
+            (self.index.read, self.index.filtered, self.index.external),
         );
         let ids = [first, start, entry.id];
-        if (block.and_then(|block| self.index_block(arena.received(), block, ids, options)))
-            .is_none()
-        {
-            self.records.truncate(len);
-            (self.read, self.filtered, self.external) = counts;
+        if (block.and_then(|block| self.index_block(arena.received(), block, ids))).is_none() {
+            self.index.records.truncate(len);
+            (self.index.read, self.index.filtered, self.index.external) = counts;
             self.push_whole(entry, (entry.id.seq() - start.seq()) as u32 + 1);
         }
     }
@@ -112,16 +112,20 @@ impl Index {
         bytes: &[u8],
         block: ByteRange,
         [first, start, last]: [StreamId; 3],
-        options: UnpackOptions<'_>,
     ) -> Option<()> {
         let bytes = &bytes[..(block.at + block.len) as usize];
         let mut c = Cursor::new(bytes, block.at as usize);
         for offset in first.seq()..=last.seq() {
             let pairs = packed::begin_message(&mut c)?;
             // At least one message is read, so that the cursor advances.
-            if offset == start.seq() || offset > start.seq() && self.read < options.max_messages {
+            if offset == start.seq()
+                || offset > start.seq() && self.index.read < self.options.max_messages
+            {
                 let id = StreamId::new(last.ms(), offset);
-                (self.message(&mut c, bytes, id, (pairs, false), options.filter)).ok()?;
+                (self
+                    .index
+                    .message(&mut c, bytes, id, (pairs, false), self.options.filter))
+                .ok()?;
             } else {
                 (0..2 * pairs).try_for_each(|_| c.text().map(drop)).ok()?;
             }

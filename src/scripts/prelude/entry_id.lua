@@ -1,4 +1,4 @@
--- Returns the ID argument of XADD. Requires `packed`.
+-- Returns the ID argument of XADD. Requires `packed` and `packed_id`.
 --
 -- `last` selects the millisecond of the stream's last ID. An owner that assigns its own IDs can then
 -- continue with any later millisecond, even if that is behind the server's clock.
