@@ -304,6 +304,34 @@ fn lists_show_every_message_once() {
 }
 
 #[test]
+fn tool_and_dashboard_show_each_message_of_a_packed_topic() {
+    let server = server();
+    let tool = |args: &str| run(&server, &args.split(' ').collect::<Vec<_>>());
+    tool("topics create ticks --partitions 1 --format packed_lz4").stdout(0);
+    let lines = (0..45).map(|n| format!("tick {n}")).collect::<Vec<_>>();
+    let publish = ["publish", "ticks", "--type", "T", "--lines"];
+    let published = run_with(&server, &publish, lines.join("\n").as_bytes()).stdout(0);
+    let published: Vec<_> = published.lines().collect();
+    assert!(number(&server, "XLEN re:s:{ticks}:0") < 3);
+
+    let described = tool("topics describe ticks --json").object(0);
+    assert!(described["format"] == "packed_lz4" && described["entries"] == 45);
+    let tail = tool(&format!("tail ticks --from {} --json", published[9])).objects(0);
+    assert!(tail.iter().map(|m| &m["body"]).eq(&lines[10..]));
+    let entry = tool(&format!(
+        "entry ticks {} --partition 0 --json",
+        published[30]
+    ))
+    .object(0);
+    assert_eq!(entry["body"], "tick 30");
+
+    let ui = Dashboard::start(&server);
+    let page = ui.wait_for("?topic=ticks&list=messages&partition=0", "<pre>");
+    let next = ui.wait_for(&links(&page, "rel=\"next\" ")[0], "<pre>");
+    assert!(page.contains("tick 44") && !page.contains("tick 24") && next.contains("tick 24"));
+}
+
+#[test]
 fn load_on_redis_depends_on_time_and_not_on_viewers() {
     let server = server();
     drop(seed_topic(&server, "orders", 1, 1));

@@ -303,7 +303,7 @@ fn partition_count_can_grow_but_not_shrink() {
 fn unsupported_format_version_is_rejected() {
     let server = server();
     server
-        .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "2"])
+        .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "4"])
         .unwrap();
     let streams = Streams::connect(server.url()).unwrap();
     for e in [
@@ -315,7 +315,7 @@ fn unsupported_format_version_is_rejected() {
             .unwrap_err(),
     ] {
         assert!(
-            e.kind() == ErrorKind::Config && e.to_string().contains("version 2"),
+            e.kind() == ErrorKind::Config && e.to_string().contains("version 4"),
             "{e}"
         );
     }
