@@ -1,4 +1,4 @@
-//! `streamlane tail` and `streamlane entry`.
+//! `streamlane tail`.
 
 use std::{
     io::{BufRead, BufReader},

@@ -319,7 +319,7 @@ fn tool_and_dashboard_show_each_message_of_a_packed_topic() {
     let tail = tool(&format!("tail ticks --from {} --json", published[9])).objects(0);
     assert!(tail.iter().map(|m| &m["body"]).eq(&lines[10..]));
     let entry = tool(&format!(
-        "entry ticks {} --partition 0 --json",
+        "tail ticks --id {} --partition 0 --json",
         published[30]
     ))
     .object(0);
