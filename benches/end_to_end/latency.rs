@@ -26,12 +26,12 @@ use crate::{
 pub(crate) const TOPIC: &str = "latency";
 
 /// Messages per second.
-const RATE: u64 = 10_000;
+pub(crate) const RATE: u64 = 10_000;
 /// How long a spinning lane polls its socket before it sleeps.
 const SPIN: Duration = Duration::from_micros(100);
 /// Lines per `XADD` reply.
 const LINES: u64 = 2;
-const TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     for &size in &bench.options.bodies {
@@ -62,7 +62,7 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    fn columns(&self) -> Vec<f64> {
+    pub(crate) fn columns(&self) -> Vec<f64> {
         let at = |q| self.times.value_at_quantile(q) as f64 / 1e3;
         vec![at(0.5), at(0.99), self.cpu_us]
     }
@@ -135,6 +135,19 @@ pub(crate) fn lane(
     messages: u64,
     spin: Duration,
 ) -> BenchResult<Round> {
+    lane_with(bench, size, messages, spin, || {
+        publish(bench, size, messages)
+    })
+}
+
+/// Like [`lane`], with a replacement for [`publish`].
+pub(crate) fn lane_with(
+    bench: &Bench,
+    size: usize,
+    messages: u64,
+    spin: Duration,
+    publish: impl FnOnce() -> BenchResult<f64>,
+) -> BenchResult<Round> {
     static NEXT_ID: AtomicU32 = AtomicU32::new(0);
     newest(bench, size)?;
     let (done, all) = mpsc::sync_channel(1);
@@ -163,7 +176,7 @@ pub(crate) fn lane(
     }) {
         return Err("the lane did not start".into());
     }
-    let cpu_us = publish(bench, size, messages)?;
+    let cpu_us = publish()?;
     let times = all.recv_timeout(TIMEOUT)?.took;
     consumer.stop();
     Ok(Round { times, cpu_us })

@@ -12,6 +12,7 @@
 
 mod backlog;
 mod baseline;
+mod buffered;
 mod cluster;
 mod contention;
 mod drain;
@@ -154,6 +155,7 @@ fn run() -> BenchResult<()> {
     scale::measure(&bench)?;
     drain::measure(&bench)?;
     publish::measure(&bench)?;
+    buffered::measure(&bench)?;
     backlog::measure(&bench)?;
     packed::measure(&bench)?;
     contention::measure(&bench)?;

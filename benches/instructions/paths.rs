@@ -4,7 +4,8 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, Message, Record, Streams,
+    Batch, Message, Record, Settings, Streams,
+    config::PublisherSettings,
     consumer::ConsumerBuilder,
     handler::{Schema, typed},
     message::Json,
@@ -112,7 +113,9 @@ pub(crate) fn run(name: &str, messages: &str, url: &str) -> BenchResult<()> {
         .iter()
         .find(|p| p.name == name)
         .ok_or("no such path")?;
-    let streams = Streams::connect(url)?;
+    // Only a flush sends a buffered batch, so that its size does not depend on thread scheduling.
+    let buffered = PublisherSettings::new("plain").linger(TIMEOUT);
+    let streams = Streams::open(Settings::default().url(url).with_publisher(buffered))?;
     (path.run)(&streams, messages.parse()?)?;
     streams.stop();
     Ok(())
@@ -238,7 +241,6 @@ fn buffered(streams: &Streams, n: u64) -> BenchResult<()> {
     for i in 1..=n {
         publisher.enqueue(&message)?;
         if i % u64::from(BATCH) == 0 {
-            // Flushing makes the batch size independent of thread scheduling.
             publisher.flush(TIMEOUT).into_result()?;
         }
     }

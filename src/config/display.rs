@@ -45,7 +45,7 @@ impl Settings {
                 line,
                 "; publishers.{}: {}",
                 printable(&entry.topic),
-                values(entry)
+                values(&self.publisher_for(&entry.topic))
             );
         }
         line
@@ -147,7 +147,7 @@ mod tests {
             "; topics.t: max_backlog=1000000 max_backlog_bytes=256MiB",
             "; consumers.c: topic=a\\nb name=c delivery=ordered filter=x,y",
             "on_error=dead_letter retries=0 retry_backoff=100ms",
-            "; publishers.p: batch_size=500 linger=20ms",
+            "; publishers.p: batch_size=500 linger=0s",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }

@@ -91,7 +91,7 @@ section! {
         pub consumers: Vec<ConsumerSettings>,
         /// The buffered publishers of this service.
         pub publishers: Vec<PublisherSettings>,
-        /// Set by the importer. Applies to topics and consumers that are not listed too.
+        /// Set by the importer. Applies to topics, consumers and publishers that are not listed too.
         pub(crate) has_redis_events_defaults: bool,
         pub(super) import_warnings: Vec<String>,
         provider: Option<CredentialsProvider>,
@@ -229,7 +229,8 @@ impl Settings {
     /// Returns the publisher entry for `topic`, or the defaults.
     pub(crate) fn publisher_for(&self, topic: &str) -> PublisherSettings {
         let entry = self.publishers.iter().find(|p| p.topic == topic).cloned();
-        entry.unwrap_or_else(|| PublisherSettings::new(topic))
+        let entry = entry.unwrap_or_else(|| PublisherSettings::new(topic));
+        entry.resolved(self.has_redis_events_defaults)
     }
 
     /// Returns the default consumer name: `consumer_name` if set, otherwise the executable's name.

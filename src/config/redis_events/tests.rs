@@ -108,6 +108,11 @@ fn defaults_are_those_of_redis_events() {
         (consumer.on_error, consumer.max_deliveries),
         (OnError::Skip, 0)
     );
+    let json = r#"{"Producers": [{"Topic": "listed"}, {"Topic": "immediate", "MaxWaitMs": 0}]}"#;
+    let s = import(json, &[]).unwrap();
+    for (topic, ms) in [("listed", 20), ("unlisted", 20), ("immediate", 0)] {
+        assert_eq!(s.publisher_for(topic).linger.as_millis(), ms, "{topic}");
+    }
 }
 
 #[test]

@@ -36,6 +36,11 @@ fn producer(topic: &str) -> PublisherSettings {
     PublisherSettings::new(topic)
 }
 
+/// Sends only when a batch is full or flushed.
+fn lingering(topic: &str) -> PublisherSettings {
+    producer(topic).linger(HOUR)
+}
+
 fn message(body: &str) -> Record<'_> {
     Record::new("T", body).key("k")
 }
@@ -118,6 +123,20 @@ fn enqueued_message_is_stored_unchanged() {
     assert_eq!(explicit[5], key, "the key is kept");
     let status = publish_stats(&streams);
     assert_eq!((status.stored.iter().sum::<u64>(), status.queued), (2, 0));
+}
+
+#[test]
+fn messages_do_not_linger_by_default() {
+    let server = server();
+    let streams = open(&server.url(), "orders", 1);
+    let orders = streams.buffered("orders").unwrap();
+    // A busy machine delays some messages, but lingering delays all of them.
+    wait_until("a message that is stored at once", || {
+        let start = Instant::now();
+        let mut receipt = orders.enqueue_tracked(&message("0")).unwrap();
+        receipt.wait(WAIT_TIMEOUT).unwrap().unwrap();
+        start.elapsed() < Duration::from_millis(5)
+    });
 }
 
 #[test]
@@ -471,9 +490,14 @@ fn flush_close_and_drop_time_out_during_outage() {
 fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = open_with_producer(&relay.url(), "orders", 1, producer("orders").batch_size(10))
-        .buffered("orders")
-        .unwrap();
+    let orders = open_with_producer(
+        &relay.url(),
+        "orders",
+        1,
+        lingering("orders").batch_size(10),
+    )
+    .buffered("orders")
+    .unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
     relay.fault_existing(Direction::Replies, Fault::BlackHole);
@@ -504,9 +528,14 @@ fn close_aborts_unresponsive_connection() {
 fn lost_replies_report_unknown_and_are_not_resent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = open_with_producer(&relay.url(), "orders", 1, producer("orders"))
-        .buffered("orders")
-        .unwrap();
+    let orders = open_with_producer(
+        &relay.url(),
+        "orders",
+        1,
+        lingering("orders").batch_size(20),
+    )
+    .buffered("orders")
+    .unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
     relay.fault_existing(Direction::Replies, Fault::Swallow);
@@ -536,7 +565,7 @@ fn lost_replies_report_unknown_and_are_not_resent() {
 #[test]
 fn transient_rejections_are_retried_in_order() {
     let server = server();
-    let streams = open_with_producer(&server.url(), "later", 2, producer("later").batch_size(10));
+    let streams = open_with_producer(&server.url(), "later", 2, lingering("later").batch_size(10));
     let orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
@@ -601,7 +630,7 @@ fn overtaken_messages_are_kept_by_default() {
         &stub.url(),
         "overtaken",
         1,
-        producer("overtaken").batch_size(7),
+        lingering("overtaken").batch_size(7),
     );
     let orders = streams.buffered("overtaken").unwrap();
     (0..60).for_each(|n: u32| orders.enqueue(&message(&n.to_string())).unwrap());
@@ -612,7 +641,7 @@ fn overtaken_messages_are_kept_by_default() {
 #[test]
 fn limited_retries_never_reorder_messages() {
     let stub = flapping_server();
-    let limited = producer("orders").batch_size(7).delivery_timeout(HOUR);
+    let limited = lingering("orders").batch_size(7).delivery_timeout(HOUR);
     let orders = open_with_producer(&stub.url(), "orders", 1, limited)
         .buffered("orders")
         .unwrap();
@@ -662,7 +691,7 @@ fn oversized_message_does_not_fail_its_batch() {
     let server = server();
     let set = ["CONFIG", "SET", "proto-max-bulk-len", "1mb"];
     server.command(&set).unwrap();
-    let streams = open_with_producer(&server.url(), "orders", 1, producer("orders"));
+    let streams = open_with_producer(&server.url(), "orders", 1, lingering("orders"));
     let orders = streams.buffered("orders").unwrap();
     let large = "x".repeat(3 << 20);
     let mut all = Vec::new();
@@ -693,10 +722,7 @@ fn receipts_stay_accurate_across_server_kills() {
     // With `appendfsync always`, acknowledged writes survive a kill.
     let builder = PrivateServer::builder().tcp().aof(Aof::Always);
     let server = builder.start().unwrap();
-    let settings = producer("ticks")
-        .batch_size(100)
-        .buffer_size(2000)
-        .linger(Duration::ZERO);
+    let settings = producer("ticks").batch_size(100).buffer_size(2000);
     let streams = open_with_producer(&server.tcp_url(), "ticks", 2, settings);
     let ticks = streams.buffered("ticks").unwrap();
     let (enqueued, stop_flag) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -767,12 +793,7 @@ fn receipts_stay_accurate_across_server_kills() {
 #[test]
 fn handles_share_one_queue_per_topic_until_closed() {
     let server = server();
-    let streams = open_with_producer(
-        &server.url(),
-        "solo",
-        1,
-        producer("solo").linger(Duration::ZERO),
-    );
+    let streams = open_with_producer(&server.url(), "solo", 1, producer("solo"));
     let (a, b) = (
         streams.buffered("solo").unwrap(),
         streams.buffered("solo").unwrap(),

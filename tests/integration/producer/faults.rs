@@ -20,7 +20,9 @@ use crate::support::*;
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn open_with(url: &str, topic: &str, timeout: Duration, retry_for: Duration) -> Streams {
-    let producer = PublisherSettings::new(topic).delivery_timeout(retry_for);
+    // Lingering makes the first batch large enough to fill the socket buffer.
+    let producer = PublisherSettings::new(topic).linger(Duration::from_millis(20));
+    let producer = producer.delivery_timeout(retry_for);
     Streams::open(
         settings(url, topic, 1)
             .publish_timeout(timeout)

@@ -3,7 +3,7 @@
 use streamlane::{
     ErrorKind, Message, Outcome, Record, Settings, Streams,
     admin::reset::ResetTo,
-    config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
+    config::{Commit, Delivery, OnError, PublisherSettings, TopicSettings, WhenFull},
     health::Status,
     producer::DeliveryTime,
     testing::{PrivateServer, eventually},
@@ -648,7 +648,11 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
 #[test]
 fn buffered_publisher_retries_one_message_while_the_cluster_is_down() {
     let node = single_node_cluster();
-    let streams = open_with_topic(&node.tcp_url(), "probed", spread());
+    let one_batch = PublisherSettings::new("probed").linger(HOUR);
+    let settings = Settings::default()
+        .url(node.tcp_url())
+        .with_publisher(one_batch);
+    let streams = Streams::open(settings.with_topic("probed", spread())).unwrap();
     let (buffered, message) = (streams.buffered("probed").unwrap(), Record::new("T", "x"));
     buffered.enqueue(&message).unwrap();
     buffered.flush(LONG).into_result().unwrap();
