@@ -28,7 +28,7 @@ pub(crate) struct StreamInfo {
     pub(crate) added: u64,
     /// How many entries were trimmed or deleted.
     pub(crate) removed: u64,
-    /// Whether the oldest entry is packed. Not persisted.
+    /// Whether the oldest or newest entry is packed. Not persisted.
     pub(crate) is_packed: bool,
 }
 
@@ -111,7 +111,7 @@ impl StreamInfo {
     }
 
     fn from_pairs(mut c: Cursor<'_>, bytes: &[u8], pairs: usize) -> Result<Self> {
-        let (mut first, mut newest, mut first_packed) = (None, None, None);
+        let (mut first, mut newest, mut first_packed, mut newest_packed) = (None, None, None, None);
         let (mut last, mut added, mut length, mut deleted) = (None, None, None, None);
         for _ in 0..pairs {
             let mut value = |c: &mut Cursor<'_>| -> Result<(), ParseError> {
@@ -129,12 +129,12 @@ impl StreamInfo {
                     (b"first-entry" | b"last-entry", Head::Array(n)) if n > 0 => {
                         let id = at_value.text()?;
                         let id = id.and_then(|id| StreamId::parse(id.of(bytes)));
+                        let packed = id.filter(|_| n > 1);
+                        let packed = packed.and_then(|id| first_packed_id(id, at_value, bytes));
                         if name == b"last-entry" {
-                            newest = id;
+                            (newest, newest_packed) = (id, packed);
                         } else {
-                            first = id;
-                            let id = id.filter(|_| n > 1);
-                            first_packed = id.and_then(|id| first_packed_id(id, at_value, bytes));
+                            (first, first_packed) = (id, packed);
                         }
                     }
                     _ => {}
@@ -154,14 +154,18 @@ impl StreamInfo {
             ));
         }
         let first_packed = first_packed.filter(|id| id.seq() - 1 <= added - length);
+        // A packed stream can start with a plain or corrupt entry, which counts as one message.
+        let is_packed = first_packed.is_some() || newest_packed.is_some() && last.seq() == added;
+        let first = first_packed.or(first);
+        let offset = first.filter(|_| is_packed).map_or(u64::MAX, StreamId::seq);
         Ok(Self {
-            first: first_packed.or(first),
-            is_packed: first_packed.is_some(),
+            first,
+            is_packed,
             newest,
             deleted: deleted.filter(|id| *id > StreamId::MIN),
             last,
             added,
-            removed: first_packed.map_or(added - length, |id| id.seq() - 1),
+            removed: offset.saturating_sub(1).min(added - length),
         })
     }
 

@@ -157,7 +157,10 @@ fn join_topic(
 ) -> Result<(u32, Vec<Box<[u8]>>)> {
     let (keys, settings, name) = (&env.key_names, &env.settings, &env.topic);
     let deadline = || Deadline::after(env.timeout);
-    let topic = TopicRef::new(keys, name, &env.topic_settings);
+    let topic = TopicRef {
+        format: partitions.limits.format(),
+        ..TopicRef::new(keys, name, &env.topic_settings)
+    };
     let mut streams = ensure_topic(c, topic, ClientRole::Consumer(&env.name), deadline())?;
     let recorded = streams.len() as u32;
     if !env.topic_settings.has_existing_streams() {

@@ -249,10 +249,7 @@ fn restore(c: &mut Connection, t: &mut WatchedTopic<'_>, deadline: Deadline) -> 
     if t.state.are_tails_checked {
         t.topic.tails.clear();
     }
-    let (known, has_consumer) = (
-        (t.topic.count(), t.topic.limits.format()),
-        t.topic.has_consumer(),
-    );
+    let (known, has_consumer) = (t.topic.count(), t.topic.has_consumer());
     let count = restore_metadata(c, t.topic.to_ref(), known, has_consumer, deadline)?;
     update_count(t, count);
     t.topic.register_again(c, deadline)

@@ -283,7 +283,7 @@ impl Pipeline {
     ) -> Result<()> {
         let context = encoder.context();
         let is_durable = context.topic.settings.is_durable();
-        let mut failure: Option<Error> = None;
+        let (mut failure, mut rejection): (Option<Error>, Option<Error>) = (None, None);
         let mut read = |partition, kind| -> Result<Write> {
             if let Some(e) = &failure {
                 return Err(encoder.add_context(unanswered(e.clone()), partition));
@@ -303,6 +303,13 @@ impl Pipeline {
                 c.disconnect();
                 return Err(unanswered(failure.insert(e).clone()));
             }
+            // Redis does not cache the script of a rejected `EVAL`, so that rejection also causes `NOSCRIPT`.
+            let e = match &rejection {
+                Some(cause) if e.server_code() == Some("NOSCRIPT") => {
+                    encoder.add_context(cause.clone(), partition)
+                }
+                _ => rejection.insert(e).clone(),
+            };
             self.must_reconnect |= requires_reconnect(&e);
             if e.is_node_failure() && deadline.remaining() < OTHER_NODES_TIMEOUT {
                 *deadline = Deadline::after(OTHER_NODES_TIMEOUT);

@@ -9,7 +9,7 @@ while true do
   local entries = redis.call(ARGV[1], KEYS[1], from, ARGV[3], 'COUNT', page)
   for _, entry in ipairs(entries) do
     local fields = entry[2]
-    messages = messages + (fields[1] == 'packed' and tonumber(string.match(fields[2], '^%d%d?%d?%d?$') or 1) or 1)
+    messages = messages + (fields[1] == 'packed' and tonumber(string.match(fields[2], '^[1-9]%d?%d?%d?$') or 1) or 1)
     for i = 2, #fields, 2 do bytes = bytes + #fields[i] end
   end
   count = count + #entries

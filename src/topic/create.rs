@@ -155,6 +155,7 @@ pub(crate) fn inspect_topic(
         keys,
         name,
         settings,
+        ..
     } = topic;
     if settings.has_existing_streams() {
         return Ok((settings.stream_keys.len() as u32, true));
@@ -178,7 +179,7 @@ pub(crate) fn inspect_topic(
 pub(crate) fn restore_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
-    (seen, format): (u32, EntryFormat),
+    seen: u32,
     has_consumer: bool,
     deadline: Deadline,
 ) -> Result<u32> {
@@ -200,7 +201,7 @@ pub(crate) fn restore_metadata(
             when_full: None,
             ..RetentionRecord::configured(topic.settings)
         };
-        create_metadata(connection, topic, (n, format), limits, open, deadline)?;
+        create_metadata(connection, topic, (n, topic.format), limits, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
@@ -247,26 +248,24 @@ fn create_metadata(
     read_metadata(topic.keys, topic.name).run(connection, deadline)
 }
 
-/// Returns the format for metadata that has none: that of the entries in the existing `partitions`, or else the
-/// configured one.
+/// Returns the format for metadata that has none: that of the entries in the existing `partitions`, or else that of
+/// `topic`.
 fn infer_format(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     partitions: Option<u32>,
     deadline: Deadline,
 ) -> Result<EntryFormat> {
-    let configured = topic.settings.format;
     for key in topic.streams(0..partitions.unwrap_or(0)) {
         match StreamInfo::without_bodies(connection, &key, deadline.io_timeout()) {
-            Ok(info) if info.is_packed => {
-                return Ok((configured.filter(|f| f.is_packed())).unwrap_or(EntryFormat::Packed));
-            }
+            Ok(info) if info.is_packed && topic.format.is_packed() => break,
+            Ok(info) if info.is_packed => return Ok(EntryFormat::Packed),
             Ok(info) if info.first.is_some() => return Ok(EntryFormat::Plain),
             Err(e) if !e.is_permanent_rejection() && !e.is_node_failure() => return Err(e),
             _ => {}
         }
     }
-    Ok(configured.unwrap_or(EntryFormat::Plain))
+    Ok(topic.format)
 }
 
 /// Fails if the configured format is not the recorded one.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::{
     commands::{self, Request},
-    config::TopicSettings,
+    config::{EntryFormat, TopicSettings},
     wire::{Keys, PositionValue, StreamId, topic::TopicRecord},
 };
 
@@ -28,6 +28,8 @@ pub(crate) struct TopicRef<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) name: &'a str,
     pub(crate) settings: &'a TopicSettings,
+    /// The format to record if the metadata is missing.
+    pub(crate) format: EntryFormat,
 }
 
 impl<'a> TopicRef<'a> {
@@ -36,6 +38,7 @@ impl<'a> TopicRef<'a> {
             keys,
             name,
             settings,
+            format: settings.format.unwrap_or(EntryFormat::Plain),
         }
     }
 

@@ -92,7 +92,10 @@ impl Topic {
     }
 
     pub(crate) fn to_ref(&self) -> TopicRef<'_> {
-        TopicRef::new(&self.keys, &self.name, &self.settings)
+        TopicRef {
+            format: self.limits.format(),
+            ..TopicRef::new(&self.keys, &self.name, &self.settings)
+        }
     }
 
     /// Returns the stream key of a partition.

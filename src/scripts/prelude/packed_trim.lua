@@ -2,7 +2,7 @@
 -- none. `state` is the result of `stream_state`.
 local function offset_before(state, entry)
   if not entry then return state['entries-added'] end
-  local count = entry[2][1] == 'packed' and tonumber(entry[2][2]) or 1
+  local count = entry[2][1] == 'packed' and string.match(entry[2][2], '^[1-9]%d?%d?%d?$') or 1
   return math.max(string.match(entry[1], '%-(%d+)') - count, 0)
 end
 

@@ -17,6 +17,8 @@ use streamlane::{
 };
 
 use crate::support::{
+    cluster::move_slowly,
+    harness::PrivateCluster,
     replication::{Replicated, host_list},
     *,
 };
@@ -367,6 +369,59 @@ fn plain_entries_of_another_client_are_delivered_and_counted() {
     assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
 }
 
+/// A running publisher appends plain entries until it notices that its topic was recreated as packed.
+#[test]
+fn plain_entry_at_the_start_causes_no_false_gap() {
+    let f = Fixture::new(of_format(Packed));
+    run_command(&f.server, &["XADD", &f.key, "*", "b", "0", "t", "T"]);
+    f.publish(1..41, 20);
+    assert_eq!(f.drain(f.consumer()), numbers(0..41));
+    let gaps = Seen::default();
+    let report = gaps.clone();
+    f.publish(41..42, 1);
+    let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
+    assert_eq!((f.drain(consumer), gaps.all()), (numbers(41..42), vec![]));
+    assert_eq!(f.lengths(), (42, 4));
+}
+
+#[test]
+fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
+    for count in ["0", "-inf", "99999999999"] {
+        let f = Fixture::new(of_format(Packed));
+        let corrupt: [&[u8]; 4] = [b"packed", count.as_bytes(), b"messages", &vec![0; 300_000]];
+        let ids = [(); 4].map(|()| f.append(1, &corrupt));
+        f.reset_after(ids[1]);
+        let admin = f.streams.admin();
+        assert_eq!(admin.backlogs(&f.topic).unwrap()[0].messages, 2, "{count}");
+        f.publish(0..10, 10);
+        for (keep, trimmed) in [(12, 2), (10, 2)] {
+            let trim = admin.trim(&f.topic, TrimTo::Length(keep)).force();
+            assert_eq!(trim.apply().unwrap()[0].trimmed, trimmed, "{count}");
+        }
+    }
+}
+
+/// Redis does not cache a script whose `EVAL` it rejects.
+#[test]
+fn every_entry_of_a_rejected_batch_reports_the_cause() {
+    for (setting, code) in [
+        ("maxmemory", "OOM"),
+        ("min-replicas-to-write", "NOREPLICAS"),
+    ] {
+        let f = Fixture::new(of_format(Packed).partitions(2));
+        let publisher = f.streams.publisher(&f.topic).unwrap();
+        let records = [0, 1].map(|p| Record::new("T", "body").partition(p));
+        assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+        run_command(&f.server, &["SCRIPT", "FLUSH"]);
+        run_command(&f.server, &["CONFIG", "SET", setting, "1"]);
+        for (result, p) in publisher.send_batch(&records).into_iter().zip(0..) {
+            let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
+            assert_eq!(e.server_code(), Some(code), "{e}");
+            assert!(e.to_string().contains(&stream_key(&f.topic, p)), "{e}");
+        }
+    }
+}
+
 #[test]
 fn replay_to_all_consumers_appends_a_packed_entry() {
     let f = Fixture::new(of_format(PackedLz4));
@@ -464,6 +519,108 @@ fn format_survives_the_loss_of_the_metadata() {
     let id = streams.publisher(&f.topic).unwrap().publish("k", "T", "10");
     assert_eq!(id.unwrap().seq(), 11);
     assert!(version() > Some(1));
+}
+
+#[test]
+fn running_client_keeps_the_format_after_the_server_loses_all_data() {
+    let (server, topic) = (server(), unique_topic());
+    let admin = connect_admin(&server);
+    admin.create(&topic, of_format(PackedLz4)).unwrap();
+    let settings = Settings::default().url(server.url()).topic_refresh(HOUR);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher(&topic).unwrap();
+    publisher.publish("k", "T", "0").unwrap();
+    let set_up: [&dyn Fn(); 2] = [
+        &|| _ = publisher.dedicated().publish("k", "T", "1").unwrap(),
+        &|| {
+            let consumer = streams.consumer(&topic).name("c");
+            consumer.handler(|_| Ok(())).start().unwrap().stop();
+        },
+    ];
+    for set_up in set_up {
+        run_command(&server, &["FLUSHALL"]);
+        set_up();
+        assert_eq!(admin.describe(&topic).unwrap().unwrap().format, PackedLz4);
+    }
+}
+
+#[test]
+fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
+    for aof in [false, true] {
+        let f = Fixture::new(of_format(PackedLz4));
+        if aof {
+            f.server.stop().unwrap();
+            f.server.restart_with(&["--appendonly", "yes"]).unwrap();
+            let admin = f.streams.admin();
+            admin.create(&f.topic, of_format(PackedLz4)).unwrap();
+        }
+        f.publish(0..60, 20);
+        assert_eq!(f.drain(f.consumer()), numbers(0..60));
+        f.publish(60..80, 20);
+        let trim = f.streams.admin().trim(&f.topic, TrimTo::Length(40));
+        trim.apply().unwrap();
+        if !aof {
+            run_command(&f.server, &["SAVE"]);
+        }
+        f.server.stop().unwrap();
+        let appendonly = if aof { "yes" } else { "no" };
+        f.server
+            .restart_with(&["--appendonly", appendonly])
+            .unwrap();
+        let streams = Streams::connect(f.server.url()).unwrap();
+        let f = Fixture { streams, ..f };
+        assert_eq!(f.publish(80..90, 10)[0].seq(), 81);
+        let gaps = Seen::default();
+        let report = gaps.clone();
+        let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
+        assert_eq!((f.drain(consumer), gaps.all()), (numbers(60..90), vec![]));
+    }
+}
+
+#[test]
+fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let topic = of_format(PackedLz4).partitions(6).max_len(1_000_000);
+    let settings = Settings::default()
+        .url(cluster.url())
+        .publish_timeout(SECOND);
+    let settings = settings.with_topic("ticks", topic.co_locate_partitions(false));
+    let streams = Streams::open(settings).unwrap();
+    let buffered = streams.buffered("ticks").unwrap();
+    let mut sent = 0;
+    let mut send = || {
+        for n in sent..sent + 600 {
+            let record = Record::new("T", n.to_string()).partition(n % 6);
+            buffered.enqueue(&record).unwrap();
+        }
+        sent += 600;
+    };
+    send();
+    assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+    let key = "re:s:ticks:0";
+    assert!(exists(cluster.owner(key).unwrap(), key));
+    move_slowly(&cluster, key, &mut send);
+    send();
+    assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+    let node = cluster.owner(key).unwrap();
+    run_command(node, &["CLIENT", "PAUSE", "1500", "WRITE"]);
+    for _ in 0..3 {
+        send();
+        std::thread::sleep(SECOND / 2);
+    }
+    assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+
+    let seen = Seen::default();
+    let record = seen.clone();
+    let consumer = streams.consumer("ticks").name("c").handler(move |m| {
+        let n = (m.id().seq() - 1) * 6 + u64::from(m.partition());
+        record.push((n.to_string(), body_text(m)));
+        Ok(())
+    });
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let seen = seen.all();
+    assert_eq!(seen.len(), 3600);
+    assert_eq!(seen.iter().find(|(n, body)| n != body), None);
 }
 
 #[test]
