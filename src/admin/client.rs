@@ -284,6 +284,12 @@ impl<'a> TopicClient<'a> {
         StreamInfo::fetch(self.connection, stream.as_bytes(), self.timeout())
     }
 
+    /// Returns the number of messages in a stream, without transferring any.
+    pub(super) fn length(&mut self, stream: &str) -> Result<u64> {
+        let timeout = self.timeout();
+        Ok(StreamInfo::without_bodies(self.connection, stream.as_bytes(), timeout)?.length())
+    }
+
     /// Returns the named group of each stream.
     pub(super) fn group(
         &mut self,

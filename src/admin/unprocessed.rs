@@ -84,7 +84,7 @@ pub(super) fn replay_allowance(
         return Ok(u64::MAX);
     }
     let (max_len, max_backlog) = (limits.max_len, limits.max_len.div_ceil(2));
-    let length = client.stream_info(stream)?.length();
+    let length = client.length(stream)?;
     if length < max_backlog {
         return Ok(max_backlog - length);
     }
@@ -120,7 +120,7 @@ pub(super) fn kept_for(
     }
     let (names, mut kept) = (BTreeSet::from([consumer.to_owned()]), 0);
     for (partition, stream) in (0..).zip(streams) {
-        if client.stream_info(stream)?.length() <= limits.max_len {
+        if client.length(stream)? <= limits.max_len {
             continue;
         }
         let mut readers = client.readers(partition, stream, &names)?;

@@ -24,8 +24,8 @@ section! {
         partitions: Option<u32> = None, Opt(integer(1, 65_536)),
             set(n: u32) Some(n);
         /// How messages are stored. `packed` and `packed_lz4` store many messages per stream entry, and support only
-        /// ordered consumers and live readers. Unset: the topic's recorded format, or `plain` for a new topic. The format
-        /// of an existing topic cannot be changed.
+        /// ordered consumers and live readers. Unset: the topic's recorded format, or `plain` for a new topic. An existing
+        /// topic cannot change between plain and packed.
         format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
             set(format: EntryFormat) Some(format);
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes

@@ -518,7 +518,13 @@ fn format_survives_the_loss_of_the_metadata() {
     let streams = Streams::connect(f.server.url()).unwrap();
     let id = streams.publisher(&f.topic).unwrap().publish("k", "T", "10");
     assert_eq!(id.unwrap().seq(), 11);
-    assert!(version() > Some(1));
+    assert_eq!(version(), Some(2));
+
+    // The rebuilt metadata does not show the compression, so it must not lock out a service that sets it.
+    let streams = open_with_topic(&f.server.url(), &f.topic, of_format(PackedLz4));
+    publish_batch(&streams, &f.topic, 11..50);
+    let newest = run_command(&f.server, &["XREVRANGE", &f.key, "+", "-", "COUNT", "1"]);
+    assert_eq!(newest.items()[0].items()[1].items()[2].text(), "lz4");
 }
 
 #[test]
