@@ -11,6 +11,9 @@ use crate::{
     wire::{ConsumerKeys, InstanceId, Keys, LeaseHolder},
 };
 
+/// The longest `BLOCK` of a read that is not idle. Only an idle read is cancelled if its lane has other work.
+pub(crate) const MAX_BRIEF_BLOCK: Duration = Duration::from_secs(1);
+
 /// The names, settings and keys of one consumer. Displays as its `key=value` log context.
 #[derive(Debug)]
 pub(crate) struct ConsumerEnv {
@@ -150,8 +153,13 @@ impl ConsumerEnv {
             .then_some(self.settings.block_timeout)
     }
 
-    /// Returns how long a lane waits for the reply to a read.
+    /// Returns how long a lane waits for the reply to a commit or a brief read.
     pub(crate) fn reply_timeout(&self) -> Duration {
+        self.block().unwrap_or_default().min(MAX_BRIEF_BLOCK) + self.settings.read_timeout
+    }
+
+    /// Returns how long a lane waits for the reply to an idle read.
+    pub(crate) fn idle_timeout(&self) -> Duration {
         self.block().unwrap_or_default() + self.settings.read_timeout
     }
 

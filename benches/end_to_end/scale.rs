@@ -14,21 +14,25 @@ use streamlane::{
 };
 
 use crate::{
-    Bench, BenchResult, KEY, TYPE, drain, latency, load, publish,
+    Bench, BenchResult, KEY, TYPE, drain, latency, load,
+    machine::now_ns,
+    publish,
     report::{self, Case, Samples, column, ratio, spread},
 };
 
 const BODY_BYTES: usize = 100;
 const PARTITIONS: usize = 4;
 const TOPICS_PER_CONSUMER: usize = 4;
-const DEFAULT_BLOCK: Duration = Duration::from_secs(1);
-const LONG_BLOCK: Duration = Duration::from_secs(10);
 const PERCENTILES: [f64; 7] = [50.0, 75.0, 90.0, 97.0, 99.0, 99.7, 99.9];
+const TAILS: [f64; 2] = [99.0, 99.9];
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let wants = |part| !bench.options.tls && bench.options.wants("scale", part);
-    if wants("idle") {
+    if wants("idle cost") {
         idle_cost(bench)?;
+    }
+    if wants("idle latency") {
+        idle_latency(bench)?;
     }
     if wants("throughput") {
         throughput(bench)?;
@@ -50,18 +54,18 @@ struct IdleService {
 }
 
 impl IdleService {
-    /// Starts consumers with this delivery mode and `block_timeout`, or only publishers.
-    fn start(bench: &Bench, mode: Option<(Delivery, Duration)>) -> BenchResult<Self> {
+    /// Starts consumers with this delivery mode, or only publishers.
+    fn start(bench: &Bench, mode: Option<Delivery>) -> BenchResult<Self> {
         let threads = || fs::read_dir("/proc/self/task").map(Iterator::count);
         let server = PrivateServer::builder().start()?;
         let before = threads()?;
         let streams = Streams::connect(server.url())?;
         let count = bench.options.idle_consumers;
         let (mut publishers, mut consumers) = (Vec::new(), Vec::new());
-        let label = if let Some((delivery, block)) = mode {
+        let label = if let Some(delivery) = mode {
             create_topics(bench, &streams)?;
-            consumers = start_consumers(bench, &streams, delivery, block)?;
-            format!("{count} {delivery:?} consumers x {PARTITIONS} partitions, block {block:?}")
+            consumers = start_consumers(bench, &streams, delivery)?;
+            format!("{count} {delivery:?} consumers x {PARTITIONS} partitions")
         } else {
             for n in 0..count * TOPICS_PER_CONSUMER {
                 let publisher = streams.publisher(topic(n))?;
@@ -85,10 +89,8 @@ impl IdleService {
 fn idle_cost(bench: &Bench) -> BenchResult<()> {
     let options = &bench.options;
     let mut services = vec![IdleService::start(bench, None)?];
-    for block in [DEFAULT_BLOCK, LONG_BLOCK] {
-        for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
-            services.push(IdleService::start(bench, Some((delivery, block)))?);
-        }
+    for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
+        services.push(IdleService::start(bench, Some(delivery))?);
     }
     thread::sleep(options.idle_window);
     for service in &services {
@@ -110,7 +112,9 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
             ]);
         }
     }
-    println!("\n**scale: idle**\n\nThreads and connections exclude one per consumed partition.\n");
+    println!(
+        "\n**scale: idle cost**\n\nThreads and connections exclude one per consumed partition.\n"
+    );
     println!(
         "| | threads | connections | commands/s, including those in scripts | server CPU, % | most frequent |"
     );
@@ -184,15 +188,10 @@ fn start_consumers(
     bench: &Bench,
     streams: &Streams,
     delivery: Delivery,
-    block: Duration,
 ) -> BenchResult<Vec<Consumer>> {
     let mut consumers = Vec::new();
     for n in 0..bench.options.idle_consumers {
-        let builder = streams
-            .consumer(topic(n))
-            .name("idle")
-            .delivery(delivery)
-            .block_timeout(block);
+        let builder = streams.consumer(topic(n)).name("idle").delivery(delivery);
         consumers.push(builder.handler(|_: &Message<'_>| Ok(())).start()?);
     }
     let is_running = |c: &Consumer| {
@@ -216,6 +215,40 @@ fn start_consumers(
     drop(writer);
     thread::sleep(bench.options.idle_window / 5);
     Ok(consumers)
+}
+
+/// Times blocking publishes beside idle consumers. A round is long enough to include a read of every lane.
+fn idle_latency(bench: &Bench) -> BenchResult<()> {
+    create_topics(bench, &bench.streams)?;
+    let (publisher, body) = (
+        bench.streams.publisher(publish::TOPIC)?,
+        drain::body(BODY_BYTES),
+    );
+    let alone = || {
+        let mut call = || Ok(publisher.publish(KEY, TYPE, &body).map(drop)?);
+        let window = bench.options.idle_window.as_nanos() as u64;
+        load::time(&mut call, now_ns() + window / 100)?;
+        let times = load::time(&mut call, now_ns() + window)?;
+        Ok(Vec::from(
+            TAILS.map(|p| times.value_at_percentile(p) as f64 / 1e3),
+        ))
+    };
+    let mut cases = [
+        Case::baseline("alone", alone),
+        Case::new("alone again", alone),
+        Case::new("beside idle consumers", || {
+            let _idle = start_consumers(bench, &bench.streams, Delivery::Ordered)?;
+            alone()
+        }),
+    ];
+    let s = report::measure(bench.options.rounds, &mut cases)?;
+    print_header("idle latency, us");
+    let lanes = bench.options.idle_consumers * PARTITIONS;
+    for (c, p) in TAILS.iter().enumerate() {
+        let label = format!("blocking publish p{p}, beside {lanes} idle lanes against none");
+        print_row(&label, c, &s[2], &s[0], &s[1]);
+    }
+    Ok(())
 }
 
 fn throughput(bench: &Bench) -> BenchResult<()> {
@@ -280,22 +313,10 @@ fn percentiles(bench: &Bench, client: Client) -> BenchResult<Vec<f64>> {
 }
 
 fn tail_latency(bench: &Bench) -> BenchResult<()> {
-    create_topics(bench, &bench.streams)?;
-    let beside_idle = format!(
-        "streamlane beside {} idle consumers",
-        bench.options.idle_consumers
-    );
     let mut cases = [
         Case::baseline("bare socket", || percentiles(bench, Client::Bare)),
         Case::new("bare socket again", || percentiles(bench, Client::Bare)),
         Case::new("streamlane", || percentiles(bench, Client::Streamlane)),
-        Case::new("streamlane again", || {
-            percentiles(bench, Client::Streamlane)
-        }),
-        Case::new(&beside_idle, || {
-            let _idle = start_consumers(bench, &bench.streams, Delivery::Ordered, DEFAULT_BLOCK)?;
-            percentiles(bench, Client::Streamlane)
-        }),
         Case::new("redis crate", || percentiles(bench, Client::RedisCrate)),
     ];
     let s = report::measure(bench.options.rounds, &mut cases)?;
@@ -307,7 +328,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
     for (path, first) in paths {
         for (c, p) in (first..)
             .zip(PERCENTILES)
-            .filter(|(_, p)| [99.0, 99.9].contains(p))
+            .filter(|(_, p)| TAILS.contains(p))
         {
             print_row(
                 &format!("{path} p{p} against a bare socket"),
@@ -315,13 +336,6 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
                 &s[2],
                 &s[0],
                 &s[1],
-            );
-            print_row(
-                &format!("{path} p{p}, {beside_idle} against alone"),
-                c,
-                &s[4],
-                &s[2],
-                &s[3],
             );
         }
     }

@@ -40,7 +40,7 @@ pub(crate) use self::{
     packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
-    server::{client_list, config_get, discard, exec, info, multi, time, unwatch, watch},
+    server::{client_list, config_get, discard, exec, info, multi, ping, time, unwatch, watch},
     sorted_set::{
         zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrangebyscore,
         zrem, zscore,

@@ -6,6 +6,10 @@ use super::request::{Request, request};
 
 const NO_ARGS: Option<&str> = None;
 
+pub(crate) fn ping() -> Request<()> {
+    request("PING", NO_ARGS)
+}
+
 /// Returns the server time in Unix milliseconds.
 pub(crate) fn time() -> Request<u64> {
     request("TIME", NO_ARGS).map(|(seconds, micros): (u64, u64)| seconds * 1000 + micros / 1000)

@@ -65,9 +65,10 @@ section! {
         /// Whether an ordered consumer prefetches the next batch while the current one is handled. It never does if
         /// `commit` is `batch` or `message`.
         read_ahead: bool = true, FLAG;
-        /// The `BLOCK` timeout of each read. It does not delay messages or shutdown.
-        block_timeout: Duration = SECOND, duration(MILLISECOND, HOUR);
-        /// How long to wait for a reply, beyond `block_timeout`, before the connection is closed.
+        /// The `BLOCK` timeout of an idle lane. It does not delay messages, pauses or shutdown.
+        block_timeout: Duration = 10 * SECOND, duration(MILLISECOND, HOUR);
+        /// How long to wait for a reply, beyond `block_timeout`, before the connection is closed. Also the timeout of
+        /// the `PING` that detects a frozen server.
         read_timeout: Duration = 3 * SECOND, duration(MILLISECOND, 10 * MINUTE);
         /// If set, reads do not block, and an idle lane backs off up to this interval. Blocking reads have the lower
         /// latency.

@@ -10,7 +10,11 @@ use std::{
 };
 
 use super::{
-    lane::LaneId, lane_set::LaneHandle, ordered::ReplayScan, progress, state::ConsumerState,
+    lane::{LaneId, WAKE},
+    lane_set::LaneHandle,
+    ordered::ReplayScan,
+    progress,
+    state::ConsumerState,
 };
 use crate::{
     assignment::{LeaseState, Member, Ownership},
@@ -170,6 +174,9 @@ impl Drain<'_> {
                 if is_processed {
                     self.drained.insert(backlog.lane.spec.id);
                 } else {
+                    if empty_reads(&backlog.lane) + 1 == backlog.required_empty_reads {
+                        backlog.lane.spec.interrupt.set(WAKE);
+                    }
                     remaining.push(backlog);
                 }
             }
@@ -309,6 +316,7 @@ impl Drain<'_> {
             return Ok(None);
         }
         positions.replays.raise();
+        state.lanes.wake();
         for lane in state.lanes.all() {
             if self.query(|c, _| ReplayScan::exists(c, env, lane.spec.id.number()))? {
                 let description =

@@ -13,7 +13,7 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::lane::{LOCAL_PAUSE, LOST, LaneId, LaneResources, LaneSpec, STORED_PAUSE};
+use super::lane::{LOCAL_PAUSE, LOST, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
 use crate::{
     error::{Error, ErrorKind, Result},
     health::LagTracker,
@@ -212,6 +212,11 @@ impl LaneSet {
     /// Waits for all lanes to exit. Returns `false` on timeout.
     pub(super) fn wait_all_exited(&self, until: Instant) -> bool {
         self.all().iter().all(|lane| lane.exit.wait_until(until))
+    }
+
+    /// Ends the idle reads of all lanes.
+    pub(super) fn wake(&self) {
+        self.0.lock().each(|spec| spec.interrupt.set(WAKE));
     }
 
     pub(super) fn pause(&self) {

@@ -130,6 +130,14 @@ impl ConsumerStatus for ConsumerState {
         &self.env.target
     }
 
+    fn servers(&self) -> Vec<Arc<Target>> {
+        let (target, lanes) = (&self.env.target, self.lanes.all());
+        let keys = lanes.iter().map(|lane| &lane.spec.key);
+        let others = keys.filter(|key| target.is_cross_slot(key));
+        let others = others.map(|key| target.for_key(key));
+        others.chain([Arc::clone(target)]).collect()
+    }
+
     fn env(&self) -> &Arc<ConsumerEnv> {
         &self.env
     }

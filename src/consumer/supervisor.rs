@@ -661,6 +661,7 @@ impl RunningConsumer for Supervisor {
     fn on_replays_found(&self) {
         if let Progress::Positions(positions) = &self.state.progress {
             positions.replays.raise();
+            self.state.lanes.wake();
         }
     }
 

@@ -50,6 +50,8 @@ pub(crate) trait RunningConsumer: Send + Sync {
 pub(crate) trait ConsumerStatus {
     /// Returns the server that stores the topic.
     fn target(&self) -> &Arc<Target>;
+    /// Returns that server and, in a cluster, the servers of the lanes' streams. May repeat a server.
+    fn servers(&self) -> Vec<Arc<Target>>;
     fn env(&self) -> &Arc<ConsumerEnv>;
     /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
     /// as started.

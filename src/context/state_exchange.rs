@@ -1,7 +1,7 @@
 //! Exchanges state with operators: reads each consumer's stored pauses, and stores the state of its lanes.
 //!
 //! It shares the thread, connections and one-second tick of the lag sampler. After a failure, the last known pauses
-//! stay in effect.
+//! stay in effect. Each tick starts with a `PING` to every server, because idle lanes are slow to detect a frozen one.
 
 use std::{
     collections::BTreeMap,
@@ -63,6 +63,29 @@ impl StateExchange {
             next_refresh: clock::now(),
             throttle: LogThrottle::default(),
         }
+    }
+
+    /// A timeout is recorded by the server's circuit breaker, which health reports.
+    fn ping_servers(&self, round: &mut Round) {
+        let mut servers = Vec::new();
+        for consumer in self.consumers.all() {
+            let status = consumer.status();
+            if status.is_started() {
+                let timeout = status.env().settings.read_timeout;
+                servers.extend(status.servers().into_iter().map(|s| (s, timeout)));
+            }
+        }
+        round.for_each_server(
+            &mut servers,
+            |(server, _)| server,
+            |c, servers, _| {
+                let timeout = servers.iter().map(|(_, timeout)| *timeout).min();
+                match commands::ping().run(c, timeout.unwrap_or_default()) {
+                    Err(e) if e.is_connection_reusable() => Ok(()), // Any reply will do.
+                    result => result,
+                }
+            },
+        );
     }
 
     fn exchange(&mut self, round: &mut Round) {
@@ -197,6 +220,7 @@ impl Service for StateExchange {
     }
 
     fn run_round(&mut self, round: &mut Round, is_woken: bool) {
+        self.ping_servers(round);
         self.sampler.run_round(round, is_woken);
         self.exchange(round);
     }

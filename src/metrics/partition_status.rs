@@ -112,7 +112,7 @@ pub struct PartitionStatus {
     pub failures: u64,
     /// Entries rejected by the consumer's filter since start.
     pub filtered: u64,
-    /// Connections opened since start.
+    /// Connections opened since start. An idle lane also reconnects after a pause, or to do other work.
     pub connects: u64,
     /// Gaps detected since start. A gap occurs when messages are removed before they are read.
     pub gaps: u64,

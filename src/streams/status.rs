@@ -57,7 +57,7 @@ impl Streams {
         let consumers = self.context.consumers.all();
         let statuses = || consumers.iter().map(|c| c.status());
         // In a cluster, only nodes that store topics in use affect health.
-        let mut targets: Vec<_> = statuses().map(|c| Arc::clone(c.target())).collect();
+        let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
         let mut publish_failures = Vec::new();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topic_target(topic));

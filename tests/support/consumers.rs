@@ -80,6 +80,29 @@ pub fn wait_until_lanes_block(server: &PrivateServer, topic: &str, lanes: usize)
     });
 }
 
+/// Waits until all lanes have had an empty read, and have sent the next.
+#[track_caller]
+pub fn wait_until_idle(streams: &Streams) {
+    wait_until("all lanes to be idle", || {
+        let lanes = streams.partitions();
+        let is_idle = |p: &PartitionStatus| p.state == LaneState::Running && p.caught_up;
+        !lanes.is_empty() && lanes.iter().all(is_idle)
+    });
+    std::thread::sleep(SHORT);
+}
+
+/// Freezes `server` once the lanes are idle, and checks that health reports that and the recovery in time.
+#[track_caller]
+pub fn assert_frozen_server_is_reported(streams: &Streams, server: &PrivateServer) {
+    let is_down = || streams.health().rule == streamlane::health::Rule::ConnectionDown;
+    wait_until_idle(streams);
+    assert!(!is_down());
+    server.pause().unwrap();
+    super::wait_up_to(Duration::from_secs(5), "the outage", is_down);
+    server.resume().unwrap();
+    super::wait_up_to(super::RECOVERY_LIMIT, "the recovery", || !is_down());
+}
+
 /// The minimum sample interval.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -100,7 +100,7 @@ impl ConsumerBuilder {
         /// Sets whether the next batch is prefetched while the handler runs. Default: `true`.
         pub fn read_ahead(on: bool);
 
-        /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
+        /// Sets the `BLOCK` timeout of an idle lane. It does not delay messages, pauses or shutdown. Default: 10 s.
         pub fn block_timeout(timeout: Duration);
 
         /// Sets how long to wait for a reply beyond `block_timeout` before reconnecting. Default: 3 s.

@@ -6,7 +6,7 @@
 
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
-    consumer::lane::{Gap, GapCause},
+    consumer::lane::{Control, Gap, GapCause, LaneId},
     error::{Error, ErrorKind, Result},
     net::Connection,
     resp,
@@ -44,9 +44,13 @@ pub(super) struct GapCheckSchedule {
 
 impl GapCheckSchedule {
     /// Decides whether the next read includes a check. `size` is the average message size.
-    pub(super) fn next(&mut self, size: usize) {
+    pub(super) fn next(&mut self, control: &Control, size: usize) {
         let now = clock::coarse_ms();
-        let interval = MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64;
+        let interval = match control.spec().id {
+            // The retry lane reads every second, but its stream is never trimmed.
+            LaneId::Retry if control.is_idle() => clock::ceil_ms(control.settings().block_timeout),
+            _ => MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64,
+        };
         self.sent = self.has_checkpoint && now.saturating_sub(self.last_ms) >= interval;
         if self.sent {
             self.last_ms = now;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::checkpoint::{checkpoint_fields, missed_field};
 use crate::{
-    consumer::lane::{Gap, LaneId, LaneSpec, PAUSE},
+    consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, WAKE},
     metrics::{LaneState, Loss, report_loss},
     runtime::clock,
     wire::StreamId,
@@ -172,6 +172,14 @@ impl InFlight {
 
     pub(super) fn set_ahead(&self, delivered: Option<StreamId>) {
         *self.ahead.lock() = delivered;
+        if delivered.is_some() {
+            self.wake();
+        }
+    }
+
+    /// Ends the lane's idle read.
+    pub(super) fn wake(&self) {
+        self.spec.interrupt.set(WAKE);
     }
 
     pub(super) fn needs_checkpoint(&self) -> bool {
@@ -186,6 +194,7 @@ impl InFlight {
     /// Makes the lane read its pending entries before new ones.
     pub(super) fn signal_claimed(&self) {
         self.has_claimed.store(true, Relaxed);
+        self.wake();
     }
 
     /// Counts and logs a loss in the lane's stream.
@@ -202,6 +211,7 @@ impl InFlight {
         let earlier = missed.take();
         *missed = Some(earlier.map_or(gap.clone(), |earlier| earlier.merge(gap)));
         self.has_missed.store(true, Relaxed);
+        self.wake();
     }
 
     /// Takes the gap to pass to the `on_gap` hook.
@@ -220,6 +230,7 @@ impl InFlight {
     /// Makes the lane claim other members' pending entries in its partition.
     pub(super) fn signal_strays(&self) {
         self.strays.store(true, Relaxed);
+        self.wake();
     }
 
     /// Returns and clears the flag set by [`signal_strays`](Self::signal_strays).

@@ -52,6 +52,8 @@ pub(crate) struct GroupReader {
     processed: Rc<RefCell<ProcessedIds>>,
     /// Whether this member's pending entries must be read before new ones.
     must_read_pending: bool,
+    /// When a read on a lost connection has timed out on the server, which can deliver entries to it until then.
+    lost_read_end: Option<Instant>,
     /// Under leases: whether the previous owners' pending entries have been claimed.
     has_claimed: bool,
     retry_move_throttle: LogThrottle,
@@ -85,6 +87,7 @@ impl GroupReader {
                 gap_checks: GapCheckSchedule::default(),
                 processed: Rc::clone(&processed),
                 must_read_pending: true,
+                lost_read_end: None,
                 has_claimed: false,
                 retry_move_throttle: LogThrottle::default(),
                 retry_router: RetryRouter::default(),
@@ -225,7 +228,8 @@ impl GroupReader {
             max_block = Duration::ZERO;
         }
         fetcher.set_max_block(max_block);
-        self.must_read_pending |= self.in_flight.take_claimed();
+        let has_ended = self.lost_read_end.take_if(|end| *end <= clock::now());
+        self.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
         if self.must_read_pending || !self.tracker.acks.can_pipeline() {
             // Acknowledge first, so that processed entries are not reread as pending.
             self.tracker.acks.flush(&mut fetcher.io, control)?;
@@ -254,8 +258,8 @@ impl GroupReader {
         control: &Control,
     ) -> Result<()> {
         let average_size = batch.bytes().len() / batch.records().len().max(1);
-        self.gap_checks.next(average_size);
-        fetcher.request(control.stats().state() != LaneState::Running, |out| {
+        self.gap_checks.next(control, average_size);
+        fetcher.request(!control.is_idle(), |out| {
             if !self.tracker.acks.is_empty() {
                 self.tracker
                     .acks
@@ -445,6 +449,9 @@ impl Reader for GroupReader {
             Ok(FetchResult::Empty) => {}
             Err(e) if is_group_missing(&e) => self.recover(&mut fetcher.io, control, &e)?,
             Err(e) => {
+                if fetcher.io.is_idle() {
+                    self.lost_read_end = Some(clock::after(control.env().idle_timeout()));
+                }
                 self.group.check_lease_error(&e);
                 return Err(e);
             }

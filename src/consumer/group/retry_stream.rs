@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::{
+    commands,
     consumer::lane::{Control, LaneIo},
     delay::{DelayQueue, Skip},
     error::Result,
@@ -20,7 +21,11 @@ pub(super) fn move_due_retries(
     control: &Control,
     throttle: &mut LogThrottle,
 ) -> Result<Option<Duration>> {
-    let keys = &control.env().keys;
+    let (keys, timeout) = (&control.env().keys, control.settings().read_timeout);
+    let connection = io.connection("move due retries")?;
+    if control.is_idle() && !commands::exists(&keys.retry_queue).run(connection, timeout)? {
+        return Ok(None);
+    }
     // The constant part of the dead letter for a corrupt item. It may exceed the length limit.
     let letter = [
         ["!", DEAD_LETTER_FIELDS],
@@ -47,8 +52,7 @@ pub(super) fn move_due_retries(
         limit: None,
         skip: &Skip::default(),
     };
-    let connection = io.connection("move due retries")?;
-    let moved = due.publish(connection, control.settings().read_timeout)?;
+    let moved = due.publish(connection, timeout)?;
     if let Some(e) = moved.error {
         return Err(e.with_key(keys.retries.as_bytes()));
     }

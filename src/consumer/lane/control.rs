@@ -16,7 +16,7 @@ use super::{
 use crate::{
     commands,
     config::ConsumerSettings,
-    consumer_env::ConsumerEnv,
+    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Result},
     metrics::{
         ErrorAction, LaneCounter, LaneState, LaneStats, Loss,
@@ -132,6 +132,12 @@ impl Control {
     /// Returns `true` if the lane is not signalled and its lease is valid.
     pub(crate) fn may_deliver(&self) -> bool {
         !self.has_signal(INTERRUPTS | PAUSE) && self.resources.fence.is_valid_strict()
+    }
+
+    /// Returns `true` if the last read was empty. Until then, reads are brief, so that the lane's state is
+    /// reported soon and no commit is sent with a read that may be cancelled.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.stats().is_caught_up() && self.stats().state() == LaneState::Running
     }
 
     /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.
@@ -318,7 +324,8 @@ impl Control {
         }
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
         let blocked = block.is_some_and(|block| {
-            clock::coarse_ms().saturating_sub(requested_ms) >= block.as_millis() as u64 / 2
+            let min_ms = block.min(MAX_BRIEF_BLOCK).as_millis() as u64 / 2;
+            clock::coarse_ms().saturating_sub(requested_ms) >= min_ms
         });
         if blocked {
             self.idle.reset();

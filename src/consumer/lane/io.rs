@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::signals::{PAUSE, WAKE};
 use crate::{
     consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
@@ -25,6 +26,7 @@ pub(crate) struct LaneIo {
     interrupt: Arc<Interrupt>,
     connection: Option<Connection>,
     is_outstanding: bool,
+    is_idle: bool,
 }
 
 impl LaneIo {
@@ -42,6 +44,7 @@ impl LaneIo {
             interrupt,
             connection: None,
             is_outstanding: false,
+            is_idle: false,
         }
     }
 
@@ -60,6 +63,30 @@ impl LaneIo {
 
     pub(super) fn set_outstanding(&mut self, is_outstanding: bool) {
         self.is_outstanding = is_outstanding;
+    }
+
+    /// Makes the next read an idle read, which a pause or [`WAKE`] cancels by closing the connection.
+    /// Returns `false` if one of them came first.
+    pub(super) fn begin_idle(&mut self) -> bool {
+        self.is_idle = self.interrupt.begin_idle(PAUSE | WAKE);
+        if !self.is_idle {
+            self.interrupt.clear(WAKE);
+        }
+        self.is_idle
+    }
+
+    /// Returns `true` during an idle read.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// Ends an idle read. If it was cancelled, disconnects and returns `true`.
+    pub(super) fn end_idle(&mut self) -> bool {
+        let is_cancelled = std::mem::take(&mut self.is_idle) && self.interrupt.end_idle();
+        if is_cancelled {
+            self.disconnect();
+        }
+        is_cancelled
     }
 
     /// Returns the connection, or an error that names `operation`.

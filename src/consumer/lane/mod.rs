@@ -63,7 +63,7 @@ pub(crate) use self::{
     reader::{Fetched, LaneEvent, Reader},
     resources::{Hooks, LaneResources},
     run_loop::Lane,
-    signals::{INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE},
+    signals::{INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE, WAKE},
     spec::{LaneId, LaneSpec},
     tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
     worker::run_worker,

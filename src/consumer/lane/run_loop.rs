@@ -149,8 +149,13 @@ impl<R: Reader> Lane<R> {
         }
         reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
         let requested_ms = clock::coarse_ms();
-        match reader.fetch(fetcher, &mut self.batch, control) {
+        let fetched = reader.fetch(fetcher, &mut self.batch, control);
+        let (was_idle, is_cancelled) = (fetcher.io.is_idle(), fetcher.io.end_idle());
+        match fetched {
             Ok(Fetched::Batch { prefetch }) => {
+                if was_idle {
+                    control.stats().mark_caught_up(); // The lag starts with these entries.
+                }
                 control.on_entries();
                 control.spec().history.record_read(&self.batch);
                 if prefetch {
@@ -162,6 +167,7 @@ impl<R: Reader> Lane<R> {
                 control.on_empty_read(fetcher.block_timeout(), requested_ms, caught_up);
                 fetcher.randomize_block();
             }
+            Err(_) if is_cancelled => {}
             Err(e) => {
                 let e = fetcher.with_default_context(e);
                 let e = control.explain_wrong_type(&mut fetcher.io, e);
@@ -179,7 +185,7 @@ impl<R: Reader> Lane<R> {
         }
         if batch.is_ready() && io.is_connected() {
             // The next receive reports any failure.
-            let _ = self.fetcher.request(false, |_| {});
+            let _ = self.fetcher.request(true, |_| {});
         }
         Ok(())
     }

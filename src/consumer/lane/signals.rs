@@ -17,5 +17,8 @@ pub(crate) const RESET: u32 = 1 << 3;
 /// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
 pub(crate) const LOST: u32 = 1 << 4;
 
+/// Ends an idle read, because the lane has other work. Set it after the work is visible to the lane.
+pub(crate) const WAKE: u32 = 1 << 5;
+
 /// The signals that interrupt a lane's waits.
 pub(crate) const INTERRUPTS: u32 = STOP | RESET;

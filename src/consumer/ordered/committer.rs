@@ -16,7 +16,6 @@ use crate::{
     },
     error::{Error, ErrorKind, Outcome, Result},
     message::IndexEntry,
-    metrics::LaneState,
     position::{Position, PositionWriter},
     producer::wait_for_replica,
     runtime::log,
@@ -414,7 +413,7 @@ impl Committer {
         let (store, partition) = (&mut self.store, control.partition());
         let mut before = 0;
         if !fetcher.io.is_outstanding() {
-            fetcher.request(control.stats().state() != LaneState::Running, |out| {
+            fetcher.request(!control.is_idle(), |out| {
                 if let Some(position) = self.pending_commit {
                     before = store.encode_commit(out, &[(partition, position)]);
                 }

@@ -195,7 +195,10 @@ impl Flusher {
                 continue;
             };
             let loaded = history.load_if_valid(connection, self.timeout, || self.uncommitted(p))?;
-            all_valid &= loaded.is_some();
+            if loaded.is_none() {
+                all_valid = false;
+                self.resets.wake(p); // The lane must reconnect.
+            }
             if let Some(position) = loaded.flatten() {
                 self.dirty[i].1 = position;
             } else {

@@ -15,7 +15,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::store::StoredMarker;
 use crate::{
-    consumer::lane::RESET,
+    consumer::lane::{RESET, WAKE},
     net::Interrupt,
     wire::{ResetMarker, StreamId},
 };
@@ -82,6 +82,11 @@ impl Resets {
         slot.stage = Stage::Found(marker);
         lane.abort(RESET);
         Some(reset)
+    }
+
+    /// Ends the idle read of a partition's lane.
+    pub(crate) fn wake(&self, partition: u32) {
+        (self.slot(partition).lane.iter()).for_each(|lane| lane.set(WAKE));
     }
 
     /// Returns `true` if a reset is in progress, during which the flusher must not commit.

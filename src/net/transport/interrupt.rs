@@ -28,6 +28,8 @@ pub(crate) struct Interrupt {
 struct InterruptState {
     /// The set bits that also abort socket I/O.
     abort_bits: u32,
+    /// The bits that end the current [idle read](Interrupt::begin_idle). Cleared by the first of them.
+    idle_bits: u32,
     /// Counts calls of `wake`, so that one which comes before the wait is not missed.
     wakes: u64,
     /// Weak, so that an idle interrupt keeps no descriptor open.
@@ -58,7 +60,7 @@ impl Interrupt {
         self.bits.load(Ordering::Acquire)
     }
 
-    /// Sets bits and wakes matching sleepers. Does not interrupt socket I/O.
+    /// Sets bits and wakes matching sleepers. Interrupts no socket I/O, except an [idle read](Self::begin_idle).
     pub(crate) fn set(&self, bits: u32) {
         // The lock prevents a lost wakeup between a sleeper's check and its wait.
         let mut state = self.state.lock();
@@ -66,8 +68,28 @@ impl Interrupt {
         if bits & STOP != 0 {
             state.abort_children();
         }
+        if bits & state.idle_bits != 0 {
+            state.idle_bits = 0;
+            for socket in state.sockets.iter().filter_map(Weak::upgrade) {
+                socket.shutdown();
+            }
+        }
         state.wake_observer();
         self.woken.notify_all();
+    }
+
+    /// Starts an idle read, during which setting one of `bits` shuts the attached sockets down.
+    /// Returns `false` instead if one of them is set.
+    pub(crate) fn begin_idle(&self, bits: u32) -> bool {
+        let mut state = self.state.lock();
+        let is_idle = self.bits() & bits == 0;
+        state.idle_bits = if is_idle { bits } else { 0 };
+        is_idle
+    }
+
+    /// Ends the idle read. Returns `true` if the sockets were shut down.
+    pub(crate) fn end_idle(&self) -> bool {
+        std::mem::take(&mut self.state.lock().idle_bits) == 0
     }
 
     /// Sets bits and shuts the attached sockets down, so that a blocked read or write returns at
@@ -266,6 +288,25 @@ mod tests {
         let fresh = Arc::new(fresh);
         interrupt.attach(&fresh);
         assert!(!fresh.is_shut_down());
+    }
+
+    #[test]
+    fn set_closes_sockets_only_during_an_idle_read() {
+        let (interrupt, socket) = (Interrupt::default(), Arc::new(Socket::pair().0));
+        interrupt.attach(&socket);
+        assert!(interrupt.begin_idle(RESET));
+        interrupt.set(RESET << 1);
+        assert!(!interrupt.end_idle());
+        interrupt.set(RESET);
+        assert!(!interrupt.begin_idle(RESET));
+        interrupt.set(RESET);
+        assert!(!socket.is_shut_down());
+
+        interrupt.clear(RESET);
+        assert!(interrupt.begin_idle(RESET));
+        interrupt.set(RESET);
+        interrupt.clear(RESET);
+        assert!(socket.is_shut_down() && interrupt.end_idle() && !interrupt.is_aborted());
     }
 
     #[test]

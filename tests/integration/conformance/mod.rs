@@ -9,6 +9,7 @@ mod dead_letters;
 mod delivery;
 mod faults;
 mod health;
+mod idle;
 mod instance;
 mod lifecycle;
 mod limits;
@@ -65,6 +66,8 @@ promises! {
     delivery::message_that_is_trimmed_during_its_call_is_still_retried except NEEDS_SERVER;
     delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
     health::blocked_start_is_not_ready except NEEDS_SERVER;
+    idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
+    idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
 
     policies::best_effort_skips_only_the_failed_message;
     policies::failure_logs_are_throttled;
@@ -157,7 +160,7 @@ promises! {
 
 /// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 mod live {
-    use super::{Mode, delivery, faults, health, lifecycle, outages, policies};
+    use super::{Mode, delivery, faults, health, idle, lifecycle, outages, policies};
 
     macro_rules! rows {
         ($($module:ident::$row:ident;)+) => {$(
@@ -173,6 +176,7 @@ mod live {
         delivery::filter_delivers_exact_types_and_commits_the_rest;
         delivery::max_in_flight_limits_calls_and_starves_no_partition;
         health::blocked_start_is_not_ready;
+        idle::idle_consumer_reports_a_frozen_server_within_five_seconds;
         policies::best_effort_skips_only_the_failed_message;
         policies::failure_logs_are_throttled;
         policies::stopped_or_blocked_message_holds_up_later_ones;

@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     consumer::LaneState,
     health::{Rule, Status},
-    testing::{Aof, PrivateServer, Relay},
+    testing::{Aof, Fault, PrivateServer, Relay},
     *,
 };
 
@@ -202,6 +202,54 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
     assert_eq!(recovery_logs.len(), 1, "{recovery_logs:?}");
 }
 in_modes!(long_outage_limits_logs_cpu_and_reconnects: ordered, work_queue, leased_queue);
+
+/// Waits until the lane of partition 0 is idle, then makes the relay hold back the traffic of only its connection.
+fn cut_off_idle_lane(server: &PrivateServer, relay: &Relay, streams: &Streams, topic: &str) {
+    let connects = || partition_status(streams, topic, 0).unwrap().connects;
+    wait_until_idle(streams);
+    // The relay knows connections only by number, so make the lane's the newest.
+    wait_until("only the lane to reconnect", || {
+        let before = (relay.accepted(), connects());
+        let lane = connections(server, &format!("{topic}:c:p0"))[0];
+        run_command(server, &["CLIENT", "KILL", "ID", &lane.to_string()]);
+        wait_until("the lane to reconnect", || connects() > before.1);
+        relay.accepted() == before.0 + 1
+    });
+    let newest = relay.accepted();
+    wait_until_idle(streams);
+    relay.fault_connection(newest, Fault::BlackHole);
+}
+
+fn idle_lane_replaces_a_dead_connection_within_fifteen_seconds(Mode { delivery, .. }: Mode) {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), topic, 1);
+    let builder = streams.consumer(topic).name("c").delivery(delivery);
+    let _consumer = recording(builder, &seen).start().unwrap();
+    cut_off_idle_lane(&server, &relay, &streams, topic);
+    publish(&streams, topic, 0..1);
+    assert!(!testing::eventually(SECOND, || seen.len() > 0));
+    wait_up_to(14 * SECOND, "the message", || seen.len() == 1);
+}
+in_modes!(idle_lane_replaces_a_dead_connection_within_fifteen_seconds: ordered, work_queue);
+
+/// The server does not learn that the read was cancelled, and delivers the next job to it.
+#[test]
+fn job_that_is_delivered_to_a_cancelled_read_is_processed() {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), topic, 1);
+    let builder = worker(&streams, topic).block_timeout(4 * SECOND);
+    let builder = builder.read_timeout(SECOND);
+    let consumer = recording(builder, &seen).start().unwrap();
+    cut_off_idle_lane(&server, &relay, &streams, topic);
+    consumer.pause_partition(0);
+    wait_for_state(&consumer, 0, LaneState::Paused);
+    consumer.resume_partition(0);
+    wait_until_lanes_block(&server, &format!("{topic}:c:p0"), 2);
+    publish(&streams, topic, 0..1);
+    assert_eq!(seen.wait_for(1), ["0"]);
+}
 
 fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();

@@ -26,6 +26,19 @@ fn start_sentinel(port: u16) -> PrivateServer {
     builder.start().unwrap()
 }
 
+#[test]
+fn idle_reader_reports_a_frozen_primary_behind_a_sentinel() {
+    let primary = server();
+    let sentinel = sentinel_for(PrivateServer::builder(), primary.port());
+    let sentinel = sentinel.start().unwrap();
+    let url = format!("redis+sentinel://{}/{SERVICE}", host_list([&sentinel]));
+    admin_with_topic(&primary, TOPIC, 1);
+    let streams = Streams::connect(url).unwrap();
+    let reader = recording(streams.reader(TOPIC), &Seen::default());
+    let _reader = reader.start().unwrap();
+    assert_frozen_server_is_reported(&streams, &primary);
+}
+
 /// Starts a cluster that fails over only on request.
 fn stable_cluster(primaries: usize, replicas: usize) -> PrivateCluster {
     let builder = PrivateServer::builder().arg("--cluster-node-timeout");

@@ -46,6 +46,15 @@ fn to_each_partition(body: &str) -> Vec<Record<'_>> {
         .collect()
 }
 
+#[test]
+fn idle_consumer_reports_a_frozen_node_that_has_only_partitions() {
+    let (cluster, topic) = (PrivateCluster::start(3, 0).unwrap(), "wide");
+    let streams = open_with_topic(&cluster.url(), topic, spread());
+    let builder = streams.consumer(topic).name("c");
+    let _consumer = recording(builder, &Seen::default()).start().unwrap();
+    assert_frozen_server_is_reported(&streams, partition_node(&cluster, topic).0);
+}
+
 fn every_publisher_works_across_nodes(
     Mode {
         delivery: mode,

@@ -126,10 +126,11 @@ impl Task for Reclaimer {
         if (self.is_done)() || self.client.interrupt().is_aborted() {
             return None;
         }
-        // A member whose own lease may have expired must not claim entries.
-        if self.assignor.fence().is_valid_strict()
-            && let Err(e) = self.run_once()
-        {
+        if !self.assignor.fence().is_valid_strict() {
+            // A member whose own lease may have expired must neither claim entries nor wait for new ones.
+            let lanes = self.client.group().lanes.all();
+            lanes.iter().for_each(|lane| lane.wake());
+        } else if let Err(e) = self.run_once() {
             self.connection().on_error(&e);
             // Other consumers can appear unnoticed until the next scan succeeds.
             self.client.group().set_deletes_on_ack(false);

@@ -13,7 +13,7 @@ use self::request::RequestPrefix;
 use super::{batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo};
 use crate::{
     config::Commit,
-    consumer_env::ConsumerEnv,
+    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Outcome, Result},
     message::{ParseProgress, UnpackOptions},
     resp::{self, ByteRange},
@@ -39,8 +39,6 @@ pub(crate) enum FetchResult {
 const FRAMING: usize = 64 * 1024;
 /// The maximum jitter of `BLOCK`, which equals the default timer tick of Redis.
 const MAX_JITTER_MS: u64 = 100;
-/// The maximum `BLOCK` timeout of a brief request.
-const BRIEF_MS: u64 = 1000;
 
 /// Reads one stream, and keeps the cursor and the size of the next read.
 #[derive(Debug)]
@@ -168,8 +166,7 @@ impl Fetcher {
 
     /// Sends a read, preceded in the same write by the commands that `before` encodes.
     ///
-    /// A `brief` read blocks for at most one second. Use it to confirm quickly that the server
-    /// accepts reads.
+    /// A `brief` read blocks for at most [`MAX_BRIEF_BLOCK`]. After any other, call [`LaneIo::end_idle`].
     pub(crate) fn request(&mut self, brief: bool, before: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
         debug_assert!(!self.io.is_outstanding());
         let count = self.next_count();
@@ -177,9 +174,10 @@ impl Fetcher {
             .block_timeout()
             .filter(|_| !self.reading_pending && !self.max_block.is_zero());
         let block = block.map(|block| {
+            let is_idle = !brief && block > MAX_BRIEF_BLOCK && self.io.begin_idle();
+            let max = if is_idle { block } else { MAX_BRIEF_BLOCK };
             // BLOCK 0 would wait forever.
-            let block = clock::ceil_ms(block).max(1);
-            if brief { block.min(BRIEF_MS) } else { block }
+            clock::ceil_ms(block.min(max)).max(1)
         });
         let prefix = self.prefix.get(&self.env, &self.key, count, block);
         self.out.clear();
@@ -301,14 +299,18 @@ impl Fetcher {
         began: &mut Option<Instant>,
     ) -> Result<()> {
         let partial = batch.arena.received().len() > at;
-        let timeout = self.env.reply_timeout();
+        let timeout = if self.io.is_idle() {
+            self.env.idle_timeout()
+        } else {
+            self.env.reply_timeout()
+        };
         match self.io.receive(&mut batch.arena, partial, began, timeout) {
             Ok(()) => Ok(()),
             Err(e) => {
                 // Servers close connections that exceed the output buffer limit, usually before
                 // sending anything, so request fewer entries. A false guess only costs a few
-                // smaller reads.
-                if e.kind() == ErrorKind::Io {
+                // smaller reads. An idle read was more likely cancelled.
+                if e.kind() == ErrorKind::Io && !self.io.is_idle() {
                     let again = std::mem::replace(&mut self.lost_connection, true);
                     if !self.fetch_size.halve() && (partial || again) {
                         let reason = "the connection breaks whenever the next entry is read, \

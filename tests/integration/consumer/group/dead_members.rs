@@ -49,6 +49,29 @@ fn entry_of_frozen_member_is_claimed_after_idle_time() {
     assert_drained(&server, topic, 1);
 }
 
+/// Uses default settings, so the lane's read blocks for longer than the time limit.
+fn idle_member_takes_over_from_a_killed_process_on_its_host(mode: Mode) {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let job = ChildConfig {
+        leased: mode.delivery == Delivery::LeasedQueue,
+        partitions: 2,
+        ..ChildConfig::new(&server, topic, "victim")
+    };
+    let victim = job.start();
+    let streams = open_as_pod(&server, topic, 2, "sibling");
+    let builder = mode.configure(streams.consumer(topic));
+    let builder = builder.block_timeout(config::ConsumerSettings::default().block_timeout);
+    publish_after_group_exists(&server, &streams, topic, 0);
+    publish_to(&streams, topic, 0, &["a"]);
+    job.wait_for_calls(1);
+    let _sibling = recording(builder, &seen).start().unwrap();
+    wait_until_idle(&streams);
+    victim.kill();
+    // The guide says about two seconds.
+    wait_up_to(4 * SECOND, "the takeover", || seen.len() == 1);
+}
+in_modes!(idle_member_takes_over_from_a_killed_process_on_its_host: work_queue, pool, leased_queue);
+
 /// Waits for the starting member to create the group, then publishes.
 fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
     let key = stream_key(topic, 0);

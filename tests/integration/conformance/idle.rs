@@ -1,0 +1,45 @@
+//! Idle lanes with the default `block_timeout`, which is longer than each time limit here.
+
+use std::time::Duration;
+
+use streamlane::{
+    Consumer,
+    config::{ConsumerSettings, OnError},
+    consumer::LaneState,
+};
+
+use super::{Case, case::retrying};
+use crate::support::*;
+
+/// Half of the default `block_timeout`.
+const WAKE_LIMIT: Duration = Duration::from_secs(5);
+
+pub fn idle_consumer_reports_a_frozen_server_within_five_seconds(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let block = ConsumerSettings::default().block_timeout;
+    let instance = case.start(|b| b.block_timeout(block));
+    assert_frozen_server_is_reported(&instance.streams, &case.server);
+}
+
+pub fn idle_lanes_are_woken_by_a_pause_and_a_replay(mode: Mode) {
+    let case = Case::for_replays(mode, 1);
+    let id = case.publish(0, &["fail"])[0];
+    let block = ConsumerSettings::default().block_timeout;
+    let instance = case.start(|b| retrying(OnError::DeadLetter, 0)(b.block_timeout(block)));
+    let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
+    let lanes = || instance.streams.partitions().into_iter();
+
+    wait_until_idle(&instance.streams);
+    instance.with(Consumer::pause);
+    wait_up_to(WAKE_LIMIT, "the pause", || {
+        lanes().all(|p| p.state == LaneState::Paused)
+    });
+    instance.with(Consumer::resume);
+
+    wait_until_idle(&instance.streams);
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    admin.replay(&[letter.id]).unwrap();
+    wait_up_to(WAKE_LIMIT, "the replay", || case.calls.len() == 2);
+    assert_eq!(case.calls.all()[1].id, id);
+    assert_eq!(case.logged(&["event=read_failed"]), [""; 0]);
+}
