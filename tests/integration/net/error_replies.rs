@@ -261,7 +261,9 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
     let url = format!("redis://reader:pw@127.0.0.1:{}", server.port());
     let streams = open(&url, topic, 4);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
+    // Only a new read is rejected.
+    let consumer = streams.consumer(topic).block_timeout(SECOND);
+    let consumer = recording(consumer.delivery(delivery).name("c"), &seen)
         .start()
         .unwrap();
     wait_until_running(&consumer);

@@ -270,9 +270,10 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
     .start()
     .unwrap();
     wait_until_running(&consumer);
-    // After this message the lane starts a new read, which is still blocked at the cut.
+    // After this message the lane starts a new idle read, which is still blocked at the cut.
     publisher.publish("k", "T", "before").unwrap();
     seen.wait_for(1);
+    wait_until_idle(&streams);
     wait_until_lanes_block(&server, topic, total_lanes(delivery, 1));
 
     relay.fault_existing(Direction::Requests, Fault::BlackHole);
