@@ -27,19 +27,22 @@ pub fn idle_lanes_are_woken_by_a_pause_and_a_replay(mode: Mode) {
     let block = ConsumerSettings::default().block_timeout;
     let instance = case.start(|b| retrying(OnError::DeadLetter, 0)(b.block_timeout(block)));
     let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
-    let lanes = || instance.streams.partitions().into_iter();
-
-    wait_until_idle(&instance.streams);
-    instance.with(Consumer::pause);
-    wait_up_to(WAKE_LIMIT, "the pause", || {
-        lanes().all(|p| p.state == LaneState::Paused)
-    });
-    instance.with(Consumer::resume);
 
     wait_until_idle(&instance.streams);
     let admin = dead_letter_admin(&case.streams, &case.topic);
     admin.replay(&[letter.id]).unwrap();
     wait_up_to(WAKE_LIMIT, "the replay", || case.calls.len() == 2);
     assert_eq!(case.calls.all()[1].id, id);
+    wait_for_dead_letters(&case.streams, &case.topic, 2);
+
+    wait_until_idle(&instance.streams);
+    instance.with(Consumer::pause);
+    wait_up_to(WAKE_LIMIT, "the pause", || {
+        let lanes = instance.streams.partitions();
+        lanes.iter().all(|p| p.state == LaneState::Paused)
+    });
+    instance.with(Consumer::resume);
+    case.publish(0, &["a"]);
+    case.processed.wait_for(1);
     assert_eq!(case.logged(&["event=read_failed"]), [""; 0]);
 }
