@@ -5,7 +5,6 @@ use std::time::Duration;
 use streamlane::{
     Consumer,
     config::{ConsumerSettings, OnError},
-    consumer::LaneState,
 };
 
 use super::{Case, case::retrying};
@@ -37,9 +36,9 @@ pub fn idle_lanes_are_woken_by_a_pause_and_a_replay(mode: Mode) {
 
     wait_until_idle(&instance.streams);
     instance.with(Consumer::pause);
-    wait_up_to(WAKE_LIMIT, "the pause", || {
-        let lanes = instance.streams.partitions();
-        lanes.iter().all(|p| p.state == LaneState::Paused)
+    // A blocked read would take jobs that other instances could process.
+    wait_up_to(WAKE_LIMIT, "the reads to end", || {
+        !case.redis("CLIENT LIST").text().contains(" flags=b")
     });
     instance.with(Consumer::resume);
     case.publish(0, &["a"]);
