@@ -128,8 +128,9 @@ impl Task for Reclaimer {
         }
         if !self.assignor.fence().is_valid_strict() {
             // A member whose own lease may have expired must neither claim entries nor wait for new ones.
-            let lanes = self.client.group().lanes.all();
-            lanes.iter().for_each(|lane| lane.wake());
+            for lane in self.client.group().lanes.all() {
+                lane.wake();
+            }
         } else if let Err(e) = self.run_once() {
             self.connection().on_error(&e);
             // Other consumers can appear unnoticed until the next scan succeeds.
