@@ -33,24 +33,3 @@ pub(crate) fn read(streams: &Streams, topic: &str, timeout: Duration) -> Result<
         is_spread: !has_stream(&format!("{{{topic}}}")) && has_stream(topic),
     })
 }
-
-/// Deletes a topic that has one ordered consumer, without scanning the keyspace.
-pub(crate) fn delete(
-    streams: &Streams,
-    (topic, consumer): (&str, &str),
-    partitions: u32,
-    timeout: Duration,
-) -> streamlane::Result<()> {
-    let prefix = &streams.settings().key_prefix;
-    let mut keys: Vec<_> = ["m", "c", "dl", "di"]
-        .map(|kind| format!("{prefix}{kind}:{{{topic}}}"))
-        .into();
-    keys.extend(["p", "o", "e", "st"].map(|kind| format!("{prefix}{kind}:{{{topic}}}:{consumer}")));
-    keys.push(format!("{prefix}p:{{{topic}}}:{consumer}:meta"));
-    keys.extend((0..partitions).map(|p| format!("{prefix}s:{{{topic}}}:{p}")));
-    let unlink = keys.iter().fold(Command::new("UNLINK"), Command::key);
-    let unregister = Command::new("ZREM").key(format!("{prefix}topics"));
-    let commands = [unlink, unregister.arg(topic)];
-    let replies = streams.admin().session()?.call_all(&commands, timeout)?;
-    replies.into_iter().try_for_each(|reply| reply.map(drop))
-}

@@ -15,7 +15,6 @@ use crate::{
     clock::{now_ns, per_second},
     exit::{CliError, Exit, Result},
     output::{Output, format::with_commas, progress, table::Table},
-    topic_keys,
 };
 
 const CONSUMER: &str = "bench";
@@ -26,8 +25,8 @@ const CONSUMER: &str = "bench";
 ///   streamlane bench --messages 200000 --size 1000 --partitions 8
 ///
 /// Publishes single messages and then batches to a temporary topic, consumes
-/// them, and deletes the topic. An interrupted run leaves keys containing
-/// `{bench-`.
+/// them, and deletes the topic, which scans the keyspace. An interrupted run
+/// leaves keys containing `{bench-`.
 ///
 /// JSON output: one object with "messages", "size", "partitions", and "single",
 /// "batches" and "handled" (each with "messages", "per_s", and the publish
@@ -83,12 +82,9 @@ impl Bench {
         );
         let streams = Streams::open(settings)?;
         let report = self.measure(&streams, &topic);
-        let removed = topic_keys::delete(
-            &streams,
-            (&topic, CONSUMER),
-            self.partitions,
-            global.timeout,
-        );
+        let removed = (streams.admin().timeout(global.timeout).delete(&topic))
+            .force()
+            .apply();
         let report = report?;
         let rows = [
             ("published one at a time", &report.single),

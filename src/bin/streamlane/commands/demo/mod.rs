@@ -32,7 +32,6 @@ use crate::{
     clock::now_ns,
     exit::{CliError, Exit, Result},
     output::{Output, progress, stderr::print_err},
-    topic_keys,
 };
 
 const CONSUMER: &str = "demo";
@@ -51,8 +50,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// `STREAMLANE_TEST_SERVER` to use another executable, such as valkey-server.
 ///
 /// With --url, it needs about 150 bytes of server memory per message. It creates
-/// a topic with a random name and deletes it afterwards. An interrupted run
-/// leaves keys containing `{demo-`.
+/// a topic with a random name and deletes it afterwards, which scans the keyspace.
+/// An interrupted run leaves keys containing `{demo-`.
 ///
 /// With --ui, it instead runs a small system with failing consumers on a temporary
 /// server, and serves the dashboard until it is interrupted.
@@ -115,7 +114,9 @@ impl Demo {
         let deleted = if self.url.is_none() || self.keep {
             Ok(())
         } else {
-            topic_keys::delete(&streams, (&topic, CONSUMER), PARTITIONS, server::TIMEOUT)
+            log::set_max_level(log::LevelFilter::Error); // The deletion logs a warning.
+            let admin = streams.admin().timeout(server::TIMEOUT);
+            admin.delete(&topic).force().apply().map(drop)
         };
         let report = report?;
         out.show(&report, report.to_string().trim_end())?;
