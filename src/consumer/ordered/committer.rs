@@ -19,7 +19,7 @@ use crate::{
     position::{Position, PositionWriter},
     producer::wait_for_replica,
     runtime::log,
-    wire::StreamId,
+    wire::{StreamId, slot_of},
 };
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
@@ -439,7 +439,7 @@ impl Committer {
     }
 
     /// Stores the dead letter of `record` and commits its position. Returns `None` if another writer has already
-    /// committed past it.
+    /// committed past it. Call [`wait_for_dead_letter`] next.
     pub(super) fn dead_letter(
         &mut self,
         io: &mut LaneIo,
@@ -462,7 +462,6 @@ impl Committer {
             .dead_letter(connection, letter, position, timeout)
             .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;
         self.check_result(control, result)?;
-        wait_for_dead_letter(&self.store, io, control)?;
         Ok(stored)
     }
 
@@ -508,17 +507,22 @@ pub(super) fn commit_error(result: PositionCommit) -> Error {
         .with_outcome(Outcome::NotApplied)
 }
 
-/// If the dead letters are on another cluster node than the stream, waits until a replica has the latest one. The lane
-/// would not notice a failover of that node, and its next commit would pass the message.
+/// Waits until a replica has the latest dead letter, if it can be on another cluster node than the stream or the
+/// high-water mark. The lane would not notice a failover of that node, and its next commit would pass the message.
 pub(super) fn wait_for_dead_letter(
-    store: &PositionStore,
     io: &mut LaneIo,
     control: &Control,
+    mark_key: Option<&[u8]>,
 ) -> Result<()> {
-    let env = control.env();
-    if store.shares_history(&env.target, control.key()) {
+    let (env, key) = (control.env(), &control.env().keys.dead_letters);
+    let shares_slot = |other| slot_of(other) == slot_of(key.as_bytes());
+    if !env.target.is_in_cluster() || shares_slot(control.key()) && mark_key.is_none_or(shares_slot)
+    {
         return Ok(());
     }
-    let connection = io.connection("store a dead letter")?;
-    wait_for_replica(connection, &env.keys.dead_letters, env.timeout.into())
+    wait_for_replica(
+        io.connection("store a dead letter")?,
+        key,
+        env.timeout.into(),
+    )
 }

@@ -330,14 +330,8 @@ impl MarkStore {
         .inspect_err(|e| self.interrupt(control, e))
     }
 
-    /// Call after a dead letter is stored. Waits until a failover cannot lose it while the mark passes its message.
-    pub(super) fn confirm_dead_letter(&self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        let env = control.env();
-        if self.shares_history(control, env.keys.dead_letters.as_bytes()) {
-            return Ok(());
-        }
-        let c = io.connection("store a dead letter")?;
-        wait_for_replica(c, &env.keys.dead_letters, env.timeout.into())
+    pub(super) fn key(&self) -> &[u8] {
+        self.key.as_bytes()
     }
 
     /// Fails if the mark has changed.

@@ -3,7 +3,7 @@
 use std::{cell::Cell, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
 use super::{
-    committer::Committer,
+    committer::{Committer, wait_for_dead_letter},
     concurrent::WindowSender,
     gap_check::ReadPosition,
     gap_detector::GapDetector,
@@ -641,7 +641,7 @@ impl Tracker for PositionTracker {
                 marks.confirm(control, Some(record.id))?;
             }
             let stored = (tracker.committer).dead_letter(io, control, record, &letter)?;
-            (tracker.marks()).map_or(Ok(()), |marks| marks.confirm_dead_letter(io, control))?;
+            wait_for_dead_letter(io, control, tracker.marks().map(|marks| marks.key()))?;
             Ok(stored)
         })?;
         self.advance_to(record.id, record.nth);

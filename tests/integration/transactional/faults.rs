@@ -307,6 +307,19 @@ fn snapshot<'a>(cluster: &'a PrivateCluster, keys: &'a [String]) -> impl Fn() + 
 }
 
 #[test]
+fn mark_on_another_node_waits_until_a_replica_has_the_dead_letter() {
+    let cluster = PrivateCluster::start(3, 1).unwrap();
+    let source = cluster.owner("orders").unwrap();
+    assert_ne!(source.port(), cluster.owner("payments").unwrap().port());
+    let bank = Bank::open(&cluster.url());
+    bank.order(&numbers(0..3));
+    let consumer = bank.start(|_, _| Err(LedgerDown).or_dead_letter());
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    wait_for_dead_letters(&bank.streams, "orders", 3);
+    assert!(call_count(source, "wait") >= 3);
+}
+
+#[test]
 fn mark_takes_precedence_if_one_cluster_node_is_rolled_back() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |key| cluster.owner(key).unwrap().port();
