@@ -58,12 +58,12 @@ impl Tokens {
         control: &Control,
     ) -> Step {
         loop {
+            poll_signals(tracker, io, control)?; // A token can expire during a pause.
             control.leave_if_paused()?;
             let (now, from) = (clock::now(), self.valid_from);
             let delay = if self.left == 0 || now >= from + LIFETIME {
                 self.request(tracker, io, control)?
             } else if now < from {
-                poll_signals(tracker, io, control)?;
                 clock::until(from)
             } else {
                 self.left -= 1;

@@ -4,11 +4,18 @@ use std::{
     env,
     fs::{self, File},
     io::{self, Write},
+    sync::{
+        Arc, Barrier,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     thread,
     time::Instant,
 };
 
-use streamlane::{consumer::ConsumerBuilder, *};
+use streamlane::{
+    consumer::{ConsumerBuilder, LaneState},
+    *,
+};
 
 use crate::{
     conformance::{Case, bodies},
@@ -113,6 +120,37 @@ fn paused_partition_releases_the_workers_that_wait_for_the_limit() {
             bodies(&case.processed.all()).contains(&"b")
         });
     }
+}
+
+#[test]
+fn token_expires_during_a_pause() {
+    let case = Case::new(Mode::named("ordered"), 1);
+    publish_batch(&case.streams, &case.topic, 0..200);
+    let (gate, handle) = (Arc::new(Barrier::new(2)), case.handler());
+    let (calls, in_handler) = (AtomicU32::new(0), Arc::clone(&gate));
+    let handler = move |m: &Message<'_>| {
+        // By now, a request returns many tokens.
+        if calls.fetch_add(1, Relaxed) == 99 {
+            in_handler.wait();
+            in_handler.wait();
+        }
+        handle(m)
+    };
+    let limited = |b: ConsumerBuilder| b.rate_limit(100_000, SECOND);
+    let instance = case.start_as("a", limited, handler).unwrap();
+    gate.wait();
+    assert!(instance.with(|c| c.pause_partition(0)));
+    gate.wait();
+    instance.wait_for_state(LaneState::Paused);
+    thread::sleep(ms(200)); // A token is valid for 100 ms.
+
+    // No new token is available.
+    let key = format!("re:rl:{{{}}}:c", case.topic);
+    case.redis(&format!("DEL {key}"));
+    case.redis(&format!("HSET {key} a b"));
+    assert!(instance.with(|c| c.resume_partition(0)));
+    instance.wait_for_state(LaneState::Refused);
+    assert_eq!(case.calls.len(), 100);
 }
 
 /// The service replies with a 429 to 280 of the jobs, more often than they could be retried.
