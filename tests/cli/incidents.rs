@@ -1,6 +1,10 @@
 //! Stages incidents, and checks that `status` and the overview of the dashboard each name their causes.
 
-use std::{thread, time::Duration};
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
 
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Settings, Streams,
@@ -146,6 +150,20 @@ const INCIDENTS: &[Incident] = &[
         handler: |_| Err("invalid address".into()),
         exit_status: 0,
         words: &["200 failed messages were skipped", "invalid address"],
+    },
+    Incident {
+        topic: "one-failure",
+        configure: |b| b,
+        handler: |_| {
+            static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+            if HAS_FAILED.swap(true, Relaxed) {
+                Ok(())
+            } else {
+                Err("invalid address".into())
+            }
+        },
+        exit_status: 0,
+        words: &["1 message was dead-lettered"],
     },
 ];
 

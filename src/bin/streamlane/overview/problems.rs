@@ -372,28 +372,28 @@ fn consumer_problems(c: &ConsumerProgress) -> Vec<Problem> {
         );
         add(warning("retries"), cause, "retries list {T} {C}");
     }
-    let count = |of: fn(&LaneReport) -> u64| {
-        Some(lanes().map(of).fold(0, u64::saturating_add))
-            .filter(|n| *n > 0)
-            .map(with_commas)
-    };
-    if let Some(n) = count(|lane| lane.lost) {
-        let cause = format!("{n} messages were trimmed or deleted before they were read");
+    let count =
+        |of: fn(&LaneReport) -> u64, noun: &str| match lanes().map(of).fold(0, u64::saturating_add)
+        {
+            0 => None,
+            1 => Some(format!("1 {noun} was")),
+            n => Some(format!("{} {noun}s were", with_commas(n))),
+        };
+    if let Some(n) = count(|lane| lane.lost, "unread message") {
+        let cause = format!("{n} trimmed or deleted");
         add(
             warning("lost"),
             cause,
             "topics alter {T} --when-full reject",
         );
     }
-    if let Some(n) = count(|lane| lane.skipped) {
-        let cause = format!(
-            "{n} failed messages were skipped{error}; fix the cause, and reprocess from an earlier time"
-        );
+    if let Some(n) = count(|lane| lane.skipped, "failed message") {
+        let cause =
+            format!("{n} skipped{error}; fix the cause, and reprocess from an earlier time");
         add(warning("skipped"), cause, "reset {T} {C} --to 1h --dry-run");
     }
-    if let Some(n) = count(|lane| lane.dead_lettered).filter(|_| c.dead_letters > 0) {
-        let cause =
-            format!("{n} messages were dead-lettered{error}; fix the cause, and replay them");
+    if let Some(n) = count(|lane| lane.dead_lettered, "message").filter(|_| c.dead_letters > 0) {
+        let cause = format!("{n} dead-lettered{error}; fix the cause, and replay the dead letters");
         add(
             warning("dead letters"),
             cause,
