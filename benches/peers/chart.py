@@ -9,6 +9,7 @@ from html import escape
 
 TITLE = re.compile(r"\*\*drain: ([^,]+)(?=.*\btcp\b)(?=.* 100 B).*batches of 1000\*\*", re.I)
 ROW = re.compile(r"\| ([^|]+) \| ([\d.]+)")
+NATS = re.compile(r"nats-server \S+")
 LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, TOP = 220, 220, 165, 26, 100
 
 
@@ -31,12 +32,12 @@ def text(x, y, content, size=13, anchor="start", bold=False):
           f'font-weight="{weight}">{escape(content)}</text>')
 
 
-def draw(servers):
+def draw(servers, nats):
     first = next(iter(servers.values()))
     clients = sorted(first, key=first.get, reverse=True)
     scale = BAR_WIDTH / max(max(table.values()) for table in servers.values())
     width = LABEL_WIDTH + PANEL_WIDTH * max(len(servers), 3)
-    height = TOP + ROW_HEIGHT * len(clients) + 12
+    height = TOP + ROW_HEIGHT * len(clients) + (36 if nats else 12)
 
     print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
           f'viewBox="0 0 {width} {height}" font-family="Helvetica, Arial, sans-serif" fill="#1f2328">')
@@ -53,8 +54,13 @@ def draw(servers):
             x, length = LABEL_WIDTH + column * PANEL_WIDTH, table[client] * scale
             print(f'<rect x="{x}" y="{y}" width="{length:.1f}" height="18" fill="{color}"/>')
             text(x + length + 6, y + 14, f"{table[client] / 1000:.2f}")
+    if nats:
+        text(16, height - 14, f"NATS JetStream reads from {nats[0]} with memory storage, "
+             "in the same rounds as each column. Its push consumer has no batch size.")
     print("</svg>")
 
 
 if __name__ == "__main__":
-    draw(parse(sys.stdin) or sys.exit("no results for 100 B messages in batches of 1000 over TCP"))
+    results = sys.stdin.read()
+    servers = parse(results.splitlines()) or sys.exit("no results for 100 B messages in batches of 1000 over TCP")
+    draw(servers, NATS.search(results))

@@ -1,5 +1,5 @@
-//! Compares streamlane with other Redis clients on identical workloads:
-//! `cargo run --release --manifest-path benches/peers/Cargo.toml --features hiredis -- --help`.
+//! Compares streamlane with other Redis clients and NATS JetStream on identical workloads:
+//! `cargo run --release --manifest-path benches/peers/Cargo.toml --all-features -- --help`.
 //!
 //! Each ratio is the median of the per-round ratios to the bare socket or the `redis`
 //! crate. A checksum verifies that all clients read the same data.
@@ -52,11 +52,13 @@ pub(crate) const KEY: &[u8] = b"order-123456";
 pub(crate) const MAX_LEN: u64 = 10_000;
 
 /// Printed with the results so that the run can be reproduced.
-const COMMAND: &str = if cfg!(feature = "hiredis") {
-    "cargo run --release --manifest-path benches/peers/Cargo.toml --features hiredis"
-} else {
-    "cargo run --release --manifest-path benches/peers/Cargo.toml"
-};
+const COMMAND: &str = "cargo run --release --manifest-path benches/peers/Cargo.toml";
+const FEATURES: &[&str] = &[
+    #[cfg(feature = "hiredis")]
+    " --features hiredis",
+    #[cfg(feature = "nats")]
+    " --features nats",
+];
 
 /// A publishing workload.
 struct Publishing {
@@ -84,6 +86,8 @@ const PUBLISHING: [Publishing; 2] = [
 
 pub(crate) struct Bench {
     pub(crate) options: Options,
+    #[cfg(feature = "nats")]
+    nats: peers::nats::Server,
     server: PrivateServer,
     engine: String,
 }
@@ -92,8 +96,12 @@ impl Bench {
     fn start(engine: &Path, placement: &Placement, options: &Options) -> BenchResult<Self> {
         placement.for_server()?;
         let server = PrivateServer::builder().binary(engine).tcp().start()?;
+        #[cfg(feature = "nats")]
+        let nats = peers::nats::Server::start(server.dir())?;
         placement.for_client()?;
         Ok(Self {
+            #[cfg(feature = "nats")]
+            nats,
             options: options.clone(),
             engine: engine::Engine::of(&server)?.to_string(),
             server,
@@ -109,19 +117,21 @@ impl Bench {
         let mut unreliable = 0;
         for &size in &self.options.bodies {
             let filled = FilledStream::new(&self.server, size, self.options.entries_of(size))?;
+            #[cfg(feature = "nats")]
+            self.nats.fill(&filled, size)?;
             let body = &*Bodies::new(size).next().to_vec().leak();
             for &transport in &self.options.transports {
                 for &count in &self.options.counts {
-                    let workload =
-                        Workload::new(&self.server, transport, &filled.topic, body, count);
+                    let workload = Workload::new(self, transport, &filled.topic, body, count);
                     unreliable += usize::from(!self.drain(&workload, &filled)?);
                 }
                 for method in &PUBLISHING {
-                    let workload =
-                        Workload::new(&self.server, transport, TARGET, body, method.messages);
+                    let workload = Workload::new(self, transport, TARGET, body, method.messages);
                     self.publish(&workload, method)?;
                 }
             }
+            #[cfg(feature = "nats")]
+            self.nats.clear(&filled)?;
             filled.clear(&self.server)?;
         }
         Ok(unreliable)
@@ -172,8 +182,14 @@ fn run() -> BenchResult<()> {
         return Ok(());
     };
     let placement = Placement::new(options.cores)?;
-    println!("$ {COMMAND} -- {}", args.join(" "));
+    println!("$ {COMMAND}{} -- {}", FEATURES.concat(), args.join(" "));
     println!("{}", versions::clients());
+    #[cfg(feature = "nats")]
+    println!(
+        "NATS JetStream rows use nats-server {} and async-nats {} instead of the server in the title",
+        peers::nats::server_version()?,
+        versions::of("async-nats")
+    );
     println!(
         "{}",
         machine::describe_environment(options.rounds, &placement)

@@ -14,7 +14,7 @@ pub(crate) fn clients() -> String {
 }
 
 /// Returns the version of a crate that appears once in the lock file.
-fn of(name: &str) -> &'static str {
+pub(crate) fn of(name: &str) -> &'static str {
     let head = format!("name = \"{name}\"\nversion = \"");
     let version = LOCK.split_once(&head).map_or("", |(_, rest)| rest);
     version.split('"').next().unwrap_or_default()

@@ -9,7 +9,7 @@ use std::{
 use streamlane::testing::PrivateServer;
 
 use crate::{
-    BenchResult,
+    Bench, BenchResult,
     baseline::{self, RawConnection, command, fields},
     meter::LaneMeter,
     options::Transport,
@@ -22,6 +22,8 @@ pub(crate) const TARGET: &str = "peers";
 #[derive(Clone)]
 pub(crate) struct Workload {
     pub(crate) address: Address,
+    #[cfg(feature = "nats")]
+    pub(crate) nats_port: u16,
     pub(crate) topic: String,
     /// The body to publish; drains use only its length. It is `'static` so that no client has to
     /// copy it.
@@ -38,7 +40,7 @@ pub(crate) enum Address {
 
 impl Workload {
     pub(crate) fn new(
-        server: &PrivateServer,
+        bench: &Bench,
         transport: Transport,
         topic: &str,
         body: &'static [u8],
@@ -46,9 +48,11 @@ impl Workload {
     ) -> Self {
         Self {
             address: match transport {
-                Transport::Tcp => Address::Tcp(server.port()),
-                Transport::Unix => Address::Unix(server.socket_path()),
+                Transport::Tcp => Address::Tcp(bench.server.port()),
+                Transport::Unix => Address::Unix(bench.server.socket_path()),
             },
+            #[cfg(feature = "nats")]
+            nats_port: bench.nats.port,
             topic: topic.to_owned(),
             body,
             batch,

@@ -4,6 +4,8 @@ mod bare;
 mod fred_client;
 #[cfg(feature = "hiredis")]
 mod hiredis;
+#[cfg(feature = "nats")]
+pub(crate) mod nats;
 mod redis_crate;
 mod sea_streamer;
 mod streamlane_client;
@@ -72,6 +74,18 @@ const PEERS: &[Kind] = &[
     Kind {
         tcp_only: true,
         ..kind("sea-streamer", sea_streamer::open)
+    },
+    #[cfg(feature = "nats")]
+    Kind {
+        publishes: Some("NATS JetStream"),
+        tcp_only: true,
+        ..kind("NATS JetStream, pull", nats::pull)
+    },
+    #[cfg(feature = "nats")]
+    Kind {
+        publishes: None,
+        tcp_only: true,
+        ..kind("NATS JetStream, push", nats::push)
     },
 ];
 
