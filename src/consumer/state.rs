@@ -56,7 +56,7 @@ impl ConsumerState {
     }
 
     pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
-        use LaneState::{Blocked, Paused, Running, Starting};
+        use LaneState::{Blocked, Paused, Refused, Running, Starting};
         let spec = &lane.spec;
         let (stats, epoch) = (&spec.stats, self.assignor.epoch());
         let failing_worker = stats.failing_worker();
@@ -68,6 +68,10 @@ impl ConsumerState {
                 (Paused, "paused by an operator".into())
             }
             Running if signals & PAUSE != 0 => (Paused, String::new()),
+            Running => match self.partition_count.mismatch() {
+                Some(reason) => (Refused, reason),
+                None => (Running, reported.reason()),
+            },
             state => (state, reported.reason()),
         };
         let mut status = PartitionStatus {

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     background::{Round, RoundErrors, Service},
     commands::{self, run_each},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     net::{Connection, Pool},
     retention::BacklogKeeper,
     runtime::{Deadline, LogThrottle, OutageLog, clock, log},
@@ -180,7 +180,7 @@ impl TopicWatcher {
     }
 }
 
-/// Counts the partitions of the topics of live readers.
+/// Counts the partitions of the topics of live readers, and checks that the topics match the settings.
 fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
     let timeout = round.timeout();
     round.for_each_server(
@@ -188,8 +188,17 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
         |topic| &topic.target,
         |c, topics, errors| {
             for topic in topics {
-                let found = inspect_topic(c, topic.to_ref(), Deadline::after(timeout));
-                topic.note_streams(errors.check(found)?.map_or(0, |(count, _)| count));
+                match inspect_topic(c, topic.to_ref(), Deadline::after(timeout)) {
+                    Ok((count, _)) => {
+                        topic.note_streams(count);
+                        topic.set_mismatch(None);
+                    }
+                    Err(e) if e.kind() == ErrorKind::Config => {
+                        topic.set_mismatch(Some(e.message().to_owned()));
+                        errors.add(e);
+                    }
+                    Err(e) => errors.check(Err(e))?.unwrap_or(()),
+                }
             }
             Ok(())
         },

@@ -55,7 +55,7 @@ rules! {
         ConnectionDown: Unhealthy,
         /// Several listed servers are primaries, or the sentinels announce different ones.
         MultiplePrimaries: Unhealthy,
-        /// Redis rejects reads of a partition, or its lane panicked and is restarting.
+        /// Redis rejects reads of a partition, its lane panicked, or a live reader's topic does not match its settings.
         Refused: Unhealthy,
         /// A stored position is beyond the end of its stream, and an operator must reset it.
         PositionAhead: Unhealthy,

@@ -52,6 +52,8 @@ pub(crate) struct Topic {
     credits: Mutex<Vec<Arc<PartitionCredit>>>,
     /// The consumers of other RedisEvents clients that a scan has found. `None` before the first scan.
     unregistered: Mutex<Option<BTreeSet<String>>>,
+    /// For a live reader: why the topic does not match the settings, as of the last refresh.
+    mismatch: Mutex<Option<String>>,
     watcher: Arc<Interrupt>,
     is_refresh_requested: AtomicBool,
     registry: Arc<TopicRegistry>,
@@ -82,6 +84,7 @@ impl Topic {
             streams: AtomicU32::new(0),
             credits: Mutex::default(),
             unregistered: Mutex::default(),
+            mismatch: Mutex::default(),
             watcher: Arc::clone(watcher),
             is_refresh_requested: AtomicBool::new(false),
             registry: Arc::clone(registry),
@@ -180,6 +183,14 @@ impl Topic {
 
     pub(crate) fn take_refresh_request(&self) -> bool {
         self.is_refresh_requested.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn mismatch(&self) -> Option<String> {
+        self.mismatch.lock().clone()
+    }
+
+    pub(crate) fn set_mismatch(&self, reason: Option<String>) {
+        *self.mismatch.lock() = reason;
     }
 
     pub(crate) fn credit(&self, partition: u32) -> Arc<PartitionCredit> {

@@ -78,6 +78,33 @@ fn reader_waits_for_a_missing_topic_without_creating_it() {
 }
 
 #[test]
+fn reader_is_unhealthy_while_its_topic_has_the_other_layout() {
+    let server = server();
+    let viewer = open_read_only(&server);
+    let (reader, seen, _) = start(viewer.reader("t"));
+    let (other, seen_by_other, _) = start(viewer.reader("u"));
+    wait_until_running(&reader);
+    wait_until_running(&other);
+
+    let spread = TopicSettings::default().co_locate_partitions(false);
+    let settings = Settings::default().url(server.url());
+    let writer = Streams::open(settings.with_topic("t", spread)).unwrap();
+    publish(&writer, "t", 0..1);
+    // The error must not hide the new partitions of another topic.
+    publish_to(&open(&server.url(), "u", 3), "u", 2, &["0"]);
+    assert_eq!(seen_by_other.wait_for(1), ["0"]);
+    wait_until("a report", || viewer.health().status == Status::Unhealthy);
+    let report = viewer.health().description;
+    assert!(report.contains("topics.t.co_locate_partitions"), "{report}");
+
+    drop(writer);
+    run_command(&server, &["FLUSHALL"]);
+    publish(&open(&server.url(), "t", 2), "t", 1..2);
+    assert_eq!(seen.wait_for(1), ["1"]);
+    wait_until("recovery", || viewer.health().status != Status::Unhealthy);
+}
+
+#[test]
 fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
     let server = server();
     let streams = open(&server.url(), "t", 3);
