@@ -71,7 +71,7 @@ fn renew_before_first_scan(
     while !scan.done && by.remaining() > by.timeout() / 2 {
         let found = if_available(scan.step(c, &topic.keys, by.io_timeout()))?;
         scan.done |= found.is_none();
-        topic.add_unregistered_consumers(found.unwrap_or_default());
+        topic.add_unregistered_consumers(&found.unwrap_or_default());
     }
     let (backlog, low) = renew(c, topic, partition, by)?;
     if let Some(low) = low.filter(|_| scan.done) {

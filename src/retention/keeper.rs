@@ -196,7 +196,7 @@ impl KeptTopic {
         }
         if let Some(mut scan) = self.scan.take_if(|scan| scan.next <= clock::now()) {
             match scan.step(c, &topic.keys, timeout) {
-                Ok(found) => topic.add_unregistered_consumers(found),
+                Ok(found) => topic.add_unregistered_consumers(&found),
                 // Never trimming would fill the server.
                 Err(e) if e.is_permanent_rejection() => {
                     errors.add(e);

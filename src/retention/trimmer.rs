@@ -5,7 +5,7 @@
 //! entries that had expired at the baseline. A large keyspace makes sweeps less frequent.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     mem,
     sync::Arc,
     time::{Duration, Instant},
@@ -61,8 +61,6 @@ struct TrimState {
     /// When the next sweep starts.
     due: Instant,
     phase: Phase,
-    /// Consumers found by scanning for position keys.
-    unregistered: BTreeSet<String>,
     /// By consumer.
     dead_letters: BTreeMap<String, DeadLetterRetention>,
     report_log: ReportLog,
@@ -245,7 +243,7 @@ impl Trimmer {
             }
             Ok(())
         });
-        if (self.topics.states()).any(|t| matches!(t.phase, Phase::Scanning(_))) {
+        if self.topics.states().any(TrimState::is_scanning) {
             let scan = ConsumerScan::new(self.topics.active().keys(), None);
             self.scan = Some((server, scan));
         }
@@ -273,10 +271,8 @@ impl Trimmer {
         let servers = &mut [Arc::clone(&server)];
         let has_failed = !round.for_each_server(servers, |s| s, step).is_empty();
         self.has_server_failed |= has_failed;
-        for (topic, consumer) in found {
-            if let Some(state) = self.topics.get_mut(&topic) {
-                state.unregistered.insert(consumer);
-            }
+        for t in self.topics.select(TrimState::is_scanning) {
+            t.topic.add_unregistered_consumers(&found);
         }
         if !(scan.done || is_denied || has_failed) {
             self.scan = Some((server, scan));
@@ -360,11 +356,14 @@ impl TrimState {
             lock: topic.settings.is_trimmed_by_age().then(lock),
             due: clock::now() + sweep_interval(topic).unwrap_or_default(),
             phase: Phase::Idle,
-            unregistered: BTreeSet::new(),
             dead_letters: BTreeMap::new(),
             report_log: ReportLog::default(),
             failure_throttle: LogThrottle::default(),
         }
+    }
+
+    fn is_scanning(&self) -> bool {
+        matches!(self.phase, Phase::Scanning(_))
     }
 
     fn holds_lock(&self) -> bool {
@@ -442,7 +441,7 @@ fn trim_partitions(
             keys: &topic.keys,
             topic: &topic.name,
             partition,
-            unregistered: &t.state.unregistered,
+            unregistered: &topic.unregistered_consumers(),
             is_scan_complete: progress.is_scan_complete,
             connection: c,
             stream: stream.as_bytes(),

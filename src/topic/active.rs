@@ -179,10 +179,6 @@ impl<S> TopicStates<S> {
         upgraded.collect()
     }
 
-    pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut S> {
-        self.states.get_mut(name).map(|(_, state)| state)
-    }
-
     pub(crate) fn states(&self) -> impl Iterator<Item = &S> {
         self.states.values().map(|(_, state)| state)
     }

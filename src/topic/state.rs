@@ -230,10 +230,10 @@ impl Topic {
     }
 
     /// Stores the (topic, consumer) pairs of a scan that belong to this topic.
-    pub(crate) fn add_unregistered_consumers(&self, found: Vec<(String, String)>) {
-        let own = found.into_iter().filter(|(topic, _)| *topic == self.name);
+    pub(crate) fn add_unregistered_consumers(&self, found: &[(String, String)]) {
+        let own = found.iter().filter(|(topic, _)| *topic == self.name);
         let mut known = self.unregistered.lock();
-        (known.get_or_insert_default()).extend(own.map(|(_, name)| name));
+        (known.get_or_insert_default()).extend(own.map(|(_, name)| name.clone()));
     }
 
     /// Makes the trimmer delete the dead letters of `consumer` that are older than `age`.
