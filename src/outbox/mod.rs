@@ -42,8 +42,11 @@ use crate::{
     wire::StreamId,
 };
 
-const MIN_CONFLICT_BACKOFF: Duration = Duration::from_micros(250);
-const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
+/// Returns the delay after a number of consecutive conflicts.
+pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
+    let (min, max) = (Duration::from_micros(250), Duration::from_millis(16));
+    exponential(conflicts, min, max, 100)
+}
 
 /// Updates state in Redis and publishes messages in one `MULTI`/`EXEC` transaction.
 ///
@@ -184,7 +187,7 @@ impl Outbox {
                 return Ok(output);
             }
             attempts += 1;
-            let backoff = exponential(attempts, MIN_CONFLICT_BACKOFF, MAX_CONFLICT_BACKOFF, 100);
+            let backoff = conflict_backoff(attempts);
             if backoff >= deadline.remaining() {
                 let reason = format!("other writers changed the state in all {attempts} attempts");
                 let error = Error::new(ErrorKind::Conflict, "outbox", reason);

@@ -14,9 +14,12 @@ use crate::{
     consumer::lane::{Control, FetchedBatch, TransactionCall},
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
-    outbox::{BatchTransaction, Command, Condition, Reply, TransactionBackend, TransactionScope},
+    outbox::{
+        BatchTransaction, Command, Condition, Reply, TransactionBackend, TransactionScope,
+        conflict_backoff,
+    },
     producer::{Record, requires_reconnect},
-    runtime::{clock, exponential, random},
+    runtime::{clock, random},
     wire::StreamId,
 };
 
@@ -26,8 +29,6 @@ const MAX_BYTES: usize = 512 * 1024;
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
 /// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
 const MAX_CONFLICTS: u32 = 20;
-const MIN_CONFLICT_BACKOFF: Duration = Duration::from_micros(250);
-const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(16);
 /// The priority lock lasts this long, plus twice the duration of the last attempt.
 const MIN_LOCK_TTL: Duration = Duration::from_millis(100);
 const ENDED: &str = "the transaction has ended, and the message will be delivered again";
@@ -126,7 +127,7 @@ impl Transactions {
             Some(End::Conflict | End::Rejected) => {
                 self.limit = (pending / 2).max(1);
                 if self.conflicts > 0 {
-                    control.sleep(backoff(self.conflicts));
+                    control.sleep(conflict_backoff(self.conflicts));
                 }
                 (committed, Ok(()))
             }
@@ -143,14 +144,10 @@ impl Transactions {
             if acquire.run(c, deadline)? {
                 return Ok(true);
             }
-            control.sleep(backoff(CONFLICTS_BEFORE_LOCK));
+            control.sleep(conflict_backoff(CONFLICTS_BEFORE_LOCK));
         }
         Ok(false)
     }
-}
-
-fn backoff(conflicts: u32) -> Duration {
-    exponential(conflicts, MIN_CONFLICT_BACKOFF, MAX_CONFLICT_BACKOFF, 100)
 }
 
 /// Why an attempt ends regardless of the handler's result.
