@@ -141,7 +141,7 @@ impl Drain<'_> {
         })?;
         if count > known {
             self.grown_to = Some(count);
-            state.partition_count.request_refresh();
+            state.topic.request_refresh();
         }
         Ok(())
     }

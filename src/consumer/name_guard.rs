@@ -29,7 +29,7 @@ impl NameGuard {
         let message = format!(
             "consumer {consumer:?} of topic {topic:?} is already running in this process, or \
              was stopped and its handler has not returned; stop it first, or use a distinct \
-             Consumer name (or a distinct instance_name to run two instances of one consumer)"
+             consumer name (or a distinct instance_name to run two instances of one consumer)"
         );
         Err(Error::new(ErrorKind::Config, "start", message))
     }

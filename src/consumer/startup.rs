@@ -136,7 +136,7 @@ fn join(
     let (fence, shared) = (assignor.fence(), Arc::clone(&histories));
     Ok(ConsumerState {
         env: Arc::clone(env),
-        partition_count: partitions,
+        topic: partitions,
         table: Arc::new(PositionTable::new(count)),
         lanes: LaneSet::new(
             LaneResources::new(context, env, handler, hooks, fence, shared),

@@ -27,7 +27,7 @@ use crate::{
 /// The parts that a consumer's threads and its handle share. Each part synchronizes itself.
 pub(super) struct ConsumerState {
     pub(super) env: Arc<ConsumerEnv>,
-    pub(super) partition_count: Arc<Topic>,
+    pub(super) topic: Arc<Topic>,
     /// Positions of the partitions known to this consumer.
     pub(super) table: Arc<PositionTable>,
     pub(super) lanes: LaneSet,
@@ -68,7 +68,7 @@ impl ConsumerState {
                 (Paused, "paused by an operator".into())
             }
             Running if signals & PAUSE != 0 => (Paused, String::new()),
-            Running => match self.partition_count.mismatch() {
+            Running => match self.topic.mismatch() {
                 Some(reason) => (Refused, reason),
                 None => (Running, reported.reason()),
             },

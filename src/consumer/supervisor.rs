@@ -283,7 +283,7 @@ impl Supervisor {
         } else {
             state.table.len()
         };
-        known..state.partition_count.readable()
+        known..state.topic.readable()
     }
 
     fn is_closing(&self) -> bool {

@@ -3,6 +3,7 @@
 //! - `consumers`: the started consumers and the shutdown signal.
 //! - `isolation`: the lock that suspected poison messages take.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits.
+//! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: startup warnings about the server's configuration.

@@ -26,8 +26,8 @@ use crate::{
     topic::Pauses,
 };
 
-/// A new instance deletes the reports that are this much older than a lease. A dead owner's report shows that it is stale.
-const KEPT_AFTER_LEASE: Duration = Duration::from_mins(1);
+/// A new instance deletes the reports that are older than `lease_ttl` plus this. Until then, operators see them as stale.
+const STALE_REPORT_LIFETIME: Duration = Duration::from_mins(1);
 
 /// Runs the exchange after each round of the sampler.
 pub(super) struct StateExchange {
@@ -185,7 +185,7 @@ impl Participant {
         let write = commands::hset(key, (field, encode_report(&lanes, now_ms))).into_cmd();
         write_despite_oom(c, key.as_bytes(), &[write], timeout)?;
         if report.stored.replace(lanes).is_none() {
-            let max_age = status.env().settings.lease_ttl + KEPT_AFTER_LEASE;
+            let max_age = status.env().settings.lease_ttl + STALE_REPORT_LIFETIME;
             delete_old_reports(c, key, now_ms, max_age, timeout)?;
         }
         Ok(())

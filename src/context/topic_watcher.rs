@@ -293,7 +293,7 @@ fn find_unrecorded(
                     t.state.unrecorded_throttle,
                     "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
                      on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \
-                     streams={streams}); set the same Partitions in every service, or run `streamlane topics grow`{suppressed}",
+                     streams={streams}); set `partitions` to the same value in every service, or run `streamlane topics grow`{suppressed}",
                     topic.name
                 );
             }

@@ -398,7 +398,7 @@ fn publish_due_items(
             // Some items may have been handled before a general error ended the run.
             record_result(topic, &mut state.log_throttle, counts, &result);
             if let Some(price) = Price::new(&limits) {
-                // The reply does not say which partitions have grown.
+                // The reply does not report which partitions have grown.
                 let size = Size {
                     messages: result.published,
                     bytes: result.bytes,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::metrics::LaneState;
+use crate::{config::FormattedDuration, metrics::LaneState};
 
 /// The state of a thread that should be running.
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(crate) fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
     Some(format!(
         "{name}: the handler has not returned for {:.1} s; degraded_stalled is {}",
         since.as_secs_f64(),
-        limit.as_secs()
+        FormattedDuration(limit)
     ))
 }
 

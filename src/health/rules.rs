@@ -238,7 +238,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     }
     for s in &idle {
         let subject = format!("{}/{}", s.topic, s.consumer);
-        let (idle_for, limit) = (s.idle_for.as_secs_f64(), s.limit.as_secs());
+        let (idle_for, limit) = (s.idle_for.as_secs_f64(), FormattedDuration(s.limit));
         let message = format!(
             "{subject} has received no messages for {idle_for:.1} s; degraded_silence is \
              {limit}"

@@ -275,7 +275,7 @@ pub(crate) fn dial(
     }
 }
 
-/// Locks a shared connection. On timeout, the error says that the call waited for `holders`.
+/// Locks a shared connection. On timeout, the error reports that the call waited for `holders`.
 pub(crate) fn lock_until<'a, T>(
     mutex: &'a Mutex<T>,
     deadline: Deadline,

@@ -29,7 +29,7 @@ use crate::{
     wire::{Entry, StreamId},
 };
 
-/// A batch is sent in chunks, each answered before the next, to bound memory on the client and server.
+/// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
 pub(super) const CHUNK_BYTES: usize = 128 * 1024;
 const CHUNK_MESSAGES: usize = 512;
 
@@ -108,7 +108,7 @@ impl Pipeline {
         self.admissions.clear();
     }
 
-    /// Fails unless the partition has room. All messages of a batch for one partition get the same answer, which
+    /// Fails unless the partition has room. All messages of a batch for one partition get the same result, which
     /// keeps them in order.
     #[inline]
     pub(super) fn admit(

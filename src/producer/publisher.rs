@@ -271,7 +271,7 @@ impl Publisher {
     /// Blocks for one round trip, or two if the script is not cached. Requires permission to run scripts.
     ///
     /// - Every process that uses the topic polls for due messages about once per second. The holder
-    ///   of a 3 s lease publishes them; scheduling the next due message takes the lease. Delivery
+    ///   of a 3 s lock publishes them; scheduling the next due message takes the lock. Delivery
     ///   is accurate to milliseconds while the scheduling process runs, and to about 4 s if it
     ///   crashes. If no process is running, the message waits until one starts.
     /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
@@ -283,10 +283,8 @@ impl Publisher {
     /// - If a due message cannot be published, for example because the stream key has the wrong
     ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
     ///
-    /// A running process must publish the message when it is due. That process needs ACL
-    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
-    /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
-    /// keys. This process logs a warning if it lacks any of them.
+    /// A running process must publish the message when it is due. That process needs the
+    /// [ACL permissions](crate::guide::security) for delayed messages. This process logs a warning if it lacks them.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {

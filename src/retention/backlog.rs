@@ -16,7 +16,7 @@ use crate::{
     wire::{Keys, PartitionStream, StreamId},
 };
 
-/// How often a full partition is measured while something waits for room.
+/// How often a full partition is measured while a message waits for room.
 pub(crate) const FULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns once a message, batch or transaction may be appended to a partition. Without credit, blocks for a

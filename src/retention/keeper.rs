@@ -25,7 +25,7 @@ use crate::{
 const MIN_SCAN_LIFETIME: Duration = Duration::from_secs(2);
 const SCAN_LIFETIME_FACTOR: u32 = 10;
 
-/// A part of the topic watcher.
+/// Renews credit and trims processed messages, on the thread of the topic watcher.
 pub(crate) struct BacklogKeeper {
     topics: TopicStates<KeptTopic>,
     counts: Arc<TrimCounters>,
@@ -147,7 +147,7 @@ impl KeptTopic {
         Ok(())
     }
 
-    /// Renews the credit of a partition, and trims it if there are `counts`.
+    /// Renews the credit of a partition. If `counts` is set, also trims the partition and counts the deleted messages.
     fn serve(
         &mut self,
         c: &mut Connection,

@@ -21,7 +21,7 @@ const SHORT_RANGE: u32 = 120;
 const STEP: u32 = 500;
 const MAX_SAMPLES: usize = 256;
 
-/// An amount of messages.
+/// A number of messages and their size.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Size {
     pub(crate) messages: u64,
@@ -41,7 +41,7 @@ impl Size {
         share(self.messages, limits.max_backlog).max(share(self.bytes, limits.max_backlog_bytes))
     }
 
-    /// Returns whether the size is so far from the limits that an upper bound can stand in for it.
+    /// Returns whether the size is so far from the limits that an upper bound is precise enough.
     pub(crate) fn is_small(self, limits: &RetentionLimits) -> bool {
         self.percent(limits) < 50
     }
@@ -64,7 +64,7 @@ struct MeasuredRange {
     size: Size,
 }
 
-/// What earlier measurements of one stream have found.
+/// The results of earlier measurements of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct BacklogMeter {
     /// The previous low watermark, stream state and result.

@@ -34,8 +34,8 @@ impl CommitMode {
         Self::DeletingGroup,
     ];
 
-    pub(crate) fn from_settings(delivery: Delivery, persist: Commit, delete: AckDelete) -> Self {
-        match (delivery.is_queue(), persist, delete) {
+    pub(crate) fn from_settings(delivery: Delivery, commit: Commit, delete: AckDelete) -> Self {
+        match (delivery.is_queue(), commit, delete) {
             (true, _, AckDelete::Immediate) => Self::DeletingGroup,
             (true, ..) => Self::Group,
             (false, Commit::Never, _) => Self::Untracked,
@@ -62,7 +62,7 @@ impl CommitMode {
             ),
             Self::DeletingGroup => (
                 "group, deleting",
-                "a consumer group that deletes acknowledged messages (ack_delete Immediate)",
+                "a consumer group that deletes acknowledged messages (ack_delete immediate)",
             ),
         }
     }
@@ -93,14 +93,14 @@ pub(super) fn register(
         None => return Ok(()),
         Some(("m", existing)) => format!(
             "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
-             configured with {}, and progress does not carry over; use another Consumer name \
+             configured with {}, and progress does not carry over; use another consumer name \
              or, if this one is no longer in use, run HDEL {key} {consumer:?}",
             CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
             mode.texts().1,
         ),
         Some((_, other)) => format!(
-            "ack_delete Immediate deletes messages before other consumers read them, so this \
-             consumer and {other:?} cannot share topic {topic:?}; set ack_delete None and \
+            "ack_delete immediate deletes messages before other consumers read them, so this \
+             consumer and {other:?} cannot share topic {topic:?}; set ack_delete none and \
              rely on trimming or, if that consumer is no longer in use, run HDEL {key} \
              {other:?}"
         ),

@@ -85,9 +85,9 @@ impl StreamUser {
             }
             if [self.mode, other.mode].contains(&CommitMode::DeletingGroup) {
                 return Err(Error::config(format!(
-                    "ack_delete Immediate deletes messages before other consumers read them, so this \
+                    "ack_delete immediate deletes messages before other consumers read them, so this \
                      consumer cannot share {:?} with consumer {:?} of {other}; set ack_delete to \
-                     all_groups or None, or delete that consumer",
+                     all_groups or none, or delete that consumer",
                     self.stream, other.consumer
                 )));
             }

@@ -203,7 +203,7 @@ impl ConsumerBuilder {
         /// Default: 5 min.
         pub fn unhealthy_blocked(after: Duration);
 
-        /// Sets how long a partition given up to another instance may have unread messages before it
+        /// Sets how long a partition that was yielded to another instance may have unread messages before it
         /// changes from degraded to unhealthy. Default: 5 min.
         pub fn unhealthy_stopped(after: Duration);
 

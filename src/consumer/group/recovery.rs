@@ -151,8 +151,8 @@ fn reject_other_groups(
             .find(|g| *g.name != *group.env.name.as_bytes());
         if let Some(other) = other {
             let description = format!(
-                "ack_delete Immediate would delete messages before consumer group {:?} \
-                 reads them from {}; set ack_delete all_groups or None, or run XGROUP \
+                "ack_delete immediate would delete messages before consumer group {:?} \
+                 reads them from {}; set ack_delete all_groups or none, or run XGROUP \
                  DESTROY if that group is no longer in use",
                 String::from_utf8_lossy(&other.name),
                 stream.escape_ascii()

@@ -1,6 +1,5 @@
-//! Builds dead letters. They are written by `ordered/store` or, for queues, by `group/reject`,
-//! each with a script that also commits the message. The `XADD` is in
-//! `scripts/prelude/dead_letter.lua`.
+//! Builds dead letters. `ordered/store`, `ordered/replays` and `group/reject` write them, each with its own
+//! script. The `XADD` is in `scripts/prelude/dead_letter.lua`.
 
 use std::time::{Duration, Instant};
 
@@ -160,7 +159,7 @@ pub(crate) struct PendingDeadLetter<'a> {
 }
 
 impl PendingDeadLetter<'_> {
-    /// Returns the arguments with which both dead-letter scripts end.
+    /// Returns the arguments with which each dead-letter script ends.
     pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
         let (max_len, max_age) = self.retention;
         let mut args = vec![self.metadata.last.to_string(), max_len.to_string()];

@@ -33,7 +33,7 @@ use crate::{
 /// How often a lane that waits for workers checks for a pause or an expired lease.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One worker's way to process the messages of one lane.
+/// Processes the messages of one lane on one worker.
 pub(crate) trait Task {
     /// Takes messages from the lane, if it still has any, and delivers them.
     fn run(

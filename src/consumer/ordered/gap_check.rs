@@ -85,7 +85,7 @@ pub(crate) fn check_gap(
     };
     if id == StreamId::MIN && ordinal.is_none() {
         if observed.has_new_history && now.removed > 0 {
-            // The lane cannot tell whether it had read all the removed entries.
+            // The lane cannot determine whether it had read all the removed entries.
             return gap(GapCause::Uncounted, None, now.first, id, now.removed);
         }
         // A new consumer starts with the remaining entries.

@@ -136,14 +136,14 @@ impl MarkStore {
         self.transaction.as_mut().ok_or_else(changed)
     }
 
-    /// Gives up the claim, and closes its connection.
+    /// Releases the claim, and closes its connection.
     fn release(&mut self) {
         if let Some(transaction) = self.transaction.take() {
             self.topics = transaction.into_topics();
         }
     }
 
-    /// Gives up the claim during a batch, which makes the lane report `e` and read again after a new claim.
+    /// Releases the claim during a batch, which makes the lane report `e` and read again after a new claim.
     #[cold]
     pub(super) fn interrupt(&mut self, control: &Control, e: &Error) {
         self.release();

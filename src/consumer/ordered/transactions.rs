@@ -1,7 +1,7 @@
 //! Runs a transactional handler: calls it for consecutive messages and commits their effects together.
 //!
 //! After a conflict, the dispatcher delivers the uncommitted messages again in a smaller transaction. A lane with repeated
-//! conflicts takes the consumer's *priority lock*, which holds back the commits of all other partitions.
+//! conflicts takes the consumer's *priority lock*, which blocks the commits of all other partitions.
 
 use std::{ops::Range, time::Duration};
 
@@ -245,7 +245,7 @@ impl Attempt<'_> {
         Err(conflict(ENDED))
     }
 
-    /// Runs a call of the handler. Ends the attempt after an error that says nothing about the message.
+    /// Runs a call of the handler. Ends the attempt after an error that is not specific to the message.
     fn with_transaction<T>(
         &mut self,
         f: impl FnOnce(&mut BatchTransaction) -> Result<T>,

@@ -241,7 +241,7 @@ impl NodeConnection {
             io::ErrorKind::InvalidData => {
                 Error::new(ErrorKind::Protocol, "call", source.to_string())
             }
-            // The kernel has given up on this connection, which says nothing about new ones.
+            // The kernel timed this connection out. New connections may still work.
             io::ErrorKind::TimedOut if source.raw_os_error().is_some() => Error::io("call", source)
                 .with_kind(ErrorKind::Io)
                 .with_message("connection lost because its packets were not acknowledged"),

@@ -93,7 +93,8 @@ impl ClusterMonitor<'_> {
         Some(view)
     }
 
-    /// Connects to a primary that counts as down although nothing tries to reach it. Only an attempt ends its outage.
+    /// Connects to a node that counts as down although no thread tries to reach it. The node may have no open
+    /// connection whose reply would end the outage.
     fn retry_abandoned_node(&self) {
         let options = self.connector.options;
         let mut nodes = self.cluster.nodes().into_iter();

@@ -1,4 +1,4 @@
-//! What one server reports about its deployment.
+//! One server's report of its deployment.
 
 use std::time::Duration;
 

@@ -248,7 +248,7 @@ impl CircuitBreaker {
     }
 
     /// Like [`Self::on_timeout`], for a request that keeps waiting. Other replies do not end the
-    /// outage, because a server that has paused writes still answers reads.
+    /// outage, because a server that has paused writes still replies to reads.
     pub(in crate::net) fn on_stall(&self, reason: String) {
         let mut state = self.state.lock();
         state.limiter.on_connection_lost();
@@ -268,13 +268,13 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns `true` if the server counts as down, but nothing has tried to connect for a while.
+    /// Returns `true` if the server counts as down, but no thread has tried to connect for a while.
     pub(in crate::net) fn has_abandoned_outage(&self) -> bool {
         let state = self.state.lock();
         state.limiter.down.is_some() && clock::now() >= state.last_attempt + ABANDONED_OUTAGE
     }
 
-    /// If the open connections suffice, no further attempt is made that could end the outage.
+    /// Ends an outage without recent attempts. While the open connections suffice, no attempt could end it.
     #[cold]
     fn end_abandoned_outage(&self, now: Instant) {
         let mut state = self.state.lock();

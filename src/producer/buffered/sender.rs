@@ -541,7 +541,7 @@ impl BatchSender {
         }
     }
 
-    /// A retry of these messages breaks their order, but giving up loses them. Only `delivery_timeout` permits the latter.
+    /// Retries these messages out of order, or fails them if `delivery_timeout` is set.
     #[cold]
     fn handle_overtaken(&mut self, indexes: &[usize]) {
         if self.shared.settings.delivery_timeout.is_none() {

@@ -569,7 +569,7 @@ fn silence_is_reported_until_next_message() {
     let poller = HealthPoller::of(&streams);
     let h = poller.wait_for(Rule::Idle);
     assert_eq!(h.status, Status::Degraded);
-    assert!(h.description.contains("degraded_silence is 3"), "{h}");
+    assert!(h.description.contains("degraded_silence is 3s"), "{h}");
     assert_eq!(h.data.idle_consumer.as_deref(), Some("silence/c"));
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);

@@ -410,7 +410,7 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
         let deleting = |mode| drain(worker(&first, "a").ack_delete(mode));
         drain(second.consumer(topic)).unwrap();
         (0..3).for_each(|_| xadd(&server, "cdc", "value 1"));
-        assert_refused(deleting(AckDelete::Immediate), "ack_delete Immediate");
+        assert_refused(deleting(AckDelete::Immediate), "ack_delete immediate");
         assert_eq!(deleting(AckDelete::AllGroups).unwrap().len(), 3);
         let trim = first.admin().trim("a", TrimTo::Length(1));
         assert_eq!(trim.apply().unwrap()[0].trimmed, 0);
@@ -420,7 +420,7 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
 
         second.admin().delete_consumer(topic, "c").apply().unwrap();
         deleting(AckDelete::Immediate).unwrap();
-        assert_refused(drain(second.consumer(topic)), "ack_delete Immediate");
+        assert_refused(drain(second.consumer(topic)), "ack_delete immediate");
     }
 }
 

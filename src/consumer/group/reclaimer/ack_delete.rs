@@ -69,7 +69,7 @@ impl AckDeleter {
                 log::warn_throttled!(
                     self.discovery_throttle,
                     "ack_delete deletes nothing because the scan for other consumers failed: {e} \
-                     (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set ack_delete to None{suppressed}",
+                     (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set ack_delete to none{suppressed}",
                     group.env.topic,
                     group.env.name
                 );
@@ -116,7 +116,7 @@ impl AckDeleter {
         if let Some(other) = other {
             log::warn_throttled!(
                 self.discovery_throttle,
-                "ack_delete Immediate acts as all_groups because the topic has another consumer \
+                "ack_delete immediate acts as all_groups because the topic has another consumer \
                  (event=ack_delete_deferred topic={} consumer={} other={}); set ack_delete to all_groups, or \
                  remove an unused consumer with `streamlane consumers delete`{suppressed}",
                 group.env.topic,

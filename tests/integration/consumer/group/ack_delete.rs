@@ -23,7 +23,7 @@ fn ack_delete_immediate_requires_sole_consumer() {
     // The conflict is rejected whichever consumer starts first.
     let other = streams.consumer("deleting").name("other");
     let e = recording(other, &seen).start().unwrap_err();
-    assert!(e.to_string().contains("ack_delete Immediate"), "{e}");
+    assert!(e.to_string().contains("ack_delete immediate"), "{e}");
     let read = open(&server.url(), "read", 1);
     let _other = recording(read.consumer("read").name("other"), &seen)
         .start()
