@@ -415,3 +415,26 @@ fn a_new_instance_keeps_the_reports_of_instances_that_may_have_a_lease() {
     assert!(eventually(TIMEOUT, || !exists("expired")));
     assert!(exists("recent"));
 }
+
+#[test]
+fn status_suggests_a_replay_until_every_dead_letter_is_replayed() {
+    let server = server();
+    let streams = seed_topic(&server, "lost", 1, 3);
+    let consumer = streams.consumer("lost").name("billing");
+    let consumer = consumer.handler(|m| match m.replay_id() {
+        Some(_) => Ok(()),
+        None => Err("no such account".into()),
+    });
+    let _consumer = consumer.start().unwrap();
+    let text = || run(&server, &["status", "lost"]).out;
+    let is_reported = || text().contains("3 messages were dead-lettered");
+    assert!(eventually(TIMEOUT, is_reported), "{}", text());
+    // The record of a dead letter that has expired.
+    query(&server, &format!("HSET {DEAD_LETTERS}:meta 1-0 replayed"));
+    for id in ids(&server, DEAD_LETTERS).iter().rev() {
+        assert!(text().contains("dead-letters replay"), "{}", text());
+        let replay = ["dead-letters", "replay", "lost", "billing", id, "--yes"];
+        run(&server, &replay).stdout(0);
+    }
+    assert!(!text().contains("dead-letters replay"), "{}", text());
+}

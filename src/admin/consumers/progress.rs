@@ -29,7 +29,7 @@ use crate::{
     wire::{LeaseHolder, StreamId},
 };
 
-/// Limits for counting lag: entries per partition, and total time.
+/// Limits for counting: entries per key, and total time.
 const COUNT_LIMIT: u64 = 10_000;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than another process needs to take over from a crashed scheduler.
@@ -81,6 +81,9 @@ pub struct ConsumerProgress {
     pub scheduled_retries: u64,
     /// The number of dead letters.
     pub dead_letters: u64,
+    /// Whether there are dead letters and all of them have been replayed. It is `false` if checking would read more
+    /// than 10,000 records.
+    pub is_fully_replayed: bool,
     /// How long the topic's earliest delayed message has been due, if for at least 10 s. Delayed
     /// messages are published only while a streamlane publisher or consumer of the topic is running.
     pub overdue: Option<Duration>,
@@ -143,6 +146,7 @@ impl Default for ConsumerProgress {
             retries: 0,
             scheduled_retries: 0,
             dead_letters: 0,
+            is_fully_replayed: false,
             overdue: None,
         }
     }
@@ -287,12 +291,31 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         retries,
         scheduled_retries: scheduled,
         dead_letters,
+        is_fully_replayed: dead_letters > 0
+            && commands::if_available(is_fully_replayed(client, consumer, dead_letters))?
+                == Some(true),
         overdue: first_due
             .map(|due| Duration::from_millis(now.saturating_sub(due)))
             .filter(|late| *late >= MIN_OVERDUE),
     };
     add_reports(client, &mut progress)?;
     Ok(progress)
+}
+
+/// Returns whether all `count` dead letters have a replay record. Avoids reading their bodies, which can be large.
+fn is_fully_replayed(client: &mut TopicClient<'_>, consumer: &str, count: u64) -> Result<bool> {
+    let records = client.keys.dead_letters_meta(client.topic, consumer);
+    if !(count..=COUNT_LIMIT).contains(&client.run(&commands::hlen(&records))?) {
+        return Ok(false);
+    }
+    let stream = client.keys.dead_letters(client.topic, consumer);
+    let (first, fields) = client.pipeline((
+        commands::first_id(stream, StreamId::MIN, StreamId::MAX),
+        commands::hkeys(records),
+    ))?;
+    // A record can outlive a dead letter that was trimmed.
+    let ids = fields.iter().filter_map(|field| StreamId::parse(field));
+    Ok(ids.filter(|id| Some(*id) >= first).count() as u64 >= count)
 }
 
 /// Returns the time of a consumer's last position commit or group read.

@@ -392,7 +392,8 @@ fn consumer_problems(c: &ConsumerProgress) -> Vec<Problem> {
             format!("{n} skipped{error}; fix the cause, and reprocess from an earlier time");
         add(warning("skipped"), cause, "reset {T} {C} --to 1h --dry-run");
     }
-    if let Some(n) = count(|lane| lane.dead_lettered, "message").filter(|_| c.dead_letters > 0) {
+    let needs_replay = c.dead_letters > 0 && !c.is_fully_replayed;
+    if let Some(n) = count(|lane| lane.dead_lettered, "message").filter(|_| needs_replay) {
         let cause = format!("{n} dead-lettered{error}; fix the cause, and replay the dead letters");
         add(
             warning("dead letters"),
