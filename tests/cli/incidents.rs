@@ -69,7 +69,7 @@ const INCIDENTS: &[Incident] = &[
         handler: |_| Err("out of memory").or_block(),
         exit_status: 1,
         words: &[
-            ": unassigned: no instance is running (stale report from ",
+            ": unassigned: no instance is running (last report from ",
             "out of memory",
         ],
     },

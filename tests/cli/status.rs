@@ -438,3 +438,19 @@ fn status_suggests_a_replay_until_every_dead_letter_is_replayed() {
     }
     assert!(!text().contains("dead-letters replay"), "{}", text());
 }
+
+#[test]
+fn status_does_not_call_a_drained_instance_stale() {
+    let server = server();
+    let streams = seed_topic(&server, "far", 1, 3);
+    let consumer = streams.consumer("far").name("billing").handler(noop);
+    let consumer = consumer.start().unwrap();
+    let has_reported = || number(&server, "HLEN re:st:{far}:billing") == 1;
+    assert!(eventually(TIMEOUT, has_reported));
+    consumer.drain(TIMEOUT).unwrap();
+    let text = run(&server, &["status", "far"]).stdout(1);
+    assert!(
+        text.contains("no instance is running") && !text.contains("stale"),
+        "{text}"
+    );
+}

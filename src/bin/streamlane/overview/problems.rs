@@ -415,6 +415,7 @@ fn last_error(c: &ConsumerProgress, error: Option<&(SystemTime, String)>) -> Opt
 }
 
 /// Describes the last report about a partition from an instance that no longer reports, as a suffix of a sentence.
+/// The instance may have crashed or stopped gracefully.
 fn last_report(c: &ConsumerProgress, p: &PartitionProgress) -> String {
     let is_owner = |(member, _): &&(_, _)| p.owner.as_ref().is_none_or(|owner| owner == member);
     let Some((member, at)) = c.silent.iter().find(is_owner) else {
@@ -424,7 +425,7 @@ fn last_report(c: &ConsumerProgress, p: &PartitionProgress) -> String {
     let state = lane.and_then(|lane| Some(format!(": {} {}", lane.state?.as_str(), lane.reason)));
     let state = state.unwrap_or_default();
     format!(
-        " (stale report from {member}, {} ago{})",
+        " (last report from {member}, {} ago{})",
         age(c, *at),
         state.trim_end()
     )
