@@ -233,7 +233,10 @@ fn status_and_the_dashboard_name_the_cause_of_each_incident() {
     let ui = Dashboard::start(&server);
     let _consumers = stage(&server);
     for incident in INCIDENTS {
-        let status = || run(&server, &["status", incident.topic]);
+        let status = || {
+            let mut status = program(&["status", incident.topic]);
+            CliOutput::of(&status.env("STREAMLANE_URL", server.url()).output().unwrap())
+        };
         let names_cause = || {
             thread::sleep(Duration::from_millis(100));
             let output = status();
@@ -281,12 +284,13 @@ fn status_and_the_dashboard_name_the_cause_of_each_incident() {
         .filter_map(|line| line.strip_prefix("  $ streamlane "))
     {
         let mut args: Vec<_> = command.split(' ').collect();
-        if args[0] == "watch" {
+        let is_watch = args[1] == "watch";
+        if is_watch {
             args.extend(["--times", "1"]);
         }
-        let output = run(&server, &args);
+        let output = CliOutput::of(&program(&args).output().unwrap());
         assert!(
-            matches!(output.status, 0 | 3) || args[0] == "watch" && output.status == 1,
+            matches!(output.status, 0 | 3) || is_watch && output.status == 1,
             "{command}: {output:?}"
         );
     }

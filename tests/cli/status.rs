@@ -454,3 +454,29 @@ fn status_does_not_call_a_drained_instance_stale() {
         "{text}"
     );
 }
+
+#[test]
+fn status_repeats_the_connection_options_without_secrets() {
+    let server = server();
+    let streams = seed_topic(&server, "far", 1, 3);
+    let consumer = streams.consumer("far").name("billing").handler(noop);
+    consumer.start().unwrap().drain(TIMEOUT).unwrap();
+    query(&server, "ACL SETUSER ops on >hunter2 ~* +@all");
+    let login = |password| format!("{}?user=ops&pass={password}", server.url());
+    let (url, secret) = (server.url(), login("hunter2"));
+    for (args, options) in [
+        (vec![], String::new()),
+        (vec!["--url", &url], format!(" --url={url}")),
+        (vec!["--url", &secret], format!(" --url='{}'", login("***"))),
+        (vec!["--key-prefix", "re:"], " --key-prefix=re:".into()),
+    ] {
+        let mut status = program(&["status"]);
+        let output = status.args(args).env("STREAMLANE_URL", &secret).output();
+        let text = CliOutput::of(&output.unwrap()).stdout(1);
+        let command = format!("$ streamlane{options} consumers delete far billing");
+        assert!(
+            text.contains(&command) && !text.contains("hunter2"),
+            "{text}"
+        );
+    }
+}

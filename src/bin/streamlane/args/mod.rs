@@ -9,11 +9,12 @@ use std::{
 };
 
 use serde::Deserialize;
-use streamlane::{Settings, Streams, admin::Admin};
+use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 
 use crate::{
     args::time::parse_duration,
     exit::{CliError, Result},
+    output::format::quote,
 };
 
 /// Caps the connect timeout regardless of `--timeout`.
@@ -121,6 +122,32 @@ impl GlobalArgs {
             .connect_timeout(self.timeout.min(MAX_CONNECT_TIMEOUT))
             .publish_timeout(self.timeout)
             .start_timeout(Duration::from_millis(1)))
+    }
+
+    /// Returns the start of a shell command that selects the same server and keys. Secrets are masked.
+    pub(crate) fn program(&self) -> String {
+        // A TLS option can hold PEM text instead of a path.
+        let file = |path: &Option<PathBuf>| {
+            let path = path.as_ref()?;
+            Some(if path.is_file() {
+                path.display().to_string()
+            } else {
+                "***".into()
+            })
+        };
+        let url = self.url.as_deref().map(ConnectionString::from);
+        let options = [
+            ("url", url.map(|url| url.to_string())),
+            ("settings", file(&self.settings)),
+            ("tls-ca", file(&self.tls_ca)),
+            ("tls-certificate", file(&self.tls_certificate)),
+            ("tls-key", file(&self.tls_key)),
+            ("key-prefix", self.key_prefix.clone()),
+        ];
+        let given = options
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!(" --{name}={}", quote(&value?))));
+        format!("streamlane{}", given.collect::<String>())
     }
 
     pub(crate) fn open(&self) -> Result<Streams> {

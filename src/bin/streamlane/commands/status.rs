@@ -25,7 +25,8 @@ use crate::{
 ///   streamlane status orders billing
 ///
 /// Problems come first, each with its cause and a command that fixes it or shows
-/// more. Reads from Redis, so the consumer need not be running. States:
+/// more. The command repeats your connection options, with *** for a password.
+/// Reads from Redis, so the consumer need not be running. States:
 ///
 ///   ahead       the position is beyond the end of the stream
 ///   gap         unread entries were trimmed
@@ -77,6 +78,7 @@ impl Status {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.for_monitoring();
         let overview = Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref())?;
+        let overview = overview.with_program(&global.program());
         show(out, &overview)?;
         Ok(overview.exit_status())
     }

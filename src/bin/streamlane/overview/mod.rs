@@ -76,6 +76,14 @@ impl Overview {
         Ok(overview)
     }
 
+    /// Starts the command of each problem with `program` instead of `streamlane`.
+    pub(crate) fn with_program(mut self, program: &str) -> Self {
+        for problem in &mut self.problems {
+            problem.command = problem.command.replacen("streamlane", program, 1);
+        }
+        self
+    }
+
     pub(crate) fn consumers(&self) -> impl Iterator<Item = &ConsumerProgress> {
         self.topics.iter().flat_map(|topic| &topic.consumers)
     }

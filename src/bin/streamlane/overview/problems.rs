@@ -10,7 +10,7 @@ use streamlane::{
 };
 
 use super::TopicStatus;
-use crate::output::format::{format_duration, with_commas};
+use crate::output::format::{format_duration, quote, with_commas};
 
 /// Fewer waiting retries are normal.
 const MANY_RETRIES: u64 = 10;
@@ -110,17 +110,6 @@ pub(crate) fn command_line(template: &str, topic: &str, consumer: &str) -> Strin
     }
     let words: Vec<_> = words.into_iter().map(word).collect();
     format!("streamlane {}", words.join(" "))
-}
-
-/// Quotes a name for a POSIX shell.
-fn quote(name: &str) -> String {
-    if name
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c))
-    {
-        return name.into();
-    }
-    format!("'{}'", name.replace('\'', r"'\''"))
 }
 
 pub(super) fn find(topic: &TopicStatus) -> Vec<Problem> {

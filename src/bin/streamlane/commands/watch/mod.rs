@@ -72,7 +72,7 @@ impl Watch {
             ratatui::restore();
             result?;
         } else {
-            self.run_plain(&admin, &mut sample, out)?;
+            self.run_plain(&admin, &global.program(), &mut sample, out)?;
         }
         Ok(sample.overview.exit_status())
     }
@@ -124,7 +124,13 @@ impl Watch {
         Ok(())
     }
 
-    fn run_plain(&self, admin: &Admin, sample: &mut LastSample, out: &mut Output) -> Result<()> {
+    fn run_plain(
+        &self,
+        admin: &Admin,
+        program: &str,
+        sample: &mut LastSample,
+        out: &mut Output,
+    ) -> Result<()> {
         for n in 0..self.times.unwrap_or(u64::MAX) {
             if n > 0 {
                 sleep(self.every);
@@ -134,7 +140,7 @@ impl Watch {
             if let Some(error) = &sample.error {
                 print_err(format_args!("{}: {error}", format_time(now())));
             } else if self.consumer.is_some() || out.is_json() {
-                status::show(out, &sample.overview)?;
+                status::show(out, &sample.overview.clone().with_program(program))?;
             } else {
                 out.lines(consumer_lines(&sample.overview, &sample.rates).join("\n"))?;
             }
