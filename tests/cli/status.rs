@@ -480,3 +480,18 @@ fn status_repeats_the_connection_options_without_secrets() {
         );
     }
 }
+
+#[test]
+fn watch_keeps_its_connection_between_refreshes() {
+    let server = server();
+    drop(seed_topic(&server, "far", 1, 3));
+    let total = || -> u64 {
+        let stats = query(&server, "INFO stats").text();
+        let (_, rest) = stats.split_once("total_connections_received:").unwrap();
+        rest.lines().next().unwrap().parse().unwrap()
+    };
+    let before = total();
+    run(&server, &["watch", "--every", "1ms", "--times", "30"]).stdout(0);
+    let opened = total() - before;
+    assert!(opened < 15, "{opened} connections");
+}

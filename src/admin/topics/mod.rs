@@ -116,6 +116,7 @@ impl Admin {
         let found = commands::zrange_by_lex(&self.context.keys.topics(), after, limit + 1)
             .run(&mut c, deadline)
             .map_err(|e| e.with_operation("list topics"))?;
+        self.context.release(c);
         let names = found.iter().map(|n| String::from_utf8_lossy(n).into());
         let mut topics: Vec<String> = names.collect();
         let is_more = topics.len() > limit;
