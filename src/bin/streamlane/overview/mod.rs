@@ -168,14 +168,16 @@ pub(crate) fn last_error<'a>(
         .max()
 }
 
+/// Returns the lag of all partitions, or a lower bound if the lag of some is unknown.
+pub(crate) fn known_lag(progress: &ConsumerProgress) -> Option<u64> {
+    let known = (progress.partitions.iter()).filter_map(|p| p.lag.or(p.lag_above));
+    known.reduce(u64::saturating_add)
+}
+
 /// Formats the lag of all partitions as an exact value or a lower bound.
 pub(crate) fn total_lag(progress: &ConsumerProgress) -> String {
-    let known = progress
-        .partitions
-        .iter()
-        .filter_map(|p| p.lag.or(p.lag_above));
     let least = progress.lag().map_or("at least ", |_| "");
-    format!("{least}{}", with_commas(known.sum()))
+    format!("{least}{}", with_commas(known_lag(progress).unwrap_or(0)))
 }
 
 /// Formats the lag as an exact value, a lower bound or `?`.
@@ -196,4 +198,9 @@ pub(crate) fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Durat
         (None, ProgressState::CaughtUp) => Some(Duration::ZERO),
         (None, _) => None,
     }
+}
+
+/// Returns the age of the oldest unprocessed message of all partitions.
+pub(crate) fn max_age(c: &ConsumerProgress) -> Option<Duration> {
+    c.partitions.iter().map(|p| oldest_age(p, c.at)).max()?
 }

@@ -6,12 +6,12 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use streamlane::admin::{Admin, consumers::ConsumerProgress};
+use streamlane::admin::Admin;
 
 use super::route::Scope;
 use crate::{
     clock,
-    overview::{Overview, TopicStatus, rates::RateTracker},
+    overview::{Overview, TopicStatus, known_lag, rates::RateTracker},
 };
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
@@ -146,12 +146,6 @@ impl Snapshot {
         let seconds = clock::now().duration_since(*at).ok()?.as_secs_f64();
         Some((added(topic)? - added(before)?).max(0.0) / seconds)
     }
-}
-
-/// Returns a lower bound if the lag of some partitions is unknown.
-fn known_lag(consumer: &ConsumerProgress) -> Option<u64> {
-    let known = (consumer.partitions.iter()).filter_map(|p| p.lag.or(p.lag_above));
-    known.reduce(u64::saturating_add)
 }
 
 fn sum(at_ns: u64, parts: &[Sample]) -> Sample {

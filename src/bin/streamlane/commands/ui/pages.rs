@@ -16,7 +16,9 @@ use super::{
     widgets::{self, Table, charts, empty, figures, link, state_badge},
 };
 use crate::{
-    output::format::{escape, format_count, format_duration, format_id, format_time, with_commas},
+    output::format::{
+        escape, format_bytes, format_count, format_duration, format_id, format_time, with_commas,
+    },
     overview::{self, Overview, Problem, TopicStatus, rates::format_rate},
 };
 
@@ -228,11 +230,7 @@ fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Markup
         )
         .column(("Oldest ID", "wide"), |p| format_id(p.first))
         .column(("Newest ID", "wide"), |p| format_id(p.last))
-        .column(("Memory", "number wide"), |p| {
-            p.memory
-                .map(|n| indicatif::HumanBytes(n).to_string())
-                .unwrap_or_default()
-        })
+        .column(("Memory", "number wide"), |p| format_bytes(p.memory))
         .column(("Backlog", "number"), |p| backlog(topic, Some(p.partition)))
         .column(("Messages", "number"), |p| with_commas(p.length));
     html! {
@@ -370,12 +368,6 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
     // Healthy consumers keep their order, so that their rows do not move.
     all.sort_by_key(|c| !overview::worst_state(c).needs_attention());
     let scope = |c: &ConsumerProgress| Scope::consumer(&c.topic, &c.consumer);
-    let age = |c: &ConsumerProgress| {
-        c.partitions
-            .iter()
-            .filter_map(|p| overview::oldest_age(p, c.at))
-            .max()
-    };
 
     Table::new(&all)
         .column(
@@ -391,7 +383,9 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
         .column(("Dead letters", "number wide"), |c| {
             with_commas(c.dead_letters)
         })
-        .column(("Oldest unread", "number wide"), |c| duration(age(c)))
+        .column(("Oldest unread", "number wide"), |c| {
+            duration(overview::max_age(c))
+        })
         .column(("Lag", "number"), |c| overview::total_lag(c))
         .titled("Consumers")
 }

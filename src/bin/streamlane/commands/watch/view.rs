@@ -24,7 +24,7 @@ use crate::{
         format::{escape, format_count, format_duration, format_id, format_time, truncate},
     },
     overview::{
-        Overview, lag, oldest_age,
+        Overview, lag, max_age,
         rates::{RateTracker, Rates, Totals, format_rate},
         total_lag, worst_state,
     },
@@ -142,19 +142,13 @@ impl View {
 pub(super) fn consumer_lines(overview: &Overview, rates: &RateTracker) -> Vec<String> {
     let mut consumers: Vec<_> = overview.consumers().map(|c| (c, rates.total(c))).collect();
     consumers.sort_by_key(|(c, _)| urgency(worst_state(c)));
-    let oldest = |c: &ConsumerProgress| {
-        c.partitions
-            .iter()
-            .filter_map(|p| oldest_age(p, c.at))
-            .max()
-    };
     let table = output::table::Table::new(&consumers)
         .left("topic", |(c, _)| &c.topic)
         .left("consumer", |(c, _)| &c.consumer)
         .left("state", |(c, _)| worst_state(c).as_str())
         .right("lag", |(c, _)| total_lag(c))
         .right("oldest age", |(c, _)| {
-            oldest(c).map_or("?".into(), format_duration)
+            max_age(c).map_or("?".into(), format_duration)
         })
         .right("in/s", |(_, total)| format_rate(total.added))
         .right("out/s", |(_, total)| format_rate(total.processed))
