@@ -34,7 +34,7 @@ use crate::{
     },
 };
 
-/// How long the result of a keyspace scan is reused, where it is.
+/// How long a cached keyspace scan stays valid.
 pub(super) const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
 /// Requests per round trip.
 const PIPELINE_SIZE: usize = 64;

@@ -70,8 +70,7 @@ pub struct PendingMessage {
     /// The ID in that stream.
     pub id: StreamId,
     /// The member that owns the message: an instance name, `#` and a suffix that is unique to each start.
-    /// Empty if another client released
-    /// the message with `XNACK`.
+    /// Empty if another client released the message with `XNACK`.
     pub member: String,
     /// The time since the message was delivered or its owner last reset its idle time. Zero if it has no owner.
     pub idle: Duration,

@@ -78,7 +78,7 @@ impl Admin {
 
     /// Returns an `Admin` with another time limit for its calls. Default: 30 s.
     ///
-    /// Calls that read pages or scan the keyspace can take any number of round trips. For those that say so, the
+    /// Calls that read pages or scan the keyspace can take any number of round trips. Where documented, the
     /// limit applies to each round trip. A preview stops counting entries after half of this time.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
@@ -102,8 +102,10 @@ impl Admin {
 
     /// Returns an `Admin` that reports the progress of long operations and can cancel them.
     ///
-    /// Applies to [`DeadLetters::replay_all`](dead_letters::DeadLetters::replay_all), [`DeadLetters::delete_all`](dead_letters::DeadLetters::delete_all), [`Reset::apply`](reset::Reset::apply),
-    /// [`TrimTopic::apply`](trim::TrimTopic::apply), the changes to a [`Schedule`](scheduled::Schedule) and [`DeleteTopic::apply`](topics::DeleteTopic::apply). The callback receives the number of dead
+    /// Applies to replays, [`DeadLetters::delete_all`](dead_letters::DeadLetters::delete_all),
+    /// [`Reset::apply`](reset::Reset::apply), [`TrimTopic::apply`](trim::TrimTopic::apply),
+    /// [`DeleteTopic::apply`](topics::DeleteTopic::apply) and the changes to a
+    /// [`Schedule`](scheduled::Schedule). The callback receives the number of dead
     /// letters, partitions, messages or keys processed so far, starting at 0. It runs between steps
     /// on the calling thread, so it should be fast. If it returns `false`, the operation stops and
     /// returns its partial result.

@@ -41,7 +41,7 @@ impl Admin {
     }
 
     /// Returns a handle to the scheduled retries of a queue. A retry leaves the schedule when it is due and an
-    /// instance has taken it.
+    /// instance has moved it to the retry stream.
     pub fn retries(&self, topic: impl Into<String>, consumer: impl Into<String>) -> Schedule {
         Schedule(
             Operation::new(self, topic)

@@ -112,7 +112,7 @@ key_table! {
          microseconds). Written by the consumer.";
     DeadLetters: "d:{T}:C", "stream", Persistent, Consumer,
         "Dead letters, including their bodies. Written by the consumer and limited by \
-         the `DeadLetters` settings.";
+         `dead_letters_max_len`.";
     DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
         "Replay records, each partition's current replay, and records that prevent duplicate dead letters.";
     Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,

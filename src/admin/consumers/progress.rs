@@ -203,7 +203,7 @@ impl Admin {
     /// Returns the state, position, lag and owner of each partition of a consumer.
     ///
     /// Reads from Redis, so the consumer need not be running. Blocks for a few round trips, at most
-    /// 30 s.
+    /// the [timeout](Admin::timeout).
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -394,7 +394,8 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
     Ok(())
 }
 
-/// Sorts the reports of one stream by severity. Busy handlers count as slow only if `unprocessed` takes them long.
+/// Sorts the reports of one stream by severity. Busy handlers are slow only if they need [`MIN_SLOW_SECONDS`] for
+/// the `unprocessed` messages.
 fn rank_lanes(lanes: &mut [LaneReport], unprocessed: u64) {
     let times = lanes.iter().filter_map(|lane| lane.time_per_message);
     let per_second: f64 = times.map(|time| time.as_secs_f64().recip()).sum();

@@ -335,7 +335,7 @@ impl Reset {
         let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
         if state.mode == CommitMode::Untracked {
             let message = format!(
-                "the consumer has commit never and would ignore a reset (topic={topic} consumer={consumer}); \
+                "the consumer has commit = \"never\" and would ignore a reset (topic={topic} consumer={consumer}); \
                  restart it with another start_from"
             );
             return Err(Error::new(ErrorKind::Argument, "reset", message));

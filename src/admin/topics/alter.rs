@@ -19,7 +19,7 @@ const OPERATION: &str = "alter a topic";
 impl Admin {
     /// Prepares a change to a topic's retention limits. This is the only way to lower them.
     ///
-    /// Running processes follow within 5 s. A process that starts later with a larger
+    /// Running processes apply it within 5 s. A process that starts later with a larger
     /// explicit setting raises the limit again.
     ///
     /// ```no_run
@@ -75,7 +75,7 @@ impl fmt::Display for AlterPreview {
 }
 
 impl AlterTopic {
-    /// Sets what happens when consumers fall behind. [`WhenFull::DropOldest`] trims the partitions to the length limit.
+    /// Sets the action when consumers fall behind. [`WhenFull::DropOldest`] trims the partitions to the length limit.
     pub fn when_full(mut self, choice: WhenFull) -> Self {
         self.changes.when_full = Some(choice);
         self
@@ -244,7 +244,7 @@ impl AlterTopic {
             let sets_limit = changes.max_len.is_some() || limits.retention.is_some();
             if sets_limit && changes.or(stored).trim == Some(Trim::None) {
                 return Err(Error::config(format!(
-                    "limits have no effect on an untrimmed topic (topic={topic} trim=None); \
+                    "limits have no effect on an untrimmed topic (topic={topic} trim=none); \
                      choose another trim mode (--trim)"
                 )));
             }

@@ -231,7 +231,7 @@ pub(crate) struct ReplayArgs {
     #[arg(long, value_enum, value_name = "DEST", default_value = "consumer")]
     to: Recipient,
 
-    /// Maximum replays per second
+    /// Maximum replays per second, with --all
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
 

@@ -30,7 +30,7 @@ pub(crate) struct Pause {
 ///
 ///   streamlane resume orders billing
 ///
-/// Without --partition, it also resumes the partitions that were paused singly.
+/// Without --partition, it also resumes individually paused partitions.
 ///
 /// JSON output: as for `pause`.
 #[derive(Debug, clap::Args)]

@@ -1,6 +1,6 @@
 //! Gathers the state of topics and consumers, without printing it.
 //!
-//! `problems` finds the causes of trouble in one sample, and `rates` compares successive samples.
+//! `problems` finds the problems in one sample, and `rates` compares successive samples.
 
 pub(crate) mod problems;
 pub(crate) mod rates;

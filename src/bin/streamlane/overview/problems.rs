@@ -30,7 +30,7 @@ pub(crate) struct Problem {
     pub(crate) severity: Severity,
     pub(crate) topic: String,
     pub(crate) consumer: Option<String>,
-    /// The affected partitions, if it does not concern all. `cause` and `command` are about the first.
+    /// The affected partitions, or empty if all are affected. `cause` and `command` apply to the first.
     pub(crate) partitions: Vec<u32>,
     /// A partition state, or another short name.
     pub(crate) kind: &'static str,
@@ -72,7 +72,7 @@ impl Problem {
         self.kind == FAILED_QUERY
     }
 
-    /// Returns a text such as `orders[0,3] / billing`.
+    /// Returns a string such as `orders[0,3] / billing`.
     pub(crate) fn subject(&self) -> String {
         const MAX_LISTED: usize = 8;
         let listed: Vec<_> = self
@@ -215,7 +215,7 @@ fn class_of(state: ProgressState) -> (Severity, &'static str) {
     (severity, state.as_str())
 }
 
-/// Returns the cause of a state and a command, or `None` if the state is no problem.
+/// Returns the cause of a state and a command, or `None` if the state is not a problem.
 fn explain(
     c: &ConsumerProgress,
     p: &PartitionProgress,

@@ -61,7 +61,7 @@ pub(crate) struct Alter {
 #[derive(Debug, clap::Args)]
 #[group(id = "backlog")]
 pub(super) struct BacklogArgs {
-    /// What happens when consumers fall behind: `reject` new messages (default for new topics), or `drop_oldest`
+    /// The action when consumers fall behind: `reject` new messages (default for new topics), or `drop_oldest`
     #[arg(long, value_name = "CHOICE")]
     pub(super) when_full: Option<WhenFull>,
     /// Unprocessed messages per partition at which publishes are rejected

@@ -1,4 +1,4 @@
-//! Decides which requests the dashboard serves.
+//! Checks the host, token and method of a request.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -58,7 +58,7 @@ pub(super) fn render(
             }
         }
     };
-    // A list does not move while it is being read.
+    // Lists are not refreshed automatically, so that their rows do not move.
     (status, layout(snapshot, scope, rows.is_none(), &content))
 }
 
