@@ -1,4 +1,5 @@
-//! Compares the packed formats with a plain topic. All settings except the format are the defaults.
+//! Compares the packed formats with a plain topic. All other settings are the defaults, except for backlog limits
+//! that let a topic without a consumer accept a whole round.
 
 use std::{hint::black_box, time::Duration};
 
@@ -31,20 +32,26 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let ticks = ticks();
     let single = ["p50 us", "p99 us"];
     let drained = [&drain::COLUMNS[..], &["server bytes/msg"]].concat();
-    let tables: [(_, &[_], Round); 4] = [
+    let tables: [(_, &[_], Round); 5] = [
+        ("batches of 500", &drain::COLUMNS, batches),
         (
             "batches of 500, beside a consumer",
             &drain::COLUMNS,
-            batches,
+            batches_with_consumer,
         ),
-        ("buffered, beside a consumer", &drain::COLUMNS, buffered),
-        ("one blocking publish, beside a consumer", &single, blocking),
+        ("buffered", &drain::COLUMNS, buffered),
+        ("one blocking publish", &single, blocking),
         ("drain", &drained, drain),
     ];
     for (name, columns, round) in tables {
         let run = |format| {
             let topic = setup::group();
             let of_topic = TopicSettings::default().partitions(1).format(format);
+            let of_topic = if name.contains("consumer") {
+                of_topic
+            } else {
+                of_topic.max_backlog(100_000_000).max_backlog_bytes(1 << 34)
+            };
             let settings = bench.streams.settings().clone();
             let streams = Streams::open(settings.with_topic(&topic, of_topic))?;
             let results = round(bench, &streams, &topic, &ticks);
@@ -95,22 +102,6 @@ fn records(ticks: &[Tick]) -> Vec<Record<'_>> {
     records.collect()
 }
 
-/// Runs `f` while a consumer keeps the backlog short.
-fn beside_consumer<T>(
-    streams: &Streams,
-    topic: &str,
-    f: impl FnOnce() -> BenchResult<T>,
-) -> BenchResult<T> {
-    let consumer = streams.consumer(topic).name("reader").handler(|m| {
-        black_box(m.body());
-        Ok(())
-    });
-    let consumer = consumer.start()?;
-    let result = f();
-    consumer.stop();
-    result
-}
-
 /// Selects the [`drain::COLUMNS`] from the results of [`run_single`].
 fn throughput(results: &[f64]) -> Vec<f64> {
     vec![results[0], results[3], results[4]]
@@ -123,9 +114,22 @@ fn batches(bench: &Bench, streams: &Streams, topic: &str, ticks: &[Tick]) -> Ben
         publisher.send_batch_into(batches.next().ok_or("no ticks")?, &mut results);
         Ok(results.drain(..).try_for_each(|result| result.map(drop))?)
     };
-    beside_consumer(streams, topic, || {
-        Ok(throughput(&run_single(bench, BATCH, call)?))
-    })
+    Ok(throughput(&run_single(bench, BATCH, call)?))
+}
+
+/// Includes the cost of reading and trimming.
+fn batches_with_consumer(
+    bench: &Bench,
+    streams: &Streams,
+    topic: &str,
+    ticks: &[Tick],
+) -> BenchResult<Vec<f64>> {
+    let consumer = streams.consumer(topic).name("reader").handler(|m| {
+        black_box(m.body());
+        Ok(())
+    });
+    let _consumer = consumer.start()?;
+    batches(bench, streams, topic, ticks)
 }
 
 fn buffered(
@@ -142,9 +146,7 @@ fn buffered(
             .then_some(())
             .ok_or_else(|| "messages were not stored".into())
     };
-    beside_consumer(streams, topic, || {
-        Ok(throughput(&run_single(bench, TICKS, call)?))
-    })
+    Ok(throughput(&run_single(bench, TICKS, call)?))
 }
 
 fn blocking(
@@ -155,7 +157,7 @@ fn blocking(
 ) -> BenchResult<Vec<f64>> {
     let (publisher, (key, body)) = (streams.publisher(topic)?, &ticks[0]);
     let publish = || Ok(publisher.publish(key, TYPE, body).map(drop)?);
-    let times = beside_consumer(streams, topic, || latency(bench, publish))?;
+    let times = latency(bench, publish)?;
     Ok([0.5, 0.99]
         .map(|q| times.value_at_quantile(q) as f64 / 1e3)
         .into())

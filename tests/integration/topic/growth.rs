@@ -57,6 +57,20 @@ fn stored_partition_count(server: &PrivateServer, topic: &str) -> String {
 }
 
 #[test]
+fn metadata_that_cannot_be_restored_does_not_hide_the_growth_of_another_topic() {
+    let (server, seen) = (server(), Handled::default());
+    let streams = open_unconfigured(&server, SHORT);
+    let start = |topic| handling(streams.consumer(topic).name("c"), &seen).start();
+    let consumers = ["a", "b"].map(|topic| start(topic).unwrap());
+    run_command(&server, &["ACL", "SETUSER", "default", "-hsetnx"]);
+    run_command(&server, &["DEL", "re:m:{a}"]);
+    run_command(&server, &["HSET", "re:m:{b}", "partitions", "4"]);
+    wait_until("the new partitions", || {
+        consumers[1].partitions().len() == 4
+    });
+}
+
+#[test]
 fn publishers_and_consumers_discover_new_partitions() {
     let server = server();
     create_topic(&server, "grows", 2);
