@@ -246,7 +246,10 @@ fn refresh_counts(
         match errors.check(reply)? {
             None => {}
             Some(Some(count)) if count >= t.topic.count() => update_count(t, count),
-            Some(_) => restore(c, t, deadline)?,
+            Some(_) => match restore(c, t, deadline) {
+                Err(e) if e.kind() == ErrorKind::Config => errors.add(e),
+                restored => _ = errors.check(restored)?,
+            },
         }
     }
     Ok(())

@@ -292,8 +292,8 @@ impl Pipeline {
                 Ok(reply) => match parse_ack(encoder, reply, partition, kind) {
                     Ok(ack) => {
                         context.trace.record_stored(partition, ack.id);
-                        let connection = is_durable.then(|| c.connection().ok()).flatten();
-                        return Ok((ack, connection.map(|c| c.write_socket())));
+                        let socket = || Some(c.connection().ok()?.write_socket());
+                        return Ok((ack, is_durable.then(socket).flatten()));
                     }
                     Err(e) => e,
                 },

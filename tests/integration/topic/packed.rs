@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use streamlane::{
-    admin::{reset::ResetTo, trim::TrimTo},
+    admin::{entries::StoredEntry, reset::ResetTo, trim::TrimTo},
     config::{
         Commit, Delivery,
         EntryFormat::{self, Packed, PackedLz4, Plain},
@@ -35,6 +35,14 @@ fn of_format(format: EntryFormat) -> TopicSettings {
     TopicSettings::default().partitions(1).format(format)
 }
 
+/// Returns the bodies of the backlog.
+fn drain(builder: ConsumerBuilder) -> Vec<String> {
+    let seen = Seen::default();
+    let consumer = recording(builder, &seen).start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    seen.all()
+}
+
 impl Fixture {
     fn new(settings: TopicSettings) -> Self {
         let (server, topic) = (server(), unique_topic());
@@ -60,14 +68,6 @@ impl Fixture {
     fn consumer(&self) -> ConsumerBuilder {
         let builder = self.streams.consumer(&self.topic).name("c");
         builder.commit_interval(SOON)
-    }
-
-    /// Returns the bodies of the backlog.
-    fn drain(&self, builder: ConsumerBuilder) -> Vec<String> {
-        let seen = Seen::default();
-        let consumer = recording(builder, &seen).start().unwrap();
-        consumer.drain(WAIT_TIMEOUT).unwrap();
-        seen.all()
     }
 
     fn reset_after(&self, id: StreamId) {
@@ -190,7 +190,7 @@ fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
                 && lane.lag_entries == Some(25)
         });
         blocked.stop();
-        assert_eq!(f.drain(builder()), numbers(65..90));
+        assert_eq!(drain(builder()), numbers(65..90));
         assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
     }
 }
@@ -224,7 +224,7 @@ fn admin_reads_and_resets_single_messages() {
         let (mut found, mut from) = (Vec::new(), None);
         while found.is_empty() || from.is_some() {
             let page = query.page(from, 7).unwrap();
-            found.extend(page.items.iter().map(|entry| entry.id()));
+            found.extend(page.items.iter().map(StoredEntry::id));
             from = page.next;
         }
         if newest_first {
@@ -233,13 +233,19 @@ fn admin_reads_and_resets_single_messages() {
         assert_eq!(found, ids[5..=70]);
     }
     let recent = admin.recent(&f.topic, 3).unwrap();
-    assert!(recent.iter().rev().map(|e| e.id()).eq(ids[97..].to_vec()));
+    assert!(
+        recent
+            .iter()
+            .rev()
+            .map(StoredEntry::id)
+            .eq(ids[97..].to_vec())
+    );
     let mut tail = admin.tail(&f.topic, ResetTo::Id(ids[89])).unwrap();
     assert!(
         tail.next(SECOND)
             .unwrap()
             .iter()
-            .map(|e| e.id())
+            .map(StoredEntry::id)
             .eq(ids[90..].to_vec())
     );
 
@@ -258,7 +264,7 @@ fn dropped_messages_are_counted_as_a_gap() {
             .max_len(50),
     );
     let mut ids = f.publish(0..20, 20);
-    assert_eq!(f.drain(f.consumer()), numbers(0..20));
+    assert_eq!(drain(f.consumer()), numbers(0..20));
     ids.extend(f.publish(20..200, 20));
     assert_eq!(f.lengths(), (60, 3));
     let gaps = Seen::default();
@@ -267,13 +273,13 @@ fn dropped_messages_are_counted_as_a_gap() {
         f.consumer()
             .on_gap(move |gap| gaps.push((gap.cause, gap.lost, gap.first)))
     };
-    assert_eq!(f.drain(consumer()), numbers(140..200));
+    assert_eq!(drain(consumer()), numbers(140..200));
 
     // The offset survives in an empty stream.
     f.publish(200..230, 30);
     run_command(&f.server, &["XTRIM", &f.key, "MAXLEN", "0"]);
     let id = f.publish(230..240, 10)[0];
-    assert_eq!((id.seq(), f.drain(consumer())), (231, numbers(230..240)));
+    assert_eq!((id.seq(), drain(consumer())), (231, numbers(230..240)));
     let removed = |lost, first| (GapCause::Removed, Some(lost), Some(first));
     assert_eq!(gaps.all(), [removed(120, ids[140]), removed(30, id)]);
 }
@@ -293,7 +299,7 @@ fn backlog_limit_and_trimming_count_messages() {
     wait_until("processed entries to be trimmed", || {
         f.lengths() == (200, 10)
     });
-    assert_eq!(f.drain(f.consumer()), numbers(110..300));
+    assert_eq!(drain(f.consumer()), numbers(110..300));
     wait_until("the topic to be trimmed to max_len", || {
         f.lengths() == (60, 3)
     });
@@ -348,7 +354,7 @@ fn corrupt_entry_becomes_one_dead_letter_in_every_handler() {
         assert!(letters.iter().map(|letter| letter.first_id).eq(ids));
         assert_eq!(letters[4].fields[1].1, bomb);
         // A new lane compares the stored count of messages with that of the stream.
-        assert_eq!(f.drain(f.consumer()), [""; 0]);
+        assert_eq!(drain(f.consumer()), [""; 0]);
         assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
     }
 }
@@ -364,8 +370,8 @@ fn plain_entries_of_another_client_are_delivered_and_counted() {
     assert_eq!(f.publish(20..25, 5)[0].seq(), 21);
     run_command(&f.server, &["XADD", &f.key, "*", "b", "x", "t", "Other"]);
     let consumer = || f.consumer().filter(["T"]);
-    assert_eq!(f.drain(consumer()), numbers(0..25));
-    assert_eq!(f.drain(consumer()), [""; 0]);
+    assert_eq!(drain(consumer()), numbers(0..25));
+    assert_eq!(drain(consumer()), [""; 0]);
     assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
 }
 
@@ -375,12 +381,12 @@ fn plain_entry_at_the_start_causes_no_false_gap() {
     let f = Fixture::new(of_format(Packed));
     run_command(&f.server, &["XADD", &f.key, "*", "b", "0", "t", "T"]);
     f.publish(1..41, 20);
-    assert_eq!(f.drain(f.consumer()), numbers(0..41));
+    assert_eq!(drain(f.consumer()), numbers(0..41));
     let gaps = Seen::default();
     let report = gaps.clone();
     f.publish(41..42, 1);
     let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
-    assert_eq!((f.drain(consumer), gaps.all()), (numbers(41..42), vec![]));
+    assert_eq!((drain(consumer), gaps.all()), (numbers(41..42), vec![]));
     assert_eq!(f.lengths(), (42, 4));
 }
 
@@ -436,7 +442,7 @@ fn replay_to_all_consumers_appends_a_packed_entry() {
     letters.replay_all(100).unwrap();
     assert_eq!(f.publish(11..20, 9)[0].seq(), 12);
     assert_eq!(f.lengths(), (10, 2));
-    assert_eq!(f.drain(f.consumer())[..2], ["4", "11"]);
+    assert_eq!(drain(f.consumer())[..2], ["4", "11"]);
 }
 
 #[test]
@@ -476,7 +482,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
     let apis = publish_apis(streams, topic).into_iter();
     let in_transactions =
         apis.filter(|api| ["outbox", "state store", "forwarder"].contains(&api.0));
-    errors.extend(in_transactions.map(|(_, publish)| publish(Default::default()).err()));
+    errors.extend(in_transactions.map(|(_, publish)| publish(TestMessage::default()).err()));
     let (failures, output) = (Seen::default(), f.topic.clone());
     let report = failures.clone();
     let source = streams
@@ -561,7 +567,7 @@ fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
             admin.create(&f.topic, of_format(PackedLz4)).unwrap();
         }
         f.publish(0..60, 20);
-        assert_eq!(f.drain(f.consumer()), numbers(0..60));
+        assert_eq!(drain(f.consumer()), numbers(0..60));
         f.publish(60..80, 20);
         let trim = f.streams.admin().trim(&f.topic, TrimTo::Length(40));
         trim.apply().unwrap();
@@ -579,7 +585,7 @@ fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
         let gaps = Seen::default();
         let report = gaps.clone();
         let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
-        assert_eq!((f.drain(consumer), gaps.all()), (numbers(60..90), vec![]));
+        assert_eq!((drain(consumer), gaps.all()), (numbers(60..90), vec![]));
     }
 }
 
@@ -639,11 +645,13 @@ fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
         assert!(e.to_string().contains("xsetid"), "{e}");
     }
     let buffered = f.streams.buffered(&f.topic).unwrap();
-    records.iter().for_each(|r| buffered.enqueue(r).unwrap());
+    for record in &records {
+        buffered.enqueue(record).unwrap();
+    }
     assert!(!buffered.flush(SHORT).is_clean());
     run_command(&f.server, &["ACL", "SETUSER", "default", "+xsetid"]);
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
-    assert_eq!(f.drain(f.consumer()), ["0", "1"]);
+    assert_eq!(drain(f.consumer()), ["0", "1"]);
 }
 
 #[test]
