@@ -134,10 +134,14 @@ impl Control {
         !self.has_signal(INTERRUPTS | PAUSE) && self.resources.fence.is_valid_strict()
     }
 
-    /// Returns `true` if the last read was empty. Until then, reads are brief, so that the lane's state is
-    /// reported soon and no commit is sent with a read that may be cancelled.
+    /// Returns `true` if the last read was empty and has just ended. Otherwise reads are brief, so that the lane's
+    /// state is reported soon, and no commit or backlog is part of a read that may be cancelled.
     pub(crate) fn is_idle(&self) -> bool {
-        self.stats().is_caught_up() && self.stats().state() == LaneState::Running
+        let stats = self.stats();
+        let is_recent = |at| clock::coarse_ms() < at + clock::ceil_ms(MAX_BRIEF_BLOCK);
+        stats.is_caught_up()
+            && stats.state() == LaneState::Running
+            && stats.caught_up_ms().is_some_and(is_recent)
     }
 
     /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.

@@ -200,3 +200,22 @@ fn lane_thread_is_named_and_runs_start_hook() {
     // The kernel still lists a thread briefly after it is joined.
     wait_until("the lane threads to exit", || lanes() == 0);
 }
+
+#[test]
+fn lag_includes_a_pause_that_followed_an_empty_read() {
+    let (server, topic, gate) = (server(), &*unique_topic(), HandlerGate::default());
+    let streams = open_with_fast_sampling(&server, topic, 1);
+    let consumer = gate.on(streams.consumer(topic).name("c")).start().unwrap();
+    publish(&streams, topic, 0..1);
+    gate.release(1);
+    wait_until("the message", || consumer.partitions()[0].handled == 1);
+    thread::sleep(SHORT);
+    consumer.pause(); // The brief read after the message is not cancelled.
+    wait_until_lanes_block(&server, topic, 0);
+    publish(&streams, topic, 1..2);
+    thread::sleep(3 * SECOND);
+    consumer.resume();
+    gate.wait_for(1);
+    let lag = consumer.partitions()[0].lag;
+    assert!(lag > Some(2 * SECOND), "{lag:?}");
+}
