@@ -658,10 +658,13 @@ impl RunningConsumer for Supervisor {
         (has_replays && lanes.resources().is_some()).then_some(&env.keys.retries)
     }
 
-    fn on_replays_found(&self) {
+    fn set_has_replays(&self, has_replays: bool) {
         if let Progress::Positions(positions) = &self.state.progress {
-            positions.replays.raise();
-            self.state.lanes.wake();
+            positions.replays.set_waiting(has_replays);
+            if has_replays {
+                positions.replays.raise();
+                self.state.lanes.wake();
+            }
         }
     }
 

@@ -35,8 +35,8 @@ pub(crate) trait RunningConsumer: Send + Sync {
     ) -> Result<()>;
     /// Returns the key of the stream to poll for replayed dead letters. `None` for a queue, which reads it itself.
     fn replay_stream(&self) -> Option<&str>;
-    /// Makes the lanes deliver the entries of that stream. Does not block.
-    fn on_replays_found(&self);
+    /// Makes the lanes deliver the entries of that stream, if it has any. Does not block.
+    fn set_has_replays(&self, has_replays: bool);
     /// Pauses and resumes lanes to match the pauses that operators have stored. Does not block.
     fn set_stored_pauses(&self, pauses: Pauses);
     /// Signals all threads to stop. Does not block.

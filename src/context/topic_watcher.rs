@@ -143,9 +143,8 @@ impl TopicWatcher {
             |c, streams, errors| {
                 let lengths = run_each(c, streams.iter().map(|s| commands::xlen(s.1)), timeout)?;
                 for ((consumer, key), length) in streams.iter().zip(lengths) {
-                    if errors.check(length.map_err(|e| e.with_key(key)))? > Some(0) {
-                        consumer.on_replays_found();
-                    }
+                    let length = errors.check(length.map_err(|e| e.with_key(key)))?;
+                    consumer.set_has_replays(length > Some(0));
                 }
                 Ok(())
             },

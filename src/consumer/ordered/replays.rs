@@ -7,7 +7,7 @@ use std::{
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -41,11 +41,19 @@ const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes all lanes of a consumer scan its retry stream.
 #[derive(Clone, Default)]
-pub(crate) struct ReplaySignal(Arc<AtomicU64>);
+pub(crate) struct ReplaySignal {
+    raised: Arc<AtomicU64>,
+    is_waiting: Arc<AtomicBool>,
+}
 
 impl ReplaySignal {
     pub(crate) fn raise(&self) {
-        self.0.fetch_add(1, Relaxed);
+        self.raised.fetch_add(1, Relaxed);
+    }
+
+    /// Records whether the retry stream has entries.
+    pub(crate) fn set_waiting(&self, is_waiting: bool) {
+        self.is_waiting.store(is_waiting, Relaxed);
     }
 }
 
@@ -77,7 +85,13 @@ impl ReplayScan {
 
     #[inline]
     pub(super) fn is_due(&self) -> bool {
-        self.signal.0.load(Relaxed) != self.seen
+        self.signal.raised.load(Relaxed) != self.seen
+    }
+
+    /// Returns `true` if the signal will be raised again, because any partition still has replays.
+    #[inline]
+    pub(super) fn is_repeating(&self) -> bool {
+        self.signal.is_waiting.load(Relaxed)
     }
 
     /// Call after a failover, which may have restored entries.
@@ -92,7 +106,7 @@ impl ReplayScan {
         env: &ConsumerEnv,
         partition: u32,
     ) -> Result<Option<Replay>> {
-        let (signal, key) = (self.signal.0.load(Relaxed), &env.keys.retries);
+        let (signal, key) = (self.signal.raised.load(Relaxed), &env.keys.retries);
         let page = commands::xrange(key, self.from, StreamId::MAX, PAGE_LEN);
         let page = page.run(connection, env.timeout)?;
         for entry in &page {

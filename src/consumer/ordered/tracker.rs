@@ -22,7 +22,7 @@ use crate::{
         LaneSpec, PAUSE, Reader, Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool,
         poll_signals, retry,
     },
-    consumer_env::ConsumerEnv,
+    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Outcome, Result},
     handler::HandlerResult,
     message::IndexEntry,
@@ -361,14 +361,13 @@ impl Reader for PositionTracker {
         }
 
         self.update_mark(false)?;
-        if self.window.is_some() {
-            // The position moves only between reads.
-            fetcher.set_max_block(if has_unprocessed {
-                CHECK_INTERVAL
-            } else {
-                Duration::MAX
-            });
-        }
+        fetcher.set_max_block(if has_unprocessed {
+            CHECK_INTERVAL // The position moves only between reads.
+        } else if self.replays.is_repeating() {
+            MAX_BRIEF_BLOCK // Each signal would cancel an idle read.
+        } else {
+            Duration::MAX
+        });
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         if !self.poison.is_normal() && !has_unprocessed {
             self.count_early(fetcher, batch, control, fetched);

@@ -169,3 +169,21 @@ fn replay_is_not_delivered_until_it_can_be_removed() {
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(lane().handled, 1);
 }
+
+#[test]
+fn waiting_replay_does_not_make_other_lanes_reconnect_repeatedly() {
+    let (server, refresh) = (server(), 3 * SECOND);
+    let streams = Streams::open(settings(&server.url(), "t", 2).topic_refresh(refresh)).unwrap();
+    let builder = streams.consumer("t").name("c");
+    let consumer = builder.handler(|_| Err(LedgerDown).or_dead_letter());
+    let consumer = consumer.start().unwrap();
+    send(&streams, 0, "x");
+    wait_for_dead_letters(&streams, "t", 1);
+    consumer.pause_partition(0);
+    wait_for_state(&consumer, 0, LaneState::Paused);
+    let before = consumer.partitions()[1].connects;
+    replay_all(&streams, 1);
+    thread::sleep(3 * refresh + SECOND);
+    let connects = consumer.partitions()[1].connects - before;
+    assert!(connects <= 1, "{connects}");
+}
