@@ -147,10 +147,13 @@ impl ConsumerEnv {
 
     /// Returns the `BLOCK` timeout, or `None` if the lanes poll.
     pub(crate) fn block(&self) -> Option<Duration> {
-        self.settings
-            .poll_interval
-            .is_none()
-            .then_some(self.settings.block_timeout)
+        let settings = &self.settings;
+        let max = match settings.delivery {
+            // The read of a disconnected owner must end before its lease, or it takes messages out of order.
+            Delivery::LeasedQueue => (settings.lease_ttl / 3).max(MAX_BRIEF_BLOCK),
+            _ => Duration::MAX,
+        };
+        (settings.poll_interval.is_none()).then_some(settings.block_timeout.min(max))
     }
 
     /// Returns how long a lane waits for the reply to a commit or a brief read.

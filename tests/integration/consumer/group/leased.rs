@@ -152,3 +152,26 @@ fn disconnected_member_is_cancelled_and_fenced() {
     assert_eq!(first.wait_for(3), ["slow", "cancelled: true", "4"]);
     wait_until_drained(&server, "fenced-member", 1);
 }
+
+#[test]
+fn idle_read_of_a_disconnected_owner_ends_before_its_lease() {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let relay = Relay::to(&server).unwrap();
+    let join = |url: &str, pod: &str| {
+        let streams = Streams::open(settings(url, topic, 1).instance_name(pod)).unwrap();
+        let builder = streams.consumer(topic).name("c").lease_ttl(4 * SECOND);
+        let builder = recording(builder.delivery(Delivery::LeasedQueue), &seen);
+        (builder.start().unwrap(), streams)
+    };
+    let (_a, streams) = join(&relay.url(), "a");
+    wait_until_idle(&streams);
+    relay.fault(Direction::Requests, Fault::BlackHole);
+    let (b, streams) = join(&server.url(), "b");
+    wait_until("the takeover", || b.owned() == [0]);
+    wait_until_idle(&streams);
+    publish_to(&streams, topic, 0, &["0"]);
+    publish_to(&streams, topic, 0, &["1"]);
+    let order = seen.wait_for(2);
+    relay.heal();
+    assert_eq!(order, ["0", "1"]);
+}
