@@ -267,6 +267,7 @@ impl Supervisor {
         let reclaimer = Reclaimer::new(
             Arc::clone(group),
             state.assignor.clone(),
+            self.workers.clone(),
             pool.connection(&state.env.target, &self.flush_interrupt),
             move || this.is_closing() && this.state.lanes.wait_all_exited(clock::now()),
         );

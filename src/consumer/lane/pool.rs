@@ -58,6 +58,8 @@ pub(crate) struct WorkerPool {
 struct PoolState {
     idle_workers: usize,
     reserved_workers: usize,
+    /// When a worker last became busy, on the coarse clock.
+    checkout_ms: u64,
     lanes: usize,
     /// The lanes that wait for an idle worker, in order of arrival.
     waiting: VecDeque<Arc<Interrupt>>,
@@ -101,6 +103,12 @@ impl WorkerPool {
         self.state.lock().exits.remove(&lane)
     }
 
+    /// Returns `true` if no worker has been idle for `time`.
+    pub(crate) fn is_busy_for(&self, time: Duration) -> bool {
+        let state = self.state.lock();
+        state.idle_workers == 0 && clock::coarse_ms() >= state.checkout_ms + clock::ceil_ms(time)
+    }
+
     /// Blocks until an offer is due or the pool is closed.
     pub(super) fn checkout(&self) -> Option<Checkout> {
         let mut state = self.state.lock();
@@ -111,6 +119,7 @@ impl WorkerPool {
                 let lane = Arc::clone(lane);
                 lane.checkouts.fetch_add(1, SeqCst);
                 state.idle_workers -= 1;
+                state.checkout_ms = clock::coarse_ms();
                 return Some(Checkout(lane));
             }
             state.wake_next_lane();

@@ -21,6 +21,8 @@ use super::{
 use crate::{
     assignment::Assignor,
     background::{NextStep, Task},
+    consumer::lane::WorkerPool,
+    consumer_env::MAX_BRIEF_BLOCK,
     error::Result,
     net::{PooledConnection, STOP},
     runtime::{LogThrottle, clock, log},
@@ -46,6 +48,7 @@ const MAX_REFRESH_MS: u64 = 8000;
 pub(crate) struct Reclaimer {
     client: ReclaimerClient,
     assignor: Assignor,
+    workers: Option<Arc<WorkerPool>>,
     /// Returns `true` once the consumer has stopped.
     is_done: Box<dyn Fn() -> bool + Send>,
     orphans: OrphanClaimer,
@@ -58,12 +61,14 @@ impl Reclaimer {
     pub(crate) fn new(
         group: Arc<GroupContext>,
         assignor: Assignor,
+        workers: Option<Arc<WorkerPool>>,
         connection: PooledConnection,
         is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
         Self {
             client: ReclaimerClient::new(group, connection),
             assignor,
+            workers,
             is_done: Box::new(is_done),
             orphans: OrphanClaimer::default(),
             deleter: AckDeleter::default(),
@@ -102,6 +107,12 @@ impl Reclaimer {
         self.orphans.scan_pending(&mut self.client).and(deleted)
     }
 
+    /// Returns `true` if a new job would wait for a worker here, although another member could read it.
+    fn should_leave_jobs(&self) -> bool {
+        (self.workers.as_ref()).is_some_and(|workers| workers.is_busy_for(MAX_BRIEF_BLOCK))
+            && !self.assignor.mailbox().is_only_member()
+    }
+
     /// Writes a checkpoint if the lane has made progress, and checks for gaps unless it is idle.
     fn checkpoint(&mut self, in_flight: &InFlight) -> Result<()> {
         let scope = if in_flight.needs_checkpoint() {
@@ -126,12 +137,14 @@ impl Task for Reclaimer {
         if (self.is_done)() || self.client.interrupt().is_aborted() {
             return None;
         }
-        if !self.assignor.fence().is_valid_strict() {
-            // A member whose own lease may have expired must neither claim entries nor wait for new ones.
+        // A member whose own lease may have expired must neither claim entries nor wait for new ones.
+        let is_valid = self.assignor.fence().is_valid_strict();
+        if !is_valid || self.should_leave_jobs() {
             for lane in self.client.group().lanes.all() {
                 lane.wake();
             }
-        } else if let Err(e) = self.run_once() {
+        }
+        if is_valid && let Err(e) = self.run_once() {
             self.connection().on_error(&e);
             // Other consumers can appear unnoticed until the next scan succeeds.
             self.client.group().set_deletes_on_ack(false);

@@ -256,3 +256,21 @@ fn invalid_combinations_are_refused_with_the_fix() {
         );
     }
 }
+
+#[test]
+fn idle_lanes_of_a_busy_pool_leave_jobs_to_other_members() {
+    let (server, topic) = (server(), &*unique_topic());
+    let [a, b] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
+    let (gate, done) = (HandlerGate::default(), Seen::default());
+    let member = |streams| worker(streams, topic).block_timeout(LONG_BLOCK);
+    let _busy = start_gated(member(&a).concurrency(1), &gate, &done);
+    wait_until_idle(&a);
+    publish_to(&a, topic, 0, &["slow"]);
+    gate.wait_for(0);
+    // Redis serves the oldest blocked read first.
+    let _free = recording(member(&b), &done).start().unwrap();
+    wait_until_idle(&b);
+    thread::sleep(2 * SECOND);
+    publish_to(&a, topic, 1, &["next"]);
+    wait_up_to(5 * SECOND, "the free member", || done.len() == 1);
+}
