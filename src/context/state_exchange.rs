@@ -65,23 +65,32 @@ impl StateExchange {
         }
     }
 
-    /// A timeout is recorded by the server's circuit breaker, which health reports.
+    /// A timeout is recorded by the server's circuit breaker, which health reports. After a reply such as `BUSY`, the
+    /// lanes are woken to find and report the error.
     fn ping_servers(&self, round: &mut Round) {
         let mut servers = Vec::new();
         for consumer in self.consumers.all() {
             let status = consumer.status();
             if status.is_started() {
                 let timeout = status.env().settings.read_timeout;
-                servers.extend(status.servers().into_iter().map(|s| (s, timeout)));
+                let each = status.servers().into_iter();
+                servers.extend(each.map(|server| (server, timeout, Arc::clone(&consumer))));
             }
         }
         round.for_each_server(
             &mut servers,
-            |(server, _)| server,
+            |(server, ..)| server,
             |c, servers, _| {
-                let timeout = servers.iter().map(|(_, timeout)| *timeout).min();
+                let timeout = servers.iter().map(|(_, timeout, _)| *timeout).min();
                 match commands::ping().run(c, timeout.unwrap_or_default()) {
-                    Err(e) if e.is_connection_reusable() => Ok(()), // Any reply will do.
+                    Err(e) if e.is_connection_reusable() => {
+                        if e.is_retryable() {
+                            for (.., consumer) in servers {
+                                consumer.wake_lanes();
+                            }
+                        }
+                        Ok(())
+                    }
                     result => result,
                 }
             },

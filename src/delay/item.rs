@@ -118,6 +118,11 @@ mod tests {
     #[test]
     fn encoding_matches_server_cmsgpack() {
         let server = PrivateServer::start().unwrap();
+        let mut client = server.client().unwrap();
+        // The script copies 40 MB several times.
+        client
+            .set_timeout(std::time::Duration::from_mins(2))
+            .unwrap();
         let all: Vec<u8> = (0..=255).collect();
         let large = all.repeat(20_000_000 / all.len());
         let texts: [&[u8]; 12] = [
@@ -149,7 +154,7 @@ mod tests {
                 for i = 1, #parts do out[i] = #parts[i] .. ':' .. parts[i] end
                 return {table.concat(out), cmsgpack.pack(parts) == ARGV[1] and 1 or 0, #parts}";
             let args = [&b"EVAL"[..], script.as_bytes(), b"0", &bytes];
-            let reply = server.command(&args).unwrap();
+            let reply = client.command(&args).unwrap();
             let mut expected = Vec::new();
             let head: [&[u8]; 3] = [b"4", b"10", b"="];
             let pairs = fields.iter().flat_map(|(n, v)| [*n, *v]);

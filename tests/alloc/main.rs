@@ -376,7 +376,9 @@ fn measure_buffered(
     fixture: &Fixture,
     enqueue: fn(&BufferedPublisher) -> Result<()>,
 ) -> Vec<AllocCount> {
+    // Lingering makes the sender take a full batch while the server is paused.
     let producer = PublisherSettings::new("buffered")
+        .linger(Duration::from_secs(1))
         .buffer_size(MAX_QUEUE as u32)
         .batch_size(MAX_BATCH as u32);
     let settings = fixture.streams.settings().clone().with_publisher(producer);

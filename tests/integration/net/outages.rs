@@ -233,6 +233,25 @@ fn idle_lane_replaces_a_dead_connection_within_fifteen_seconds(Mode { delivery, 
 }
 in_modes!(idle_lane_replaces_a_dead_connection_within_fifteen_seconds: ordered, work_queue);
 
+#[test]
+fn idle_lane_reports_a_runaway_script_within_five_seconds() {
+    let (server, topic) = (server(), &*unique_topic());
+    let streams = open(&server.url(), topic, 1);
+    let builder = streams.consumer(topic).name("c");
+    let _consumer = builder.handler(|_| Ok(())).start().unwrap();
+    wait_until_idle(&streams);
+    run_command(&server, &["CONFIG", "SET", "busy-reply-threshold", "100"]);
+    let mut client = server.client().unwrap();
+    client.send(&["EVAL", "while true do end", "0"]).unwrap();
+    wait_up_to(5 * SECOND, "the outage", || {
+        streams.health().status != Status::Healthy
+    });
+    run_command(&server, &["SCRIPT", "KILL"]);
+    wait_until("the recovery", || {
+        streams.health().status == Status::Healthy
+    });
+}
+
 /// The server does not learn that the read was cancelled, and delivers the next job to it.
 #[test]
 fn job_that_is_delivered_to_a_cancelled_read_is_processed() {
