@@ -15,7 +15,7 @@ use super::{
     routing::route,
 };
 use crate::{
-    config::{EntryFormat, Trim},
+    config::{AclRole, EntryFormat, Trim},
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     net::{Connection, Target},
@@ -390,7 +390,10 @@ impl Encoder {
     }
 
     pub(crate) fn add_context(&self, e: Error, partition: u32) -> Error {
-        let e = e.with_operation("publish").with_key(self.stream(partition));
+        let mut e = e.with_operation("publish").with_key(self.stream(partition));
+        if self.format.is_packed() {
+            e = self.context.target.advise_with(e, AclRole::Packed); // The settings need not name the format.
+        }
         self.target(partition).add_context(e)
     }
 }

@@ -642,7 +642,7 @@ fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
     let records = [Record::new("T", "0"), Record::new("T", "1")];
     for result in f.streams.publisher(&f.topic).unwrap().send_batch(&records) {
         let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
-        assert!(e.to_string().contains("xsetid"), "{e}");
+        assert!(e.to_string().contains(" +xsetid "), "{e}");
     }
     let buffered = f.streams.buffered(&f.topic).unwrap();
     for record in &records {
