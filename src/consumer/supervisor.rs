@@ -669,10 +669,6 @@ impl RunningConsumer for Supervisor {
         }
     }
 
-    fn wake_lanes(&self) {
-        self.state.lanes.wake();
-    }
-
     fn set_stored_pauses(&self, pauses: Pauses) {
         if self.state.lanes.set_stored_pauses(pauses) {
             let paused = (self.state.lanes)

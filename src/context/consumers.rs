@@ -37,8 +37,6 @@ pub(crate) trait RunningConsumer: Send + Sync {
     fn replay_stream(&self) -> Option<&str>;
     /// Makes the lanes deliver the entries of that stream, if it has any. Does not block.
     fn set_has_replays(&self, has_replays: bool);
-    /// Ends the idle reads of all lanes. Does not block.
-    fn wake_lanes(&self);
     /// Pauses and resumes lanes to match the pauses that operators have stored. Does not block.
     fn set_stored_pauses(&self, pauses: Pauses);
     /// Signals all threads to stop. Does not block.
@@ -80,6 +78,8 @@ pub(crate) struct ConsumerSet {
     shutdown_changed: Condvar,
     /// Wakes the service that reports the state of lanes.
     reporter: Arc<Interrupt>,
+    /// The temporary error with which a server of these consumers rejected the last `PING`.
+    pub(super) ping_error: Mutex<Option<String>>,
 }
 
 enum Start {
@@ -97,11 +97,16 @@ impl ConsumerSet {
     pub(super) fn new(reporter: &Arc<Interrupt>) -> Self {
         Self {
             reporter: Arc::clone(reporter),
+            ping_error: Mutex::default(),
             consumers: Mutex::default(),
             starts: Mutex::default(),
             shutdown: Mutex::default(),
             shutdown_changed: Condvar::new(),
         }
+    }
+
+    pub(crate) fn ping_error(&self) -> Option<String> {
+        self.ping_error.lock().clone()
     }
 
     pub(super) fn add(&self, consumer: Weak<dyn RunningConsumer>) {

@@ -65,36 +65,32 @@ impl StateExchange {
         }
     }
 
-    /// A timeout is recorded by the server's circuit breaker, which health reports. After a reply such as `BUSY`, the
-    /// lanes are woken to find and report the error.
+    /// A timeout is recorded by the server's circuit breaker, which health reports. It also reports a temporary
+    /// error such as `BUSY`.
     fn ping_servers(&self, round: &mut Round) {
-        let mut servers = Vec::new();
+        let (mut servers, mut rejection) = (Vec::new(), None);
         for consumer in self.consumers.all() {
             let status = consumer.status();
             if status.is_started() {
                 let timeout = status.env().settings.read_timeout;
-                let each = status.servers().into_iter();
-                servers.extend(each.map(|server| (server, timeout, Arc::clone(&consumer))));
+                servers.extend(status.servers().into_iter().map(|s| (s, timeout)));
             }
         }
         round.for_each_server(
             &mut servers,
-            |(server, ..)| server,
+            |(server, _)| server,
             |c, servers, _| {
-                let timeout = servers.iter().map(|(_, timeout, _)| *timeout).min();
+                let timeout = servers.iter().map(|(_, timeout)| *timeout).min();
                 match commands::ping().run(c, timeout.unwrap_or_default()) {
                     Err(e) if e.is_connection_reusable() => {
-                        if e.is_retryable() {
-                            for (.., consumer) in servers {
-                                consumer.wake_lanes();
-                            }
-                        }
+                        rejection = rejection.take().or(e.is_retryable().then(|| e.to_string()));
                         Ok(())
                     }
                     result => result,
                 }
             },
         );
+        *self.consumers.ping_error.lock() = rejection;
     }
 
     fn exchange(&mut self, round: &mut Round) {

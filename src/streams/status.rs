@@ -84,6 +84,7 @@ impl Streams {
             )
         };
         let outage = targets.iter().find_map(|target| target.outage());
+        let outage = outage.or_else(|| self.context.consumers.ping_error());
         let context = HealthContext {
             primary_conflict,
             sentinel_error,

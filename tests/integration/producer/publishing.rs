@@ -195,8 +195,8 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             "HSETNX re:m:{t1} trim None",
             "HSETNX re:m:{t1} whenFull Reject",
             "HSETNX re:m:{t1} partitioner xxh3",
-            "HSETNX re:m:{t1} partitions 4",
             "HSETNX re:m:{t1} v 1",
+            "HSETNX re:m:{t1} partitions 4",
         ]
         .map(str::to_owned),
     );
@@ -211,7 +211,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     }));
     want.push(
         "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds whenFull maxBacklog \
-         maxBacklogBytes retentionVersion partitions"
+         maxBacklogBytes retentionVersion partitions v"
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));

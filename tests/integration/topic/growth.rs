@@ -62,8 +62,17 @@ fn metadata_that_cannot_be_restored_does_not_hide_the_growth_of_another_topic() 
     let streams = open_unconfigured(&server, SHORT);
     let start = |topic| handling(streams.consumer(topic).name("c"), &seen).start();
     let consumers = ["a", "b"].map(|topic| start(topic).unwrap());
-    run_command(&server, &["ACL", "SETUSER", "default", "-hsetnx"]);
-    run_command(&server, &["DEL", "re:m:{a}"]);
+    let mut admin = server.client().unwrap();
+    for command in [
+        "ACL SETUSER admin on nopass ~* +@all",
+        "AUTH admin x",
+        "ACL SETUSER default resetkeys %R~* ~re:[^m]* ~re:m:{b}",
+        "DEL re:m:{a}",
+    ] {
+        admin
+            .command(&command.split(' ').collect::<Vec<_>>())
+            .unwrap();
+    }
     run_command(&server, &["HSET", "re:m:{b}", "partitions", "4"]);
     wait_until("the new partitions", || {
         consumers[1].partitions().len() == 4

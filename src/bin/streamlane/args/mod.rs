@@ -14,7 +14,6 @@ use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 use crate::{
     args::time::parse_duration,
     exit::{CliError, Result},
-    output::format::quote,
 };
 
 /// Caps the connect timeout regardless of `--timeout`.
@@ -157,6 +156,17 @@ impl GlobalArgs {
     pub(crate) fn admin(&self) -> Result<Admin> {
         Ok(self.open()?.admin().timeout(self.timeout))
     }
+}
+
+/// Quotes a word for a POSIX shell.
+pub(crate) fn quote(word: &str) -> String {
+    if word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
+    {
+        return word.into();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Reads a TOML file. Errors never quote its lines, which may contain a password.

@@ -49,17 +49,6 @@ pub(crate) fn escape(bytes: impl AsRef<[u8]>) -> String {
     Escaped(String::from_utf8_lossy(bytes.as_ref())).to_string()
 }
 
-/// Quotes a word for a POSIX shell.
-pub(crate) fn quote(word: &str) -> String {
-    if word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
-    {
-        return word.into();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
 /// Truncates text to a number of characters, ending it with an ellipsis.
 pub(crate) fn truncate(text: &str, max_chars: usize) -> String {
     if text.chars().count() <= max_chars {

@@ -10,7 +10,10 @@ use streamlane::{
 };
 
 use super::TopicStatus;
-use crate::output::format::{format_duration, quote, with_commas};
+use crate::{
+    args::quote,
+    output::format::{format_duration, with_commas},
+};
 
 /// Fewer waiting retries are normal.
 const MANY_RETRIES: u64 = 10;
