@@ -6,6 +6,7 @@ use std::{
     net::{TcpListener, TcpStream},
     path::Path,
     process::{Child, Command, Stdio},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -30,6 +31,9 @@ use crate::{
 
 const PROGRAM: &str = "nats-server";
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Keeps the consumer of an earlier round from delivering to the next.
+static NEXT_SUBJECT: AtomicU32 = AtomicU32::new(0);
 
 /// Returns the version of the installed server.
 pub(crate) fn server_version() -> BenchResult<String> {
@@ -204,7 +208,7 @@ impl Peer for Nats {
                 }
                 Style::Push => {
                     let config = push::OrderedConfig {
-                        deliver_subject: "deliver".into(),
+                        deliver_subject: format!("deliver.{}", NEXT_SUBJECT.fetch_add(1, Relaxed)),
                         ..push::OrderedConfig::default()
                     };
                     let consumer = stream.create_consumer(config).await?;
@@ -213,7 +217,8 @@ impl Peer for Nats {
                     name
                 }
             };
-            stream.delete_consumer(&name).await?;
+            // The server may already have deleted it, and an ordered consumer can replace itself.
+            let _ = stream.delete_consumer(&name).await;
             Ok(())
         })
     }
