@@ -359,7 +359,7 @@ impl Encoder {
     }
 
     /// Parses an `XADD` reply and counts the `messages` of the stored entry.
-    #[inline]
+    #[inline(always)]
     pub(super) fn parse_id(
         &self,
         head: Head,

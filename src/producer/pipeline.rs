@@ -79,6 +79,17 @@ enum MessageKind {
     Stored(PublishAck),
 }
 
+impl MessageKind {
+    #[inline]
+    fn reply(&self, packer: &Packer) -> ReplyKind {
+        match self {
+            Self::Deduplicated => ReplyKind::Deduplicated,
+            Self::Packed(slot) => ReplyKind::Entry(packer.count(slot.entry)),
+            _ => ReplyKind::Entry(1),
+        }
+    }
+}
+
 /// The reply to a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReplyKind {
@@ -281,40 +292,13 @@ impl Pipeline {
         deadline: &mut Deadline,
         results: &mut Vec<Result<R>>,
     ) -> Result<()> {
-        let context = encoder.context();
-        let is_durable = context.topic.settings.is_durable();
-        let (mut failure, mut rejection): (Option<Error>, Option<Error>) = (None, None);
-        let mut read = |partition, kind| -> Result<Write> {
-            if let Some(e) = &failure {
-                return Err(encoder.add_context(unanswered(e.clone()), partition));
-            }
-            let e = match c.read_reply(*deadline) {
-                Ok(reply) => match parse_ack(encoder, reply, partition, kind) {
-                    Ok(ack) => {
-                        context.trace.record_stored(partition, ack.id);
-                        let socket = || Some(c.connection().ok()?.write_socket());
-                        return Ok((ack, is_durable.then(socket).flatten()));
-                    }
-                    Err(e) => e,
-                },
-                Err(e) => encoder.add_context(unanswered(e), partition),
-            };
-            if !is_message_error(&e) {
-                c.disconnect();
-                return Err(unanswered(failure.insert(e).clone()));
-            }
-            // Redis does not cache the script of a rejected `EVAL`, so that rejection also causes `NOSCRIPT`.
-            let e = match &rejection {
-                Some(cause) if e.server_code() == Some("NOSCRIPT") => {
-                    encoder.add_context(cause.clone(), partition)
-                }
-                _ => rejection.insert(e).clone(),
-            };
-            self.must_reconnect |= requires_reconnect(&e);
-            if e.is_node_failure() && deadline.remaining() < OTHER_NODES_TIMEOUT {
-                *deadline = Deadline::after(OTHER_NODES_TIMEOUT);
-            }
-            Err(e)
+        let mut replies = Replies {
+            c,
+            encoder,
+            deadline,
+            failure: None,
+            rejection: None,
+            must_reconnect: false,
         };
         self.packed.clear();
         for &PipelinedMessage {
@@ -322,24 +306,21 @@ impl Pipeline {
             ref kind,
         } in &self.messages
         {
-            let write = match *kind {
-                MessageKind::Plain => read(partition, ReplyKind::Entry(1)),
-                MessageKind::Deduplicated => read(partition, ReplyKind::Deduplicated),
-                MessageKind::Packed(Slot { entry, nth }) => {
-                    let count = self.packer.count(entry);
-                    if nth == 0 {
-                        self.packed.push(read(partition, ReplyKind::Entry(count)));
-                    }
-                    self.packed[entry]
-                        .clone()
-                        .map(|(PublishAck { id, .. }, socket)| {
-                            let offset = id.seq().saturating_sub((count - 1 - nth).into());
-                            (PublishAck::new(StreamId::new(id.ms(), offset)), socket)
-                        })
-                }
+            let mut write = match *kind {
                 MessageKind::Rejected(ref e) => Err(e.clone()),
                 MessageKind::Stored(ack) => Ok((ack, None)),
+                MessageKind::Packed(Slot { entry, nth: 1.. }) => self.packed[entry].clone(),
+                _ => replies.read(partition, kind.reply(&self.packer)),
             };
+            if let MessageKind::Packed(Slot { entry, nth }) = *kind {
+                if nth == 0 {
+                    self.packed.push(write.clone());
+                }
+                if let Ok((PublishAck { id, .. }, _)) = &mut write {
+                    let later = self.packer.count(entry) - 1 - nth;
+                    *id = StreamId::new(id.ms(), id.seq().saturating_sub(later.into()));
+                }
+            }
             if let Ok((ack, Some(socket))) = write {
                 self.unconfirmed.push(UnconfirmedWrite {
                     index: results.len(),
@@ -351,7 +332,8 @@ impl Pipeline {
             }
             results.push(write.map(|(ack, _)| ack.into()));
         }
-        failure.map_or(Ok(()), Err)
+        self.must_reconnect |= replies.must_reconnect;
+        replies.failure.map_or(Ok(()), Err)
     }
 
     /// Returns whether [`confirm`](Self::confirm) must be called before the next chunk.
@@ -489,6 +471,58 @@ impl Pipeline {
     #[inline]
     pub(super) fn shrink(&mut self) {
         release_if_large(&mut self.out);
+    }
+}
+
+/// Reads the replies to the commands of a chunk.
+struct Replies<'a> {
+    c: &'a mut TopicConnection,
+    encoder: &'a Encoder,
+    deadline: &'a mut Deadline,
+    /// The error that closed the connection.
+    failure: Option<Error>,
+    /// The latest error that affected only one command.
+    rejection: Option<Error>,
+    must_reconnect: bool,
+}
+
+impl Replies<'_> {
+    #[inline(always)]
+    fn read(&mut self, partition: u32, kind: ReplyKind) -> Result<Write> {
+        let (encoder, context) = (self.encoder, self.encoder.context());
+        if let Some(e) = &self.failure {
+            return Err(encoder.add_context(unanswered(e.clone()), partition));
+        }
+        let ack = match self.c.read_reply(*self.deadline) {
+            Ok(reply) => parse_ack(encoder, reply, partition, kind),
+            Err(e) => Err(encoder.add_context(unanswered(e), partition)),
+        };
+        let ack = ack.map_err(|e| self.on_error(e, partition))?;
+        context.trace.record_stored(partition, ack.id);
+        let is_durable = context.topic.settings.is_durable();
+        let socket = || Some(self.c.connection().ok()?.write_socket());
+        Ok((ack, is_durable.then(socket).flatten()))
+    }
+
+    /// Returns the error to report for the command.
+    #[cold]
+    fn on_error(&mut self, e: Error, partition: u32) -> Error {
+        if !is_message_error(&e) {
+            self.c.disconnect();
+            return unanswered(self.failure.insert(e).clone());
+        }
+        // Redis does not cache the script of a rejected `EVAL`, so that rejection also causes `NOSCRIPT`.
+        let e = match &self.rejection {
+            Some(cause) if e.server_code() == Some("NOSCRIPT") => {
+                self.encoder.add_context(cause.clone(), partition)
+            }
+            _ => self.rejection.insert(e).clone(),
+        };
+        self.must_reconnect |= requires_reconnect(&e);
+        if e.is_node_failure() && self.deadline.remaining() < OTHER_NODES_TIMEOUT {
+            *self.deadline = Deadline::after(OTHER_NODES_TIMEOUT);
+        }
+        e
     }
 }
 
