@@ -12,7 +12,7 @@ use streamlane::{
     consumer::{ConsumerBuilder, GapCause},
     health::Rule,
     producer::{DeliveryTime, Publish},
-    testing::{MemoryPublisher, PrivateServer},
+    testing::{Direction, Fault, MemoryPublisher, PrivateServer, Relay},
     *,
 };
 
@@ -196,16 +196,59 @@ fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
 }
 
 #[test]
-fn commit_per_batch_covers_no_more_than_batch_size() {
-    let f = Fixture::new(of_format(Packed));
-    let ids = f.publish(0..90, 90);
-    let gate = HandlerGate::default();
-    let builder = f.streams.consumer(&f.topic).name("c").batch_size(10);
-    let _consumer = gate.on(builder.commit(Commit::Batch)).start().unwrap();
-    gate.release(25);
-    gate.wait_for(25);
-    assert_eq!(stored_position(&f.server, &f.topic, "c", 0), Some(ids[19]));
-    gate.open();
+fn synchronous_commit_covers_no_more_than_batch_size() {
+    // After repeated crashes, a lane isolates one batch of messages and then commits every read.
+    for (commit, crashes) in [(Commit::Batch, 0), (Commit::Interval, 3)] {
+        let f = Fixture::new(of_format(Packed));
+        let ids = f.publish(0..90, 90);
+        let builder = f.streams.consumer(&f.topic).name("c").batch_size(10);
+        let mut builder = builder.commit(commit);
+        if crashes > 0 {
+            let meta = format!("{}:meta", positions_key(&f.topic));
+            let count = format!("{} {crashes}", ids[0]);
+            run_command(&f.server, &["HSET", &meta, "0:deliveries", &count]);
+            builder = builder.commit_interval(HOUR);
+        }
+        let gate = HandlerGate::default();
+        let _consumer = gate.on(builder).start().unwrap();
+        gate.release(25);
+        gate.wait_for(25);
+        let position = stored_position(&f.server, &f.topic, "c", 0);
+        gate.open();
+        assert_eq!(position, Some(ids[19]), "{commit}");
+    }
+}
+
+#[test]
+fn read_that_decompresses_beyond_the_limit_skips_no_message() {
+    let f = Fixture::new(of_format(PackedLz4));
+    // Small entries raise the number of entries per read. Then 3 MB follow in about 100 entries.
+    f.publish(0..200, 1);
+    let bodies: Vec<_> = (200..3200).map(|n| format!("{n:<1000}")).collect();
+    let records: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
+    let acks = f.streams.publisher(&f.topic).unwrap().send_batch(&records);
+    assert!(acks.iter().all(Result::is_ok));
+    assert!(drain(f.consumer()) == [numbers(0..200), bodies].concat());
+}
+
+#[test]
+fn lost_reply_affects_only_the_messages_of_its_entry() {
+    let f = Fixture::new(of_format(Packed).partitions(2));
+    let relay = Relay::to(&f.server).unwrap();
+    let streams = Streams::connect(relay.url()).unwrap();
+    let mut publisher = streams.publisher(&f.topic).unwrap().dedicated();
+    let records = [0, 1, 0, 1].map(|p| Record::new("T", "body").partition(p));
+    assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+
+    // The reply for one entry has 22 bytes.
+    relay.fault_existing(Direction::Replies, Fault::CutAfter(25));
+    let results = publisher.send_batch(&records).into_iter();
+    let offsets = results.map(|r| r.map(|ack| ack.id.seq()).map_err(|e| e.outcome()));
+    let unknown = Err(Outcome::Unknown);
+    assert_eq!(
+        offsets.collect::<Vec<_>>(),
+        [Ok(3), unknown, Ok(4), unknown]
+    );
 }
 
 #[test]
