@@ -215,8 +215,7 @@ struct RecreatedGroup {
     checkpoint: Option<GroupCheckpoint>,
 }
 
-/// Creates a missing group at the older of the stored and in-memory checkpoints, so that messages
-/// may be redelivered but are not skipped.
+/// Creates a missing group at its checkpoint, so that messages may be redelivered but are not skipped.
 ///
 /// `known` is the partition count at the consumer's last start. Returns `None` if the group exists.
 /// Blocks for two round trips.
@@ -235,11 +234,8 @@ fn recreate_group(
         group.reset_reported_losses(lane);
     }
     let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
-    let seen = group.checkpoint(lane);
-    let checkpoint = [stored, seen]
-        .into_iter()
-        .flatten()
-        .min_by_key(|m| m.acked_up_to());
+    // The stored checkpoint is replicated with its stream. The in-memory copy lacks the progress of other members.
+    let checkpoint = stored.or_else(|| group.checkpoint(lane));
     let fresh = match lane {
         LaneId::Retry => GroupStart::After(StreamId::MIN),
         // The partition was added while the consumer was not running.

@@ -9,7 +9,9 @@ use std::{
     thread,
 };
 
-use streamlane::{admin::reset::ResetTo, config::Delivery, testing::PrivateServer, *};
+use streamlane::{
+    admin::reset::ResetTo, config::Delivery, consumer::LaneState, testing::PrivateServer, *,
+};
 
 use crate::support::{queue::*, *};
 
@@ -127,40 +129,41 @@ fn group_checkpoint_never_moves_backwards() {
     assert_eq!(seen.len(), 800);
 }
 
+/// If another member processed the first 20 messages, the member that recreates the group has not seen that progress.
 #[test]
 fn destroyed_group_is_recreated_at_checkpoint() {
-    let server = server();
-    let streams = open(&server.url(), "lost-group", 1);
-    let seen = Seen::default();
-    let consumer = recording(worker(&streams, "lost-group"), &seen)
-        .start()
-        .unwrap();
-    publish(&streams, "lost-group", 0..20);
-    seen.wait_for(20);
-    let key = stream_key("lost-group", 0);
-    let (last, _) = entries(&server, "lost-group", 0).remove(19);
-    let is_checkpointed = || {
-        let mark = server
-            .command(&["HGET", "re:p:{lost-group}:c:meta", "0:group"])
-            .unwrap()
-            .text();
-        mark.starts_with(' ') && mark.ends_with(&format!(" {last}"))
-    };
-    wait_until("a checkpoint with no pending entries", is_checkpointed);
-    server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
-    publish(&streams, "lost-group", 20..25);
-    seen.wait_for(25);
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(
-        seen.all(),
-        (0..25).map(|n| n.to_string()).collect::<Vec<_>>()
-    );
-    let errors = warned("topic=lost-group partition=0 consumer=c");
-    let lost: Vec<_> = errors
-        .iter()
-        .filter(|l| l.contains("event=group_lost"))
-        .collect();
-    assert_eq!(lost.len(), 1, "{errors:?}");
+    for has_other_member in [false, true] {
+        let server = server();
+        let topic = &format!("lost-group-{has_other_member}");
+        let seen = Seen::default();
+        let [streams, other] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
+        let start = |streams| recording(worker(streams, topic), &seen).start().unwrap();
+        let consumer = start(&streams);
+        let other = has_other_member.then(|| {
+            wait_until_idle(&streams);
+            consumer.pause();
+            wait_for_state(&consumer, 0, LaneState::Paused);
+            start(&other)
+        });
+        publish(&streams, topic, 0..20);
+        seen.wait_for(20);
+        let (last, _) = entries(&server, topic, 0).remove(19);
+        wait_until("a checkpoint with no pending entries", || {
+            checkpoint(&server, topic).is_some_and(|(_, text)| text == format!(" {last}"))
+        });
+        if let Some(other) = other {
+            other.stop();
+        }
+        run_command(&server, &["XGROUP", "DESTROY", &stream_key(topic, 0), "c"]);
+        consumer.resume();
+        publish(&streams, topic, 20..25);
+        seen.wait_for(25);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), numbers(0..25), "{topic}");
+        let errors = warned(&format!("topic={topic} partition=0 consumer=c"));
+        let lost = errors.iter().filter(|l| l.contains("event=group_lost"));
+        assert_eq!(lost.count(), 1, "{errors:?}");
+    }
 }
 
 /// The group is destroyed after 8 of 20 messages, and 5 more follow.
