@@ -68,9 +68,10 @@ fn renew_before_first_scan(
         return Ok(backlog);
     }
     let mut scan = ConsumerScan::new(&topic.keys, Some(&topic.name));
-    while !scan.done && by.remaining() > by.timeout() / 2 {
+    let mut is_denied = false;
+    while !scan.done && !is_denied && by.remaining() > by.timeout() / 2 {
         let found = if_available(scan.step(c, &topic.keys, by.io_timeout()))?;
-        scan.done |= found.is_none();
+        is_denied = found.is_none();
         topic.add_unregistered_consumers(&found.unwrap_or_default());
     }
     let (backlog, low) = renew(c, topic, partition, by)?;

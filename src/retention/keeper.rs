@@ -42,6 +42,8 @@ struct KeptTopic {
     scan: Option<ConsumerScan>,
     /// When the result of the last scan expires.
     scan_expiry: Option<Instant>,
+    /// Whether the last scan was denied, so that any message may be unread.
+    is_scan_denied: bool,
     /// The partitions that were last measured as nearly full.
     high: BTreeSet<u32>,
     high_log: LogThrottle,
@@ -131,16 +133,16 @@ impl KeptTopic {
         if self.due.is_empty() && self.scan.is_none() {
             return Ok(());
         }
-        let may_trim = self.scan_consumers(c, topic, errors, timeout)?;
+        let has_scanned = self.scan_consumers(c, topic, errors, timeout)?;
+        let counts = (has_scanned && !self.is_scan_denied).then_some(counts);
         for partition in self.due.clone() {
             self.settled.remove(&partition);
-            if may_trim {
+            if has_scanned {
                 self.due.remove(&partition);
             } else if topic.credit(partition).has_enough() {
                 continue;
             }
             if is_reachable(topic, partition) {
-                let counts = may_trim.then_some(counts);
                 errors.check(self.serve(c, topic, partition, counts, timeout))?;
             }
         }
@@ -182,7 +184,7 @@ impl KeptTopic {
     }
 
     /// Continues the scan for the consumers of other RedisEvents clients, unless a recent one has completed. Returns
-    /// whether they are known.
+    /// whether any scan has ended.
     fn scan_consumers(
         &mut self,
         c: &mut Connection,
@@ -196,11 +198,13 @@ impl KeptTopic {
         }
         if let Some(mut scan) = self.scan.take_if(|scan| scan.next <= clock::now()) {
             match scan.step(c, &topic.keys, timeout) {
-                Ok(found) => topic.add_unregistered_consumers(&found),
-                // Never trimming would fill the server.
+                Ok(found) => {
+                    topic.add_unregistered_consumers(&found);
+                    self.is_scan_denied &= !scan.done;
+                }
                 Err(e) if e.is_permanent_rejection() => {
                     errors.add(e);
-                    scan.done = true;
+                    (scan.done, self.is_scan_denied) = (true, true);
                 }
                 Err(e) => return errors.check(Err(e)).map(|_: Option<()>| false),
             }

@@ -370,6 +370,40 @@ fn process_that_exits_before_its_first_refresh_publishes_and_trims() {
     }
 }
 
+/// With a backlog limit of 100, the first publish tries to trim. Otherwise only the background task does.
+#[test]
+fn nothing_is_trimmed_until_scan_is_allowed() {
+    for max_backlog in [LIMIT, 1_000_000] {
+        let (server, topic) = (server(), &unique_topic());
+        let of_topic = TopicSettings::default().max_backlog(max_backlog);
+        let of_topic = of_topic.partitions(1).max_len(10).trim(Trim::Exact);
+        connect_admin(&server).create(topic, of_topic).unwrap();
+        add_old_entries(&server, topic, 0..LIMIT);
+        set_position(&server, topic, "c", LIMIT - 1);
+        set_position(&server, topic, "unregistered", LIMIT - 21);
+        let registry = format!("re:c:{{{topic}}}");
+        run_command(&server, &["HSET", &registry, "c", "positions"]);
+        run_command(&server, &["ACL", "SETUSER", "default", "-scan"]);
+        let streams = open_fast(&server.url(), topic, TopicSettings::default());
+        let f = Fixture {
+            publisher: streams.publisher(topic).unwrap(),
+            topic: topic.clone(),
+            server,
+            streams,
+        };
+        f.publish(0, "x").unwrap();
+        wait_until("the warning", || {
+            let lines = warned(&format!("event=backlog_check_failed topic={topic}"));
+            lines.iter().any(|line| line.contains("+scan"))
+        });
+        f.wait_for_refreshes();
+        assert_eq!(f.len(), LIMIT + 1, "{max_backlog}");
+        run_command(&f.server, &["ACL", "SETUSER", "default", "+scan"]);
+        wait_until("the trim", || f.len() <= 22);
+        assert_eq!(f.len(), 22, "{max_backlog}");
+    }
+}
+
 #[test]
 fn consumer_scan_completes_when_nothing_is_left_to_trim() {
     let f = Fixture::new(TopicSettings::default().partitions(1).max_len(1));
