@@ -155,7 +155,10 @@ impl fmt::Display for PartitionTrim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let least = if self.exact { "" } else { "at least " };
         let (partition, length, trimmed) = (self.partition, self.length, self.trimmed);
-        write!(f, "partition {partition}: {least}{trimmed} of {length}")?;
+        write!(
+            f,
+            "partition {partition}: deletes {least}{trimmed} of {length} messages"
+        )?;
         if let [first, ..] = &self.held_by[..] {
             let committed = self.committed.unwrap_or_default();
             let others = self.held_by.len() - 1;

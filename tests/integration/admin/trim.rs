@@ -52,7 +52,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
     assert!(
         planned
             .to_string()
-            .contains("205 of 345, held back by slow at ")
+            .contains("partition 0: deletes 205 of 345 messages, held back by slow at ")
     );
     assert_eq!(only(to(100).apply().unwrap()), planned);
     assert_eq!(
