@@ -224,6 +224,35 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
 }
 
 #[test]
+fn doctor_checks_the_permissions_for_packed_topics_only_if_one_is_checked() {
+    let server = server();
+    topic(&server, "plain", 1);
+    let create = ["topics", "create", "ticks", "--format", "packed"];
+    run(&server, &create).stdout(0);
+    query(&server, "ACL SETUSER svc on >pw ~re:*");
+    for command in AclRole::Publisher.commands() {
+        query(&server, &format!("ACL SETUSER svc +{command}"));
+    }
+    let url = format!("{}?user=svc&pass=pw", server.url());
+    let check = |topic, status| {
+        let out = program(&["doctor", topic, "--json", "--url", &url]).output();
+        let findings = CliOutput::of(&out.unwrap()).objects(status);
+        let is_packed = |f: &Value| f["message"].as_str().unwrap().contains("packed topics");
+        findings.into_iter().find(is_packed)
+    };
+    assert_eq!(check("plain", 0), None);
+    let found = check("ticks", 0).unwrap();
+    let fix = found["fix"].as_str().unwrap();
+    assert!(fix.contains(" +time +xdel +xsetid "), "{found}");
+    query(&server, "ACL SETUSER svc +time +xdel +xsetid");
+    assert_eq!(check("ticks", 0).unwrap()["status"], "ok");
+
+    // These permissions alone are not enough for any client.
+    query(&server, "ACL SETUSER svc -xadd");
+    assert_eq!(check("ticks", 1).unwrap()["status"], "ok");
+}
+
+#[test]
 fn bench_reports_results_and_deletes_its_keys() {
     let server = server();
     let args = [

@@ -8,11 +8,12 @@ use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
 /// The roles to check, with their names.
-pub(super) const ROLES: [(AclRole, &str); 4] = [
+pub(super) const ROLES: [(AclRole, &str); 5] = [
     (AclRole::Publisher, "publishing"),
     (AclRole::OrderedConsumer, "ordered consumers"),
     (AclRole::QueueConsumer, "work queues"),
     (AclRole::Admin, "the command-line tool"),
+    (AclRole::Packed, "packed topics"),
 ];
 
 /// One command that a role needs.
@@ -60,7 +61,7 @@ pub(super) fn probe_key(scope: &DoctorScope<'_>, kind: &str) -> String {
     format!("{}{kind}:{{{topic}}}:doctor:meta:meta", scope.prefix)
 }
 
-/// Checks the commands of every role.
+/// Checks the commands of every role that the topics can need.
 pub(super) fn check(
     session: &mut Session,
     scope: &DoctorScope<'_>,
@@ -69,6 +70,9 @@ pub(super) fn check(
 ) -> Result<Vec<Permission>> {
     let (mut permissions, mut known) = (Vec::new(), BTreeMap::new());
     for (role, _) in ROLES {
+        if role == AclRole::Packed && !scope.has_packed_topic {
+            continue;
+        }
         let is_consumer = matches!(role, AclRole::OrderedConsumer | AclRole::QueueConsumer);
         let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);

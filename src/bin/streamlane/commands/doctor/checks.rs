@@ -264,9 +264,13 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
     // A user that was created for one role is expected to lack the others.
     let has_a_role = ROLES
         .iter()
+        .filter(|(role, _)| *role != AclRole::Packed) // It only extends a publisher.
         .any(|(role, _)| required.clone().filter(is_denied).all(|p| p.role != *role));
     for (role, name) in ROLES {
         let of_role = || permissions.iter().filter(move |r| r.role == role);
+        if role == AclRole::Packed && of_role().next().is_none() {
+            continue; // No topic is packed.
+        }
         let missing = || of_role().filter(is_denied);
         if let Some(Access::Denied(reason)) = missing().next().map(|p| &p.access) {
             // Include the commands that could not be checked, if every server has them.

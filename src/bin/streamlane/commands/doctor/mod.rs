@@ -68,6 +68,7 @@ impl Doctor {
         let mut scope = DoctorScope {
             prefix: &streams.settings().key_prefix,
             topics: &topics,
+            has_packed_topic: false,
             acl_topic: self.topics.first().map(String::as_str),
             user: self.user.as_deref(),
             timeout: global.timeout,
@@ -78,6 +79,7 @@ impl Doctor {
             if several {
                 out.line(format!("{}:", session.endpoint()))?;
             }
+            scope.has_packed_topic |= probe::has_packed_topic(session, &scope)?;
             let gather = || ServerFacts::gather(session, &scope);
             let facts = progress::with_spinner("checking the server", gather)?;
             let backlogs = scope

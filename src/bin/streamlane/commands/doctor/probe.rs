@@ -186,6 +186,19 @@ fn latency(mut elapsed: Vec<Duration>) -> Option<Latency> {
     })
 }
 
+/// Returns whether the metadata of a topic has a version above 1. Unlike `Admin::describe`, it works with a publisher's
+/// ACL permissions.
+pub(super) fn has_packed_topic(session: &mut Session, scope: &DoctorScope<'_>) -> Result<bool> {
+    for name in scope.topics {
+        let meta = format!("{}m:{{{name}}}", scope.prefix);
+        let version = Command::new("HGET").key(meta).arg("v");
+        if try_call(session, &version, scope.timeout)?.and_then(|v| v.int()) > Some(1) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFacts>> {
     let mut topics = Vec::new();
     for name in scope.topics {

@@ -13,6 +13,7 @@ use crate::exit::Result;
 pub(crate) struct DoctorScope<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topics: &'a [String],
+    pub(crate) has_packed_topic: bool,
     /// The topic whose keys the user must have access to.
     pub(crate) acl_topic: Option<&'a str>,
     /// The user whose ACL permissions are checked. Defaults to the connected user.
