@@ -203,7 +203,11 @@ fn find_topic(
 
 /// Records where a transactional handler stores its high-water marks. Fails if they are elsewhere.
 fn register_marks(env: &ConsumerEnv, c: &mut Connection, scope: &TransactionScope) -> Result<()> {
-    scope.open(&scope.topic)?;
+    let named = scope.open(&scope.topic)?;
+    // Any topic other than the source is usually an output, and the name cannot change once it is stored.
+    if scope.topic != *env.topic {
+        named.require_plain("transactions")?;
+    }
     store_marks_topic(env, c, &scope.topic)?;
     let key = env.key_names.positions_meta(&env.topic, &env.name);
     match commands::hget::<String>(&key, MARKS_FIELD).run(c, env.timeout)? {

@@ -187,6 +187,7 @@ impl Forwarder {
             );
             return Err(Error::config(description));
         }
+        context.require_plain("forwarders")?;
         let context = Arc::new(context);
         Ok(Self {
             marks_key: marks_key(&context, DEFAULT_NAME),

@@ -11,14 +11,14 @@ use super::{
 };
 use crate::{
     background::ServiceHandle,
-    config::{AclRole, AclRules},
+    config::{AclRole, AclRules, EntryFormat},
     context::Context,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target},
     retention::renew_small,
     runtime::Deadline,
-    topic::{ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic},
+    topic::{ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, read_metadata},
     trace::Tracing,
     wire::{Entry, Traceparent, client_name, topic::read_only_error},
 };
@@ -242,6 +242,17 @@ impl PublishContext {
              topic with co_locate_partitions true",
             self.topic.name
         )))
+    }
+
+    /// Fails if the topic is packed, without creating it. Uses the settings if Redis is unreachable or has no format,
+    /// so each write must check again.
+    pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
+        let (topic, deadline) = (&self.topic, Deadline::after(self.connect_timeout));
+        let c = (self.target).connect(&self.client_name, None, self.connect_timeout);
+        let record =
+            c.and_then(|mut c| read_metadata(&topic.keys, &topic.name).run(&mut c, deadline));
+        let recorded = record.ok().as_ref().and_then(EntryFormat::recorded);
+        (recorded.unwrap_or_else(|| topic.limits.format())).require_plain(&topic.name, feature)
     }
 
     /// Adds the operation, topic and server to an error.

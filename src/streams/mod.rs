@@ -190,11 +190,12 @@ impl Streams {
     /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`
     /// without duplicates.
     ///
-    /// Uses the topic's entry in `topics`, or defaults. Connects on first use.
+    /// Uses the topic's entry in `topics`, or defaults. Blocks for at most `connect_timeout` to read the topic's
+    /// format, and also succeeds if Redis is unreachable.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
+    /// Fails if the topic name is invalid, or the topic is packed or has `stream_keys` or `co_locate_partitions = false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
         Forwarder::new(PublishContext::new(
             &self.context,

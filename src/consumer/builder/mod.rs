@@ -169,7 +169,8 @@ impl ConsumerBuilder {
     /// All lanes call the closure concurrently, one message at a time. It can be called again for a message, but only
     /// one successful call takes effect.
     ///
-    /// [`start`](Self::start) fails for a queue, and with `concurrency`, static assignment or `Commit::Never`.
+    /// [`start`](Self::start) fails for a queue, and with `concurrency`, static assignment or `Commit::Never`. It also
+    /// fails if `topic` is packed and is not the source.
     pub fn transactional_handler<F>(self, topic: impl Into<String>, handle: F) -> Self
     where
         F: Fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult + Send + Sync + 'static,

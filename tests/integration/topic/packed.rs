@@ -1,16 +1,27 @@
 //! Packed topics. The conformance suite covers the promises that they share with plain topics.
 
-use std::ops::Range;
+use std::{
+    io::{self, Read, Write},
+    net::Shutdown,
+    ops::Range,
+    os::unix::net::{UnixListener, UnixStream},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+};
 
 use streamlane::{
     admin::{entries::StoredEntry, reset::ResetTo, trim::TrimTo},
     config::{
         Commit, Delivery,
         EntryFormat::{self, Packed, PackedLz4, Plain},
-        TopicSettings, WhenFull,
+        PublisherSettings, TopicSettings, WhenFull,
     },
     consumer::{ConsumerBuilder, GapCause},
     health::Rule,
+    idempotency::SourcePosition,
     producer::{DeliveryTime, Publish},
     testing::{Direction, Fault, MemoryPublisher, PrivateServer, Relay},
     *,
@@ -251,6 +262,120 @@ fn lost_reply_affects_only_the_messages_of_its_entry() {
     );
 }
 
+/// Returns the URL of a proxy that closes the first connection to send a zero byte, and forwards only the bytes before it.
+///
+/// Unlike a `Relay`, it uses a Unix socket, whose send buffer does not grow.
+fn cut_at_first_zero(server: &PrivateServer) -> String {
+    let (path, upstream) = (server.dir().join("proxy"), server.socket_path());
+    let (listener, was_cut) = (UnixListener::bind(&path).unwrap(), AtomicBool::new(false));
+    let forward = Arc::new(move |mut client: UnixStream| -> io::Result<()> {
+        let mut server = UnixStream::connect(&upstream)?;
+        let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        let mut buffer = [0; 4096];
+        while let Ok(len @ 1..) = client.read(&mut buffer) {
+            let zero = buffer[..len].iter().position(|byte| *byte == 0);
+            let cut = zero.filter(|_| !was_cut.swap(true, Relaxed));
+            server.write_all(&buffer[..cut.unwrap_or(len)])?;
+            if cut.is_some() {
+                break;
+            }
+        }
+        server.shutdown(Shutdown::Write)?;
+        client.shutdown(Shutdown::Read)
+    });
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let forward = Arc::clone(&forward);
+            thread::spawn(move || forward(client));
+        }
+    });
+    format!("unix://{}", path.display())
+}
+
+#[test]
+fn failed_write_is_not_applied_only_for_the_messages_of_the_last_entry() {
+    const LAST: u32 = 31;
+    // Long keys make one chunk larger than the send buffer, so that its write cannot complete.
+    let socket = socket2::Socket::from(UnixStream::pair().unwrap().0);
+    let prefix = "k".repeat((socket.send_buffer_size().unwrap() + 128 * 1024) / LAST as usize);
+    // The last message is in the first entry, and the connection closes in the second.
+    let partitions = || (0..=LAST).chain((0..=LAST).rev());
+    let record = |p| Record::new("T", if p == 1 { "\0" } else { "body" }).partition(p);
+    let records: Vec<_> = partitions().map(record).collect();
+    for is_buffered in [false, true] {
+        let server = server();
+        let settings = Settings::default().url(cut_at_first_zero(&server));
+        let settings = (settings.key_prefix(&prefix).publish_timeout(WAIT_TIMEOUT))
+            .with_topic("t", of_format(Packed).partitions(LAST + 1))
+            .with_publisher(PublisherSettings::new("t").linger(HOUR));
+        let streams = Streams::open(settings).unwrap();
+        let results: Vec<_> = if is_buffered {
+            let buffered = streams.buffered("t").unwrap();
+            let enqueue = |record| buffered.enqueue_tracked(record).unwrap();
+            let receipts: Vec<_> = records.iter().map(enqueue).collect();
+            assert_eq!(buffered.flush(WAIT_TIMEOUT).queued, 0);
+            let results = receipts.into_iter();
+            results.map(|mut r| r.wait(WAIT_TIMEOUT).unwrap()).collect()
+        } else {
+            let acks = streams.publisher("t").unwrap().send_batch(&records);
+            acks.into_iter().map(|ack| Ok(ack?.id)).collect()
+        };
+        let outcomes = (results.into_iter()).map(|r| r.map(StreamId::seq).map_err(|e| e.outcome()));
+        let mut expected = vec![Err(Outcome::Unknown); records.len()];
+        let mut lengths = [0; LAST as usize + 1];
+        lengths[0] = 2;
+        let last_entry = &mut expected[LAST as usize..][..2];
+        if is_buffered {
+            last_entry.copy_from_slice(&[Ok(1), Ok(2)]); // The sender has retried them.
+            lengths[LAST as usize] = 2;
+        } else {
+            last_entry.fill(Err(Outcome::NotApplied));
+        }
+        assert_eq!(outcomes.collect::<Vec<_>>(), expected);
+        wait_until("the complete entries to be stored", || {
+            let described = streams.admin().describe("t").unwrap().unwrap();
+            described.partitions.iter().map(|p| p.length).eq(lengths)
+        });
+    }
+}
+
+#[test]
+fn consumer_reads_every_entry_of_a_publisher_with_the_same_size_limit() {
+    // Full entries that are far above the limit, and single messages that are above the size of a reply.
+    for (format, limit, count) in [(Packed, 100, 1000), (PackedLz4, 2 << 20, 2)] {
+        let f = Fixture::new(of_format(format));
+        let settings = Settings::default().url(f.server.url());
+        let streams = Streams::open(settings.max_message_bytes(limit)).unwrap();
+        let body = "x".repeat(limit as usize - "T".len());
+        let records = vec![Record::new("T", &body); count];
+        let publisher = streams.publisher(&f.topic).unwrap();
+        assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+        let e = publisher.send(&Record::new("TT", &body)).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::TooLarge);
+        let consumer = streams.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
+        assert!(drain(consumer) == vec![body; count]);
+    }
+}
+
+#[test]
+fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
+    let f = Fixture::new(of_format(Packed));
+    let bodies = ["x".repeat(2 << 20), "next".into()];
+    let records = bodies.each_ref().map(|body| Record::new("T", body));
+    let acks = f.streams.publisher(&f.topic).unwrap().send_batch(&records);
+    assert!(acks.iter().all(Result::is_ok));
+    let settings = Settings::default().url(f.server.url());
+    let limited = Streams::open(settings.max_message_bytes(1 << 20)).unwrap();
+    let builder = limited.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
+    let consumer = builder.handler(|_| Ok(())).start().unwrap();
+    wait_until("the lane to report the limit", || {
+        (consumer.partitions().iter()).any(|p| p.reason.contains("raise max_message_bytes"))
+    });
+    consumer.stop();
+    assert!(drain(f.consumer()) == bodies);
+}
+
 #[test]
 fn admin_reads_and_resets_single_messages() {
     let f = Fixture::new(of_format(PackedLz4));
@@ -360,7 +485,7 @@ fn age_limit_keeps_an_entry_with_unprocessed_messages() {
     let f = Fixture::new(of_format(Packed).retention(SECOND).max_len(1000));
     let ids = f.publish(0..60, 20);
     f.reset_after(ids[29]);
-    std::thread::sleep(SECOND + SHORT);
+    thread::sleep(SECOND + SHORT);
     let trimmed = f.streams.admin().trim_now(&f.topic).unwrap().remove(0);
     assert_eq!((trimmed.trimmed, f.lengths()), (20, (40, 2)));
 }
@@ -522,23 +647,40 @@ fn unsupported_features_are_refused_and_store_nothing() {
         publish_with(of_format(Packed).claim_check_above(1024)).err(),
         publish_with(of_format(Plain)).err(),
     ];
-    let apis = publish_apis(streams, topic).into_iter();
-    let in_transactions =
-        apis.filter(|api| ["outbox", "state store", "forwarder"].contains(&api.0));
-    errors.extend(in_transactions.map(|(_, publish)| publish(TestMessage::default()).err()));
+    let (outbox, store) = (streams.outbox(topic), streams.state_store(topic));
+    let transactional = |builder: ConsumerBuilder| {
+        let builder = builder.transactional_handler(topic, |_, _| Ok(()));
+        builder.start().err()
+    };
+    // The format is either recorded or configured.
+    let fresh = Streams::connect(f.server.url()).unwrap();
+    let unused = open_with_topic(&f.server.url(), "unused", of_format(Packed));
+    let early = fresh.forwarder("later").unwrap();
+    fresh.admin().create("later", of_format(Packed)).unwrap();
+    let position = SourcePosition::in_order("s", StreamId::new(1, 0));
+    let records = std::slice::from_ref(&record);
+    errors.extend([
+        outbox.unwrap().transaction().send(&record).commit().err(),
+        store.unwrap().append_always("s", records).err(),
+        fresh.forwarder(topic).err(),
+        unused.forwarder("unused").err(),
+        early.forward(&position, records).err(),
+        transactional(fresh.consumer("source").name("c")),
+    ]);
     let (failures, output) = (Seen::default(), f.topic.clone());
     let report = failures.clone();
-    let source = streams
-        .consumer("source")
-        .name("c")
-        .transactional_handler(topic, move |_, tx| {
-            report.push(tx.send(&output, &Record::new("T", "body")).err());
-            Ok(())
-        });
+    let source =
+        streams
+            .consumer("source")
+            .name("c")
+            .transactional_handler("source", move |_, tx| {
+                report.push(tx.send(&output, &Record::new("T", "body")).err());
+                Ok(())
+            });
     publish(streams, "source", 0..1);
     source.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     errors.extend(failures.all());
-    assert_eq!(errors.len(), 14);
+    assert_eq!(errors.len(), 17);
     for (i, e) in errors.into_iter().enumerate() {
         let e = e.unwrap_or_else(|| panic!("case {i} succeeded"));
         assert_eq!(
@@ -550,6 +692,8 @@ fn unsupported_features_are_refused_and_store_nothing() {
     }
     assert_eq!(f.lengths(), (0, 0));
     assert_eq!(streams.admin().consumers(topic).unwrap(), [""; 0]);
+    // A handler can store its state with its packed source.
+    assert!(transactional(f.consumer()).is_none());
 }
 
 #[test]
@@ -661,7 +805,7 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
     run_command(node, &["CLIENT", "PAUSE", "1500", "WRITE"]);
     for _ in 0..3 {
         send();
-        std::thread::sleep(SECOND / 2);
+        thread::sleep(SECOND / 2);
     }
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
 
@@ -763,7 +907,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
                 has_loss(&writer) && has_loss(&reader)
             });
         } else {
-            std::thread::sleep(3 * SHORT);
+            thread::sleep(3 * SHORT);
             assert!(!has_loss(&writer) && !has_loss(&reader));
         }
         consumer.stop();
