@@ -22,7 +22,7 @@ use super::{
     xclaim::{ClaimedEntries, claim_pending},
 };
 use crate::{
-    commands::is_group_missing,
+    commands::{self, is_group_missing},
     config::OnError,
     consumer::lane::{
         Control, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent, LaneId, LaneIo, LaneSpec,
@@ -54,6 +54,8 @@ pub(crate) struct GroupReader {
     must_read_pending: bool,
     /// When a read on a lost connection has timed out on the server, which can deliver entries to it until then.
     lost_read_end: Option<Instant>,
+    /// Under leases: whether no new entries have been delivered since the lane connected.
+    must_check_order: bool,
     /// Under leases: whether the previous owners' pending entries have been claimed.
     has_claimed: bool,
     retry_move_throttle: LogThrottle,
@@ -88,6 +90,7 @@ impl GroupReader {
                 processed: Rc::clone(&processed),
                 must_read_pending: true,
                 lost_read_end: None,
+                must_check_order: false,
                 has_claimed: false,
                 retry_move_throttle: LogThrottle::default(),
                 retry_router: RetryRouter::default(),
@@ -143,6 +146,7 @@ impl GroupReader {
         if self.tracker.take_reconnected() {
             // Entries in a lost reply are pending for this member but were never received.
             self.must_read_pending = true;
+            self.must_check_order = self.group.lease.is_some() && self.lane != LaneId::Retry;
             self.gap_checks = GapCheckSchedule::default();
         }
         if !fetcher.io.is_outstanding() {
@@ -198,7 +202,8 @@ impl GroupReader {
         if !self.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
             self.initial_check(&mut fetcher.io, control)?;
         }
-        let mut max_block = Duration::MAX;
+        let has_ended = self.lost_read_end.take_if(|end| *end <= clock::now());
+        let mut max_block = self.lost_read_end.map_or(Duration::MAX, clock::until);
         if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
             let next_due = move_due_retries(&mut fetcher.io, control, throttle)?;
@@ -228,7 +233,6 @@ impl GroupReader {
             max_block = Duration::ZERO;
         }
         fetcher.set_max_block(max_block);
-        let has_ended = self.lost_read_end.take_if(|end| *end <= clock::now());
         self.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
         if self.must_read_pending || !self.tracker.acks.can_pipeline() {
             // Acknowledge first, so that processed entries are not reread as pending.
@@ -373,12 +377,13 @@ impl GroupReader {
         self.tracker
             .deliveries
             .start_batch(batch, self.lane, fetcher.is_reading_pending());
-        if self.lane == LaneId::Retry
-            && let Some(locks) = &control.resources().partition_locks
-            && !(self.tracker.deliveries.batch_info().iter())
-                .all(|i| locks.is_available(i.origin.partition))
-        {
-            // Forward the whole batch, so that the other instances do not wait for this one's handler.
+        // Forward the whole batch, so that the other instances do not wait for this one's handler.
+        let must_forward = self.lane == LaneId::Retry
+            && (control.resources().partition_locks.as_ref()).is_some_and(|locks| {
+                !(self.tracker.deliveries.batch_info().iter())
+                    .all(|i| locks.is_available(i.origin.partition))
+            });
+        if must_forward || self.must_check_order && !self.check_order(fetcher, batch, control) {
             self.tracker.deliveries.end_batch(batch.records(), control);
             batch.records_mut().1.clear();
         }
@@ -387,6 +392,29 @@ impl GroupReader {
             .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
         control.report_loss(Loss::Pending(&deleted));
         self.batch_started = clock::now();
+    }
+
+    /// Returns `false` if a lost read may have received older entries than `batch`. The lane then rereads both.
+    ///
+    /// Redis serves blocked reads in order, so only the first new entries on a connection can overtake a lost read.
+    #[cold]
+    fn check_order(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> bool {
+        let (Some(first), false) = (batch.records().first(), fetcher.is_reading_pending()) else {
+            return true;
+        };
+        let (env, io) = (control.env(), &mut fetcher.io);
+        let pending = (io.connection("list pending entries"))
+            .and_then(|c| commands::xpending_summary(control.key(), &*env.name).run(c, env.timeout))
+            .inspect_err(|e| io.disconnect_if_broken(e));
+        let is_oldest = pending.is_ok_and(|p| p.first.is_none_or(|oldest| oldest >= first.id));
+        self.has_claimed &= is_oldest;
+        self.must_check_order = false;
+        is_oldest
     }
 
     fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
@@ -449,9 +477,7 @@ impl Reader for GroupReader {
             Ok(FetchResult::Empty) => {}
             Err(e) if is_group_missing(&e) => self.recover(&mut fetcher.io, control, &e)?,
             Err(e) => {
-                if fetcher.io.is_idle() {
-                    self.lost_read_end = Some(clock::after(control.env().idle_timeout()));
-                }
+                self.lost_read_end = Some(clock::after(control.env().idle_timeout()));
                 self.group.check_lease_error(&e);
                 return Err(e);
             }

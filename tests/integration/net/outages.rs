@@ -253,22 +253,28 @@ fn idle_lane_reports_a_runaway_script_within_five_seconds() {
 }
 
 /// The server does not learn that the read was cancelled, and delivers the next job to it.
-#[test]
-fn job_that_is_delivered_to_a_cancelled_read_is_processed() {
+fn job_that_is_delivered_to_a_cancelled_read_is_processed(Mode { delivery, .. }: Mode) {
     let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), topic, 1);
     let builder = worker(&streams, topic).block_timeout(4 * SECOND);
-    let builder = builder.read_timeout(SECOND);
+    let builder = builder.read_timeout(SECOND).delivery(delivery);
+    // The lost read must not use up the only delivery.
+    let builder = builder.max_deliveries(1).retries(0);
     let consumer = recording(builder, &seen).start().unwrap();
     cut_off_idle_lane(&server, &relay, &streams, topic);
     consumer.pause_partition(0);
     wait_for_state(&consumer, 0, LaneState::Paused);
     consumer.resume_partition(0);
     wait_until_lanes_block(&server, &format!("{topic}:c:p0"), 2);
-    publish(&streams, topic, 0..1);
-    assert_eq!(seen.wait_for(1), ["0"]);
+    // In a leased queue, the second job reaches the new read and must wait for the first.
+    let jobs = 1 + u32::from(delivery == config::Delivery::LeasedQueue);
+    for n in numbers(0..jobs) {
+        publish_to(&streams, topic, 0, &[&n]);
+    }
+    assert_eq!(seen.wait_for(jobs as usize), numbers(0..jobs));
 }
+in_modes!(job_that_is_delivered_to_a_cancelled_read_is_processed: work_queue, leased_queue);
 
 fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
