@@ -223,8 +223,13 @@ impl ReadHistory {
     }
 
     #[inline]
+    pub(crate) fn must_reconnect(&self) -> bool {
+        self.must_reconnect.load(Relaxed)
+    }
+
+    #[inline]
     pub(super) fn take_reconnect_request(&self) -> bool {
-        self.must_reconnect.load(Relaxed) && self.must_reconnect.swap(false, Relaxed)
+        self.must_reconnect() && self.must_reconnect.swap(false, Relaxed)
     }
 
     /// Checks a lane's new connection. After `false`, the lane must [`resolve`](Self::resolve) the

@@ -195,9 +195,9 @@ impl Flusher {
                 continue;
             };
             let loaded = history.load_if_valid(connection, self.timeout, || self.uncommitted(p))?;
-            if loaded.is_none() {
-                all_valid = false;
-                self.resets.wake(p); // The lane must reconnect.
+            all_valid &= loaded.is_some();
+            if history.must_reconnect() {
+                self.resets.wake(p);
             }
             if let Some(position) = loaded.flatten() {
                 self.dirty[i].1 = position;

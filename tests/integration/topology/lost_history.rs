@@ -300,6 +300,33 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
     });
 }
 
+/// The old primary keeps the lane's connection open, and only the flusher notices the failover.
+#[test]
+fn idle_lane_follows_the_flusher_to_the_new_primary() {
+    let idle: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(SHORT)
+            .block_timeout(NEVER)
+    });
+    for_each("idle", &[idle], |d| {
+        let (old, gate) = (&d.pair.primary, HandlerGate::default());
+        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let _consumer = gate.on(builder).start().unwrap();
+        gate.wait_for(0);
+        d.pair.catch_up();
+        d.pair.promote();
+        run_command(old, &["CONFIG", "SET", "min-replicas-to-write", "2"]);
+        gate.open();
+        wait_until_idle(&streams);
+        d.address.redirect_to(&d.pair.replica).unwrap();
+        for flusher in connections(old, "streams-positions:") {
+            run_command(old, &["CLIENT", "KILL", "ID", &flusher.to_string()]);
+        }
+        d.add(&d.pair.replica, 5..6, 5);
+        gate.wait_for(5);
+    });
+}
+
 /// The replica has every entry, so only the dead letter is missing.
 #[test]
 fn message_whose_dead_letter_was_lost_is_redelivered() {
