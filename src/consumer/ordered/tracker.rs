@@ -363,8 +363,9 @@ impl Reader for PositionTracker {
         self.update_mark(false)?;
         fetcher.set_max_block(if has_unprocessed {
             CHECK_INTERVAL // The position moves only between reads.
-        } else if self.replays.is_repeating() {
-            MAX_BRIEF_BLOCK // Each signal would cancel an idle read.
+        } else if self.replays.is_repeating() || self.transactions.is_some() {
+            // Each replay signal would cancel an idle read. A mark is checked between reads, which keeps its connection open.
+            MAX_BRIEF_BLOCK
         } else {
             Duration::MAX
         });

@@ -387,3 +387,25 @@ fn mark_takes_precedence_if_one_cluster_node_is_rolled_back() {
         Some(0)
     );
 }
+
+#[test]
+fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let builder = bank.builder().block_timeout(NEVER);
+    let builder = builder.transactional_handler("payments", book);
+    let consumer = builder.start().unwrap();
+    wait_until_idle(&bank.streams);
+    let mut unused = server.client().unwrap();
+    unused.command(&["CLIENT", "SETNAME", "unused"]).unwrap();
+    run_command(&server, &["CONFIG", "SET", "timeout", "3"]);
+    wait_until("the timeout", || connections(&server, "unused").is_empty());
+    // The server does not close all idle connections at the same time.
+    let clients = command_text(&server, &["CLIENT", "LIST"]);
+    let is_active = |c: &str| (0..4).any(|seconds| c.contains(&format!(" idle={seconds} ")));
+    let is_open = |c: &str| c.contains("streams-txn") && is_active(c);
+    assert!(clients.lines().any(is_open), "{clients}");
+    bank.order(&["a"]);
+    bank.assert_booked(&["a"]);
+    assert_eq!(consumer.partitions()[0].connects, 1);
+}
