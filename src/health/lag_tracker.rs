@@ -302,6 +302,9 @@ impl LagState {
             status.lag = Some(Duration::ZERO);
             return;
         }
+        if status.state == LaneState::Starting && status.lag_entries.is_none() {
+            return; // Nothing shows yet that there are unread entries.
+        }
         let (age, since_sample) = if tracker.is_queue {
             (sample.and_then(|(s, _)| s.oldest_age), None)
         } else {

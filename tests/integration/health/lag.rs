@@ -403,3 +403,22 @@ fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
         checks.wait_for(3);
     }
 }
+
+#[test]
+fn start_on_a_quiet_topic_reports_no_lag() {
+    let (server, topic) = (server(), &*unique_topic());
+    let streams = open(&server.url(), topic, 1);
+    add_many(&server, &stream_key(topic, 0), 0..1);
+    let start = || {
+        let builder = streams.consumer(topic).name("c");
+        builder.handler(|_| Ok(())).start().unwrap()
+    };
+    start().drain(WAIT_TIMEOUT).unwrap();
+    let _consumer = start();
+    wait_until("the first read", || {
+        partition_status(&streams, topic, 0).is_some_and(|s| {
+            assert!(s.lag < Some(HOUR), "{s:?}");
+            s.state == LaneState::Running && s.caught_up
+        })
+    });
+}
