@@ -321,11 +321,11 @@ impl Control {
         requested_ms: u64,
         caught_up: bool,
     ) {
-        self.mark_recovered();
         if caught_up {
             self.stats().add(LaneCounter::EmptyReads, 1);
             self.stats().mark_caught_up();
         }
+        self.mark_recovered(); // A running lane that is not caught up reports lag.
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
         let blocked = block.is_some_and(|block| {
             let min_ms = block.min(MAX_BRIEF_BLOCK).as_millis() as u64 / 2;

@@ -398,11 +398,11 @@ fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
     wait_until_idle(&bank.streams);
     let mut unused = server.client().unwrap();
     unused.command(&["CLIENT", "SETNAME", "unused"]).unwrap();
-    run_command(&server, &["CONFIG", "SET", "timeout", "3"]);
+    run_command(&server, &["CONFIG", "SET", "timeout", "5"]);
     wait_until("the timeout", || connections(&server, "unused").is_empty());
     // The server does not close all idle connections at the same time.
     let clients = command_text(&server, &["CLIENT", "LIST"]);
-    let is_active = |c: &str| (0..4).any(|seconds| c.contains(&format!(" idle={seconds} ")));
+    let is_active = |c: &str| (0..6).any(|seconds| c.contains(&format!(" idle={seconds} ")));
     let is_open = |c: &str| c.contains("streams-txn") && is_active(c);
     assert!(clients.lines().any(is_open), "{clients}");
     bank.order(&["a"]);
