@@ -302,7 +302,7 @@ impl LagState {
             status.lag = Some(Duration::ZERO);
             return;
         }
-        if status.state == LaneState::Starting && status.lag_entries.is_none() {
+        if status.state == LaneState::Starting && self.behind_ms.is_none() {
             return; // Nothing shows yet that there are unread entries.
         }
         let (age, since_sample) = if tracker.is_queue {

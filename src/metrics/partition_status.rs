@@ -61,7 +61,7 @@ pub struct PartitionStatus {
     /// An upper bound on the age of the oldest unprocessed message (queue modes: oldest undelivered
     /// message). Zero if [caught up](Self::caught_up). If the stream's IDs are
     /// [not times](StreamId::checked_timestamp), this is the time since a sample first showed the backlog.
-    /// `None` while the lane is starting, unless a sample has counted the messages.
+    /// `None` while the lane is starting, unless a sample has found unread messages.
     pub lag: Option<Duration>,
     /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
     /// deleted.

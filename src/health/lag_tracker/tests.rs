@@ -120,6 +120,19 @@ fn sampled_fields_are_unknown_before_first_sample() {
 }
 
 #[test]
+fn starting_lane_has_lag_only_after_a_sample_shows_unread_entries() {
+    let mut w = Fixture::new(false);
+    (w.running, w.lane.is_reading) = (LaneState::Starting, false);
+    w.position = at(5 * S, 1);
+    w.position.ordinal = None;
+    w.record_progress(6 * S);
+    assert_eq!(w.status(6 * S).lag, None);
+    w.sample(stream(S, 7 * S, 9), 8 * S);
+    let s = w.status(9 * S);
+    assert_eq!((s.lag_entries, s.lag), (None, seconds(4)));
+}
+
+#[test]
 fn behind_timer_runs_while_position_is_stuck() {
     let mut w = Fixture::new(false);
     w.position = at(5 * S, 1);
