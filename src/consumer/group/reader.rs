@@ -54,7 +54,7 @@ pub(crate) struct GroupReader {
     must_read_pending: bool,
     /// When a read on a lost connection has timed out on the server, which can deliver entries to it until then.
     lost_read_end: Option<Instant>,
-    /// Under leases: whether no new entries have been delivered since the lane connected.
+    /// Under leases: whether the next new entries could overtake those of a lost read.
     must_check_order: bool,
     /// Under leases: whether the previous owners' pending entries have been claimed.
     has_claimed: bool,
@@ -396,7 +396,8 @@ impl GroupReader {
 
     /// Returns `false` if a lost read may have received older entries than `batch`. The lane then rereads both.
     ///
-    /// Redis serves blocked reads in order, so only the first new entries on a connection can overtake a lost read.
+    /// Redis serves blocked reads in order, so the first new entries on a connection are checked. So are all entries until
+    /// the lost read would have timed out, because its request can arrive late.
     #[cold]
     fn check_order(
         &mut self,
@@ -413,7 +414,7 @@ impl GroupReader {
             .inspect_err(|e| io.disconnect_if_broken(e));
         let is_oldest = pending.is_ok_and(|p| p.first.is_none_or(|oldest| oldest >= first.id));
         self.has_claimed &= is_oldest;
-        self.must_check_order = false;
+        self.must_check_order = self.lost_read_end.is_some();
         is_oldest
     }
 

@@ -276,6 +276,33 @@ fn job_that_is_delivered_to_a_cancelled_read_is_processed(Mode { delivery, .. }:
 }
 in_modes!(job_that_is_delivered_to_a_cancelled_read_is_processed: work_queue, leased_queue);
 
+/// The test sends the read of the lost connection, after the new connection has delivered a message.
+#[test]
+fn leased_queue_stays_in_order_if_a_lost_read_arrives_late() {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let gate = HandlerGate::default();
+    let (held, calls) = (gate.clone(), seen.clone());
+    let builder = worker(&streams, topic).delivery(config::Delivery::LeasedQueue);
+    let builder = builder.block_timeout(NEVER).handler(move |m| {
+        calls.push(body_text(m));
+        held.enter(m)
+    });
+    let consumer = builder.start().unwrap();
+    wait_until_idle(&streams);
+    let lane = connections(&server, &format!("{topic}:c:p0"))[0];
+    run_command(&server, &["CLIENT", "KILL", "ID", &lane.to_string()]);
+    wait_until("a new connection", || consumer.partitions()[0].connects > 1);
+    publish_to(&streams, topic, 0, &["0"]);
+    gate.wait_for(0);
+    publish_to(&streams, topic, 0, &["1", "2"]);
+    let (_, member, _) = queue::pending_entries(&server, &key).remove(0);
+    let read = ["XREADGROUP", "GROUP", "c", &member, "COUNT", "1"];
+    run_command(&server, &[&read[..], &["STREAMS", &key, ">"]].concat());
+    gate.open();
+    assert_eq!(seen.wait_for(3), numbers(0..3));
+}
+
 fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = durable();
