@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    group::check_shared_group,
+    group::{check_shared_group, reject_other_groups},
     handle::Consumer,
     lane::{HandlerFactory, Hooks, LaneResources, ReadHistories},
     lane_set::LaneSet,
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     assignment::{AssignmentContext, Assignor, InstanceSlot, Lease, StaticAssignor},
     commands,
-    config::{Assignment, Commit, ConsumerSettings, Delivery, Settings},
+    config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
     consumer_env::ConsumerEnv,
     context::{Context, instance_name},
     error::{Error, ErrorKind, Result},
@@ -118,6 +118,10 @@ fn join(
         } else {
             join_topic
         };
+        // A consumer that is refused after its registration would hold back the topic.
+        if let Some(scope) = &hooks.transactions {
+            check_marks_topic(env, scope)?;
+        }
         let (recorded, streams) = prepare(env, c, &partitions)?;
         if let Some(scope) = &hooks.transactions {
             register_marks(env, c, scope)?;
@@ -180,6 +184,9 @@ fn join_topic(
     if commit_mode.is_group() && env.topic_settings.has_existing_streams() {
         check_shared_group(c, settings, &env.name, &streams, env.timeout)?;
     }
+    if commit_mode.is_group() && settings.ack_delete == AckDelete::Immediate {
+        reject_other_groups(env, c, &streams)?;
+    }
     let names = (&**name, &*env.name);
     register_consumer(c, keys, names, &streams, commit_mode, env.timeout)?;
     Ok((recorded, streams))
@@ -201,13 +208,18 @@ fn find_topic(
     Ok((count, streams.collect()))
 }
 
-/// Records where a transactional handler stores its high-water marks. Fails if they are elsewhere.
-fn register_marks(env: &ConsumerEnv, c: &mut Connection, scope: &TransactionScope) -> Result<()> {
+/// Fails if a transactional handler cannot use the topic that it names.
+fn check_marks_topic(env: &ConsumerEnv, scope: &TransactionScope) -> Result<()> {
     let named = scope.open(&scope.topic)?;
     // Any topic other than the source is usually an output, and the name cannot change once it is stored.
     if scope.topic != *env.topic {
         named.require_plain("transactions")?;
     }
+    Ok(())
+}
+
+/// Records where a transactional handler stores its high-water marks. Fails if they are elsewhere.
+fn register_marks(env: &ConsumerEnv, c: &mut Connection, scope: &TransactionScope) -> Result<()> {
     store_marks_topic(env, c, &scope.topic)?;
     let key = env.key_names.positions_meta(&env.topic, &env.name);
     match commands::hget::<String>(&key, MARKS_FIELD).run(c, env.timeout)? {

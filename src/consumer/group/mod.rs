@@ -44,6 +44,6 @@ pub(crate) use self::{
     member::{check_shared_group, is_streamlane_member},
     reader::GroupReader,
     reclaimer::Reclaimer,
-    recovery::{create_group, create_groups, create_groups_for_added},
+    recovery::{create_group, create_groups, create_groups_for_added, reject_other_groups},
     retry_metadata::RetryMetadata,
 };

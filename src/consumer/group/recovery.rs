@@ -15,6 +15,7 @@ use crate::{
         lane::{Control, LaneId},
         ordered::KNOWN_PARTITIONS_FIELD,
     },
+    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::gap::{Gap, GapCause},
     metrics::{Loss, report_loss},
@@ -54,7 +55,6 @@ pub(crate) fn create_groups(
         group.detect_spread(streams);
     }
     if group.env.settings.ack_delete == AckDelete::Immediate {
-        reject_other_groups(group, connection, streams)?;
         // If one step is not enough or SCAN is denied, the reclaimer continues and reports it.
         let mut discovery = ConsumerDiscovery::new(group);
         let is_alone = match discovery.step(connection, group) {
@@ -136,19 +136,17 @@ fn known_partitions(group: &GroupContext, connection: &mut Connection) -> Result
 
 /// Fails if another group reads these streams, because deleting on acknowledgement would lose
 /// its messages.
-fn reject_other_groups(
-    group: &GroupContext,
+pub(crate) fn reject_other_groups(
+    env: &ConsumerEnv,
     connection: &mut Connection,
     streams: &[Box<[u8]>],
 ) -> Result<()> {
     for stream in streams {
-        let groups = match commands::xinfo_groups(stream).run(connection, group.env.timeout) {
+        let groups = match commands::xinfo_groups(stream).run(connection, env.timeout) {
             Err(e) if e.is_wrong_type() => continue,
             groups => groups?,
         };
-        let other = groups
-            .iter()
-            .find(|g| *g.name != *group.env.name.as_bytes());
+        let other = groups.iter().find(|g| *g.name != *env.name.as_bytes());
         if let Some(other) = other {
             let description = format!(
                 "ack_delete immediate would delete messages before consumer group {:?} \

@@ -665,7 +665,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
         fresh.forwarder(topic).err(),
         unused.forwarder("unused").err(),
         early.forward(&position, records).err(),
-        transactional(fresh.consumer("source").name("c")),
+        transactional(fresh.consumer("source").name("refused")),
     ]);
     let (failures, output) = (Seen::default(), f.topic.clone());
     let report = failures.clone();
@@ -692,6 +692,8 @@ fn unsupported_features_are_refused_and_store_nothing() {
     }
     assert_eq!(f.lengths(), (0, 0));
     assert_eq!(streams.admin().consumers(topic).unwrap(), [""; 0]);
+    // A refused consumer must not hold back its source.
+    assert_eq!(streams.admin().consumers("source").unwrap(), ["c"]);
     // A handler can store its state with its packed source.
     assert!(transactional(f.consumer()).is_none());
 }

@@ -31,6 +31,14 @@ fn ack_delete_immediate_requires_sole_consumer() {
     let deleting = worker(&read, "read").ack_delete(AckDelete::Immediate);
     let e = recording(deleting, &seen).start().unwrap_err();
     assert!(e.to_string().contains("other"), "{e}");
+    // A refused consumer is not registered, so it does not hold back the topic.
+    let key = stream_key("foreign", 0);
+    run_command(&server, &["XGROUP", "CREATE", &key, "app", "0", "MKSTREAM"]);
+    let foreign = open(&server.url(), "foreign", 1);
+    let deleting = worker(&foreign, "foreign").ack_delete(AckDelete::Immediate);
+    let e = recording(deleting, &seen).start().unwrap_err();
+    assert!(e.to_string().contains("\"app\""), "{e}");
+    assert_eq!(foreign.admin().consumers("foreign").unwrap(), ["app"]);
     assert_eq!(
         server
             .command(&["XLEN", &stream_key("deleting", 0)])
