@@ -208,6 +208,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
     let findings = CliOutput::of(&out).objects(1);
     let fixes = fixes(&findings);
     for (role, fix) in roles.iter().zip(&fixes) {
+        assert!(fix.starts_with("ACL SETUSER <user> +"), "{fix}");
         for command in role.commands().filter(|c| !["ping", "xread"].contains(c)) {
             assert!(fix.contains(&format!("+{command} ")), "{command}: {fix}");
         }

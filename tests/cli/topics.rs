@@ -144,6 +144,8 @@ fn trim_keeps_unread_messages() {
         refused.status == 3 && refused.err.contains("permanently"),
         "{refused:?}"
     );
+    let preview = run(&server, &[&args[..], &["--dry-run"]].concat()).stdout(0);
+    assert!(preview.contains("needs --force"), "{preview}");
     assert_eq!(lengths(), [first, second]);
     // Rewind a consumer so that every message is unread.
     let consumer = streams

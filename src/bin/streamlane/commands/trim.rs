@@ -75,7 +75,8 @@ impl Trim {
             out.line(p)?;
         }
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
-        if !self.force && !self.confirm.dry_run && preview.iter().any(is_untracked) {
+        let needs_force = !self.force && preview.iter().any(is_untracked);
+        if needs_force && !self.confirm.dry_run {
             return Err(CliError::needs_force(
                 "messages for which no consumer stores progress",
             ));
@@ -88,6 +89,8 @@ impl Trim {
         };
         let suffix = if self.force {
             ", including unread messages"
+        } else if needs_force {
+            ", and needs --force because no consumer stores progress"
         } else {
             ""
         };

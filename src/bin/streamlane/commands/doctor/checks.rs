@@ -255,7 +255,7 @@ fn connections(facts: &ServerFacts) -> Vec<Finding> {
 }
 
 fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
-    let user = user.unwrap_or("this user");
+    let (user, user_name) = (user.unwrap_or("this user"), user.unwrap_or("<user>"));
     let mut found = Vec::new();
     let is_denied = |p: &&Permission| matches!(p.access, Access::Denied(_));
     let required = permissions
@@ -287,7 +287,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 CheckStatus::Error
             };
             found.push(status.finding("acl", message).with_fix(format!(
-                "ACL SETUSER {user} {} and allow the topic keys, if the user needs this role",
+                "ACL SETUSER {user_name} {} and allow the topic keys, if the user needs this role",
                 commands.join(" ")
             )));
         } else if of_role().all(|r| r.access == Access::Unknown) {
