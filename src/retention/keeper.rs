@@ -203,7 +203,12 @@ impl KeptTopic {
                     self.is_scan_denied &= !scan.done;
                 }
                 Err(e) if e.is_permanent_rejection() => {
-                    errors.add(e);
+                    log::warn_throttled!(
+                        self.failure_log,
+                        "cannot scan for consumers, so this process does not trim the topic, which can grow without \
+                         limit: {e}; grant +scan (event=backlog_check_failed topic={}){suppressed}",
+                        topic.name
+                    );
                     (scan.done, self.is_scan_denied) = (true, true);
                 }
                 Err(e) => return errors.check(Err(e)).map(|_: Option<()>| false),
