@@ -129,7 +129,8 @@ impl Consumer {
 
     /// Pauses all partitions, including those assigned later.
     ///
-    /// No handler call starts until [`resume`](Self::resume). Does not wait for running calls.
+    /// No handler call starts until [`resume`](Self::resume). Does not wait for running calls. A queue keeps the jobs
+    /// that it has fetched, including those of a read in progress.
     pub fn pause(&self) {
         self.state().lanes.pause();
     }

@@ -9,9 +9,7 @@ use std::{
     thread,
 };
 
-use streamlane::{
-    admin::reset::ResetTo, config::Delivery, consumer::LaneState, testing::PrivateServer, *,
-};
+use streamlane::{admin::reset::ResetTo, config::Delivery, testing::PrivateServer, *};
 
 use crate::support::{queue::*, *};
 
@@ -129,28 +127,42 @@ fn group_checkpoint_never_moves_backwards() {
     assert_eq!(seen.len(), 800);
 }
 
-/// If another member processed the first 20 messages, the member that recreates the group has not seen that progress.
+/// If another member processed messages, the member that recreates the group has not seen that progress.
 #[test]
 fn destroyed_group_is_recreated_at_checkpoint() {
     for has_other_member in [false, true] {
         let server = server();
         let topic = &format!("lost-group-{has_other_member}");
-        let seen = Seen::default();
+        let (seen, gate) = (Seen::default(), HandlerGate::default());
         let [streams, other] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
-        let start = |streams| recording(worker(streams, topic), &seen).start().unwrap();
+        let start = |streams| {
+            let (seen, gate) = (seen.clone(), gate.clone());
+            let builder = worker(streams, topic).handler(move |m| {
+                seen.push(body_text(m));
+                gate.enter(m)
+            });
+            builder.start().unwrap()
+        };
+        let wait_for_checkpoint = |index: usize| {
+            let (last, _) = entries(&server, topic, 0).remove(index);
+            wait_until("a checkpoint with no pending entries", || {
+                checkpoint(&server, topic).is_some_and(|(_, text)| text == format!(" {last}"))
+            });
+        };
         let consumer = start(&streams);
+        publish(&streams, topic, 0..1);
+        gate.wait_for(0);
         let other = has_other_member.then(|| {
-            wait_until_idle(&streams);
-            consumer.pause();
-            wait_for_state(&consumer, 0, LaneState::Paused);
+            consumer.pause(); // During a call, so that no read is in progress.
+            gate.open();
+            wait_for_checkpoint(0);
+            thread::sleep(2 * SECOND); // A member stores two checkpoints after each change.
             start(&other)
         });
-        publish(&streams, topic, 0..20);
+        gate.open();
+        publish(&streams, topic, 1..20);
         seen.wait_for(20);
-        let (last, _) = entries(&server, topic, 0).remove(19);
-        wait_until("a checkpoint with no pending entries", || {
-            checkpoint(&server, topic).is_some_and(|(_, text)| text == format!(" {last}"))
-        });
+        wait_for_checkpoint(19);
         if let Some(other) = other {
             other.stop();
         }
