@@ -48,7 +48,9 @@ impl GapCheckSchedule {
         let now = clock::coarse_ms();
         let interval = match control.spec().id {
             // The retry lane reads every second, but its stream is never trimmed.
-            LaneId::Retry if control.is_idle() => clock::ceil_ms(control.settings().block_timeout),
+            LaneId::Retry if control.has_just_caught_up() => {
+                clock::ceil_ms(control.settings().block_timeout)
+            }
             _ => MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64,
         };
         self.sent = self.has_checkpoint && now.saturating_sub(self.last_ms) >= interval;

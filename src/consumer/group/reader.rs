@@ -52,7 +52,7 @@ pub(crate) struct GroupReader {
     processed: Rc<RefCell<ProcessedIds>>,
     /// Whether this member's pending entries must be read before new ones.
     must_read_pending: bool,
-    /// When a read on a lost connection has timed out on the server, which can deliver entries to it until then.
+    /// Until this time, the server may still deliver entries to a read on a lost connection.
     lost_read_end: Option<Instant>,
     /// Under leases: whether the next new entries could overtake those of a lost read.
     must_check_order: bool,
@@ -263,7 +263,7 @@ impl GroupReader {
     ) -> Result<()> {
         let average_size = batch.bytes().len() / batch.records().len().max(1);
         self.gap_checks.next(control, average_size);
-        fetcher.request(!control.is_idle(), |out| {
+        fetcher.request(!control.has_just_caught_up(), |out| {
             if !self.tracker.acks.is_empty() {
                 self.tracker
                     .acks

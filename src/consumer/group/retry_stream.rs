@@ -23,7 +23,9 @@ pub(super) fn move_due_retries(
 ) -> Result<Option<Duration>> {
     let (keys, timeout) = (&control.env().keys, control.settings().read_timeout);
     let connection = io.connection("move due retries")?;
-    if control.is_idle() && !commands::exists(&keys.retry_queue).run(connection, timeout)? {
+    if control.has_just_caught_up()
+        && !commands::exists(&keys.retry_queue).run(connection, timeout)?
+    {
         return Ok(None);
     }
     // The constant part of the dead letter for a corrupt item. It may exceed the length limit.

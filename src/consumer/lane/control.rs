@@ -136,7 +136,7 @@ impl Control {
 
     /// Returns `true` if the last read was empty and has just ended. Otherwise reads are brief, so that the lane's
     /// state is reported soon, and no commit or backlog is part of a read that may be cancelled.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(crate) fn has_just_caught_up(&self) -> bool {
         let stats = self.stats();
         let is_recent = |at| clock::coarse_ms() < at + clock::ceil_ms(MAX_BRIEF_BLOCK);
         stats.is_caught_up()

@@ -413,7 +413,7 @@ impl Committer {
         let (store, partition) = (&mut self.store, control.partition());
         let mut before = 0;
         if !fetcher.io.is_outstanding() {
-            fetcher.request(!control.is_idle(), |out| {
+            fetcher.request(!control.has_just_caught_up(), |out| {
                 if let Some(position) = self.pending_commit {
                     before = store.encode_commit(out, &[(partition, position)]);
                 }
