@@ -253,12 +253,12 @@ fn idle_lane_reports_a_runaway_script_within_five_seconds() {
 }
 
 /// The server does not learn that the read was cancelled, and delivers the next job to it.
-fn job_that_is_delivered_to_a_cancelled_read_is_processed(Mode { delivery, .. }: Mode) {
+fn job_that_is_delivered_to_a_cancelled_read_is_processed(mode: Mode) {
     let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), topic, 1);
-    let builder = worker(&streams, topic).block_timeout(4 * SECOND);
-    let builder = builder.read_timeout(SECOND).delivery(delivery);
+    let builder = mode.configure(streams.consumer(topic));
+    let builder = builder.block_timeout(4 * SECOND).read_timeout(SECOND);
     // The lost read must not use up the only delivery.
     let builder = builder.max_deliveries(1).retries(0);
     let consumer = recording(builder, &seen).start().unwrap();
@@ -268,13 +268,13 @@ fn job_that_is_delivered_to_a_cancelled_read_is_processed(Mode { delivery, .. }:
     consumer.resume_partition(0);
     wait_until_lanes_block(&server, &format!("{topic}:c:p0"), 2);
     // In a leased queue, the second job reaches the new read and must wait for the first.
-    let jobs = 1 + u32::from(delivery == config::Delivery::LeasedQueue);
+    let jobs = 1 + u32::from(mode.delivery == config::Delivery::LeasedQueue);
     for n in numbers(0..jobs) {
         publish_to(&streams, topic, 0, &[&n]);
     }
     assert_eq!(seen.wait_for(jobs as usize), numbers(0..jobs));
 }
-in_modes!(job_that_is_delivered_to_a_cancelled_read_is_processed: work_queue, leased_queue);
+in_modes!(job_that_is_delivered_to_a_cancelled_read_is_processed: work_queue, pool, leased_queue);
 
 /// The test sends the read of the lost connection, after the new connection has delivered a message.
 #[test]
