@@ -94,7 +94,8 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// Returns a named publish function for each API.
 pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
     let publisher = || streams.publisher(topic).unwrap();
-    let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
+    let (shared, batch, once) = (publisher(), publisher(), publisher());
+    let dedicated = RefCell::new(publisher().dedicated());
     let (client, name) = (streams.clone(), topic.to_owned());
     let buffered = RefCell::new(streams.buffered(topic).unwrap());
 
@@ -115,7 +116,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
         results.remove(0).map(StreamId::from)
     };
     let dedicated =
-        move |m: TestMessage<'_>| only(dedicated.dedicated().send_batch(&[m.outgoing()]));
+        move |m: TestMessage<'_>| only(dedicated.borrow_mut().send_batch(&[m.outgoing()]));
     let mut apis: Vec<(_, PublishFn)> = vec![
         ("shared", Box::new(move |m| draft(&shared, m, None))),
         ("dedicated", Box::new(dedicated)),

@@ -26,13 +26,16 @@ fn accepted(server: &PrivateServer) -> u64 {
 #[test]
 fn slow_migration_causes_no_reconnect_storm() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
+    let total = || cluster.nodes().iter().map(accepted).sum::<u64>();
     publish_during(&cluster, || {
         move_slowly(&cluster, "{orders}", || {
-            let before: u64 = cluster.nodes().iter().map(accepted).sum();
-            thread::sleep(Duration::from_secs(2));
-            let after: u64 = cluster.nodes().iter().map(accepted).sum();
-            // Reconnecting on every retry would open about 1000 connections per second.
-            assert!(after - before < 500, "{before} {after}");
+            // Each connection opens one socket to the other node. Reconnecting on every retry
+            // would go on opening at least 16 per second.
+            wait_until("the connections to settle", || {
+                let before = total();
+                thread::sleep(Duration::from_secs(2));
+                total() - before < 10
+            });
         });
     });
 }
