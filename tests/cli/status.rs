@@ -495,3 +495,17 @@ fn watch_keeps_its_connection_between_refreshes() {
     let opened = total() - before;
     assert!(opened < 15, "{opened} connections");
 }
+
+#[test]
+fn only_an_unregistered_consumer_is_not_found() {
+    let server = server();
+    let streams = seed_topic(&server, "jobs", 1, 3);
+    let queue = streams.consumer("jobs").delivery(Delivery::WorkQueue);
+    let queue = queue.name("billing").handler(noop).start().unwrap();
+    queue.drain(TIMEOUT).unwrap();
+    assert_eq!(number(&server, "XGROUP DESTROY re:s:{jobs}:0 billing"), 1);
+    for (name, is_known) in [("billing", true), ("biling", false)] {
+        let out = run(&server, &["status", "jobs", name]).out;
+        assert_eq!(out.contains("not found"), !is_known, "{out}");
+    }
+}

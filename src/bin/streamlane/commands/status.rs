@@ -238,7 +238,7 @@ fn backlog_percent(topic: &TopicStatus, p: &PartitionProgress) -> Option<u64> {
 fn is_unknown_consumer(progress: &ConsumerProgress) -> bool {
     let is_blank = |p: &PartitionProgress| p.position.is_none() && p.owner.is_none();
     let other_state = progress.members.len() as u64 + progress.retries + progress.dead_letters;
-    other_state == 0 && progress.partitions.iter().all(is_blank)
+    !progress.registered && other_state == 0 && progress.partitions.iter().all(is_blank)
 }
 
 /// Formats the totals of all partitions.
