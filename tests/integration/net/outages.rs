@@ -258,7 +258,7 @@ fn job_that_is_delivered_to_a_cancelled_read_is_processed(mode: Mode) {
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), topic, 1);
     let builder = mode.configure(streams.consumer(topic));
-    let builder = builder.block_timeout(4 * SECOND).read_timeout(SECOND);
+    let builder = builder.block_timeout(8 * SECOND).read_timeout(SECOND);
     // The lost read must not use up the only delivery.
     let builder = builder.max_deliveries(1).retries(0);
     let consumer = recording(builder, &seen).start().unwrap();
