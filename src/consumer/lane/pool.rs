@@ -230,7 +230,11 @@ impl PoolSender {
                 .waiting
                 .front()
                 .is_some_and(|w| Arc::ptr_eq(w, interrupt));
-            is_first && state.available_workers() > 0
+            let has_worker = state.available_workers() > 0;
+            if !has_worker {
+                control.stats().mark_behind(); // Jobs can arrive while the lane does not read.
+            }
+            is_first && has_worker
         });
         let mut state = pool.state.lock();
         state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));

@@ -274,3 +274,21 @@ fn idle_lanes_of_a_busy_pool_leave_jobs_to_other_members() {
     publish_to(&a, topic, 1, &["next"]);
     wait_up_to(5 * SECOND, "the free member", || done.len() == 1);
 }
+
+#[test]
+fn lane_that_waits_for_a_worker_reports_its_backlog() {
+    let (server, topic, gate) = (server(), &*unique_topic(), HandlerGate::default());
+    let streams = open_with_fast_sampling(&server, topic, 2);
+    let builder = worker(&streams, topic).concurrency(1);
+    let _consumer = gate.on(builder).start().unwrap();
+    wait_until_idle(&streams);
+    publish_to(&streams, topic, 0, &["slow"]);
+    gate.wait_for(0);
+    wait_until_lanes_block(&server, &format!("{topic}:c:p1"), 0);
+    // The lane may still read once, but then takes at most `batch_size` jobs.
+    publish_to(&streams, topic, 1, &["waiting"; 200]);
+    wait_until("the backlog", || {
+        let p = partition_status(&streams, topic, 1).unwrap();
+        !p.caught_up && p.unread > Some(0) && p.lag > Some(SECOND)
+    });
+}
