@@ -25,7 +25,7 @@ pub(crate) struct InFlight {
     entries: Mutex<InFlightEntries>,
     /// Entries were claimed for this member and the lane has not read them yet.
     has_claimed: AtomicBool,
-    /// Another member has pending entries in a partition that this instance owns.
+    /// A partition that this instance owns has pending entries that its lane has not received.
     strays: AtomicBool,
     /// A gap is waiting to be passed to the `on_gap` hook.
     has_missed: AtomicBool,
@@ -227,7 +227,7 @@ impl InFlight {
         self.has_claimed.load(Relaxed) && self.has_claimed.swap(false, Relaxed)
     }
 
-    /// Makes the lane claim other members' pending entries in its partition.
+    /// Makes the lane claim other members' pending entries in its partition, and reread its own.
     pub(super) fn signal_strays(&self) {
         self.strays.store(true, Relaxed);
         self.wake();

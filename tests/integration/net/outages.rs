@@ -303,6 +303,19 @@ fn leased_queue_stays_in_order_if_a_lost_read_arrives_late() {
     assert_eq!(seen.wait_for(3), numbers(0..3));
 }
 
+/// The test sends the read of a connection that was lost so long ago that the lane no longer expects it.
+fn job_that_is_delivered_to_a_very_late_read_is_processed(mode: Mode) {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let builder = mode.configure(streams.consumer(topic)).claim_idle(SECOND);
+    let _consumer = recording(builder, &seen).start().unwrap();
+    wait_until_idle(&streams);
+    let member = queue::member_names(&server, &key).remove(0);
+    queue::add_pending_for(&server, &key, &member, 0..2);
+    assert_eq!(seen.wait_for(2), numbers(0..2));
+}
+in_modes!(job_that_is_delivered_to_a_very_late_read_is_processed: work_queue, leased_queue);
+
 fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = durable();

@@ -129,15 +129,15 @@ impl OrphanClaimer {
         let group = Arc::clone(client.group());
         let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
         for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
-            if pending > 0 && !client.is_shared(lane) && *name != *group.env.member {
-                // The previous owner's blocking read can still receive entries after it lost the
-                // partition.
+            let is_own = *name == *group.env.member;
+            // A read on a lost connection, of a previous owner or of this member, can still receive entries.
+            if pending > 0
+                && !client.is_shared(lane)
+                && (!is_own || Self::has_idle_entry(client, stream)?)
+            {
                 in_flight.signal_strays();
             }
-            if *name == *group.env.member
-                || !is_streamlane_member(&name)
-                || self.live.contains(&name)
-            {
+            if is_own || !is_streamlane_member(&name) || self.live.contains(&name) {
                 continue;
             }
             if !self.dead.contains_key(&name) {
@@ -215,6 +215,14 @@ impl OrphanClaimer {
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if this member's oldest pending entry has been idle for a claim interval.
+    fn has_idle_entry(client: &mut ReclaimerClient, stream: &[u8]) -> Result<bool> {
+        let (env, all) = (&client.group().env, (StreamId::MIN, StreamId::MAX));
+        let request = commands::xpending(stream, &env.name, all, 1, Some(&env.member));
+        let oldest = client.query(&request)?.unwrap_or_default().pop();
+        Ok(oldest.is_some_and(|entry| entry.idle >= client.settings().claim_interval))
     }
 
     /// Scans each shared stream's whole pending list once per claim interval. A lane has a cursor while its scan is
