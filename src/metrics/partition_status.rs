@@ -53,7 +53,7 @@ pub struct PartitionStatus {
     /// last delivered ID.
     pub position_unchanged: Option<Duration>,
     /// Whether the lane's last read was empty or, if it is not reading, a fresh sample shows no
-    /// backlog. `false` while a queue's lane waits for a worker.
+    /// backlog. `false` while the lane waits for a worker or delivers a replay.
     pub caught_up: bool,
     /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
     /// cannot be determined, for example after `XDEL`.

@@ -407,6 +407,7 @@ impl Reader for PositionTracker {
                 .map_err(|e| control.error_at(env.keys.retries.as_bytes(), e))
         })?;
         let Some(replay) = found else { return Ok(()) };
+        control.stats().mark_behind(); // New messages wait for the replay.
         let (token, mode) = self.committer.store().lease_args();
         let token = token.to_owned();
         // A worker may have a message with the same key.

@@ -187,3 +187,21 @@ fn waiting_replay_does_not_make_other_lanes_reconnect_repeatedly() {
     let connects = consumer.partitions()[1].connects - before;
     assert!(connects <= 1, "{connects}");
 }
+
+#[test]
+fn backlog_behind_a_replay_is_reported() {
+    let (server, gate) = (server(), HandlerGate::default());
+    let (streams, held) = (open_with_fast_sampling(&server, "t", 1), gate.clone());
+    let handler = move |m: &Message<'_>| only_replays(m).and_then(|()| held.enter(m));
+    let consumer = consumer(&streams).handler(handler).start().unwrap();
+    send(&streams, 0, "replayed");
+    wait_for_dead_letters(&streams, "t", 1);
+    wait_until_idle(&streams);
+    replay_all(&streams, 1);
+    gate.wait_for(0);
+    send(&streams, 0, "waiting");
+    wait_until("the backlog", || {
+        let p = &consumer.partitions()[0];
+        p.lag_entries == Some(1) && p.lag > Some(SECOND)
+    });
+}
