@@ -61,8 +61,9 @@ pub(super) fn reset_group(
         moved => moved?,
     }
     // Store the checkpoint now, in case the group is lost before a member stores one.
+    let kept = client.run(&commands::xpending_summary(key, group))?;
     let [checkpoint, count] = checkpoint_fields(LaneId::Partition(reset.partition));
-    let checkpoint = (checkpoint, GroupCheckpoint::at(id).encode());
+    let checkpoint = (checkpoint, GroupCheckpoint::new(kept.first, id).encode());
     let ordinal = ordinal.map_or("?".into(), |n| n.to_string());
     let count = (count, format!("{id} {ordinal}"));
     let meta = client.keys.checkpoints(client.topic, group, key.as_bytes());

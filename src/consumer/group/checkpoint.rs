@@ -68,12 +68,11 @@ impl GroupCheckpoint {
         })
     }
 
-    /// Returns the checkpoint of a group that starts after `id`.
-    pub(crate) fn at(id: StreamId) -> Self {
+    pub(crate) fn new(first_pending: Option<StreamId>, delivered: StreamId) -> Self {
         Self {
             pending_count: 0,
-            first_pending: None,
-            delivered: id,
+            first_pending,
+            delivered,
         }
     }
 

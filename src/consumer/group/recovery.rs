@@ -117,7 +117,8 @@ fn defer_group(
     stream: &[u8],
 ) -> Result<()> {
     let (key, [field, _]) = (group.checkpoints_key(stream), checkpoint_fields(lane));
-    let start = commands::hset(&key, (field, GroupCheckpoint::at(StreamId::MIN).encode()));
+    let checkpoint = GroupCheckpoint::new(None, StreamId::MIN);
+    let start = commands::hset(&key, (field, checkpoint.encode()));
     write_despite_oom(
         connection,
         key.as_bytes(),

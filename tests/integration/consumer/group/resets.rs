@@ -74,6 +74,21 @@ fn group_reset_keeps_or_drops_pending_entries() {
 }
 
 #[test]
+fn kept_entries_are_processed_if_the_group_is_lost_after_a_reset() {
+    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let start = || recording(worker(&streams, topic), &seen).start().unwrap();
+    start().drain(WAIT_TIMEOUT).unwrap();
+    add_pending_for(&server, &key, "gone#0a1b2c3d", 0..3);
+    let admin = streams.admin();
+    let reset = admin.reset(topic, "c", ResetTo::End).keep_pending();
+    reset.apply().unwrap();
+    run_command(&server, &["XGROUP", "DESTROY", &key, "c"]);
+    start().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), numbers(0..3));
+}
+
+#[test]
 fn reset_does_not_drop_entries_delivered_after_it() {
     let server = server();
     let topic = "reset-drops";
