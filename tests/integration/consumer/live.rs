@@ -176,6 +176,8 @@ fn reader_reports_messages_that_a_failover_lost() {
     publish(&writer, "t", 0..1);
     let viewer = Streams::connect(url).unwrap();
     let (_reader, seen, gaps) = start(viewer.reader("t").start_from(StartFrom::Beginning));
+    // A message that shares its read with lost ones is delivered again.
+    seen.wait_for(1);
     pair.catch_up();
     pair.stall();
     publish(&writer, "t", 1..3);
