@@ -116,7 +116,7 @@ fn recipe(bench: &Bench, streams: &Streams, messages: u64) -> BenchResult<Vec<f6
 
 fn transactional(streams: &Streams, messages: u64) -> BenchResult<Vec<f64>> {
     run(streams, messages, |builder, count| {
-        builder.transactional_handler(OUTPUTS[0], move |m, tx| {
+        builder.transactional_handler(move |m, tx| {
             let record = Record::new(TYPE, m.body()).key(KEY);
             tx.command(add_to_balance())?;
             for topic in OUTPUTS {

@@ -14,7 +14,6 @@ use super::{
 use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
     config::{EntryFormat, TopicSettings},
-    consumer::MARKS_FIELD,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::Backlog,
     net::{Connection, Interrupt},
@@ -303,15 +302,6 @@ impl<'a> TopicClient<'a> {
 
     pub(super) fn registered(&mut self) -> Result<BTreeMap<String, CommitMode>> {
         registered(self.connection, self.keys, self.topic, self.timeout())
-    }
-
-    /// Returns the keys of a transactional handler's high-water marks, which can be in another cluster slot.
-    pub(super) fn mark_keys(&mut self, consumer: &str, partitions: u32) -> Result<Vec<String>> {
-        let (keys, topic) = (self.keys, self.topic);
-        let read = commands::hget::<String>(keys.positions_meta(topic, consumer), MARKS_FIELD);
-        let tag = commands::if_available(self.run(&read))?.flatten();
-        let marks = |tag: String| (0..partitions).map(move |p| keys.mark(&tag, topic, consumer, p));
-        Ok(tag.into_iter().flat_map(marks).collect())
     }
 
     /// Returns the progress of a partition's registered consumers and of those in `scanned`.

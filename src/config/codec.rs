@@ -6,6 +6,7 @@ use bytesize::ByteSize;
 use jiff::{Span, SpanRelativeTo};
 
 use super::{secret::Secret, tls::PemSource, url::ConnectionString};
+use crate::wire::Keys;
 
 pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -58,10 +59,9 @@ pub(super) const STRING: Scalar<String> = Scalar {
     allowed: || "a string".into(),
     read: |text| Some(text.into()),
 };
-/// The Redis key prefix. Braces would become the hash tag of every key.
 pub(super) const PREFIX: Scalar<String> = Scalar {
-    allowed: || "a non-blank string without braces".into(),
-    read: |text| (!text.trim().is_empty() && !text.contains(['{', '}'])).then(|| text.into()),
+    allowed: || "a non-blank string with braces only around one hash tag".into(),
+    read: |text| (!text.trim().is_empty() && Keys::with_prefix(text).is_ok()).then(|| text.into()),
 };
 
 impl<T: fmt::Display> SettingCodec for Scalar<T> {

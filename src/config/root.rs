@@ -65,7 +65,7 @@ section! {
         /// variable, or else the host name with a random instance ID.
         instance_name: Option<String> = None, Opt(STRING), set(name: impl Into<String>) Some(name.into());
         /// The prefix of every Redis key, used verbatim. Must be the same for all services that
-        /// share topics.
+        /// share topics. A hash tag, as in `{bank}:`, puts all topics into one cluster slot.
         key_prefix: String = DEFAULT_PREFIX.into(), PREFIX, set(text: impl Into<String>) text.into();
         /// Timeout for connecting to one server, including the handshake. If unset, the `connectTimeout` option of
         /// `url` is used when present.

@@ -161,8 +161,13 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
         let text = "is not supported by a packed format; remove one of the two";
         v.conflict(&["claim_check_above", "format"], text);
     }
+    let keys = Keys::with_prefix(&s.key_prefix).unwrap_or_default();
     if topic.has_existing_streams() {
-        return check_existing_streams(s, topic, &mut v);
+        return check_existing_streams(&keys, name, topic, &mut v);
+    }
+    if !topic.co_locate_partitions && keys.tag().is_some() {
+        let text = "cannot be false, because the hash tag in key_prefix puts all keys into one slot; remove one of the two";
+        v.conflict(&["co_locate_partitions"], text);
     }
     let text = "without stream_keys; remove it or list the streams to read";
     v.no_effect(
@@ -196,7 +201,8 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
 }
 
 fn check_existing_streams(
-    s: &Settings,
+    own: &Keys,
+    name: &str,
     topic: &TopicSettings,
     v: &mut Validator<'_, TopicSettings>,
 ) {
@@ -215,13 +221,14 @@ fn check_existing_streams(
     let keys = ["max_len", "trim", "retention", "clamp_release_threshold"];
     let text = "with stream_keys; remove it, and set limits with `streamlane topics alter`";
     v.no_effect(&keys, "stream_keys", text);
-    let own = Keys::with_prefix(&s.key_prefix).unwrap_or_default();
     let mut seen = BTreeSet::new();
     for key in &topic.stream_keys {
         let problem = if key.is_empty() || !seen.insert(key) {
             "is empty or repeated; list each stream once"
         } else if hash_tag(key.as_bytes()).contains(&b'}') {
             "has a closing brace but no hash tag, so no other key can share its tag; rename the stream"
+        } else if own.tag().is_some() && !own.has_topic_tag(key.as_bytes(), name) {
+            "does not have the hash tag of key_prefix; use a prefix with the stream's tag, or with none"
         } else if own.read(key.as_bytes()).is_some() {
             "belongs to streamlane, which may trim or delete it; consume its topic instead"
         } else {

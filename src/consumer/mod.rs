@@ -39,7 +39,6 @@ pub(crate) use self::{
         is_streamlane_member,
     },
     lane::LaneId,
-    ordered::MARKS_FIELD,
 };
 pub use crate::{
     assignment::{LeaseState, Member, Ownership},

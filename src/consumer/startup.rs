@@ -8,20 +8,17 @@ use super::{
     lane::{HandlerFactory, Hooks, LaneResources, ReadHistories},
     lane_set::LaneSet,
     name_guard::NameGuard,
-    ordered::{MARKS_FIELD, store_marks_topic},
     progress::Progress,
     state::ConsumerState,
     supervisor::Supervisor,
 };
 use crate::{
     assignment::{AssignmentContext, Assignor, InstanceSlot, Lease, StaticAssignor},
-    commands,
     config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
     consumer_env::ConsumerEnv,
     context::{Context, instance_name},
     error::{Error, ErrorKind, Result},
     net::Connection,
-    outbox::TransactionScope,
     position::PositionTable,
     runtime::{Deadline, log},
     topic::{
@@ -120,12 +117,9 @@ fn join(
         };
         // A consumer that is refused after its registration would hold back the topic.
         if let Some(scope) = &hooks.transactions {
-            check_marks_topic(env, scope)?;
+            scope.check_source()?;
         }
         let (recorded, streams) = prepare(env, c, &partitions)?;
-        if let Some(scope) = &hooks.transactions {
-            register_marks(env, c, scope)?;
-        }
         let progress = Progress::start(c, env, &assignor, &streams)?;
         partitions.update_and_notify(recorded);
         let pauses = if env.is_live() {
@@ -208,30 +202,6 @@ fn find_topic(
     Ok((count, streams.collect()))
 }
 
-/// Fails if a transactional handler cannot use the topic that it names.
-fn check_marks_topic(env: &ConsumerEnv, scope: &TransactionScope) -> Result<()> {
-    let named = scope.open(&scope.topic)?;
-    // Any topic other than the source is usually an output, and the name cannot change once it is stored.
-    if scope.topic != *env.topic {
-        named.require_plain("transactions")?;
-    }
-    Ok(())
-}
-
-/// Records where a transactional handler stores its high-water marks. Fails if they are elsewhere.
-fn register_marks(env: &ConsumerEnv, c: &mut Connection, scope: &TransactionScope) -> Result<()> {
-    store_marks_topic(env, c, &scope.topic)?;
-    let key = env.key_names.positions_meta(&env.topic, &env.name);
-    match commands::hget::<String>(&key, MARKS_FIELD).run(c, env.timeout)? {
-        Some(stored) if stored != scope.topic => Err(Error::config(format!(
-            "the transactional handler has stored its progress with topic {stored:?}, not {:?} ({env}); \
-             keep that topic, or use a new consumer name",
-            scope.topic
-        ))),
-        _ => Ok(()),
-    }
-}
-
 /// Fails unless the settings support a transactional handler.
 fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
     let reason = if entry.is_live {
@@ -273,9 +243,8 @@ fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> A
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
-    if let Some(scope) = &hooks.transactions {
+    if hooks.transactions.is_some() {
         check_transactional(entry)?;
-        all.check_topic(&scope.topic)?;
     }
     all.check_consumer(entry)?;
     if entry.delivery == Delivery::WorkQueue

@@ -9,7 +9,7 @@ use super::{
     transaction::{begin, discard},
 };
 use crate::{
-    config::AclRole,
+    config::{AclRole, AclRules},
     context::Context,
     error::{Error, ErrorKind, Result},
     net::{Connection, Target, add_encoded_context},
@@ -17,14 +17,15 @@ use crate::{
     resp::{self, Cursor, Head},
     retention,
     runtime::Deadline,
-    wire::{StreamId, hash_of, slot_of},
+    wire::{StreamId, client_name, hash_of},
 };
 
 const OPERATION: &str = "commit a transaction";
+const CLIENT_NAME: &str = "streams-txn";
 /// Stands for the keys of a command that names none.
 const ANY_KEY: u64 = 0;
 
-/// The client and the topic in whose cluster slot a consumer's transactions run.
+/// The client of a transactional handler, and its source topic. The transactions run in that topic's cluster slot.
 #[derive(Clone)]
 pub(crate) struct TransactionScope {
     pub(crate) context: Arc<Context>,
@@ -32,24 +33,28 @@ pub(crate) struct TransactionScope {
 }
 
 impl TransactionScope {
-    /// Fails if `topic` cannot be used in these transactions.
-    pub(crate) fn open(&self, topic: &str) -> Result<Arc<PublishContext>> {
-        let role = AclRole::TransactionalHandler;
-        let opened = PublishContext::new(&self.context, "streams-txn", role, topic)?;
-        opened.check_transactions()?;
-        self.check_slot(&opened.target, opened.topic.stream(0).as_bytes())?;
-        Ok(Arc::new(opened))
+    /// Fails if a partition of the source is in another slot. Call it after connecting, which detects a cluster.
+    pub(crate) fn check_source(&self) -> Result<()> {
+        let (target, topic) = (self.target(), self.context.settings.topic(&self.topic));
+        let is_elsewhere = |key: &String| target.is_cross_slot(key.as_bytes());
+        let remedy = if topic.stream_keys.iter().any(is_elsewhere) {
+            "use streams with one hash tag, and put that tag into key_prefix"
+        } else if target.is_in_cluster() && !topic.co_locate_partitions {
+            "use a topic with co_locate_partitions true"
+        } else {
+            return Ok(());
+        };
+        Err(Error::config(format!(
+            "a transactional handler on a cluster needs all partitions of topic {:?} in one hash slot with \
+             its progress; {remedy}",
+            self.topic
+        )))
     }
 
-    fn check_slot(&self, target: &Target, key: &[u8]) -> Result<()> {
-        if !target.is_in_cluster() || slot_of(key) == slot_of(self.topic.as_bytes()) {
-            return Ok(());
-        }
-        let reason = format!(
-            "a transaction cannot span cluster slots; use topic {:?} and keys from state_key",
-            self.topic
-        );
-        Err(Error::new(ErrorKind::Argument, OPERATION, reason).with_key(key))
+    fn target(&self) -> Arc<Target> {
+        let rules = AclRules::of(AclRole::TransactionalHandler).with(AclRole::Publisher, true);
+        let rules = rules.any_topic(self.context.keys.prefix());
+        self.context.topic_target(&self.topic).with_acl(rules)
     }
 }
 
@@ -99,8 +104,8 @@ pub(crate) enum BatchResult {
 /// It never reconnects, because a new connection may reach a server that lacks earlier commits. Drop it after an error
 /// that [requires](crate::producer::requires_reconnect) that.
 pub(crate) struct BatchTransaction {
-    scope: TransactionScope,
-    home: Arc<PublishContext>,
+    context: Arc<Context>,
+    target: Arc<Target>,
     connection: Connection,
     topics: Vec<Arc<Encoder>>,
     current: Effects,
@@ -110,16 +115,13 @@ pub(crate) struct BatchTransaction {
 
 impl BatchTransaction {
     /// Connects. `topics` are those of an earlier connection, whose outputs may not be durable yet.
-    pub(crate) fn connect(
-        scope: &TransactionScope,
-        home: &Arc<PublishContext>,
-        topics: Vec<Arc<Encoder>>,
-    ) -> Result<Self> {
-        let deadline = Deadline::after(home.timeout);
+    pub(crate) fn connect(scope: &TransactionScope, topics: Vec<Arc<Encoder>>) -> Result<Self> {
+        let (context, target) = (&scope.context, scope.target());
+        let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
         Ok(Self {
-            connection: home.dial(&home.target, &home.client_name, None, deadline)?,
-            scope: scope.clone(),
-            home: Arc::clone(home),
+            connection: target.connect(&name, None, context.settings.connect_timeout)?,
+            context: Arc::clone(context),
+            target,
             topics,
             current: Effects::default(),
             completed: Effects::default(),
@@ -133,7 +135,12 @@ impl BatchTransaction {
 
     /// Returns the connection and the deadline for one request.
     pub(crate) fn connection(&mut self) -> (&mut Connection, Deadline) {
-        (&mut self.connection, Deadline::after(self.home.timeout))
+        let deadline = self.deadline();
+        (&mut self.connection, deadline)
+    }
+
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.context.settings.publish_timeout)
     }
 
     /// Returns `true` if a completed message may have written a key of `command`.
@@ -176,7 +183,22 @@ impl BatchTransaction {
     }
 
     fn check_keys(&self, command: &Command) -> Result<()> {
-        (command.keys()).try_for_each(|key| self.scope.check_slot(&self.home.target, key))
+        (command.keys()).try_for_each(|key| self.check_slot(key))
+    }
+
+    fn check_slot(&self, key: &[u8]) -> Result<()> {
+        if !self.target.is_cross_slot(key) {
+            return Ok(());
+        }
+        let remedy = match self.context.keys.tag() {
+            Some(_) => "start the key with key_prefix, as state_key does",
+            None => {
+                "put a hash tag into key_prefix, such as \"{bank}:\" (a new prefix starts empty)"
+            }
+        };
+        let reason =
+            format!("the key is in another cluster slot than the consumer's topic; {remedy}");
+        Err(Error::new(ErrorKind::Config, OPERATION, reason).with_key(key))
     }
 
     pub(crate) fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
@@ -209,7 +231,15 @@ impl BatchTransaction {
 
     #[cold]
     fn open_topic(&mut self, topic: &str) -> Result<usize> {
-        let context = self.scope.open(topic)?;
+        let role = AclRole::TransactionalHandler;
+        let context = Arc::new(PublishContext::new(
+            &self.context,
+            CLIENT_NAME,
+            role,
+            topic,
+        )?);
+        context.check_transactions()?;
+        self.check_slot(context.topic.stream(0).as_bytes())?;
         let (connection, deadline) = self.connection();
         let settings = &context.topic.settings;
         if settings.is_durable() {
@@ -263,11 +293,11 @@ impl BatchTransaction {
         let result = self.execute(before, after);
         self.completed.reads.clear();
         self.completed.clear_writes();
-        result.map_err(|e| self.home.target.add_context(e))
+        result.map_err(|e| self.target.add_context(e))
     }
 
     fn execute(&mut self, before: &[Command], after: &[Command]) -> Result<BatchResult> {
-        let deadline = Deadline::after(self.home.timeout);
+        let deadline = self.deadline();
         let (c, effects) = (&mut self.connection, &self.completed);
         let begun = begin(c, &effects.reads, deadline)?;
         if !matches!(begun.holds, Ok(true)) {
@@ -336,12 +366,10 @@ impl BatchTransaction {
         Ok(failure.unwrap_or(BatchResult::Committed(replies)))
     }
 
-    /// Waits until the last commit is as durable as the scope's topic and every output topic require.
+    /// Waits until the last commit is as durable as every output topic requires.
     pub(crate) fn wait_until_durable(&mut self) -> Result<()> {
-        let deadline = Deadline::after(self.home.timeout);
-        let outputs = self.topics.iter().map(|encoder| encoder.context());
-        let others = outputs.filter(|c| c.topic.name != self.scope.topic);
-        for context in others.chain([&*self.home]) {
+        let deadline = self.deadline();
+        for context in self.topics.iter().map(|encoder| encoder.context()) {
             let (settings, connection) = (&context.topic.settings, &mut self.connection);
             if settings.is_durable() {
                 let mut wait = DurableWait {

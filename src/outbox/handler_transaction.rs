@@ -18,8 +18,8 @@ pub(crate) trait TransactionBackend {
 /// Commands and outputs are buffered. If the handler succeeds, they are committed in order, together with the consumer's
 /// progress. If it fails or panics, they are discarded.
 ///
-/// If a call fails because of a conflict, an outage, a missing permission or a full topic, the handler's result is
-/// ignored and the message is delivered again without using an attempt.
+/// If a call fails because of a conflict, an outage, a missing permission, a full or unsupported topic, or a key in
+/// another cluster slot, the handler's result is ignored and the message is delivered again without using an attempt.
 pub struct HandlerTransaction<'a> {
     backend: &'a mut dyn TransactionBackend,
     state_prefix: &'a str,
@@ -34,7 +34,7 @@ impl<'a> HandlerTransaction<'a> {
     }
 
     /// Returns a key in the transaction's cluster slot. It equals the [`state_key`](super::Outbox::state_key) of the
-    /// topic that was passed to `transactional_handler`.
+    /// consumer's topic.
     pub fn state_key(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
         [self.state_prefix.as_bytes(), name.as_ref()].concat()
     }
@@ -58,8 +58,8 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the command blocks or changes the connection, or
-    /// if a key is in another cluster slot.
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the command blocks or changes the connection.
+    /// Also fails if a key is in another cluster slot.
     #[expect(
         clippy::needless_pass_by_value,
         reason = "the same signature as in `Transaction` and `Update`"

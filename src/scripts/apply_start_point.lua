@@ -13,10 +13,11 @@ for _, field in ipairs(redis.call('HKEYS', owners_key)) do
     return field
   end
 end
-local has_marks = redis.call('HEXISTS', meta_key, 'marks') == 1
 for i = 3, #ARGV, 3 do
   -- Only a reset moves the high-water mark of a transactional handler.
-  if has_marks then redis.call('HSET', positions_key, '__reset:' .. ARGV[i], string.match(ARGV[i + 1], '^[^|]*')) end
+  if redis.call('HGET', meta_key, ARGV[i] .. ':mark') == '1' then
+    redis.call('HSET', positions_key, '__reset:' .. ARGV[i], string.match(ARGV[i + 1], '^[^|]*'))
+  end
   redis.call('HSET', positions_key, ARGV[i], ARGV[i + 1])
   -- The checkpoint of a spread topic must not undo the move.
   redis.call('HDEL', meta_key, ARGV[i] .. ':history')

@@ -81,10 +81,9 @@ key_table! {
     Checkpoints: "g:{TAG}:{T}:C", "hash", Persistent, Consumer,
         "Checkpoints for existing streams (`stream_keys`) whose hash tag, `TAG`, \
          is not the topic name. Written by consumers.";
-    Mark: "hw:{TAG}:{T}:C:p", "hash", Persistent, Consumer,
-        "A transactional handler's high-water mark, in the slot of its topic `TAG`. Written with \
-         each transaction.";
-    PriorityLock: "hl:{TAG}:{T}:C", "string", Expires, Consumer,
+    Mark: "hw:{T}:C:p", "hash", Persistent, Consumer,
+        "A transactional handler's high-water mark. Written with each transaction.";
+    PriorityLock: "hl:{T}:C", "string", Expires, Consumer,
         "Held briefly by the partition of a transactional handler that has repeated conflicts.";
     StreamUsers: "u:{TAG}", "hash", Persistent, Prefix,
         "The consumers of existing streams with the hash tag `TAG`. Always has the prefix `re:`, \

@@ -10,7 +10,8 @@ pub(crate) const DEFAULT_PREFIX: &str = "re:";
 /// Suffix of metadata keys.
 const META: &str = ":meta";
 
-/// Builds key names. The topic is the hash tag, so all its keys share a cluster slot.
+/// Builds key names. The topic is the hash tag, so all its keys share a cluster slot. A hash tag in the prefix takes
+/// precedence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Keys {
     prefix: Box<str>,
@@ -45,12 +46,18 @@ pub(crate) struct ConsumerKeys {
 impl Keys {
     /// Uses `prefix` verbatim, or [`DEFAULT_PREFIX`] if it is blank.
     ///
-    /// Fails if it contains a control character or a brace, which would change the hash tag.
+    /// Fails if it contains a control character, or braces other than those of one hash tag.
     pub(crate) fn with_prefix(prefix: &str) -> Result<Self, Error> {
         if prefix.trim().is_empty() {
             return Ok(Self::default());
         }
-        check_characters("key prefix", prefix)?;
+        let untagged = prefix_tag(prefix).map(|tag| prefix.replacen(&format!("{{{tag}}}"), tag, 1));
+        let is_invalid = |c: char| matches!(c, '{' | '}') || c.is_control();
+        if untagged.as_deref().unwrap_or(prefix).contains(is_invalid) {
+            return Err(Error::config(format!(
+                "key prefix {prefix:?} can contain one hash tag, but no other braces and no control characters"
+            )));
+        }
         Ok(Self {
             prefix: prefix.into(),
             existing: Arc::default(),
@@ -65,6 +72,16 @@ impl Keys {
 
     pub(crate) fn prefix(&self) -> &str {
         &self.prefix
+    }
+
+    /// Returns the hash tag of the prefix, which puts all keys into one cluster slot.
+    pub(crate) fn tag(&self) -> Option<&str> {
+        prefix_tag(&self.prefix)
+    }
+
+    /// Returns `true` if `key` has the same hash tag as the keys of `topic`.
+    pub(crate) fn has_topic_tag(&self, key: &[u8], topic: &str) -> bool {
+        hash_tag(key) == self.tag().unwrap_or(topic).as_bytes()
     }
 
     /// Parses a key name. Returns `None` if it is not in the key table.
@@ -156,17 +173,14 @@ impl Keys {
         }
     }
 
-    /// The high-water mark of a transactional handler, in the slot of the topic `tag`.
-    pub(crate) fn mark(&self, tag: &str, topic: &str, consumer: &str, partition: u32) -> String {
-        format!(
-            "{}hw:{{{tag}}}:{{{topic}}}:{consumer}:{partition}",
-            self.prefix
-        )
+    /// The high-water mark of a transactional handler.
+    pub(crate) fn mark(&self, topic: &str, consumer: &str, partition: u32) -> String {
+        format!("{}hw:{{{topic}}}:{consumer}:{partition}", self.prefix)
     }
 
     /// The lock that gives one partition of a transactional handler priority.
-    pub(crate) fn priority_lock(&self, tag: &str, topic: &str, consumer: &str) -> String {
-        format!("{}hl:{{{tag}}}:{{{topic}}}:{consumer}", self.prefix)
+    pub(crate) fn priority_lock(&self, topic: &str, consumer: &str) -> String {
+        format!("{}hl:{{{topic}}}:{consumer}", self.prefix)
     }
 
     /// The hash of partition leases and instance heartbeats.
@@ -277,6 +291,11 @@ impl Keys {
     }
 }
 
+fn prefix_tag(prefix: &str) -> Option<&str> {
+    let (tag, _) = prefix.split_once('{')?.1.split_once('}')?;
+    Some(tag).filter(|tag| !tag.is_empty())
+}
+
 /// The topic and consumer of a position or ownership hash; `None` for any other key.
 pub(crate) fn position_owner<'k>(keys: &Keys, key: &'k str) -> Option<(&'k str, &'k str)> {
     let rest = key
@@ -345,10 +364,6 @@ fn check_name(label: &str, name: &str) -> Result<(), Error> {
             "{label} {name:?} has leading or trailing whitespace; remove it"
         )));
     }
-    check_characters(label, name)
-}
-
-fn check_characters(label: &str, name: &str) -> Result<(), Error> {
     match name
         .chars()
         .find(|c| matches!(c, '{' | '}') || c.is_control())
@@ -483,7 +498,9 @@ mod tests {
             assert_eq!(Keys::with_prefix(blank).unwrap(), Keys::default());
         }
         assert_eq!(Keys::with_prefix(" x").unwrap().topic_meta("t"), " xm:{t}");
-        for bad in ["a{b}:", "}", "a\n", "\0"] {
+        let tagged = Keys::with_prefix("a{b}:").unwrap();
+        assert_eq!([tagged.slot("t"), tagged.slot("u")], [slot_of(b"b"); 2]);
+        for bad in ["a{}:", "{a", "}{a}", "{a}{a}", "{{a}", "}", "{a\n}", "\0"] {
             let e = Keys::with_prefix(bad).unwrap_err();
             assert!(e.to_string().contains(&format!("{bad:?}")), "{e}");
         }

@@ -122,8 +122,8 @@ impl Mode {
             return builder.batch_handler(move |batch| batch.each(&handler));
         }
         if self.is_transactional {
-            return builder.transactional_handler("effects", move |m, tx| {
-                let count = Command::new("HINCRBY").key(tx.state_key("counts"));
+            return builder.transactional_handler(move |m, tx| {
+                let count = Command::new("HINCRBY").key("re:{effects}:state:counts");
                 tx.command(count.arg(format!("{} {}", m.partition(), m.id())).arg(1))?;
                 handler(m)
             });

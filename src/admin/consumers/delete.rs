@@ -232,8 +232,7 @@ impl DeleteConsumer {
                 own.push(key);
             }
         }
-        // Before the metadata, which names their slot.
-        own.splice(..0, client.mark_keys(name, streams.len() as u32)?);
+        own.extend((0..streams.len() as u32).map(|p| keys.mark(topic, name, p)));
         if self.dead_letters {
             own.push(keys.dead_letters(topic, name));
             own.push(keys.dead_letters_meta(topic, name));

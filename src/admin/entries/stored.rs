@@ -13,7 +13,7 @@ use crate::{
     runtime::{Escaped, clock::DisplayTime},
     wire::{
         DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
-        StreamId, hash_tag,
+        StreamId,
     },
 };
 
@@ -53,7 +53,7 @@ pub(in crate::admin) fn parse_entry(
     };
     if let Some(reference) = entry.reference().and_then(PayloadRef::parse) {
         // A payload key uses the same hash slot as its stream.
-        let is_co_located = hash_tag(key) == topic.as_bytes();
+        let is_co_located = keys.has_topic_tag(key, topic);
         let key = String::from_utf8_lossy(key);
         let prefix = keys.payload(if is_co_located { topic } else { &key });
         entry.payload = Some(PayloadFetch::new(&prefix, reference));

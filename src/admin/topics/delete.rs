@@ -308,19 +308,6 @@ impl DeleteTopic {
     fn delete_keys(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
         let (context, keys, timeout) = (client.context, client.keys, self.operation.timeout());
         let mut n = 0;
-        if client.connection.is_in_cluster() {
-            // The scan does not visit their nodes.
-            for consumer in commands::if_available(client.registered())?
-                .unwrap_or_default()
-                .keys()
-            {
-                let marks = client.mark_keys(consumer, layout.streams.len() as u32)?;
-                n += client
-                    .run_all(&marks, commands::unlink)?
-                    .iter()
-                    .sum::<u64>();
-            }
-        }
         let completed = scan_keys(client, layout, |c, ours| {
             let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);
             let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));

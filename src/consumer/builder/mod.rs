@@ -163,19 +163,19 @@ impl ConsumerBuilder {
     /// Sets a handler whose Redis commands and outputs take effect exactly once. See [transactional
     /// handlers](crate::guide::outbox#transactional-handlers) for an example and the limits.
     ///
-    /// The transactions run in the cluster slot of `topic`, which is usually an output topic. It must stay the same for
-    /// this consumer name. Outside a cluster, the handler can use any keys and topics.
+    /// In a cluster, the source and all keys and topics that the handler uses must share a slot. A hash tag in
+    /// [`key_prefix`](crate::Settings::key_prefix) does that. On one server, the handler can use any keys and topics.
     ///
     /// All lanes call the closure concurrently, one message at a time. It can be called again for a message, but only
     /// one successful call takes effect.
     ///
     /// [`start`](Self::start) fails for a queue, and with `concurrency`, static assignment or `Commit::Never`. It also
-    /// fails if `topic` is packed and is not the source.
-    pub fn transactional_handler<F>(self, topic: impl Into<String>, handle: F) -> Self
+    /// fails if the topic is spread over a cluster.
+    pub fn transactional_handler<F>(self, handle: F) -> Self
     where
         F: Fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult + Send + Sync + 'static,
     {
-        let (topic, context) = (topic.into(), Arc::clone(&self.context));
+        let (topic, context) = (self.topic.clone(), Arc::clone(&self.context));
         let shared = Arc::new((handle, context.keys.state(&topic, "")));
         let mut builder = self.with_handler(Arc::new(move |_| {
             let shared = Arc::clone(&shared);

@@ -7,9 +7,7 @@ use super::{batch::FetchedBatch, control::Control};
 use crate::{
     message::{BodyLocation, IndexEntry, Message, MessageContext},
     runtime::clock,
-    wire::{
-        DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId, hash_tag,
-    },
+    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId},
 };
 
 /// The result of writing a dead letter.
@@ -91,7 +89,8 @@ impl<'a> FailedMessage<'a> {
         let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
         // The retry lane can only fetch payloads in the topic's own slot.
         let keeps_reference = retry_after.is_some()
-            && hash_tag(&control.spec().payload_prefix) == context.topic.as_bytes();
+            && (control.env().key_names)
+                .has_topic_tag(&control.spec().payload_prefix, &context.topic);
         let payload = match (keeps_reference, record.location) {
             (false, BodyLocation::InArena) if !record.is_mapped => {
                 inline_payload(&message, &mut fields)

@@ -19,7 +19,7 @@ use crate::{
     position::{Position, PositionWriter},
     producer::wait_for_replica,
     runtime::log,
-    wire::{StreamId, slot_of},
+    wire::StreamId,
 };
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
@@ -507,17 +507,11 @@ pub(super) fn commit_error(result: PositionCommit) -> Error {
         .with_outcome(Outcome::NotApplied)
 }
 
-/// Waits until a replica has the latest dead letter, if it can be on another cluster node than the stream or the
-/// high-water mark. The lane would not notice a failover of that node, and its next commit would pass the message.
-pub(super) fn wait_for_dead_letter(
-    io: &mut LaneIo,
-    control: &Control,
-    mark_key: Option<&[u8]>,
-) -> Result<()> {
+/// Waits until a replica has the latest dead letter, if it can be on another cluster node than the stream. The lane
+/// would not notice a failover of that node, and its next commit would pass the message.
+pub(super) fn wait_for_dead_letter(io: &mut LaneIo, control: &Control) -> Result<()> {
     let (env, key) = (control.env(), &control.env().keys.dead_letters);
-    let shares_slot = |other| slot_of(other) == slot_of(key.as_bytes());
-    if !env.target.is_in_cluster() || shares_slot(control.key()) && mark_key.is_none_or(shares_slot)
-    {
+    if !env.target.is_cross_slot(control.key()) {
         return Ok(());
     }
     wait_for_replica(

@@ -335,7 +335,7 @@ impl Tracker for KeyedTask {
             let stored = stored.map_err(|e| {
                 control.error_at(store.dead_letters_key(), e.with_operation(OPERATION))
             })?;
-            wait_for_dead_letter(io, control, None).map(|()| stored)
+            wait_for_dead_letter(io, control).map(|()| stored)
         })?;
         control.mark_recovered();
         Ok(stored)

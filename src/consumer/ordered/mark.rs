@@ -4,21 +4,21 @@
 //! Every write requires that the mark is unchanged since this lane's last write. If it has changed, or after any
 //! connection error, the lane *claims* the mark again and resumes there. This one rule settles lost replies, stops a former
 //! owner and repeats the commits that a failover has lost. The position only follows the mark.
+//!
+//! The mark is in the cluster slot of the source and of all effects, so a failover rolls them back together.
 
 use std::{fmt, sync::Arc};
 
-use super::{committer::Committer, gap_check::ReadPosition, store::MARKS_FIELD};
+use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
-    commands::{self, Presence, find_entry},
+    commands::history_id,
     consumer::lane::{Control, Fetcher, LaneIo, RESET},
-    consumer_env::ConsumerEnv,
     error::{Error, ErrorKind, Result},
-    net::Connection,
     outbox::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
-    producer::{Encoder, PublishContext, wait_for_replica},
+    producer::Encoder,
     runtime::{Escaped, clock, log, random},
-    scripts::{DETECT_ERRORS, write_despite_oom},
-    wire::{StreamId, hash_of, slot_of},
+    scripts::DETECT_ERRORS,
+    wire::{StreamId, hash_of},
 };
 
 /// How often an idle lane checks that a failover has not rolled its mark back.
@@ -82,7 +82,6 @@ impl fmt::Display for Mark {
 pub(super) struct MarkStore {
     scope: TransactionScope,
     key: String,
-    home: Option<Arc<PublishContext>>,
     /// `None` if the mark must be claimed.
     transaction: Option<BatchTransaction>,
     /// The output topics, while there is no transaction.
@@ -100,9 +99,8 @@ impl MarkStore {
     pub(super) fn new(scope: &TransactionScope, control: &Control) -> Self {
         let env = control.env();
         Self {
-            key: (env.key_names).mark(&scope.topic, &env.topic, &env.name, control.partition()),
+            key: (env.key_names).mark(&env.topic, &env.name, control.partition()),
             scope: scope.clone(),
-            home: None,
             transaction: None,
             topics: Vec::new(),
             mark: Mark::default(),
@@ -161,12 +159,8 @@ impl MarkStore {
     ) -> Result<()> {
         self.release();
         control.spec().history.record_effects();
-        let home = match &self.home {
-            Some(home) => home,
-            None => self.home.insert(self.scope.open(&self.scope.topic)?),
-        };
         let topics = self.topics.clone();
-        self.transaction = Some(BatchTransaction::connect(&self.scope, home, topics)?);
+        self.transaction = Some(BatchTransaction::connect(&self.scope, topics)?);
         let claimed = self.try_claim(fetcher, control, committer);
         claimed.inspect_err(|_| self.release())
     }
@@ -177,6 +171,7 @@ impl MarkStore {
         control: &Control,
         committer: &mut Committer,
     ) -> Result<()> {
+        self.check_server(&mut fetcher.io, control)?;
         let read = self.read_command();
         self.expected = self.transaction()?.call(&read)?;
         // Between the read and the write, so that a former owner cannot claim the mark after its successor.
@@ -195,31 +190,29 @@ impl MarkStore {
             self.stop(error);
             return Ok(());
         }
-        let is_ambiguous = self.check_source(&mut fetcher.io, control, &mut mark)?;
         mark.failing = None;
-        // An earlier attempt may have moved it and then failed to wait.
-        let is_moved =
-            stored != Some(mark) || !committer.has_mark() || committer.pending_reset().is_some();
         mark.owner = u64::from_ne_bytes(random::bytes());
         let clear = Command::new("HDEL").key(&self.key).arg("error");
         self.write(mark, &[clear])?;
-        if is_moved {
-            self.wait_for_replica(control)?;
-        }
         if !committer.has_mark() {
-            // The metadata may have been lost since the consumer started.
-            let c = fetcher.io.connection("load position")?;
-            store_marks_topic(control.env(), c, &self.scope.topic)?;
             committer.store_has_mark(&mut fetcher.io, control, true)?;
         }
         log::debug!("resuming at the high-water mark ({control} id={})", mark.id);
-        committer.resume_at(fetcher, control, mark.position())?;
-        if is_ambiguous {
-            let reason = "a failover lost processed messages, and the new server's clock is behind \
-                          their IDs, so new messages cannot be distinguished from them";
-            self.store_error(reason.into());
+        committer.resume_at(fetcher, control, mark.position())
+    }
+
+    /// Fails if a failover has separated the lane's two connections. Messages from one server must not take effect on
+    /// another.
+    fn check_server(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let timeout = control.env().timeout;
+        let source = history_id(io.connection("load position")?, timeout)?;
+        let (c, _) = self.transaction()?.connection();
+        if !history_id(c, timeout)?.has_changed_from(source) {
+            return Ok(());
         }
-        Ok(())
+        io.disconnect();
+        let reason = "the server changed in a failover";
+        Err(Error::new(ErrorKind::Connect, "load position", reason).with_key(&self.key))
     }
 
     /// Returns the mark to resume at, or `None` if it is lost.
@@ -244,7 +237,7 @@ impl MarkStore {
         }
         let Some(mark) = stored else {
             let (c, deadline) = self.transaction()?.connection();
-            let server = commands::history_id(c, deadline.remaining())?;
+            let server = history_id(c, deadline.remaining())?;
             let history = &control.spec().history;
             let start = match history.lost_mark_origin(server) {
                 Some(id) => ReadPosition { id, ordinal: None },
@@ -267,38 +260,6 @@ impl MarkStore {
         })))
     }
 
-    /// If the stream's cluster node has lost the marked message, moves the mark back to the end of the stream. Returns
-    /// `true` if that node may have given lower IDs to new messages.
-    fn check_source(&self, io: &mut LaneIo, control: &Control, mark: &mut Mark) -> Result<bool> {
-        let is_entry = mark.id != StreamId::MIN && !mark.id.is_time_boundary();
-        if !is_entry || self.shares_history(control, control.key()) {
-            return Ok(false);
-        }
-        let (c, timeout) = (io.connection("check the stream")?, control.env().timeout);
-        if find_entry(c, control.key(), (mark.id, None), false, timeout)? != Presence::Missing {
-            return Ok(false);
-        }
-        let is_ambiguous = commands::time().run(c, timeout)? <= mark.id.ms();
-        let last = commands::StreamInfo::without_bodies(c, control.key(), timeout)?.last;
-        (mark.id, mark.ordinal) = (mark.id.min(last), None);
-        Ok(is_ambiguous)
-    }
-
-    /// Returns `true` if a failover rolls back the mark together with `key`.
-    fn shares_history(&self, control: &Control, key: &[u8]) -> bool {
-        !control.env().target.is_in_cluster() || slot_of(key) == slot_of(self.key.as_bytes())
-    }
-
-    /// If the positions are in another cluster slot, waits until a failover cannot lose the last write.
-    fn wait_for_replica(&mut self, control: &Control) -> Result<()> {
-        if self.shares_history(control, control.env().keys.ownership.as_bytes()) {
-            return Ok(());
-        }
-        let key = self.key.clone();
-        let (c, deadline) = self.transaction()?.connection();
-        wait_for_replica(c, &key, deadline)
-    }
-
     /// Moves the mark to a position that has passed only messages without effects, and periodically checks it. The
     /// position can be lower only if `is_rewound`.
     pub(super) fn follow(&mut self, committer: &Committer, is_rewound: bool) -> Result<()> {
@@ -319,19 +280,11 @@ impl MarkStore {
     /// of a replay. The connection for that write must be open already, so that it cannot reach a newer server.
     pub(super) fn confirm(&mut self, control: &Control, failing: Option<StreamId>) -> Result<()> {
         let failing = failing.or(self.mark.failing);
-        (self.write(
-            Mark {
-                failing,
-                ..self.mark
-            },
-            &[],
-        ))
-        .and_then(|()| self.wait_for_replica(control))
-        .inspect_err(|e| self.interrupt(control, e))
-    }
-
-    pub(super) fn key(&self) -> &[u8] {
-        self.key.as_bytes()
+        let mark = Mark {
+            failing,
+            ..self.mark
+        };
+        (self.write(mark, &[])).inspect_err(|e| self.interrupt(control, e))
     }
 
     /// Fails if the mark has changed.
@@ -443,13 +396,6 @@ impl MarkStore {
             ),
         });
     }
-}
-
-/// Records the topic in whose slot the marks are, unless one is recorded. Deleting the consumer needs it.
-pub(crate) fn store_marks_topic(env: &ConsumerEnv, c: &mut Connection, topic: &str) -> Result<()> {
-    let key = env.key_names.positions_meta(&env.topic, &env.name);
-    let set = commands::hsetnx(&key, (MARKS_FIELD, topic)).into_cmd();
-    write_despite_oom(c, key.as_bytes(), &[set], env.timeout).map(drop)
 }
 
 #[cold]

@@ -28,9 +28,8 @@ mod window;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
-    mark::store_marks_topic,
     replays::ReplayScan,
     start::Positions,
-    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD, MARKS_FIELD},
+    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
     tracker::PositionTracker,
 };

@@ -642,7 +642,7 @@ impl Tracker for PositionTracker {
                 marks.confirm(control, Some(record.id))?;
             }
             let stored = (tracker.committer).dead_letter(io, control, record, &letter)?;
-            wait_for_dead_letter(io, control, tracker.marks().map(|marks| marks.key()))?;
+            wait_for_dead_letter(io, control)?;
             Ok(stored)
         })?;
         self.advance_to(record.id, record.nth);

@@ -59,7 +59,7 @@ impl Transactions {
         let env = control.env();
         Self {
             marks: MarkStore::new(scope, control),
-            lock_key: (env.key_names).priority_lock(&scope.topic, &env.topic, &env.name),
+            lock_key: (env.key_names).priority_lock(&env.topic, &env.name),
             lock_token: hex::encode(random::bytes::<8>()),
             limit: usize::MAX,
             conflicts: 0,
@@ -240,6 +240,7 @@ impl Attempt<'_> {
             Ok(false) => End::Conflict,
             Err(e) if e.is_denied() => End::Failed(block(self.control, e)),
             Err(_) if self.pending > 1 => End::Rejected,
+            Err(e) if is_cross_slot(&e) => End::Failed(block(self.control, e)),
             Err(e) => End::Failed(e.into()),
         });
         Err(conflict(ENDED))
@@ -259,7 +260,7 @@ impl Attempt<'_> {
                 self.lane.marks.interrupt(self.control, e);
                 self.end = Some(End::Interrupted);
             }
-            Err(e) if (e.is_retryable() || e.is_denied()) && self.commit().is_ok() => {
+            Err(e) if blocks(e) && self.commit().is_ok() => {
                 self.end = Some(End::Failed(block(self.control, e.clone())));
             }
             _ => {}
@@ -283,6 +284,16 @@ impl TransactionBackend for Attempt<'_> {
     fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
         self.with_transaction(|t| t.send(topic, record))
     }
+}
+
+/// Returns `true` if the cause of an error is an outage or the setup, and not the message.
+fn blocks(e: &Error) -> bool {
+    e.is_retryable() || e.is_denied() || e.kind() == ErrorKind::Config || is_cross_slot(e)
+}
+
+/// Returns `true` if Redis has found a key of another slot among the plain arguments of a command.
+fn is_cross_slot(e: &Error) -> bool {
+    e.reply_contains("CROSSSLOT")
 }
 
 /// Returns a failure that blocks the message.

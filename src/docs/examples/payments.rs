@@ -42,7 +42,7 @@ fn work(url: &str, topic: &str, fatal: String) -> support::Result {
     let streams = Streams::open(Settings::default().url(url).instance_name("worker"))?;
     let results = format!("{topic}-results");
     let consumer = streams.consumer(topic).name("payments");
-    let consumer = consumer.transactional_handler(results.clone(), move |m, tx| {
+    let consumer = consumer.transactional_handler(move |m, tx| {
         pay(m, tx, &results)?;
         if m.correlation_id() == *fatal {
             kill_process(getpid(), Signal::KILL)?;
@@ -59,7 +59,7 @@ fn main() -> support::Result {
     }
     let sandbox = support::Sandbox::start("payments")?;
     let (streams, topic) = (Streams::connect(&sandbox.url)?, &sandbox.topic);
-    let bank = streams.outbox(format!("{topic}-results"))?;
+    let bank = streams.outbox(topic)?;
     for account in ACCOUNTS {
         let open = Command::new("SET").key(bank.state_key(account)?);
         let _ = bank
@@ -85,7 +85,9 @@ fn main() -> support::Result {
     }
 
     // Each payment has one result, and the results explain every balance.
-    let results = streams.admin().recent(bank.topic(), 2 * PAYMENTS)?;
+    let results = streams
+        .admin()
+        .recent(format!("{topic}-results"), 2 * PAYMENTS)?;
     assert_eq!(results.len(), PAYMENTS);
     for account in ACCOUNTS {
         let mut expected = OPENING_BALANCE;

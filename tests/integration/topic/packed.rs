@@ -648,10 +648,6 @@ fn unsupported_features_are_refused_and_store_nothing() {
         publish_with(of_format(Plain)).err(),
     ];
     let (outbox, store) = (streams.outbox(topic), streams.state_store(topic));
-    let transactional = |builder: ConsumerBuilder| {
-        let builder = builder.transactional_handler(topic, |_, _| Ok(()));
-        builder.start().err()
-    };
     // The format is either recorded or configured.
     let fresh = Streams::connect(f.server.url()).unwrap();
     let unused = open_with_topic(&f.server.url(), "unused", of_format(Packed));
@@ -665,22 +661,26 @@ fn unsupported_features_are_refused_and_store_nothing() {
         fresh.forwarder(topic).err(),
         unused.forwarder("unused").err(),
         early.forward(&position, records).err(),
-        transactional(fresh.consumer("source").name("refused")),
     ]);
     let (failures, output) = (Seen::default(), f.topic.clone());
     let report = failures.clone();
-    let source =
-        streams
-            .consumer("source")
-            .name("c")
-            .transactional_handler("source", move |_, tx| {
-                report.push(tx.send(&output, &Record::new("T", "body")).err());
-                Ok(())
-            });
+    let source = streams
+        .consumer("source")
+        .name("c")
+        .transactional_handler(move |_, tx| {
+            report.push(tx.send(&output, &Record::new("T", "body")).err());
+            Ok(())
+        });
     publish(streams, "source", 0..1);
-    source.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    errors.extend(failures.all());
-    assert_eq!(errors.len(), 17);
+    let source = source.start().unwrap();
+    wait_until("the handler to block", || {
+        let lanes = source.partitions();
+        lanes
+            .iter()
+            .any(|p| p.state == consumer::LaneState::Blocked)
+    });
+    errors.push(failures.all().remove(0));
+    assert_eq!(errors.len(), 16);
     for (i, e) in errors.into_iter().enumerate() {
         let e = e.unwrap_or_else(|| panic!("case {i} succeeded"));
         assert_eq!(
@@ -692,10 +692,6 @@ fn unsupported_features_are_refused_and_store_nothing() {
     }
     assert_eq!(f.lengths(), (0, 0));
     assert_eq!(streams.admin().consumers(topic).unwrap(), [""; 0]);
-    // A refused consumer must not hold back its source.
-    assert_eq!(streams.admin().consumers("source").unwrap(), ["c"]);
-    // A handler can store its state with its packed source.
-    assert!(transactional(f.consumer()).is_none());
 }
 
 #[test]

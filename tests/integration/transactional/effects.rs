@@ -10,7 +10,9 @@ use streamlane::{
 };
 
 use super::*;
-use crate::support::{cluster::single_node_cluster, replication::Replicated};
+use crate::support::{
+    cluster::single_node_cluster, harness::PrivateCluster, replication::Replicated,
+};
 
 #[test]
 fn batch_commits_once_and_stores_nothing_per_message() {
@@ -52,7 +54,7 @@ fn failed_call_contributes_nothing_and_its_replay_takes_effect_once() {
         .retries(1)
         .retry_backoff(ms(1))
         .retry_backoff_max(ms(1));
-    let builder = builder.transactional_handler("payments", move |m, tx| {
+    let builder = builder.transactional_handler(move |m, tx| {
         book(m, tx)?;
         match m.body() {
             b"fail" => Err("no".into()),
@@ -228,7 +230,7 @@ fn only_a_reset_or_deletion_repeats_effects() {
 
     let all = ["a", "b", "skipped", "plain"];
     let builder = bank.builder().start_from(StartFrom::Beginning);
-    let consumer = builder.transactional_handler("payments", book).start();
+    let consumer = builder.transactional_handler(book).start();
     consumer.unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_adds(&all);
 
@@ -254,7 +256,7 @@ fn new_partitions_and_skipped_messages_move_the_mark() {
             .unwrap();
     }
     let builder = bank.builder().filter(["Order"]).on_error(OnError::Skip);
-    let builder = builder.transactional_handler("payments", |m, tx| match m.body() {
+    let builder = builder.transactional_handler(|m, tx| match m.body() {
         b"fail" => Err("no".into()),
         _ => book(m, tx),
     });
@@ -267,8 +269,7 @@ fn new_partitions_and_skipped_messages_move_the_mark() {
             &["XADD", &key, "*", "b", body, "t", message_type, "k", ""],
         );
         wait_until("the mark to move", || {
-            command_text(&server, &["HGET", "re:hw:{payments}:{orders}:c:1", "mark"])
-                .starts_with(&id)
+            command_text(&server, &["HGET", "re:hw:{orders}:c:1", "mark"]).starts_with(&id)
         });
     }
     bank.assert_booked(&["a"]);
@@ -371,18 +372,14 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
 #[test]
 fn unsupported_combinations_are_refused_with_the_reason() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let server = single_node_cluster();
-    let spread = TopicSettings::default().co_locate_partitions(false);
-    let bank = Bank::with(Bank::settings(&server.tcp_url()).with_topic("spread", spread));
+    let server = server();
+    let bank = Bank::open(&server.url());
     bank.order(&["a"]);
     let errors = Seen::default();
     let seen = errors.clone();
     let consumer = bank.start(move |m, tx| {
         let record = Record::new("T", "");
         let results = [
-            tx.send("orders", &record),
-            tx.command(Command::new("DEL").key("elsewhere")),
-            tx.read(&Command::new("GET").key("elsewhere")).map(drop),
             tx.send("payments", &record.dedupe("id", HOUR)),
             tx.command(Command::new("EXEC")),
             tx.read(&Command::new("INCR").key(COUNTS)).map(drop),
@@ -391,36 +388,21 @@ fn unsupported_combinations_are_refused_with_the_reason() {
         book(m, tx)
     });
     consumer.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(errors.all(), [[ErrorKind::Argument; 6]]);
+    assert_eq!(errors.all(), [[ErrorKind::Argument; 3]]);
     bank.assert_booked(&["a"]);
 
-    let cases: [(Configure, &str, &str); 7] = [
-        (
-            |b| b.delivery(Delivery::WorkQueue),
-            "payments",
-            "ordered delivery",
-        ),
-        (
-            |b| b.delivery(Delivery::LeasedQueue),
-            "payments",
-            "ordered delivery",
-        ),
-        (|b| b.concurrency(2), "payments", "concurrency to be unset"),
-        (
-            |b| b.commit(Commit::Never),
-            "payments",
-            "committed positions",
-        ),
+    let cases: [(Configure, &str); 5] = [
+        (|b| b.delivery(Delivery::WorkQueue), "ordered delivery"),
+        (|b| b.delivery(Delivery::LeasedQueue), "ordered delivery"),
+        (|b| b.concurrency(2), "concurrency to be unset"),
+        (|b| b.commit(Commit::Never), "committed positions"),
         (
             |b| b.assignment(Assignment::Static { index: 0, count: 1 }),
-            "payments",
             "assignment by lease",
         ),
-        (|b| b, "spread", "one hash slot"),
-        (|b| b, "audit", "keep that topic"),
     ];
-    for (configure, topic, reason) in cases {
-        let builder = configure(bank.builder()).transactional_handler(topic, book);
+    for (configure, reason) in cases {
+        let builder = configure(bank.builder()).transactional_handler(book);
         let e = builder.start().unwrap_err();
         assert!(
             e.kind() == ErrorKind::Config && e.to_string().contains(reason),
@@ -428,9 +410,9 @@ fn unsupported_combinations_are_refused_with_the_reason() {
         );
     }
     let reader = bank.streams.reader("orders");
-    let started = reader.transactional_handler("payments", book).start();
+    let started = reader.transactional_handler(book).start();
     assert!(started.unwrap_err().to_string().contains("live reader"));
-    let builder = bank.builder().transactional_handler("payments", book);
+    let builder = bank.builder().transactional_handler(book);
     assert_eq!(
         builder.start_polling().unwrap_err().kind(),
         ErrorKind::Config
@@ -438,10 +420,80 @@ fn unsupported_combinations_are_refused_with_the_reason() {
 }
 
 #[test]
+fn anything_in_another_slot_blocks_or_is_refused() {
+    type Call = fn(&mut HandlerTransaction<'_>) -> streamlane::Result<()>;
+    let server = single_node_cluster();
+    let settings = Bank::settings(&server.tcp_url());
+    let bank = Bank::with(settings.clone());
+    bank.order(&["a"]);
+    let remedy = "a new prefix starts empty";
+    let calls: [(Call, &str); 4] = [
+        (|tx| tx.send("payments", &Record::new("T", "")), remedy),
+        (|tx| tx.command(Command::new("DEL").key("other")), remedy),
+        (
+            |tx| tx.read(&Command::new("GET").key("other")).map(drop),
+            remedy,
+        ),
+        (
+            |tx| tx.command(Command::new("DEL").arg("other")),
+            "CROSSSLOT",
+        ),
+    ];
+    for (call, expected) in calls {
+        let _consumer = bank.start(move |_, tx| call(tx).or_dead_letter());
+        let reason = bank.wait_for_state(LaneState::Blocked);
+        assert!(reason.contains(expected), "{reason}");
+    }
+    assert!(read_dead_letters(&bank.streams, "orders").is_empty());
+
+    let spread = TopicSettings::default().co_locate_partitions(false);
+    let existing = TopicSettings::default().stream_keys(["{a}:events"]);
+    for topic in [spread, existing] {
+        let settings = settings.clone().with_topic("source", topic);
+        let streams = Streams::open(settings.clone()).unwrap();
+        let builder = streams.consumer("source").name("c");
+        let e = builder.transactional_handler(book).start().unwrap_err();
+        assert!(e.to_string().contains("one hash slot"), "{e}");
+        assert!(!exists(&server, "re:c:{source}"), "it must not register");
+        let e = settings.key_prefix("{b}:").check().unwrap_err();
+        assert!(e.to_string().contains("key_prefix"), "{e}");
+    }
+}
+
+#[test]
+fn hash_tag_in_the_prefix_puts_all_topics_into_one_slot() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let orders = TopicSettings::default()
+        .partitions(1)
+        .claim_check_above(1024);
+    let settings = Bank::settings(&cluster.url()).with_topic("orders", orders);
+    let bank = Bank::with(settings.key_prefix("app:{bank}:"));
+    let (admin, large) = (bank.streams.admin(), "x".repeat(2000));
+    bank.order(&["a", "fail", &large]);
+    let consumer = bank.start(|m, tx| match m.body() {
+        b"fail" if m.replay_id().is_none() => Err("no".into()),
+        _ => book(m, tx).and_then(|()| Ok(tx.send("audit", &Record::new("Seen", ""))?)),
+    });
+    bank.assert_booked(&["a", &large]);
+    bank.replay(1);
+    bank.assert_booked(&["a", &large, "fail"]);
+    consumer.stop();
+
+    let recent = admin.recent("orders", 3).unwrap();
+    assert!(recent.iter().any(|entry| entry.body() == large.as_bytes()));
+    bank.read(&Command::new("DEL").key("app:{bank}:topics"));
+    assert_eq!(admin.adopt().unwrap(), ["audit", "orders", "payments"]);
+    assert_eq!(admin.consumers("orders").unwrap(), ["c"]);
+    admin.delete("orders").force().apply().unwrap();
+    let mark = Command::new("EXISTS").key("app:{bank}:hw:{orders}:c:0");
+    assert_eq!(bank.read(&mark), Reply::Int(0));
+}
+
+#[test]
 fn test_consumer_records_the_effects_of_successful_calls() {
     let limit = |account: &[u8]| Command::new("GET").key(account);
     let mut consumer = TestConsumer::new("orders", |builder| {
-        builder.transactional_handler("payments", move |m, tx| {
+        builder.transactional_handler(move |m, tx| {
             book(m, tx)?;
             tx.read(&limit(m.body()))?.int().ok_or("no limit")?;
             Ok(())

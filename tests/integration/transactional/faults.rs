@@ -9,7 +9,7 @@ use streamlane::{
 };
 
 use super::*;
-use crate::support::{harness::PrivateCluster, process::Process, replication::Replicated};
+use crate::support::{process::Process, replication::Replicated};
 
 const CHILD: &str = "STREAMLANE_TEST_TRANSACTIONS";
 /// More than the reply to a commit's first round trip or its request, and less than those of the second.
@@ -33,7 +33,7 @@ fn run_child(spec: &str) {
     let bank = Bank::with(Bank::settings(&url).instance_name("child"));
     let is_sent = Switch::default();
     let builder = bank.builder().batch_size(10).max_deliveries(0);
-    let builder = builder.transactional_handler("payments", move |m, tx| {
+    let builder = builder.transactional_handler(move |m, tx| {
         book(m, tx)?;
         if m.body() == body.as_bytes() && !is_sent.is_on() {
             is_sent.turn_on();
@@ -199,7 +199,7 @@ fn lost_connections_before_a_dead_letter_store_it_once() {
     let (is_done, faulty) = (Switch::default(), Arc::clone(&relay));
     let builder = bank
         .builder()
-        .transactional_handler("payments", |m, tx| match m.body() {
+        .transactional_handler(|m, tx| match m.body() {
             b"fail" if m.replay_id().is_none() => Err("no".into()),
             _ => book(m, tx),
         });
@@ -293,107 +293,12 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
     }
 }
 
-/// Returns a function that restores the keys of a slot, as a failover to an outdated replica does.
-fn snapshot<'a>(cluster: &'a PrivateCluster, keys: &'a [String]) -> impl Fn() + 'a {
-    const COPY: &str = "for _, key in ipairs(KEYS) do redis.call('COPY', key .. ARGV[1], key .. ARGV[2], 'REPLACE') end";
-    let copy = move |from, to| {
-        let count = keys.len().to_string();
-        let mut command = vec!["EVAL", COPY, &count];
-        command.extend(keys.iter().map(String::as_str).chain([from, to]));
-        cluster.command(&keys[0], &command).unwrap();
-    };
-    copy("", "-saved");
-    move || copy("-saved", "")
-}
-
-#[test]
-fn mark_on_another_node_waits_until_a_replica_has_the_dead_letter() {
-    let cluster = PrivateCluster::start(3, 1).unwrap();
-    let source = cluster.owner("orders").unwrap();
-    assert_ne!(source.port(), cluster.owner("payments").unwrap().port());
-    let bank = Bank::open(&cluster.url());
-    bank.order(&numbers(0..3));
-    let consumer = bank.start(|_, _| Err(LedgerDown).or_dead_letter());
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    wait_for_dead_letters(&bank.streams, "orders", 3);
-    assert!(call_count(source, "wait") >= 3);
-}
-
-#[test]
-fn mark_takes_precedence_if_one_cluster_node_is_rolled_back() {
-    let cluster = PrivateCluster::start(3, 0).unwrap();
-    let port = |key| cluster.owner(key).unwrap().port();
-    assert_ne!(port("orders"), port("payments"));
-    let bank = Bank::open(&cluster.url());
-    bank.order(&numbers(0..3));
-    bank.catch_up();
-    let effects = [MARK.into(), COUNTS.into(), stream_key("payments", 0)];
-    let progress = [positions_key("orders"), "re:p:{orders}:c:meta".into()];
-    let source = [stream_key("orders", 0)];
-    let [lose_effects, lose_progress] =
-        [&effects[..], &progress].map(|keys| snapshot(&cluster, keys));
-    bank.order(&numbers(3..6));
-    bank.catch_up();
-    for lose in [&lose_effects, &lose_progress] {
-        lose();
-        bank.catch_up();
-        bank.assert_booked(&numbers(0..6));
-    }
-    let consumer = bank.start(book);
-    bank.order(&["6"]);
-    bank.assert_booked(&numbers(0..7));
-    lose_effects(); // While the lane is idle.
-    bank.assert_booked(&numbers(0..7));
-    consumer.stop();
-
-    // The source loses a message whose effects remain.
-    let lose_message = snapshot(&cluster, &source);
-    bank.order(&["7"]);
-    bank.catch_up();
-    lose_message();
-    let consumer = bank.start(book);
-    bank.order(&["8"]);
-    bank.assert_booked(&numbers(0..9));
-
-    // The lost message came from a server whose clock was ahead.
-    let lose_message = snapshot(&cluster, &source);
-    let add = [
-        "XADD",
-        &source[0],
-        "9000000000000-0",
-        "b",
-        "9",
-        "t",
-        "T",
-        "k",
-        "",
-    ];
-    cluster.command(&source[0], &add).unwrap();
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    lose_message();
-    bank.order(&["10"]);
-    let consumer = bank.start(book);
-    assert!(bank.wait_for_state(LaneState::Stopped).contains("clock"));
-    consumer.stop();
-
-    bank.streams
-        .admin()
-        .delete("orders")
-        .force()
-        .apply()
-        .unwrap();
-    assert_eq!(
-        cluster.command(MARK, &["EXISTS", MARK]).unwrap().int(),
-        Some(0)
-    );
-}
-
 #[test]
 fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
     let server = server();
     let bank = Bank::open(&server.url());
     let builder = bank.builder().block_timeout(NEVER);
-    let builder = builder.transactional_handler("payments", book);
+    let builder = builder.transactional_handler(book);
     let consumer = builder.start().unwrap();
     wait_until_idle(&bank.streams);
     let mut unused = server.client().unwrap();

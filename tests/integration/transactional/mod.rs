@@ -14,10 +14,10 @@ use streamlane::{
 
 use crate::support::*;
 
-const MARK: &str = "re:hw:{payments}:{orders}:c:0";
-const COUNTS: &str = "re:{payments}:state:counts";
+const MARK: &str = "re:hw:{orders}:c:0";
+const COUNTS: &str = "re:{orders}:state:counts";
 
-/// An instance that consumes `orders` as `c`, and writes to `payments`. In a cluster, they are on different nodes.
+/// An instance that consumes `orders` as `c`, and writes to `payments`.
 struct Bank {
     streams: Streams,
 }
@@ -62,7 +62,7 @@ impl Bank {
         + Sync
         + 'static,
     ) -> Consumer {
-        let builder = self.builder().transactional_handler("payments", handler);
+        let builder = self.builder().transactional_handler(handler);
         builder.start().unwrap()
     }
 
@@ -73,21 +73,19 @@ impl Bank {
     }
 
     fn read(&self, command: &Command) -> Reply {
-        self.streams
-            .outbox("payments")
-            .unwrap()
-            .read(command)
-            .unwrap()
+        let mut session = self.streams.admin().session().unwrap();
+        session.call(command, WAIT_TIMEOUT).unwrap()
     }
 
     /// Returns the sorted bodies that the hash counts, and those of the outputs in order.
     fn effects(&self) -> (Vec<String>, Vec<String>) {
         let text = |r: &Reply| String::from_utf8_lossy(r.text().unwrap()).into_owned();
-        let hash = self.read(&Command::new("HGETALL").key(COUNTS));
+        let key = |key: &str| key.replacen("re:", &self.streams.settings().key_prefix, 1);
+        let hash = self.read(&Command::new("HGETALL").key(key(COUNTS)));
         let pairs = hash.items().chunks(2);
         let counts: BTreeMap<_, _> = pairs.map(|p| (text(&p[0]), p[1].int().unwrap())).collect();
         let repeat = |(body, n): (String, i64)| vec![body; usize::try_from(n).unwrap()];
-        let range = Command::new("XRANGE").key(stream_key("payments", 0));
+        let range = Command::new("XRANGE").key(key(&stream_key("payments", 0)));
         let entries = self.read(&range.arg("-").arg("+"));
         let outputs = entries.items().iter();
         (

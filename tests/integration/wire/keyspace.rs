@@ -213,7 +213,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let (other, is_locked) = (streams.outbox("used").unwrap(), Switch::default());
     let locked = is_locked.clone();
     let conflicting = streams.consumer("used").name("transactional");
-    let conflicting = conflicting.transactional_handler("used", move |_, tx| {
+    let conflicting = conflicting.transactional_handler(move |_, tx| {
         let key = tx.state_key("hot");
         tx.read(&Command::new("GET").key(&key))?;
         if !locked.is_on() {
@@ -225,7 +225,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         Ok(())
     });
     let conflicting = conflicting.start().unwrap();
-    wait_until("the priority lock", || has_scanned("hl:{TAG}:{T}:C"));
+    wait_until("the priority lock", || has_scanned("hl:{T}:C"));
     is_locked.turn_on();
     conflicting.stop();
 

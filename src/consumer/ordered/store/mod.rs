@@ -50,9 +50,6 @@ pub(crate) const MAX_PARTITIONS_PER_COMMIT: usize = 8;
 /// are read from the beginning, regardless of `start_from`.
 pub(crate) const KNOWN_PARTITIONS_FIELD: &str = "partitions";
 
-/// The metadata field with the topic in whose slot a transactional handler stores its marks.
-pub(crate) const MARKS_FIELD: &str = "marks";
-
 /// The position hashes of one consumer.
 #[derive(Clone, Debug)]
 pub(crate) struct PositionStore {

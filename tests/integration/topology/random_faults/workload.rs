@@ -194,37 +194,24 @@ impl TopicRecord {
         builder.start()
     }
 
-    /// Starts a transactional handler that counts each message and publishes it, in another cluster slot.
+    /// Starts a transactional handler that counts each message.
     fn book(&self, streams: &Streams, timeouts: Timeouts) -> Consumer {
         retry(|| {
-            let (output, builder) = (
-                self.output(),
-                self.builder(streams, Delivery::Ordered, timeouts),
-            );
+            let builder = self.builder(streams, Delivery::Ordered, timeouts);
             let builder = builder.name("Transactional");
-            let builder = builder.transactional_handler(self.output(), move |m, tx| {
-                tx.command(
-                    Command::new("HINCRBY")
-                        .key(tx.state_key("counts"))
-                        .arg(m.body())
-                        .arg(1),
-                )?;
-                Ok(tx.send(&output, &Record::new("T", m.body()).partition(0))?)
+            let builder = builder.transactional_handler(move |m, tx| {
+                let count = Command::new("HINCRBY").key(tx.state_key("counts"));
+                Ok(tx.command(count.arg(m.body()).arg(1))?)
             });
             builder.start()
         })
     }
 
-    fn output(&self) -> String {
-        format!("{}-booked", self.topic)
-    }
-
     /// Describes a message that [`book`](Self::book) has applied twice, or not yet.
     fn find_misbooked(&self, streams: &Streams) -> Option<String> {
-        let outbox = streams.outbox(self.output()).unwrap();
+        let outbox = streams.outbox(&*self.topic).unwrap();
         let counts = Command::new("HGETALL").key(outbox.state_key("counts").unwrap());
-        let outputs = Command::new("XLEN").key(stream_key(&self.output(), 0));
-        let [counts, outputs] = [counts, outputs].map(|read| retry(|| outbox.read(&read)));
+        let counts = retry(|| outbox.read(&counts));
         let pairs = counts.items().chunks(2);
         let counts: HashMap<_, _> = pairs
             .map(|p| (p[0].int().unwrap(), p[1].int().unwrap()))
@@ -235,14 +222,7 @@ impl TopicRecord {
                 .get(n)
                 .map_or(attempt.is_acknowledged(), |count| *count != 1)
         });
-        match wrong {
-            Some((attempt, n)) => Some(format!(
-                "{n} is booked {:?} times: {attempt:?}",
-                counts.get(&n)
-            )),
-            None => (outputs.int() != counts.len().try_into().ok())
-                .then(|| format!("{outputs:?} outputs for {} messages", counts.len())),
-        }
+        wrong.map(|(attempt, n)| format!("{n} is booked {:?} times: {attempt:?}", counts.get(&n)))
     }
 
     fn builder(&self, streams: &Streams, mode: Delivery, timeouts: Timeouts) -> ConsumerBuilder {
@@ -474,7 +454,7 @@ impl Workload {
             };
             reader.handler(record).start()
         }));
-        consumers.extend(instances.iter().map(|s| records[0].book(s, timeouts)));
+        consumers.extend(instances.iter().map(|s| records[1].book(s, timeouts)));
         let gaps = Seen::default();
         consumers.extend(GAP_MODES.map(|mode| {
             retry(|| {
@@ -608,7 +588,7 @@ impl Workload {
             Some(format!("the live reader missed {n}: {:?}", attempts[n]))
         };
         totals.violations.extend(wait_for_none(find_unread).err());
-        let find_misbooked = || self.records[0].find_misbooked(&self.instances[0]);
+        let find_misbooked = || self.records[1].find_misbooked(&self.instances[0]);
         totals
             .violations
             .extend(wait_for_none(find_misbooked).err());
