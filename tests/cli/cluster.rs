@@ -116,7 +116,6 @@ fn commands_are_routed_to_each_topics_node() {
     let found = run(&cluster, "doctor --json").objects(1);
     let nodes = found.iter().filter(|f| f["check"] == "version");
     assert_eq!(nodes.count(), 3);
-    run(&cluster, "bench --messages 1000").stdout(0);
     run(&cluster, "topics delete orders --yes --force").stdout(0);
     assert_eq!(listed(), ["payments"]);
     assert_eq!(entries("{orders}"), 0);

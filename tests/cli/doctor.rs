@@ -1,4 +1,4 @@
-//! `streamlane doctor` and `streamlane bench`.
+//! `streamlane doctor`.
 
 use serde_json::Value;
 use streamlane::config::AclRole;
@@ -251,49 +251,6 @@ fn doctor_checks_the_permissions_for_packed_topics_only_if_one_is_checked() {
     // These permissions alone are not enough for any client.
     query(&server, "ACL SETUSER svc -xadd");
     assert_eq!(check("ticks", 1).unwrap()["status"], "ok");
-}
-
-#[test]
-fn bench_reports_results_and_deletes_its_keys() {
-    let server = server();
-    let args = [
-        "bench",
-        "--messages",
-        "3000",
-        "--size",
-        "64",
-        "--partitions",
-        "2",
-    ];
-    let report = run(&server, &[&args[..], &["--json"]].concat()).object(0);
-    assert_eq!(
-        (&report["messages"], &report["size"], &report["partitions"]),
-        (&3000.into(), &64.into(), &2.into())
-    );
-    assert_eq!(report["single"]["messages"], 300);
-    assert_eq!(report["batches"]["messages"], 2700);
-    assert_eq!(report["handled"]["messages"], 3000);
-    for (phase, figure) in [
-        ("single", "per_s"),
-        ("batches", "per_s"),
-        ("handled", "per_s"),
-        ("batches", "p99_us"),
-    ] {
-        assert!(report[phase][figure].as_u64().unwrap() > 0, "{report}");
-    }
-    // The server's XADD count matches the report.
-    let stats = query(&server, "INFO commandstats").text();
-    assert!(stats.contains("cmdstat_xadd:calls=3000,"), "{stats}");
-    assert_eq!(number(&server, "DBSIZE"), 0);
-    let text = run(&server, &args).stdout(0);
-    assert!(
-        text.contains("published one at a time") && text.contains("handled"),
-        "{text}"
-    );
-    assert_eq!(number(&server, "DBSIZE"), 0);
-    for args in [["bench", "--messages", "1"], ["bench", "--partitions", "0"]] {
-        assert_eq!(run(&server, &args).status, 64);
-    }
 }
 
 #[test]

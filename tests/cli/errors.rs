@@ -16,9 +16,8 @@ use crate::{
 const SERVER_COMMANDS: &[&[&str]] = &[
     &["publish", "t", "--type", "T", "body"],
     &["doctor"],
-    &["bench"],
     &["status", "t", "c"],
-    &["watch", "t", "c", "--times", "1"],
+    &["status", "t", "c", "--watch"],
     &["topics", "list"],
     &["topics", "describe", "t"],
     &["topics", "create", "t"],
@@ -103,7 +102,7 @@ fn missing_topic_exits_1_with_its_name() {
     let server = server();
     for args in [
         "status nowhere",
-        "watch nowhere c --times 1",
+        "status nowhere c --watch --times 1",
         "topics describe nowhere",
         "topics grow nowhere 3",
         "topics delete nowhere --yes",

@@ -284,7 +284,7 @@ fn status_and_the_dashboard_name_the_cause_of_each_incident() {
         .filter_map(|line| line.strip_prefix("  $ streamlane "))
     {
         let mut args: Vec<_> = command.split(' ').collect();
-        let is_watch = args[1] == "watch";
+        let is_watch = args.contains(&"--watch");
         if is_watch {
             args.extend(["--times", "1"]);
         }

@@ -1,4 +1,4 @@
-//! `streamlane status` and `streamlane watch`.
+//! `streamlane status`.
 
 use std::time::Duration;
 
@@ -173,11 +173,11 @@ fn status_matches_consumer_group_state() {
 }
 
 #[test]
-fn watch_without_terminal_prints_plain_samples() {
+fn watch_prints_one_sample_after_another() {
     let server = server();
     drop(seed_topic(&server, "seen", 3, 5));
     let args = [
-        "watch", "seen", "billing", "--every", "20ms", "--times", "3",
+        "status", "seen", "billing", "--watch", "--every", "20ms", "--times", "3",
     ];
     let text = run(&server, &args).stdout(1);
     assert_eq!(text.matches("partition  state").count(), 3, "{text}");
@@ -192,34 +192,6 @@ fn watch_without_terminal_prints_plain_samples() {
 }
 
 #[test]
-fn watch_without_arguments_shows_all_consumers_with_rates() {
-    let server = server();
-    let start = |topic| {
-        let slow = |_: &Message<'_>| {
-            std::thread::sleep(Duration::from_millis(20));
-            Ok(())
-        };
-        let streams = fill_topic(&server, topic, 2000);
-        let builder = streams.consumer(topic).name("c");
-        builder
-            .commit_interval(Duration::from_millis(50))
-            .handler(slow)
-            .start()
-            .unwrap()
-    };
-    let _consumers = ["a", "b"].map(start);
-    let text = run(&server, &["watch", "--every", "400ms", "--times", "3"]).stdout(0);
-    let last: Vec<_> = text.rsplit("\n\n").next().unwrap().lines().collect();
-    assert!(last[0].ends_with("in/s  out/s  catch up"), "{text}");
-    for (line, topic) in last[1..3].iter().zip(["a ", "b "]) {
-        assert!(
-            line.starts_with(topic) && line.ends_with(" s") && !line.contains('?'),
-            "{text}"
-        );
-    }
-}
-
-#[test]
 fn unreadable_topic_or_consumer_does_not_hide_the_others() {
     let server = server();
     for topic in ["a", "b"] {
@@ -231,7 +203,11 @@ fn unreadable_topic_or_consumer_does_not_hide_the_others() {
     for (line, shown, failed) in [
         ("status", "b / intact", "error: a: "),
         ("status b", "b / intact", "error: b / broken: "),
-        ("watch --times 1", "intact", "error: a: "),
+        (
+            "status --watch --times 2 --every 1ms",
+            "intact",
+            "error: a: ",
+        ),
         ("topics list", "\nb ", "error: a: "),
         ("topics describe b", "intact", "error: broken: "),
         ("consumers list b", "intact", "error: broken: "),
@@ -285,25 +261,6 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
         &format!("HSET re:o:{{t}}:billing 0 {id}|pod#00000001"),
     );
     assert_eq!(states(&status(&server, "t", 1)), ["unassigned"]);
-}
-
-#[test]
-fn watch_scrolls_and_restores_the_terminal() {
-    let server = server();
-    topic(&server, "t", 200);
-    let id = "11111111-1111-1111-1111-111111111111";
-    query(&server, &format!("HSET re:o:{{t}}:c 199 {id}|zzz"));
-    let terminal = Terminal::new();
-    let mut child = program_for(&server, &["watch", "t", "c", "--every", "1h"])
-        .stdin(terminal.stdio())
-        .stdout(terminal.stdio())
-        .spawn()
-        .unwrap();
-    assert!(!terminal.read_until("quit").contains("zzz"));
-    terminal.send_keys("\x1b[Fq"); // End, then quit
-    let leave_alternate_screen = "\x1b[?1049l";
-    assert!(terminal.read_until(leave_alternate_screen).contains("zzz"));
-    assert!(matches!(child.wait().unwrap().code(), Some(0 | 1)));
 }
 
 #[test]
@@ -491,7 +448,11 @@ fn watch_keeps_its_connection_between_refreshes() {
         rest.lines().next().unwrap().parse().unwrap()
     };
     let before = total();
-    run(&server, &["watch", "--every", "1ms", "--times", "30"]).stdout(0);
+    run(
+        &server,
+        &["status", "--watch", "--every", "1ms", "--times", "30"],
+    )
+    .stdout(0);
     let opened = total() - before;
     assert!(opened < 15, "{opened} connections");
 }

@@ -1,6 +1,5 @@
 //! The command line. Each subcommand has a module with its arguments, help text and `run` method.
 
-mod bench;
 mod completions;
 mod consumers;
 mod dead_letters;
@@ -16,7 +15,6 @@ mod tail;
 mod topics;
 mod trim;
 mod ui;
-mod watch;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
@@ -49,7 +47,6 @@ enum Command {
     Demo(demo::Demo),
     Doctor(doctor::Doctor),
     Status(status::Status),
-    Watch(watch::Watch),
     Ui(ui::Ui),
     #[command(subcommand)]
     Topics(topics::Topics),
@@ -68,7 +65,6 @@ enum Command {
     #[command(subcommand)]
     Retries(scheduled::Retries),
     Trim(trim::Trim),
-    Bench(bench::Bench),
     Completions(completions::Completions),
 }
 
@@ -82,9 +78,7 @@ impl Cli {
         let exit = match &self.command {
             Command::Demo(demo) => demo.run(out),
             Command::Doctor(doctor) => doctor.run(global, out),
-            Command::Bench(bench) => bench.run(global, out),
             Command::Status(status) => status.run(global, out),
-            Command::Watch(watch) => watch.run(global, out),
             Command::Ui(ui) => ui.run(global, out),
             Command::Topics(topics) => topics.run(global, out),
             Command::Tail(tail) => tail.run(global, out),

@@ -1,12 +1,15 @@
 //! `streamlane status`: prints problems, and the state of each partition.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use streamlane::admin::consumers::{
     ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ProgressState,
 };
 
 use crate::{
-    args::GlobalArgs,
+    args::{GlobalArgs, time::parse_duration},
+    clock::{now, sleep},
     exit::{CliError, Result},
     output::{
         Output,
@@ -22,7 +25,7 @@ use crate::{
 ///
 ///   streamlane status
 ///   streamlane status orders
-///   streamlane status orders billing
+///   streamlane status orders billing --watch
 ///
 /// Problems come first, each with its cause and a command that fixes it or shows
 /// more. The command repeats your connection options, with *** for a password.
@@ -72,20 +75,46 @@ pub(crate) struct Status {
     topic: Option<String>,
     /// Consumer name (default: all consumers of the topic)
     consumer: Option<String>,
+
+    /// Print a new sample at each interval, even after an error
+    #[arg(long)]
+    watch: bool,
+
+    /// Interval between samples
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration, requires = "watch")]
+    every: Duration,
+
+    /// Exit after this many samples, with the status of the last one
+    #[arg(long, value_name = "N", requires = "watch")]
+    times: Option<u64>,
 }
 
 impl Status {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.for_monitoring();
-        let overview = Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref())?;
-        let overview = overview.with_program(&global.program());
+        let gather = || {
+            Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref())
+                .map(|overview| overview.with_program(&global.program()))
+        };
+        let mut sample = Ok(gather()?);
+        for _ in 1..self.times.unwrap_or(if self.watch { u64::MAX } else { 1 }) {
+            match &sample {
+                Ok(overview) => show(out, overview)?,
+                Err(e) => print_err(format_args!("{}: {e}", format_time(now()))),
+            }
+            out.line("")?;
+            out.flush()?;
+            sleep(self.every);
+            sample = gather();
+        }
+        let overview = sample?;
         show(out, &overview)?;
         Ok(overview.exit_status())
     }
 }
 
 /// Prints the problems and a table per consumer, or one JSON object per partition.
-pub(super) fn show(out: &mut Output, overview: &Overview) -> Result<()> {
+fn show(out: &mut Output, overview: &Overview) -> Result<()> {
     if overview.topics.is_empty() {
         out.line("no registered topics; run `streamlane topics adopt` to find topics created by other clients")?;
     }

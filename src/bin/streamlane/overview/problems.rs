@@ -241,7 +241,7 @@ fn explain(
     let show = failing
         .or(lane.and_then(|lane| lane.held_by))
         .or(p.oldest)
-        .map_or("watch {T} {C}".into(), |id| {
+        .map_or("status {T} {C} --watch".into(), |id| {
             format!("tail {{T}} --partition {partition} --id {id}")
         });
     Some(match state {
@@ -259,11 +259,11 @@ fn explain(
         ),
         ProgressState::Unassigned => (
             "no live instance owns the partition; if that lasts longer than a lease, check the assignment settings".into(),
-            "watch {T} {C}".into(),
+            "status {T} {C} --watch".into(),
         ),
         ProgressState::Stale => (
             format!("the instance has crashed or cannot reach Redis{}; restart it, or wait for its lease to expire", last_report(c, p)),
-            "watch {T} {C}".into(),
+            "status {T} {C} --watch".into(),
         ),
         ProgressState::Stopped => (format!("not read{since}: {reason}; fix the cause and restart the instance"), show),
         ProgressState::Unreadable => (format!("cannot read{since}: {reason}"), "doctor {T}".into()),
@@ -286,7 +286,7 @@ fn explain(
                 format!("an operator paused the partition {} ago", age(c, at)),
                 format!("resume {{T}} {{C}} --partition {partition}"),
             ),
-            None => (format!("paused by the application{since}"), "watch {T} {C}".into()),
+            None => (format!("paused by the application{since}"), "status {T} {C} --watch".into()),
         },
         ProgressState::Failing if !reason.is_empty() => (format!("cannot commit{since}: {reason}"), "doctor {T}".into()),
         ProgressState::Failing => (format!("the handler has been failing{since}{error}"), match (c.retries, c.dead_letters) {
@@ -296,7 +296,7 @@ fn explain(
         }),
         ProgressState::RateLimited => (
             format!("messages have been waiting{since}; raise the consumer's rate_limit if it cannot keep up"),
-            "watch {T} {C}".into(),
+            "status {T} {C} --watch".into(),
         ),
         ProgressState::Slow if lane?.held_by.is_some() => (
             format!("message {} has held the position{since}{error}", lane?.held_by?),
@@ -305,7 +305,7 @@ fn explain(
         ProgressState::Slow => match lane?.time_per_message {
             Some(time) => (
                 format!("the handler has been busy{since}, at {} per message; speed it up, or add workers or partitions", format_duration(time)),
-                "watch {T} {C}".into(),
+                "status {T} {C} --watch".into(),
             ),
             None => (format!("the handler has been busy{since}, and has not completed a message recently"), show),
         },
@@ -354,7 +354,7 @@ fn consumer_problems(c: &ConsumerProgress) -> Vec<Problem> {
                 "{member} has not reported for {}; it has crashed or cannot reach Redis",
                 age(c, *at)
             );
-            add(warning("stale"), cause, "watch {T} {C}");
+            add(warning("stale"), cause, "status {T} {C} --watch");
         }
     }
     if c.retries >= MANY_RETRIES && c.kind == ConsumerKind::Group {

@@ -101,7 +101,7 @@ impl Snapshot {
 
     fn record(&mut self, overview: Overview, valid_for: Duration) {
         let at_ns = clock::now_ns();
-        self.rates.record(&overview);
+        self.rates.record(overview.consumers());
         let mut samples = Vec::new();
         let mut topics = Vec::new();
         for topic in &overview.topics {
@@ -109,7 +109,7 @@ impl Snapshot {
             let sample = |consumer| Sample {
                 at_ns,
                 published,
-                processed: self.rates.total(consumer).processed,
+                processed: self.rates.processed(consumer),
                 lag: known_lag(consumer),
             };
             let consumers: Vec<_> = topic.consumers.iter().map(sample).collect();

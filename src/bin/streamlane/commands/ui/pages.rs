@@ -269,7 +269,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         .iter()
         .map(|lane| ("Retries".into(), lane));
     let lanes: Vec<_> = lanes.chain(retry_lanes).collect();
-    let catch_up = duration(snapshot.rates.total(consumer).catch_up);
+    let catch_up = duration(snapshot.rates.catch_up(consumer));
     html! {
         (activity(snapshot, scope, ("Time to catch up", catch_up)))
         (partitions.titled("Partitions"))
